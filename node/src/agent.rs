@@ -268,7 +268,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.release_unused_endpoints();
         self.rotate_old_keys();
         self.release_names();
-        if self.expire_removed_hosts() {
+        if self.expire_removed_hosts() | self.resources.disputes.tick(Instant::now()) {
             self.update().await;
         }
         self.expire_cool_downs().await;

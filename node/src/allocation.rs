@@ -7,11 +7,12 @@
 //! Each resource has one coordinator: the live host that ranks highest for it. Hosts that need the resource ask the
 //! coordinator, so one host at a time decides. During a partition, two coordinators may grant the same resource. The
 //! claim with the lowest (counter, host, member) then wins in every view. A member that lost its address leaves DNS and
-//! the datapath until it has a new one.
+//! the datapath until it has a new one. [`Disputes`] keeps a host from winning with a counter that it made up.
 
 pub mod allocator;
 mod changed_networks;
 mod coordinators;
+mod disputes;
 mod grants;
 pub mod ledger;
 pub mod networks;
@@ -28,6 +29,7 @@ use ipnet::Ipv4Net;
 pub use allocator::{Allocator, Attempt, Next, Requirements};
 pub use changed_networks::{ChangedMembers, ChangedNetworks};
 pub use coordinators::Coordinators;
+pub use disputes::Disputes;
 pub use grants::Grants;
 pub use ledger::{Claim, Ledger};
 pub use protocol::{AllocationRequest, AllocationResponse};

@@ -37,6 +37,8 @@ pub struct AgentState {
     pub events: Arc<VecDeque<Event>>,
     /// This host's records that could not be published, with the reasons.
     pub unpublished: BTreeMap<Key, String>,
+    /// Hosts that claim what another member holds, each with an example. The view does not have these claims.
+    pub rejected_claims: BTreeMap<HostId, String>,
     /// Hosts whose agents respond although no packets reach them, and since when.
     pub broken_tunnels: Arc<BTreeMap<HostId, Instant>>,
     /// MTU of every member's interface, in bytes.
@@ -61,6 +63,7 @@ impl AgentState {
             not_joined: Some(not_joined.to_owned()),
             events: Arc::default(),
             unpublished: BTreeMap::new(),
+            rejected_claims: BTreeMap::new(),
             broken_tunnels: Arc::default(),
             mtu: 0,
             host,

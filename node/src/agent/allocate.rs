@@ -17,7 +17,7 @@ use super::pending_attaches::PendingAttach;
 use super::{EventLoop, Handle};
 use crate::allocation::allocator::{Allocation, AllocationError};
 use crate::allocation::{
-    AllocationRequest, Allocator, Attempt, Coordinators, Grants, Ledger, Next, Requirements,
+    AllocationRequest, Allocator, Attempt, Coordinators, Disputes, Grants, Ledger, Next, Requirements,
 };
 use crate::error::{Error, ErrorKind};
 use crate::store::Store;
@@ -32,16 +32,18 @@ pub(super) struct Resources {
     pub(super) ledger: Ledger,
     pub(super) coordinators: Coordinators,
     pub(super) grants: Grants,
+    pub(super) disputes: Disputes,
     /// Networks that something was requested in since the ledger last dropped unused ones.
     requested: BTreeSet<NetworkId>,
 }
 
 impl Resources {
-    pub(super) fn new(own: HostId, hold: Duration) -> Resources {
+    pub(super) fn new(own: HostId, timings: gossip::Timings) -> Resources {
         Resources {
             ledger: Ledger::new(),
-            coordinators: Coordinators::new(own, hold, Instant::now()),
-            grants: Grants::new(hold),
+            disputes: Disputes::new(own.clone(), timings, Instant::now()),
+            coordinators: Coordinators::new(own, timings.stabilization, Instant::now()),
+            grants: Grants::new(timings.stabilization),
             requested: BTreeSet::new(),
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gossip::id::{IdOrName, MemberId, NetworkId};
+use gossip::id::{HostId, IdOrName, MemberId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
 use netplumb::kernel::Kernel;
 
@@ -26,6 +26,8 @@ pub(super) struct Conflicts {
     resolving: BTreeSet<MemberId>,
     /// Members whose chosen ordinal belongs to another member.
     without_ordinal: BTreeSet<MemberId>,
+    /// Hosts with late claims, as last reported.
+    pub(super) rejected: BTreeMap<HostId, String>,
     reallocations_left: usize,
 }
 
@@ -34,6 +36,7 @@ impl Conflicts {
         Conflicts {
             resolving: BTreeSet::new(),
             without_ordinal: BTreeSet::new(),
+            rejected: BTreeMap::new(),
             reallocations_left: REALLOCATIONS_PER_TICK,
         }
     }
@@ -98,6 +101,37 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if new.forwards() != old.forwards() {
             self.report_forwarding(network, new.forwards());
         }
+    }
+
+    /// Lowers the counters of members whose resources another host claims late. Returns whether anything changed.
+    pub(super) fn defend_claims(&mut self) -> bool {
+        let is_current = self.region.gossip.is_some() && self.view.complete;
+        let with_new_counter = |entry: &Entry| {
+            let counter = match self.resources.disputes.counter_to_win(&entry.member) {
+                Some(counter) if counter < entry.counter => counter,
+                // The attack is over. A replacement of this member needs room for a lower counter.
+                None if entry.counter == 0 && is_current => self.resources.ledger.next_counter(),
+                _ => return None,
+            };
+            Some(Entry { counter, ..entry.clone() })
+        };
+        let changed: Vec<Entry> = self.journal.live().filter_map(with_new_counter).collect();
+        let is_changed = !changed.is_empty();
+        for entry in changed {
+            self.change_entry(entry);
+        }
+        is_changed
+    }
+
+    /// Reports hosts whose claims this agent has begun to reject.
+    pub(super) fn report_rejected_claims(&mut self) {
+        let rejected = self.resources.disputes.rejected(&self.resources.ledger);
+        for (host, what) in rejected.iter().filter(|(host, _)| !self.conflicts.rejected.contains_key(host)) {
+            let what = format!("rejected the claim of host {host} to {what}");
+            tracing::warn!("{what}");
+            self.events.add(EventKind::ClaimRejected, what);
+        }
+        self.conflicts.rejected = rejected;
     }
 
     /// Starts a task for each member that lost a resource.

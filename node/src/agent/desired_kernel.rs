@@ -137,11 +137,11 @@ impl DesiredKernel {
         };
         let projected = match update {
             NetworkUpdate::Unchanged => return false,
-            NetworkUpdate::Changed(network) => Some(ProjectedNetwork { network, tangled: false }),
+            NetworkUpdate::Changed(network) => Some(ProjectedNetwork { network, ambiguous: false }),
             NetworkUpdate::Ambiguous => projection::project_network(&inputs, network, own),
         };
         let Some(projected) = projected else { return self.state.networks.remove(&name).is_some() };
-        if projected.tangled {
+        if projected.ambiguous {
             self.ambiguous.insert(network)
         } else {
             self.ambiguous.remove(&network)

@@ -166,7 +166,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 *network == e.network && r.state != MemberState::Released && r.address == e.address
             })
         };
-        let taken: Vec<Entry> = self.journal.live().filter(is_taken).cloned().collect();
+        // Counter 0 means that the other claim was rejected before this agent restarted.
+        let taken: Vec<Entry> =
+            self.journal.live().filter(|e| e.counter > 0).filter(is_taken).cloned().collect();
         for entry in taken {
             let (network, Entry { member, address, .. }) = (entry.network(), &entry);
             let what = format!("{member} in {network}: another host took {address} while this one was away");

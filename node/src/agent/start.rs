@@ -120,7 +120,7 @@ where
         facts,
         trust: FollowedTrust::new(identity),
         region: Region::new(config.host.clone(), view, config.other_seeds(), NOT_JOINED),
-        resources: Resources::new(config.host.clone(), settings.timings.stabilization),
+        resources: Resources::new(config.host.clone(), settings.timings),
         settings,
         journal,
         journal_writer: spawned.journal_writer,

@@ -34,7 +34,12 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     pub(super) async fn update(&mut self) {
         let mut changed = ChangedNetworks::default();
         self.update_view(&mut changed);
-        if self.apply_network_changes() | self.update_ipv6_addresses() {
+        let has_new_disputes = self.resources.disputes.find(&self.resources.ledger, &changed);
+        if has_new_disputes
+            | self.defend_claims()
+            | self.apply_network_changes()
+            | self.update_ipv6_addresses()
+        {
             self.update_view(&mut changed);
         }
         self.journal_writer.write(&self.journal);
@@ -44,6 +49,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.dns.update(&self.view, &self.resources.ledger, &self.journal, &changed);
         self.answer_confirmations();
         self.report_lost_ordinals();
+        self.report_rejected_claims();
         self.publish_state();
         self.resolve_conflicts();
     }
@@ -53,6 +59,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let own =
             if self.journal.has_changed() { self.journal_mut().take_changed() } else { BTreeSet::new() };
         let view = self.merged_view();
+        let view = self.resources.disputes.filter(view, &self.resources.ledger);
         let old = std::mem::replace(&mut self.view, view);
         if !Arc::ptr_eq(&old, &self.view) {
             self.apply_view_changes(&old, changed);
@@ -214,6 +221,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             not_joined: self.region.not_joined.clone(),
             events: self.events.log(),
             unpublished: self.region.unpublished.clone(),
+            rejected_claims: self.conflicts.rejected.clone(),
             broken_tunnels: Arc::new(self.tunnels.broken()),
             mtu: netplumb::state::wg_mtu(self.desired.mtu),
             host: self.facts.clone(),

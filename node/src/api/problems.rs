@@ -35,6 +35,12 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
             "host {host} sent records in another host's name; exclude it with `warren region revoke {host}`"
         )
     }));
+    problems.extend(state.rejected_claims.iter().map(|(host, what)| {
+        format!(
+            "host {host} claims {what}, which this agent rejects. If this lasts, compare `warren status` on several \
+             hosts, and expel the host that most of them name with `warren region revoke`"
+        )
+    }));
     let conflicts: usize = ledger.all_claims().map(|(_, claims)| claims.count_addresses().conflicts).sum();
     if conflicts > 0 {
         problems.push(format!("{} waiting for a new address after a conflict", count(conflicts, "member")));

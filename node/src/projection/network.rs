@@ -35,7 +35,7 @@ pub struct ProjectedNetwork {
     pub network: Network,
     /// Whether two members have the same key or the same MAC address. Then [`update_network`] cannot tell their
     /// peers apart.
-    pub tangled: bool,
+    pub ambiguous: bool,
 }
 
 /// The result of [`update_network`].
@@ -83,13 +83,16 @@ pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Op
     }
     let mut macs = BTreeSet::new();
     let mut ambiguous = false;
-    for holder in ledger.claims(id).holders() {
+    // The strongest claim comes last, so that it keeps a key that another member has copied.
+    let mut holders: Vec<&Claim> = ledger.claims(id).holders().collect();
+    holders.sort_unstable_by(|a, b| b.cmp(a));
+    for holder in holders {
         if let Some(peer) = addressed_peer(inputs, id, holder, &network.members) {
             ambiguous |= !macs.insert(peer.peer.mac) || network.peers.contains_key(&peer.key);
             peer.add_to(&mut network);
         }
     }
-    Some(ProjectedNetwork { network, tangled: ambiguous })
+    Some(ProjectedNetwork { network, ambiguous })
 }
 
 /// Updates the desired state `last` after a change of the members at these addresses. `last` must not be ambiguous.

@@ -90,7 +90,7 @@ proptest! {
                     prop_assert_eq!(&network, &anew.network);
                 }
             }
-            last = anew.filter(|anew| !anew.tangled).map(|anew| (anew.network, entries));
+            last = anew.filter(|anew| !anew.ambiguous).map(|anew| (anew.network, entries));
         }
     }
 }

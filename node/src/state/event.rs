@@ -62,6 +62,8 @@ pub enum EventKind {
     DuplicateHost,
     /// Another host sent forged records.
     ForgedRecords,
+    /// Another host claimed an address, ordinal or key that a member holds, or another subnet for a network.
+    ClaimRejected,
     /// The underlay, the clock or the certificate of this host changed.
     HostChanged,
     /// Another host died: its agent sends no heartbeats.
@@ -97,6 +99,7 @@ impl EventKind {
             EventKind::Reconnected => "reconnected",
             EventKind::DuplicateHost => "duplicate-host",
             EventKind::ForgedRecords => "forged-records",
+            EventKind::ClaimRejected => "claim-rejected",
             EventKind::HostChanged => "host-changed",
             EventKind::HostDead => "host-dead",
             EventKind::HostAlive => "host-alive",

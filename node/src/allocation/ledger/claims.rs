@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use gossip::id::{AppId, HostId, MemberId, ProcessType};
-use gossip::record::MemberRecord;
+use gossip::record::{MemberRecord, PublicKey};
 use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
@@ -48,6 +48,8 @@ impl Claim {
 pub struct Claims {
     addresses: BTreeMap<Ipv4Addr, Vec<Claim>>,
     ordinals: BTreeMap<(AppId, ProcessType), BTreeMap<u32, Vec<Claim>>>,
+    /// How many claims have each WireGuard key.
+    keys: BTreeMap<PublicKey, u32>,
 }
 
 /// The addresses of a network by state.
@@ -65,7 +67,7 @@ pub struct AddressCounts {
 
 impl Claims {
     pub(super) const fn new() -> Claims {
-        Claims { addresses: BTreeMap::new(), ordinals: BTreeMap::new() }
+        Claims { addresses: BTreeMap::new(), ordinals: BTreeMap::new(), keys: BTreeMap::new() }
     }
 
     /// The live member that holds an address.
@@ -98,6 +100,18 @@ impl Claims {
     /// The live members that hold an address, ordered by address.
     pub fn holders(&self) -> impl Iterator<Item = &Claim> {
         self.addresses.values().filter_map(|claims| live(claims))
+    }
+
+    /// The claims of all live members, including those that lost their address.
+    pub(in crate::allocation) fn live(&self) -> impl Iterator<Item = &Claim> {
+        self.addresses.values().flatten().filter(|claim| claim.state == ClaimState::Live)
+    }
+
+    /// Whether two live members claim the same address or ordinal, or two members the same key.
+    pub(in crate::allocation) fn has_conflicts(&self) -> bool {
+        let mut all = self.addresses.values().chain(self.ordinals.values().flat_map(BTreeMap::values));
+        all.any(|claims| claims.get(1).is_some_and(|second| second.state == ClaimState::Live))
+            || self.keys.values().any(|count| *count > 1)
     }
 
     /// Every claimed address with its strongest claim.
@@ -139,6 +153,7 @@ impl Claims {
 
     pub(super) fn add(&mut self, record: &MemberRecord, claim: Option<Claim>) {
         let Some(claim) = claim else { return };
+        *self.keys.entry(record.key).or_default() += 1;
         if let Some(ordinal) = record.ordinal.filter(|_| claim.state != ClaimState::Released) {
             let ordinals = self.ordinals.entry((record.app, record.process_type.clone())).or_default();
             insert(ordinals.entry(ordinal).or_insert_with(|| Vec::with_capacity(1)), claim.clone());
@@ -148,6 +163,9 @@ impl Claims {
 
     pub(super) fn remove(&mut self, record: &MemberRecord, claim: Option<Claim>) {
         let Some(claim) = claim else { return };
+        if let Some(count @ 2..) = self.keys.remove(&record.key) {
+            self.keys.insert(record.key, count - 1);
+        }
         let process = (record.app, record.process_type.clone());
         if let (Some(ordinal), Some(ordinals)) = (record.ordinal, self.ordinals.get_mut(&process)) {
             remove(ordinals, ordinal, &claim);

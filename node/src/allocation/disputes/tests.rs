@@ -1,0 +1,153 @@
+use gossip::Liveness::{Alive, Dead};
+
+use super::*;
+use crate::allocation::ViewChanges;
+use crate::model::Entry;
+use crate::projection::fixtures::{entry, pn, view};
+
+/// An agent in a region in which host `v` has a member, and host `a` may attack it.
+struct Observer {
+    disputes: Disputes,
+    ledger: Ledger,
+    view: Arc<View>,
+    now: Instant,
+}
+
+fn victim() -> Entry {
+    entry(7, MemberState::Ready)
+}
+
+fn thief() -> Entry {
+    Entry { counter: 0, address: victim().address, ..entry(9, MemberState::Ready) }
+}
+
+fn region(victim: Entry, attacker: &[Entry]) -> View {
+    view(&[("v", Alive, &[victim]), ("a", Alive, attacker), ("w", Alive, &[])])
+}
+
+impl Observer {
+    fn new(host: &str, first: View) -> Observer {
+        let now = Instant::now();
+        let disputes = Disputes::new(host.parse().unwrap(), Timings::of(Duration::from_millis(500)), now);
+        let ledger = Ledger::from_view(&View::default());
+        let mut observer = Observer { disputes, ledger, view: Arc::default(), now };
+        observer.receive(first);
+        observer
+    }
+
+    fn established(host: &str) -> Observer {
+        let mut observer = Observer::new(host, region(victim(), &[]));
+        observer.wait(20);
+        observer
+    }
+
+    fn receive(&mut self, view: View) {
+        let view = Arc::new(view);
+        for _ in 0..2 {
+            let filtered = self.disputes.filter(view.clone(), &self.ledger);
+            let changed = self.ledger.apply(&ViewChanges::between(&self.view, &filtered)).networks;
+            self.view = filtered;
+            self.disputes.find(&self.ledger, &changed);
+        }
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now += Duration::from_secs(1);
+            if self.disputes.tick(self.now) {
+                self.receive(View::clone(&self.disputes.view));
+            }
+        }
+    }
+
+    fn holder(&self) -> Option<&str> {
+        self.ledger.claims(pn()).address_holder(victim().address).map(|claim| claim.host.as_str())
+    }
+}
+
+#[test]
+fn s39_a_low_counter_takes_no_address_ordinal_or_key() {
+    let other = Entry { counter: 0, ..entry(9, MemberState::Ready) };
+    let ordinal = Entry { ordinal: victim().ordinal, ..other.clone() };
+    let key = Entry { public_key: victim().public_key, ..other };
+    for (thief, host) in [thief(), ordinal, key].iter().flat_map(|thief| [(thief, "v"), (thief, "w")]) {
+        let (mut observer, thief) = (Observer::established(host), std::slice::from_ref(thief));
+        observer.receive(region(victim(), thief));
+        assert!(!observer.ledger.claims(pn()).has_conflicts());
+        assert_eq!(observer.disputes.counter_to_win(&victim().member), (host == "v").then_some(0));
+        observer.receive(region(Entry { counter: 0, ..victim() }, thief));
+        observer.wait(100);
+        let holder = observer.ledger.claims(pn()).ordinal_holder(victim().app, &victim().process, 7);
+        assert_eq!((observer.holder(), holder.unwrap().host.as_str()), (Some("v"), "v"));
+        assert!(observer.disputes.rejected(&observer.ledger).keys().map(HostId::as_str).eq(["a"]));
+    }
+}
+
+#[test]
+fn s39_a_host_cannot_replace_the_subnet_of_a_network() {
+    let mut observer = Observer::established("v");
+    let mut attack = Arc::new(region(victim(), &[]));
+    let record = records_mut(&mut attack, &"a".parse().unwrap()).unwrap().networks.get_mut(&pn()).unwrap();
+    (record.counter, record.subnet) = (0, "10.9.0.0/24".parse().unwrap());
+    observer.receive(View::clone(&attack));
+    observer.wait(100);
+    assert_eq!(observer.ledger.networks.get(pn()).unwrap().subnet, victim().claim.subnet);
+}
+
+#[test]
+fn a_late_claim_stays_late_when_its_counter_drops() {
+    let mut observer = Observer::established("w");
+    observer.receive(region(victim(), &[Entry { counter: 99, ..thief() }]));
+    observer.wait(100);
+    observer.receive(region(victim(), &[thief()]));
+    assert_eq!(observer.holder(), Some("v"));
+}
+
+#[test]
+fn a_host_gains_nothing_by_a_short_absence() {
+    let mut observer = Observer::established("w");
+    observer.receive(view(&[("v", Alive, &[victim()]), ("a", Dead, &[]), ("w", Alive, &[])]));
+    observer.wait(100);
+    observer.receive(region(victim(), &[thief()]));
+    assert_eq!(observer.holder(), Some("v"));
+}
+
+#[test]
+fn an_agent_that_starts_during_an_attack_accepts_only_its_own_claim() {
+    let attacked = || region(Entry { counter: 0, ..victim() }, &[thief()]);
+    assert_eq!(Observer::new("w", attacked()).holder(), None);
+    assert_eq!(Observer::new("v", attacked()).holder(), Some("v"));
+}
+
+#[test]
+fn the_counter_decides_about_a_claim_that_the_rival_could_not_see() {
+    let mut observer = Observer::new("w", region(victim(), &[]));
+    observer.wait(5);
+    observer.receive(region(victim(), &[thief()]));
+    assert_eq!(observer.holder(), Some("a"));
+}
+
+#[test]
+fn a_member_of_a_dead_host_can_be_replaced() {
+    let mut observer = Observer::established("w");
+    observer.receive(view(&[("v", Dead, &[victim()]), ("a", Alive, &[thief()]), ("w", Alive, &[])]));
+    observer.receive(region(victim(), &[thief()]));
+    assert_eq!(observer.holder(), Some("a"));
+}
+
+#[test]
+fn a_host_that_was_cut_off_yields_to_the_replacement() {
+    let mut observer = Observer::established("v");
+    observer.receive(view(&[("v", Alive, &[victim()]), ("a", Dead, &[]), ("w", Dead, &[])]));
+    observer.wait(5);
+    observer.receive(region(victim(), &[thief()]));
+    assert_eq!(observer.holder(), Some("a"));
+}
+
+#[test]
+fn a_holder_that_does_not_lower_its_counter_loses() {
+    let mut observer = Observer::established("w");
+    observer.receive(region(victim(), &[thief()]));
+    observer.wait(20);
+    assert_eq!(observer.holder(), Some("a"));
+}
