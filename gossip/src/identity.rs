@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use tokio::sync::watch;
 
 use crate::id::{HostId, Region};
-use crate::trust::certificate::{HostCertificate, MalformedCertificate, SERVER_NAME, Validity};
+use crate::trust::certificate::{
+    HostCertificate, MalformedCertificate, SERVER_NAME, Validity, all_from_pem_file,
+};
 use crate::trust::key::SigningKey;
 use crate::trust::statement::{InvalidStatement, Revocation};
 use crate::trust::{Statements, Trust, TrustStore, Untrusted};
@@ -188,7 +189,11 @@ impl Identity {
         }
     }
 
-    fn verify(&self, trust: &Trust) -> Result<HostCertificate, Untrusted> {
+    /// Verifies this host's certificate, whether it has expired or not.
+    ///
+    /// # Errors
+    /// Why `trust` does not accept it.
+    pub fn verify(&self, trust: &Trust) -> Result<HostCertificate, Untrusted> {
         let own = self.certificate();
         let (certificate, issuers) = own.chain.split_first().ok_or(MalformedCertificate::Format)?;
         trust.verify_when_issued(certificate, issuers)
@@ -218,9 +223,7 @@ fn read_certificates(
     path: &Path,
     expected: &'static str,
 ) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let certificates: Vec<_> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|error| unreadable(path, expected, error))?;
+    let certificates = all_from_pem_file(path).map_err(|error| unreadable(path, expected, error))?;
     if certificates.is_empty() {
         return Err(unreadable(path, expected, "it has no PEM block CERTIFICATE"));
     }

@@ -31,8 +31,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub struct Admission {
     /// The region.
     pub region: Region,
-    /// The certificate of the region's CA.
-    pub ca: CertificateDer<'static>,
+    /// The certificates of the region's CAs.
+    pub cas: Vec<CertificateDer<'static>>,
     /// The host's certificate, and that of its issuer below the CA.
     pub chain: Vec<CertificateDer<'static>>,
     /// What the region says about itself.
@@ -102,7 +102,6 @@ async fn request_from(
     let answer: Result<IssuedCertificate, _> = serde_json::from_slice(&answer).map_err(|_| altered())?;
     let IssuedCertificate { chain, statements, seeds } = answer.map_err(Some)?;
     let trust = Trust::in_presented(&presented, token.ca()).ok_or_else(altered)?;
-    let ca = trust.authorities().cas[0].clone();
     let trust = trust.merged(&statements).map_err(|_| altered())?.unwrap_or(trust);
     let (certificate, issuers) = chain.split_first().ok_or_else(altered)?;
     let certified = trust.verify(certificate, issuers, unix_s()).map_err(|error| match error {
@@ -112,5 +111,5 @@ async fn request_from(
     if (&certified.host, certified.key) != (&wanted.host, key.verifying_key()) {
         return Err(altered());
     }
-    Ok(Admission { region: certified.region, ca, chain, statements, seeds })
+    Ok(Admission { region: certified.region, cas: trust.authorities().cas.clone(), chain, statements, seeds })
 }

@@ -117,6 +117,8 @@ struct VerifiedHost {
     /// The value of [`CERTIFICATE_KEY`].
     text: String,
     certificate: HostCertificate,
+    /// The [`authorities_version`] that it was verified with.
+    authorities: (u64, usize),
     /// The signed message and the signature.
     last: (Vec<u8>, String),
 }
@@ -173,7 +175,13 @@ impl SealVerifier {
     }
 }
 
-/// Verifies a host's certificate, unless it is the last one.
+/// Changes whenever an authority may have lost its rights: the number of the list, and how many issuers are revoked.
+fn authorities_version(trust: &Trust) -> (u64, usize) {
+    let revoked = trust.issuers().iter().filter(|issuer| trust.revoked().contains_key(&issuer.key));
+    (trust.authorities().number, revoked.count())
+}
+
+/// Verifies a host's certificate, unless it was verified with the same authorities before.
 fn verified<'h>(
     hosts: &'h mut BTreeMap<String, VerifiedHost>,
     trust: &Trust,
@@ -181,7 +189,8 @@ fn verified<'h>(
     node_id: &str,
     text: &str,
 ) -> Result<&'h mut VerifiedHost, InvalidSeal> {
-    if hosts.get(node_id).is_none_or(|host| host.text != text) {
+    let authorities = authorities_version(trust);
+    if hosts.get(node_id).is_none_or(|host| host.text != text || host.authorities != authorities) {
         let der = CertificateDer::from(BASE64.decode(text).map_err(|_| InvalidSeal::Missing)?);
         let HostCertificate { host, validity, .. } = HostCertificate::read(&der).map_err(Untrusted::from)?;
         if host.node_id() != node_id {
@@ -190,7 +199,7 @@ fn verified<'h>(
         // No host accepts a connection with an expired certificate. What its owner published before stays true.
         let now = i64::try_from((now_ns)() / 1_000_000_000).unwrap_or(i64::MAX);
         let certificate = trust.verify(&der, &[], now.max(validity.from).min(validity.to))?;
-        let host = VerifiedHost { text: text.to_owned(), certificate, last: Default::default() };
+        let host = VerifiedHost { text: text.to_owned(), certificate, authorities, last: Default::default() };
         hosts.insert(node_id.to_owned(), host);
     }
     let host = hosts.get_mut(node_id).expect("it is there, or was just inserted");

@@ -26,6 +26,9 @@ pub use store::TrustStore;
 /// Most revoked keys. A new CA makes room: see [`Trust::is_obsolete`].
 pub const REVOCATIONS_MAX: usize = 1024;
 
+/// The part of them that issuers may use. The CA must still have room to revoke an issuer.
+const ISSUER_REVOCATIONS_MAX: usize = REVOCATIONS_MAX - 64;
+
 /// The signed statements of a region, as hosts exchange and store them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statements {
@@ -40,7 +43,7 @@ pub struct Statements {
 /// Identifies the statements of a host. Hosts with the same ones have the same fingerprint.
 pub type TrustFingerprint = [u8; 16];
 
-/// What a host believes about its region.
+/// The region's authorities and revocations, as this host knows them.
 #[derive(Debug, Clone)]
 pub struct Trust {
     authorities: Authorities,
@@ -65,7 +68,7 @@ pub enum Untrusted {
     /// Its key was revoked.
     #[error("{} was revoked", .0.host)]
     Revoked(Revocation),
-    /// Its time is over, or has not come.
+    /// It has expired, or is not valid yet.
     #[error("the certificate is valid from {} to {}, and it is {now} (seconds since 1970)", .validity.from, .validity.to)]
     Time {
         /// When it is valid.
@@ -73,7 +76,7 @@ pub enum Untrusted {
         /// The time here.
         now: i64,
     },
-    /// Another CA has signed it, or nobody.
+    /// No current authority of the region has signed it.
     #[error("the certificate is not signed by the region's CA")]
     Authority,
 }
@@ -86,7 +89,7 @@ impl Trust {
     pub fn new(cas: Vec<CertificateDer<'static>>) -> Result<Self, MalformedCertificate> {
         let first = cas.first().ok_or(MalformedCertificate::Authority)?;
         let region = AuthorityCertificate::read(first)?.region;
-        Self::of(Authorities { region, number: 0, cas, issuers: Vec::new() })
+        Self::of(Authorities::new(region, cas))
     }
 
     /// Trusts the CA with this hash, if a host has presented it with its own certificate.
@@ -129,12 +132,30 @@ impl Trust {
         &self.authorities
     }
 
-    /// What the CAs' certificates say.
+    /// The trust once the current rotation or removal of an issuer is complete. A host must replace a certificate that
+    /// the result does not accept.
+    pub fn without_retiring(&self) -> Trust {
+        let mut next = self.clone();
+        let old = self.cas.len().saturating_sub(1);
+        next.cas.drain(..old);
+        next.anchors.drain(..old);
+        next.authorities.cas.drain(..old);
+        next.authorities.removed.append(&mut next.authorities.retiring);
+        let issuers = self.authorities.issuers.iter().cloned().zip(self.issuers.iter().cloned());
+        let remaining = issuers.filter(|(certificate, issuer)| {
+            !self.authorities.retiring.contains(&issuer.key)
+                && (old == 0 || next.cas.iter().any(|ca| ca.has_signed(certificate)))
+        });
+        (next.authorities.issuers, next.issuers) = remaining.unzip();
+        next
+    }
+
+    /// The contents of the CAs' certificates.
     pub fn cas(&self) -> &[AuthorityCertificate] {
         &self.cas
     }
 
-    /// What the issuers' certificates say.
+    /// The contents of the issuers' certificates.
     pub fn issuers(&self) -> &[AuthorityCertificate] {
         &self.issuers
     }
@@ -239,6 +260,10 @@ impl Trust {
             if let Some(revocation) = self.revoked.get(&issuer.key) {
                 return Err(Untrusted::Revoked(revocation.clone()));
             }
+            // An issuer that the list does not name at all may have been added while this host was away.
+            if self.authorities.removed.contains(&issuer.key) {
+                return Err(Untrusted::Authority);
+            }
         }
         Ok(host)
     }
@@ -256,7 +281,7 @@ impl Trust {
         self.verify(certificate, presented, issued)
     }
 
-    /// This trust with the news among the statements; `None` if there are none.
+    /// This trust with the new statements added; `None` if there are none.
     ///
     /// # Errors
     /// One of them is forged. Then none counts.
@@ -311,7 +336,8 @@ impl Trust {
             return if is_current { Err(InvalidStatement::Signer) } else { Ok(false) };
         }
         signed.verify::<Revocation>()?;
-        if self.revoked.len() >= REVOCATIONS_MAX && !self.revoked.contains_key(&revocation.key) {
+        let limit = if self.is_ca(&signed.signer()) { REVOCATIONS_MAX } else { ISSUER_REVOCATIONS_MAX };
+        if self.revoked.len() >= limit && !self.revoked.contains_key(&revocation.key) {
             return Err(InvalidStatement::TooMany);
         }
         self.insert_revocation(revocation, signed);
@@ -350,7 +376,8 @@ impl Trust {
         if region == self.region() { Ok(()) } else { Err(InvalidStatement::Region(region.clone())) }
     }
 
-    fn is_ca(&self, key: &VerifyingKey) -> bool {
+    /// Whether a key belongs to a CA of the region.
+    pub fn is_ca(&self, key: &VerifyingKey) -> bool {
         self.cas.iter().any(|ca| ca.key == *key)
     }
 

@@ -1,15 +1,16 @@
 //! This host's certificate, and the key with which it issues others. All are files that may be replaced while the agent
 //! runs.
 
-use std::path::Path;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gossip::id::HostId;
 use gossip::identity::Identity;
-use gossip::trust::Trust;
 use gossip::trust::authority::Authority;
-use gossip::trust::certificate::{CertificateDer, Validity, to_pem};
+use gossip::trust::certificate::{CertificateDer, Validity, all_from_pem_file, to_pem};
 use gossip::trust::key::{SigningKey, VerifyingKey};
+use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
 
 use crate::config::Config;
@@ -17,33 +18,47 @@ use crate::error::Error;
 use crate::store::write_whole;
 use crate::text::duration;
 
-/// The key of the region's CA.
-const CA_KEY: &str = "ca.key";
-/// The key of a host whose certificate is in the region's list of issuers.
-const ISSUER_KEY: &str = "issuer.key";
+/// The file with the key of the region's CA.
+pub const CA_KEY: &str = "ca.key";
+/// The file with the key of the CA's successor, until the rotation is complete.
+pub const NEXT_CA_KEY: &str = "ca-next.key";
 
-/// What this host issues certificates with: `ca.key` or `issuer.key` in its state directory. None if it has no such
-/// key, or if the region does not trust it.
+/// The authority that issues certificates here: the newest CA if its key is in `dir`, or else the issuer with
+/// `host_key`. None if the region lists neither, or is retiring it.
 ///
 /// # Errors
-/// The file cannot be read.
-pub fn authority(state_dir: &Path, trust: &Trust) -> Result<Option<Authority>, Error> {
-    let listed = trust.authorities();
-    for (file, certificates) in [(CA_KEY, &listed.cas), (ISSUER_KEY, &listed.issuers)] {
-        let path = state_dir.join(file);
-        if !path.exists() {
-            continue;
-        }
-        let key = SigningKey::from_pem_file(&path).map_err(|error| {
+/// A key cannot be read.
+pub fn authority(
+    dir: &Path,
+    host_key: Option<&SigningKey>,
+    trust: &Trust,
+) -> Result<Option<Authority>, Error> {
+    let read = |path: PathBuf| {
+        SigningKey::from_pem_file(&path).map_err(|error| {
             Error::failed(format!("cannot issue certificates: {} is damaged: {error}", path.display()))
                 .hint("copy the key here again, or remove the file")
-        })?;
-        let opened = certificates.iter().find_map(|of| Authority::open(of.clone(), key.clone()).ok());
-        if opened.is_some() && !trust.revoked().contains_key(&key.verifying_key()) {
-            return Ok(opened);
-        }
+        })
+    };
+    let files = [NEXT_CA_KEY, CA_KEY].map(|file| dir.join(file)).into_iter().filter(|path| path.exists());
+    let ca_keys: Vec<SigningKey> = files.map(read).collect::<Result<_, _>>()?;
+    let trust = trust.without_retiring();
+    let listed = trust.authorities().cas.iter().chain(&trust.authorities().issuers);
+    let keys = ca_keys.iter().chain(host_key);
+    let mut valid = keys.filter(|key| !trust.revoked().contains_key(&key.verifying_key()));
+    Ok(valid.find_map(|key| listed.clone().find_map(|of| Authority::open(of.clone(), key.clone()).ok())))
+}
+
+/// Replaces the certificates in a PEM file, unless it has them already.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn save(path: &Path, certificates: &[CertificateDer<'_>]) -> Result<(), Error> {
+    if all_from_pem_file(path).is_ok_and(|saved| saved == certificates) {
+        return Ok(());
     }
-    Ok(None)
+    let text: String = certificates.iter().map(to_pem).collect();
+    write_whole(path, text.as_bytes(), 0o644, true)
+        .map_err(|error| Error::failed(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Loads the host's certificate. It may have expired; see [`problem`].
@@ -124,17 +139,29 @@ impl Certificates {
     /// # Errors
     /// The key cannot be read.
     pub fn authority(&self) -> Result<Option<Authority>, Error> {
-        authority(&self.config.state_dir, &self.identity.trust.current())
+        authority(&self.config.state_dir, Some(self.identity.key()), &self.identity.trust.current())
     }
 
-    /// The CA that this host's certificate is from.
+    /// The CA that tokens name. During a rotation this is the old one, which has signed its successor.
     pub fn ca(&self) -> Option<CertificateDer<'static>> {
-        let (trust, own) = (self.identity.trust.current(), self.identity.certificate());
-        let is_from = |ca: &&CertificateDer<'static>| {
-            let only = Trust::new(vec![(*ca).clone()]);
-            only.is_ok_and(|trust| trust.verify_when_issued(&own.chain[0], &own.chain[1..]).is_ok())
-        };
-        trust.authorities().cas.iter().find(is_from).cloned()
+        self.identity.trust.current().authorities().cas.first().cloned()
+    }
+
+    /// Whether this host's certificate is from an authority that the region is retiring.
+    pub fn is_retiring(&self) -> bool {
+        let trust = self.identity.trust.current();
+        self.identity.verify(&trust).is_ok() && self.identity.verify(&trust.without_retiring()).is_err()
+    }
+
+    /// Updates the CA file during a rotation. Leaves it alone if the operator has put another region's CA there.
+    fn save_cas(&self) -> Result<(), Error> {
+        let (trust, path) = (self.identity.trust.current(), &self.config.tls.ca);
+        let listed = trust.authorities();
+        let is_related =
+            all_from_pem_file(path).is_ok_and(|saved| saved.iter().any(|ca| listed.cas.contains(ca)));
+        // The agent cannot start unless the CA file verifies its certificate.
+        let is_due = listed.number > 0 && is_related && self.identity.verify(&trust).is_ok();
+        if is_due { save(path, &listed.cas) } else { Ok(()) }
     }
 
     /// Issues a certificate. The chain begins with it.
@@ -151,20 +178,24 @@ impl Certificates {
         [certificate].into_iter().chain(issuer).collect()
     }
 
-    /// Uses a renewed certificate, and writes it to its file.
+    /// Writes a renewed certificate to its file, and uses it.
     ///
     /// # Errors
-    /// The certificate is not for this host, or the file cannot be written. Then a restart undoes the renewal.
+    /// The certificate is not for this host, or a file cannot be written. Then a restart undoes the renewal.
     pub fn replace(&self, chain: Vec<CertificateDer<'static>>) -> Result<(), Error> {
-        let text: String = chain.iter().map(to_pem).collect();
-        let trust = &self.identity.trust;
-        let renewed = Identity::new(chain, self.identity.key().clone(), trust.clone());
-        let renewed = renewed.map_err(|error| Error::failed(format!("the new certificate: {error}")))?;
-        let used = self.identity.renew(&renewed);
-        used.map_err(|error| Error::failed(format!("the new certificate: {error}")))?;
-        let path = &self.config.tls.cert;
-        write_whole(path, text.as_bytes(), 0o644, true)
-            .map_err(|error| Error::failed(format!("cannot write {}: {error}", path.display())))
+        let unusable =
+            |error: &dyn Display| Error::failed(format!("cannot use the new certificate: {error}"));
+        let renewed = Identity::new(chain.clone(), self.identity.key().clone(), self.identity.trust.clone());
+        let renewed = renewed.map_err(|error| unusable(&error))?;
+        if renewed.host != self.identity.host {
+            return Err(unusable(&format_args!("it is for host {}", renewed.host)));
+        }
+        let saved = self.save_cas().and_then(|()| save(&self.config.tls.cert, &chain));
+        // The region drops an authority once no host uses it, so a restart must not bring the old certificate back.
+        if saved.is_ok() || !self.is_retiring() {
+            self.identity.renew(&renewed).map_err(|error| unusable(&error))?;
+        }
+        saved
     }
 
     /// Remembers why the last renewal failed, for [`check`](Self::check).
@@ -183,6 +214,7 @@ impl Certificates {
     }
 
     fn read_again(&self) -> Result<(), Error> {
+        self.save_cas()?;
         let found = load(&self.config)?;
         match self.identity.renew(&found) {
             Ok(true) => tracing::info!("using the certificate in {}", self.config.tls.cert.display()),
@@ -194,6 +226,12 @@ impl Certificates {
             }
         }
         self.authority()?;
+        if self.identity.verify(&self.identity.trust.current()) == Err(Untrusted::Authority) {
+            return Err(Error::failed(
+                "the region no longer trusts the authority that issued this host's certificate",
+            )
+            .hint("run `warren down`, and then `warren up` with a new token"));
+        }
         let Some(problem) = problem(&self.identity.certificate().validity, unix_s()) else { return Ok(()) };
         let renewal = self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let why = renewal.map(|error| format!(" ({error})")).unwrap_or_default();

@@ -1,52 +1,50 @@
 //! What an operator changes about a region: who belongs to it, and who may issue certificates. Each change is a set of
 //! signed statements, which any host can pass on. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::HostId;
 use gossip::trust::authority::Authority;
-use gossip::trust::certificate::{CertificateDer, HostCertificate};
+use gossip::trust::certificate::{CertificateDer, Validity};
 use gossip::trust::key::VerifyingKey;
-use gossip::trust::statement::{Revocation, Signed};
-use gossip::trust::{Statements, Trust, Untrusted};
+use gossip::trust::statement::{Authorities, Revocation, Signed};
+use gossip::trust::{Statements, Trust};
 
 use crate::error::Error;
+
+/// Most issuers. During a rotation the signed list has two certificates for each, and it must fit into a frame.
+const ISSUERS_MAX: usize = 8;
 
 /// The certificates of a region's hosts.
 pub type HostCertificates = BTreeMap<HostId, CertificateDer<'static>>;
 
-/// The revocation of a host.
-#[derive(Debug, PartialEq)]
-pub struct HostRevocation {
-    /// What the region has to know.
-    pub statements: Statements,
-    /// Other hosts whose certificates are not valid any more, because the revoked host has issued them.
-    pub hosts_to_rejoin: Vec<HostId>,
+/// The hosts whose certificates are valid under `before` but not under `after`. `now` is in seconds since 1970.
+pub fn hosts_losing_trust(
+    before: &Trust,
+    after: &Trust,
+    certificates: &HostCertificates,
+    now: i64,
+) -> Vec<HostId> {
+    let is_valid = |trust: &Trust, certificate| trust.verify(certificate, &[], now).is_ok();
+    let losing = certificates.iter().filter(|(_, of)| !is_valid(after, of) && is_valid(before, of));
+    losing.map(|(host, _)| host.clone()).collect()
 }
 
-/// Revokes a host. If it issues certificates, what it has issued is not valid any more either. `now` is in seconds since
-/// 1970.
+/// Revokes a host's key. If the host is an issuer, the certificates that it has issued become invalid too. `now` is in
+/// seconds since 1970.
 ///
 /// # Errors
-/// The region does not know the host, or does not allow the authority to revoke it.
+/// The region does not allow the authority to revoke this host.
 pub fn revoke(
     trust: &Trust,
-    certificates: &HostCertificates,
     authority: &Authority,
     host: &HostId,
+    key: VerifyingKey,
     now: i64,
-) -> Result<HostRevocation, Error> {
-    let certificate = certificates.get(host).ok_or_else(|| {
-        Error::not_found(format!("the region has no host {host}"))
-            .hint("`warren region show` lists its hosts")
-    })?;
-    let certificate = HostCertificate::read(certificate)
-        .map_err(|error| Error::failed(format!("cannot read the certificate of host {host}: {error}")))?;
-    let issues = trust.issuers().iter().filter(|issuer| issuer.host.as_ref() == Some(host));
-    let keys: Vec<VerifyingKey> =
-        [certificate.key].into_iter().chain(issues.map(|issuer| issuer.key)).collect();
-    let signer = authority.key().verifying_key();
-    if keys.iter().any(|key| !trust.may_revoke(&signer, key)) {
+) -> Result<Statements, Error> {
+    // An issuer can give itself a host certificate with another key.
+    let keys: BTreeSet<VerifyingKey> = issuer_keys(trust, host).chain([key]).collect();
+    if keys.iter().any(|key| !trust.may_revoke(&authority.key().verifying_key(), key)) {
         let message = format!("host {host} issues certificates, so only the region's CA can revoke it");
         return Err(Error::permission_denied(message).hint("use `--dir` with the directory that has ca.key"));
     }
@@ -58,16 +56,91 @@ pub fn revoke(
         key: *key,
         at,
     });
-    // What the host has revoked itself would not count any more.
+    // The revocations that this host has signed need a signer that stays valid.
     let old = keys.iter().flat_map(|key| trust.revocations_by(key)).cloned();
     let signed = new.chain(old).map(|revocation| Signed::new(&revocation, authority.key()));
-    let statements = Statements { revocations: signed.collect(), ..trust.statements_since(trust) };
-    let after = trust.merged(&statements).map_err(|error| Error::failed(error.to_string()))?;
-    let is_lost = |certificate: &CertificateDer<'_>| {
-        let after = after.as_ref().map(|after| after.verify(certificate, &[], now));
-        matches!(after, Some(Err(Untrusted::Revoked(_)))) && trust.verify(certificate, &[], now).is_ok()
-    };
-    let others = certificates.iter().filter(|(other, certificate)| *other != host && is_lost(certificate));
-    let hosts_to_rejoin = others.map(|(other, _)| other.clone()).collect();
-    Ok(HostRevocation { statements, hosts_to_rejoin })
+    Ok(Statements { revocations: signed.collect(), ..trust.statements_since(trust) })
 }
+
+/// Lets a host issue certificates with its own key. Also cancels its removal.
+///
+/// # Errors
+/// The CA is being rotated, or the region has too many issuers.
+pub fn add_issuer(
+    trust: &Trust,
+    ca: &Authority,
+    host: &HostId,
+    key: VerifyingKey,
+    validity: Validity,
+) -> Result<Statements, Error> {
+    check_not_rotating(trust)?;
+    let mut list = trust.authorities().clone();
+    list.retiring.remove(&key);
+    list.removed.remove(&key);
+    if !issuer_keys(trust, host).any(|listed| listed == key) {
+        list.issuers.push(ca.delegate(host, &key, validity));
+    }
+    if list.issuers.len() > ISSUERS_MAX {
+        return Err(Error::conflict(format!("a region can have at most {ISSUERS_MAX} issuers"))
+            .hint("remove one with `warren region issuer rm`"));
+    }
+    Ok(sign(list, ca))
+}
+
+/// Starts to remove an issuer: the hosts with its certificates get new ones. [`drop_retiring`] completes the removal.
+///
+/// # Errors
+/// The CA is being rotated, or the host is not an issuer.
+pub fn retire_issuer(trust: &Trust, ca: &Authority, host: &HostId) -> Result<Statements, Error> {
+    check_not_rotating(trust)?;
+    if issuer_keys(trust, host).next().is_none() {
+        return Err(Error::not_found(format!("host {host} is not an issuer")).hint(
+            "`warren region show` lists the issuers. A host with ca.key issues until you move that file away",
+        ));
+    }
+    let mut list = trust.authorities().clone();
+    list.retiring.extend(issuer_keys(trust, host));
+    Ok(sign(list, ca))
+}
+
+/// Starts to replace the CA: all hosts get certificates under its successor. [`drop_retiring`] completes the rotation.
+pub fn start_rotation(
+    trust: &Trust,
+    ca: &Authority,
+    successor: &Authority,
+    validity: Validity,
+) -> Statements {
+    let mut list = trust.authorities().clone();
+    list.cas.push(successor.certificate().clone());
+    for issuer in trust.without_retiring().issuers() {
+        let host = issuer.host.as_ref().filter(|_| !trust.revoked().contains_key(&issuer.key));
+        list.issuers.extend(host.map(|host| successor.delegate(host, &issuer.key, validity)));
+    }
+    sign(list, ca)
+}
+
+/// Drops the old CA and the retiring issuers. `ca` is the CA that stays; it signs all revocations again.
+pub fn drop_retiring(trust: &Trust, ca: &Authority) -> Statements {
+    let revocations = trust.revoked().values().map(|revocation| Signed::new(revocation, ca.key())).collect();
+    Statements { revocations, ..sign(trust.without_retiring().authorities().clone(), ca) }
+}
+
+fn issuer_keys<'a>(trust: &'a Trust, host: &'a HostId) -> impl Iterator<Item = VerifyingKey> + 'a {
+    trust.issuers().iter().filter(|issuer| issuer.host.as_ref() == Some(host)).map(|issuer| issuer.key)
+}
+
+fn check_not_rotating(trust: &Trust) -> Result<(), Error> {
+    if trust.authorities().is_rotating() {
+        return Err(Error::conflict("cannot change the issuers while the region rotates its CA")
+            .hint("complete the rotation with `warren region rotate`"));
+    }
+    Ok(())
+}
+
+fn sign(list: Authorities, ca: &Authority) -> Statements {
+    let list = Authorities { number: list.number + 1, ..list };
+    Statements { authorities: Some(Signed::new(&list, ca.key())), revocations: Vec::new() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,4 @@
-//! Hosts get certificates by invitation, renew them, and live with one that has expired.
+//! Invitations, renewal, expiry, issuers and the rotation of the CA, with real agents.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -25,11 +25,18 @@ fn join(lab: &Lab, host: &Host, token: &str) -> Result<(), JoinRefused> {
         runtime.block_on(request_certificate(&token, &host.name().parse().unwrap(), address, &key))
     })?;
     let region = lab.dir().join("region");
-    assert_eq!(to_pem(&admission.ca), fs::read_to_string(region.join("ca.pem")).unwrap());
+    set_cas(host, &admission.cas.iter().map(to_pem).collect::<String>());
     let certificate: String = admission.chain.iter().map(to_pem).collect();
     fs::write(region.join(format!("{}.pem", host.name())), certificate).unwrap();
     fs::write(region.join(format!("{}.key", host.name())), key.to_pem()).unwrap();
     Ok(())
+}
+
+/// Gives a host its own CA file, as on a real machine.
+fn set_cas(host: &Host, text: &str) {
+    let path = host.dir().join("ca.pem");
+    fs::write(&path, text).unwrap();
+    host.set("tls.ca", &path.display().to_string());
 }
 
 fn invite(host: &Host, more: &[&str]) -> String {
@@ -144,4 +151,146 @@ fn an_expired_host_serves_its_containers_and_returns_without_a_restart() {
         let reached = other.ask_tcp(attached.address, PORT).map_err(|e| e.to_string())?;
         want(reached == two.name(), reached)
     });
+}
+
+/// Starts hosts `a`, which has the CA's key, `b`, an issuer, and `c`, which `b` has invited.
+fn region_with_two_issuers(lab: &Lab) -> [Host; 3] {
+    let hosts = ["a", "b"].map(|name| lab.host(name));
+    let ca = fs::read_to_string(lab.dir().join("region/ca.pem")).unwrap();
+    hosts.iter().for_each(|host| set_cas(host, &ca));
+    hosts[0].make_issuer();
+    tests::lab::start(&hosts);
+    let [a, b] = hosts;
+    wait_for_status(&b, |text| text.contains("warning    only a can issue"));
+    b.warren(&["status", "--check"]).ok();
+    a.warren(&["region", "issuer", "add", "b"]).ok();
+    wait_for_status(&b, |text| !text.contains("warning"));
+    let c = admit(lab, &b, "c");
+    [&a, &b, &c].iter().for_each(|host| host.wait_hosts(3));
+    [a, b, c]
+}
+
+fn admit(lab: &Lab, issuer: &Host, name: &str) -> Host {
+    let host = lab.host(name);
+    join(lab, &host, &invite(issuer, &[])).unwrap();
+    host.start_agent();
+    host.wait_ready();
+    host
+}
+
+#[track_caller]
+fn wait_for_status(host: &Host, is_expected: impl Fn(&str) -> bool) {
+    eventually(seconds(20), "the status is as expected", || {
+        let status = host.warren(&["status"]);
+        want(status.code == 0 && is_expected(&status.stdout), status)
+    });
+}
+
+#[test]
+fn the_ca_is_rotated_under_traffic() {
+    let lab = Lab::new("rotated");
+    let hosts = region_with_two_issuers(&lab);
+    let [a, b, c] = &hosts;
+    let ((client, _), (server, attached)) = (b.web(), c.web());
+    let _echo = server.echo(PORT);
+    let to = SocketAddr::new(IpAddr::from(attached.address), PORT);
+    let flow = Flow::start(client.netns(), to, 1000, Duration::from_millis(50));
+    let key = || fs::read(a.dir().join("state/ca.key")).unwrap();
+    for _ in 0..2 {
+        let old = key();
+        a.warren(&["region", "rotate"]).ok();
+        assert_ne!(key(), old);
+    }
+    // Its certificate is from the first CA.
+    let outdated = lab.host("outdated");
+    outdated.start_agent();
+    tests::wait::pause(seconds(8));
+    for host in &hosts {
+        assert_eq!(host.warren(&["hosts", "-o", "json"]).rows().len(), 3);
+        host.warren(&["status", "--check"]).ok();
+        let events = host.warren(&["events", "-o", "json"]).rows();
+        assert!(!events.iter().any(|event| event["kind"] == "host-dead"), "{events:?}");
+    }
+    c.kill_agent();
+    c.restart_agent();
+    admit(&lab, b, "d").wait_hosts(4);
+    let longest = flow.stop().unwrap();
+    assert!(longest < seconds(2), "a block took {longest:?}");
+}
+
+#[test]
+fn a_rotation_waits_for_an_offline_host_unless_it_is_forced() {
+    let lab = Lab::new("rotation-waits");
+    let [a, b, c] = region_with_two_issuers(&lab);
+    c.kill_agent();
+    let unfinished = a.warren(&["region", "rotate", "--wait", "3"]);
+    assert!(unfinished.code != 0 && unfinished.stderr.contains("yet on c"), "{unfinished:?}");
+    wait_for_status(&b, |text| text.contains("rotation is in progress, with 1 host still to renew"));
+    a.warren(&["region", "issuer", "rm", "b"]).refused(6, &["complete the rotation"]);
+    let d = admit(&lab, &b, "d");
+    // It knows only the old CA, and all others have certificates from the new one.
+    c.restart_agent();
+    a.warren(&["region", "rotate"]).ok();
+    [&a, &b, &c, &d].iter().for_each(|host| host.wait_hosts(4));
+
+    c.kill_agent();
+    let forced = a.warren(&["region", "rotate", "--wait", "3", "--force", "-o", "json"]).json();
+    assert_eq!(forced["hosts_to_rejoin"], serde_json::json!(["c"]));
+    wait_for_status(&d, |text| text.contains("hosts      3 alive\n"));
+}
+
+#[test]
+fn the_hosts_of_a_removed_issuer_stay_in_the_region() {
+    let lab = Lab::new("issuer-removed");
+    let [a, b, c] = region_with_two_issuers(&lab);
+    assert!(b.warren(&["region", "issuer", "add", "c"]).stderr.contains("does not have the CA key"));
+    assert!(a.warren(&["region", "issuer", "rm", "c"]).stderr.contains("not an issuer"));
+    a.warren(&["region", "issuer", "rm", "b"]).ok();
+    b.warren(&["invite"]).refused(6, &["run `warren invite` on a"]);
+    c.kill_agent();
+    c.restart_agent();
+    [&a, &b, &c].iter().for_each(|host| host.wait_hosts(3));
+}
+
+#[test]
+fn revoking_an_issuer_expels_the_hosts_that_it_admitted() {
+    let lab = Lab::new("issuer-revoked");
+    let [a, _b, c] = region_with_two_issuers(&lab);
+    let revoked = a.warren(&["region", "revoke", "b", "-o", "json"]).json();
+    assert_eq!(revoked["hosts_to_rejoin"], serde_json::json!(["c"]));
+    wait_for_status(&a, |text| text.contains("hosts      1 alive\n"));
+    wait_for_status(&c, |text| text.contains("revoked b, which had issued"));
+}
+
+#[test]
+fn s42_a_host_that_was_removed_can_still_be_revoked() {
+    let lab = Lab::new("removed-revoked");
+    let [a, _b, c] = region_with_two_issuers(&lab);
+    c.kill_agent();
+    wait_for_status(&a, |text| text.contains("1 dead"));
+    a.warren(&["hosts", "rm", "c"]).ok();
+    a.warren(&["region", "revoke", "c"]).ok();
+    c.start_agent();
+    wait_for_status(&c, |text| text.contains("revoked this host"));
+}
+
+#[test]
+fn two_issuers_admit_and_revoke_hosts_during_a_partition() {
+    let lab = Lab::new("two-issuers");
+    let [a, b, c] = region_with_two_issuers(&lab);
+    let [d, e] = ["d", "e"].map(|name| lab.host(name));
+    for (near, far) in [&a, &d].into_iter().flat_map(|near| [&b, &c, &e].map(|far| (near, far))) {
+        near.ignore(far);
+        far.ignore(near);
+    }
+    for (issuer, host) in [(&a, &d), (&b, &e)] {
+        join(&lab, host, &invite(issuer, &[])).unwrap();
+        host.start_agent();
+        host.wait_ready();
+    }
+    b.warren(&["region", "revoke", "c"]).ok();
+    [&a, &b, &c, &d, &e].iter().for_each(|host| host.hear());
+    for host in [&a, &b, &d, &e] {
+        wait_for_status(host, |text| text.contains("hosts      4 alive\n"));
+    }
 }

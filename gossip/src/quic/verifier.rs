@@ -105,23 +105,26 @@ impl Presenter {
         Ok(Arc::new(Self { identity: identity.clone(), key }))
     }
 
-    fn present(&self, more: &[CertificateDer<'static>]) -> Option<Arc<CertifiedKey>> {
-        let chain = [&self.identity.certificate().chain, more].concat();
+    /// A joining host knows only the hash of a CA, and gets all CAs. Others get only the successor of the CA, which they
+    /// may not know yet.
+    fn present(&self, to_joining_host: bool) -> Option<Arc<CertifiedKey>> {
+        let trust = self.identity.trust.current();
+        let cas = trust.authorities().cas.iter().skip(usize::from(!to_joining_host));
+        let chain = self.identity.certificate().chain.iter().chain(cas).cloned().collect();
         Some(Arc::new(CertifiedKey::new(chain, self.key.clone())))
     }
 }
 
 impl ResolvesServerCert for Presenter {
-    /// A host that wants to join knows only the hash of a CA, and gets the CAs as well.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let joins = hello.alpn().is_some_and(|mut protocols| protocols.any(|name| name == JOIN_ALPN));
-        if joins { self.present(&self.identity.trust.current().authorities().cas) } else { self.present(&[]) }
+        self.present(joins)
     }
 }
 
 impl ResolvesClientCert for Presenter {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.present(&[])
+        self.present(false)
     }
 
     fn has_certs(&self) -> bool {

@@ -6,7 +6,9 @@ use crate::memory;
 use crate::own::OwnRecords;
 use crate::record::VALUE_BYTES_MAX;
 use crate::trust::Statements;
-use crate::trust::statement::{Revocation, Signed};
+use crate::trust::authority::Authority;
+use crate::trust::key::SigningKey;
+use crate::trust::statement::{Authorities, Revocation, Signed};
 
 type Records = BTreeMap<String, String>;
 
@@ -87,7 +89,33 @@ fn a_revoked_host_and_one_of_another_ca_are_not_trusted() {
 fn the_certificate_of_the_longest_names_fits_into_a_record() {
     let name = "n".repeat(63);
     let identity = memory::identity(&name.parse().unwrap(), &name.parse().unwrap());
-    let length = certificate_value(&identity).len();
+    let length = issued_by(&issuer(&identity), &identity).len();
     assert!(length <= VALUE_BYTES_MAX, "{length}");
     assert!(name.parse::<HostId>().is_ok() && format!("{name}n").parse::<HostId>().is_err());
+}
+
+fn issuer(of: &Identity) -> Authority {
+    let (ca, key) = (memory::authority(&of.region), SigningKey::generate());
+    Authority::open(ca.delegate(&of.host, &key.verifying_key(), of.certificate().validity), key).unwrap()
+}
+
+fn issued_by(issuer: &Authority, to: &Identity) -> String {
+    BASE64.encode(issuer.issue(&to.host, &to.key.verifying_key(), to.certificate().validity))
+}
+
+#[test]
+fn s40_a_known_certificate_is_rejected_once_its_issuer_is_revoked() {
+    let (mut seals, b) = (verifier(), identity("b"));
+    let (ca, issuer) = (memory::authority(&b.region), issuer(&b));
+    let first = seals.trust.current().authorities().clone();
+    let list = Authorities { number: 1, issuers: vec![issuer.certificate().clone()], ..first };
+    let mut statements = Statements { authorities: Some(Signed::new(&list, ca.key())), revocations: vec![] };
+    seals.trust.merge(&statements).unwrap();
+    let certificate = issued_by(&issuer, &identity("a"));
+    assert!(seals.is_trusted("a", &certificate));
+    let key = issuer.key().verifying_key();
+    let revocation = Revocation { region: b.region.clone(), host: b.host.clone(), key, at: 0 };
+    statements.revocations.push(Signed::new(&revocation, ca.key()));
+    seals.trust.merge(&statements).unwrap();
+    assert!(!seals.is_trusted("a", &certificate));
 }

@@ -12,6 +12,9 @@ use super::certificate::{AuthorityCertificate, MalformedCertificate, SERVER_NAME
 use super::key::{SigningKey, VerifyingKey};
 use crate::id::{HostId, Region};
 
+/// The attribute `generationQualifier` of a distinguished name (RFC 5280, appendix A.1).
+const GENERATION_QUALIFIER: [u64; 4] = [2, 5, 4, 44];
+
 /// A certificate authority: the region's CA, or an issuer.
 #[derive(Debug, Clone)]
 pub struct Authority {
@@ -68,9 +71,21 @@ impl Authority {
         self.sign(&params, key)
     }
 
-    /// Allows a host to issue certificates itself, with a key that it uses for nothing else.
+    /// Issues the intermediate certificate that makes a host an issuer.
     pub fn delegate(&self, host: &HostId, key: &VerifyingKey, validity: Validity) -> CertificateDer<'static> {
-        self.sign(&authority_params(&self.region, &format!("{host} of {}", self.region), 0, validity), key)
+        let mut params = authority_params(&self.region, &format!("{host} of {}", self.region), 0, validity);
+        // The issuer has another name under each CA. Otherwise, the certificates that it issued before a rotation would
+        // stay valid after it, including revoked ones.
+        let ca: String = self.key.verifying_key().to_string().chars().take(8).collect();
+        params.distinguished_name.push(DnType::CustomDnType(GENERATION_QUALIFIER.to_vec()), ca);
+        self.sign(&params, key)
+    }
+
+    /// Creates the CA that replaces this one. This one signs its certificate, so that a host that missed the start of
+    /// the rotation can still verify the others.
+    pub fn successor(&self, key: SigningKey, validity: Validity) -> Self {
+        let params = authority_params(&self.region, self.region.as_str(), 1, validity);
+        Self { region: self.region.clone(), certificate: self.sign(&params, &key.verifying_key()), key }
     }
 
     fn sign(&self, params: &CertificateParams, key: &VerifyingKey) -> CertificateDer<'static> {

@@ -5,6 +5,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use blake2::{Blake2b512, Digest as _};
+use ring::signature::{ED25519, UnparsedPublicKey};
 pub use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
@@ -70,7 +71,7 @@ impl CertificateHash {
     }
 }
 
-/// What a host's certificate says. Only [`Trust::verify`](super::Trust::verify) makes it true.
+/// The contents of a host's certificate. Rely on them only after [`Trust::verify`](super::Trust::verify).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostCertificate {
     /// The region.
@@ -136,6 +137,13 @@ impl HostCertificate {
 }
 
 impl AuthorityCertificate {
+    /// Whether this authority's key has signed a certificate.
+    pub(super) fn has_signed(&self, certificate: &CertificateDer<'_>) -> bool {
+        let key = UnparsedPublicKey::new(&ED25519, self.key.0);
+        parse(certificate)
+            .is_ok_and(|c| key.verify(c.tbs_certificate.as_ref(), &c.signature_value.data).is_ok())
+    }
+
     /// Reads a certificate without verifying it.
     pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<Self, MalformedCertificate> {
         let certificate = parse(certificate)?;
@@ -174,6 +182,14 @@ pub fn from_pem(text: &str) -> Result<CertificateDer<'static>, String> {
 /// What is wrong with the file.
 pub fn from_pem_file(path: &Path) -> Result<CertificateDer<'static>, String> {
     CertificateDer::from_pem_file(path).map_err(|error| error.to_string())
+}
+
+/// Reads all certificates of a PEM file.
+///
+/// # Errors
+/// What is wrong with the file.
+pub fn all_from_pem_file(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(|error| error.to_string())
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, MalformedCertificate> {

@@ -1,5 +1,6 @@
-//! What a region says about itself. Every host stores these statements and passes them on; signatures make that safe.
-//! Pure.
+//! Signed statements about a region: its authorities and its revocations. Every host stores and forwards them. Pure.
+
+use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -19,7 +20,7 @@ pub struct Signed {
     signature: Signature,
 }
 
-/// Something that a region says about itself.
+/// A statement about a region.
 pub trait Statement: Serialize + DeserializeOwned {
     /// What its signature is for.
     const PURPOSE: Purpose;
@@ -43,7 +44,7 @@ pub enum InvalidStatement {
     #[error("its signature does not match")]
     Signature,
     /// The region does not allow its signer to make it.
-    #[error("the region does not allow its signer to say this")]
+    #[error("the region does not allow its signer to make this statement")]
     Signer,
     /// The region has revoked as many keys as it may.
     #[error("{} keys are revoked, and no more are possible", super::REVOCATIONS_MAX)]
@@ -57,12 +58,29 @@ pub struct Authorities {
     pub region: Region,
     /// The list with the highest number counts.
     pub number: u64,
-    /// Certificates of the CAs.
+    /// Certificates of the CAs: one, or during a rotation the old one and its successor.
     #[serde(serialize_with = "encode", deserialize_with = "decode")]
     pub cas: Vec<CertificateDer<'static>>,
-    /// Certificates that CAs have issued to hosts that issue certificates themselves.
+    /// Intermediate certificates of the issuers.
     #[serde(serialize_with = "encode", deserialize_with = "decode")]
     pub issuers: Vec<CertificateDer<'static>>,
+    /// Issuers that are being removed. They issue nothing, and hosts replace the certificates that they have issued.
+    pub retiring: BTreeSet<VerifyingKey>,
+    /// Former issuers. The certificates that they have issued are invalid.
+    pub removed: BTreeSet<VerifyingKey>,
+}
+
+impl Authorities {
+    /// The list that a region starts with.
+    pub fn new(region: Region, cas: Vec<CertificateDer<'static>>) -> Self {
+        let (retiring, removed) = Default::default();
+        Self { region, number: 0, cas, issuers: Vec::new(), retiring, removed }
+    }
+
+    /// Whether the region is replacing its CA.
+    pub fn is_rotating(&self) -> bool {
+        self.cas.len() > 1
+    }
 }
 
 /// A host's key that is no longer valid. Signed by a CA, or by an issuer. It is never withdrawn.

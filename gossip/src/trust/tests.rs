@@ -46,7 +46,8 @@ fn issuer(ca: &Authority, name: &str) -> Authority {
 fn authorities(number: u64, cas: &[&Authority], issuers: &[&Authority], by: &Authority) -> Statements {
     let certificates = |of: &[&Authority]| of.iter().map(|a| a.certificate().clone()).collect();
     let region = "r".parse().unwrap();
-    let list = Authorities { region, number, cas: certificates(cas), issuers: certificates(issuers) };
+    let list =
+        Authorities { number, issuers: certificates(issuers), ..Authorities::new(region, certificates(cas)) };
     Statements { authorities: Some(Signed::new(&list, by.key())), ..Statements::default() }
 }
 

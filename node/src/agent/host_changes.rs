@@ -22,7 +22,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A clock that is off by more than this since the last reading was set. NTP corrects it far more slowly.
 const CLOCK_STEP_S: i64 = 2;
 
-/// Reads the facts regularly, and when the kernel reports a change. Ends with the last receiver.
+/// Reads the facts regularly, and when the underlay or the region's trust changes. Ends with the last receiver.
 pub(super) async fn watch_host<K: Kernel>(
     kernel: Arc<K>,
     clock: WallClock,
@@ -31,8 +31,10 @@ pub(super) async fn watch_host<K: Kernel>(
 ) {
     let (address, address_key) = (facts.borrow().address, facts.borrow().address_key);
     let mut steps = ClockSteps { read: (Instant::now(), (clock)()), sum_s: 0 };
+    let mut trust = certificates.as_ref().map(|of| of.identity.trust.subscribe());
     loop {
         tokio::select! {
+            Some(()) = async { trust.as_mut()?.changed().await.ok() } => {}
             () = kernel.underlay_changed() => {}
             () = sleep(INTERVAL) => {}
             () = facts.closed() => return,

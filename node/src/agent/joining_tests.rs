@@ -144,7 +144,7 @@ async fn join(token: &Token, name: &str, key: &SigningKey) -> Result<Admission, 
 
 /// What a new host has from its admission.
 fn identity(admission: Admission, key: SigningKey) -> Identity {
-    let trust = TrustStore::new(Trust::new(vec![admission.ca]).unwrap());
+    let trust = TrustStore::new(Trust::new(admission.cas).unwrap());
     Identity::new(admission.chain, key, trust).unwrap()
 }
 

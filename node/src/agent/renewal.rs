@@ -5,7 +5,7 @@ use std::time::Duration;
 use gossip::unix_s;
 use netplumb::kernel::Kernel;
 use rand::seq::SliceRandom as _;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::Handle;
 use super::command::Command;
@@ -13,26 +13,31 @@ use super::host_requests::CertificateRequest;
 use crate::certificates::Certificates;
 use crate::store::Store;
 
-/// Longest time between two looks at the clock, which may be set.
+/// Longest time between two checks, in seconds. The clock may jump meanwhile.
 const PAUSE_S: i64 = 60;
-/// A failed renewal is tried again after this part of the certificate's remaining time.
+/// A failed renewal is retried within this fraction of the certificate's remaining lifetime.
 const RETRY_PART: i64 = 20;
 
-/// Renews the certificate whenever two thirds of its time are over. Never returns.
+/// Renews the certificate after two thirds of its lifetime, or when the region retires its authority. Never returns.
 pub(super) async fn renew_certificate<K: Kernel, S: Store>(certificates: Certificates, agent: Handle<K, S>) {
+    let mut trust = certificates.identity.trust.subscribe();
+    let mut attempts = 0;
     loop {
         let (validity, now) = (certificates.identity.certificate().validity, unix_s());
         let mut pause = validity.renewal() - now;
-        if pause <= 0 {
+        if pause <= 0 || certificates.is_retiring() {
             let renewed = renew(&certificates, &agent).await;
             match &renewed {
-                Ok(()) => tracing::info!("the certificate is renewed"),
+                Ok(()) => tracing::info!("renewed the certificate"),
                 Err(error) => tracing::warn!("cannot renew the certificate, will retry: {error}"),
             }
             certificates.set_renewal_error(renewed.err());
-            pause = (validity.to - now) / RETRY_PART;
+            attempts += 1;
+            pause = ((validity.to - now) / RETRY_PART).min(attempts);
+        } else {
+            attempts = 0;
         }
-        sleep(Duration::from_secs(pause.clamp(1, PAUSE_S).cast_unsigned())).await;
+        _ = timeout(Duration::from_secs(pause.clamp(1, PAUSE_S).cast_unsigned()), trust.changed()).await;
     }
 }
 

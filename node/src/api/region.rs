@@ -1,11 +1,13 @@
 //! `/v1/region`: who belongs to the region, who may issue certificates, and which hosts were revoked.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use axum::Json;
 use axum::extract::State;
 use gossip::id::HostId;
-use gossip::trust::certificate::{AuthorityCertificate, CertificateDer, HostCertificate, from_pem, to_pem};
+use gossip::trust::certificate::{HostCertificate, from_pem, to_pem};
+use gossip::trust::key::VerifyingKey;
 use gossip::trust::{Statements, Trust};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,8 +15,10 @@ use serde::{Deserialize, Serialize};
 use super::ApiState;
 use super::input::Body;
 use crate::error::Error;
-use crate::region::HostCertificates;
+use crate::region::{HostCertificates, hosts_losing_trust};
 use crate::schema;
+use crate::state::AgentState;
+use crate::text::count;
 
 /// A region's certificates and revocations, as the agent that responds knows them.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -24,13 +28,22 @@ pub struct RegionDetail {
     /// The host of the agent that responds.
     #[schemars(with = "schema::HostId")]
     pub host: HostId,
-    /// The state directory of that agent. If the host issues certificates, the key for them is there.
+    /// The state directory of that agent. The CA's key may be there.
     #[schemars(with = "String")]
     pub state_dir: PathBuf,
+    /// The file with the private key of that agent's host. An issuer signs with it.
+    #[schemars(with = "String")]
+    pub key_file: PathBuf,
     /// The region's certificate authorities (CAs), and the hosts that issue certificates for them.
     pub authorities: Vec<AuthorityRow>,
     /// The hosts' certificates.
     pub certificates: Vec<CertificateRow>,
+    /// The public key of each host in base64. Includes removed hosts, and absent ones that this agent has admitted.
+    #[schemars(with = "BTreeMap<String, String>")]
+    pub keys: BTreeMap<HostId, VerifyingKey>,
+    /// Hosts that need a new certificate before the region can drop its retiring authorities.
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub awaiting_renewal: Vec<HostId>,
     /// Hosts that the region does not trust any more.
     pub revocations: Vec<RevocationRow>,
     /// The signed form of authorities and revocations.
@@ -44,6 +57,8 @@ pub struct AuthorityRow {
     /// The host; null for the region's CA.
     #[schemars(with = "Option<schema::HostId>")]
     pub host: Option<HostId>,
+    /// Whether the region is replacing or removing it.
+    pub retiring: bool,
     /// When its certificate expires, in seconds since 1970.
     pub expires: i64,
     /// Its certificate in PEM form.
@@ -91,6 +106,17 @@ impl RegionDetail {
         trust.restored(&self.statements).map_err(|error| unreadable(&error))
     }
 
+    /// The public key of a host.
+    ///
+    /// # Errors
+    /// The agent does not know the host.
+    pub fn key(&self, host: &HostId) -> Result<VerifyingKey, Error> {
+        self.keys.get(host).copied().ok_or_else(|| {
+            Error::not_found(format!("the region has no host {host}"))
+                .hint("`warren region show` lists its hosts")
+        })
+    }
+
     /// The hosts' certificates.
     pub fn certificates(&self) -> HostCertificates {
         let certificates = self.certificates.iter();
@@ -98,15 +124,81 @@ impl RegionDetail {
     }
 }
 
-fn authorities<'a>(
-    certificates: &'a [CertificateDer<'static>],
-    read: &'a [AuthorityCertificate],
-) -> impl Iterator<Item = AuthorityRow> + 'a {
-    certificates.iter().zip(read).map(|(certificate, read)| AuthorityRow {
+fn authorities(trust: &Trust) -> Vec<AuthorityRow> {
+    let certificates = |trust: &Trust| [&trust.authorities().cas[..], &trust.authorities().issuers].concat();
+    let remaining = certificates(&trust.without_retiring());
+    let all = certificates(trust).into_iter().zip(trust.cas().iter().chain(trust.issuers()));
+    let valid = all.filter(|(_, read)| !trust.revoked().contains_key(&read.key));
+    let rows = valid.map(|(certificate, read)| AuthorityRow {
         host: read.host.clone(),
+        retiring: !remaining.contains(&certificate),
         expires: read.validity.to,
-        certificate: to_pem(certificate),
-    })
+        certificate: to_pem(&certificate),
+    });
+    rows.collect()
+}
+
+fn host_certificates<K, S>(api: &ApiState<K, S>, state: &AgentState) -> HostCertificates {
+    let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
+    let own = (api.identity.host.clone(), api.identity.certificate().chain[0].clone());
+    published.chain([own]).collect()
+}
+
+/// A stolen host is usually offline, so `warren region revoke` also needs the keys of hosts that have left the view.
+fn keys(
+    state: &AgentState,
+    trust: &Trust,
+    certificates: &HostCertificates,
+) -> BTreeMap<HostId, VerifyingKey> {
+    let admitted = state.journal.invitations().owners().iter().map(|(host, key)| (host, *key));
+    let issuers = trust.issuers().iter().filter_map(|issuer| Some((issuer.host.as_ref()?, issuer.key)));
+    let removed =
+        state.view.removed_hosts.iter().filter_map(|(host, of)| Some((host, of.seal.as_ref()?.key()?)));
+    let present =
+        certificates.iter().filter_map(|(host, of)| Some((host, HostCertificate::read(of).ok()?.key)));
+    let all = admitted.chain(issuers).chain(removed).chain(present);
+    all.filter(|(_, key)| !trust.revoked().contains_key(key)).map(|(host, key)| (host.clone(), key)).collect()
+}
+
+fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertificates) -> Vec<HostId> {
+    let after = trust.without_retiring();
+    if after.authorities() == trust.authorities() {
+        return Vec::new();
+    }
+    let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
+    // A host leaves the view after a day offline, long before its certificate expires.
+    let known = keys(state, trust, certificates).into_keys();
+    hosts.extend(
+        known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),
+    );
+    hosts
+}
+
+/// What an operator should do about the region's authorities, although nothing is broken yet.
+pub(super) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
+    let trust = api.identity.trust.current();
+    let progress = |what: String, command: String| {
+        let waiting = awaiting_renewal(state, &trust, &host_certificates(api, state)).len();
+        format!("{what}, with {} still to renew; complete it with `{command}`", count(waiting, "host"))
+    };
+    if trust.authorities().is_rotating() {
+        return vec![progress("a CA rotation is in progress".into(), "warren region rotate".into())];
+    }
+    let retiring = trust.issuers().iter().filter(|issuer| trust.authorities().retiring.contains(&issuer.key));
+    let removals = retiring.filter_map(|issuer| issuer.host.as_ref()).map(|host| {
+        progress(
+            format!("the removal of issuer {host} is in progress"),
+            format!("warren region issuer rm {host}"),
+        )
+    });
+    let mut warnings: Vec<String> = removals.collect();
+    let issuers: Vec<_> = state.view.remaining_hosts().filter(|(_, host)| host.records.host.issues).collect();
+    if let ([(only, _)], 2..) = (&issuers[..], state.view.remaining_hosts().count()) {
+        warnings.push(format!(
+            "only {only} can issue and renew certificates; add a second issuer with `warren region issuer add HOST`"
+        ));
+    }
+    warnings
 }
 
 pub(super) async fn inspect<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<RegionDetail> {
@@ -114,12 +206,11 @@ pub(super) async fn inspect<K, S: Clone>(State(api): State<ApiState<K, S>>) -> J
 }
 
 fn detail<K, S: Clone>(api: &ApiState<K, S>) -> RegionDetail {
-    let (trust, view) = (api.identity.trust.current(), api.state.borrow().view.clone());
-    let list = trust.authorities();
-    let certificates = view.hosts.iter().filter_map(|(host, known)| {
-        let certificate = known.certificate()?;
-        let expires = HostCertificate::read(&certificate).ok()?.validity.to;
-        Some(CertificateRow { host: host.clone(), expires, certificate: to_pem(&certificate) })
+    let (trust, state) = (api.identity.trust.current(), api.state.borrow().clone());
+    let certificates = host_certificates(api, &state);
+    let rows = certificates.iter().filter_map(|(host, certificate)| {
+        let expires = HostCertificate::read(certificate).ok()?.validity.to;
+        Some(CertificateRow { host: host.clone(), expires, certificate: to_pem(certificate) })
     });
     let revocations = trust.revoked().values();
     let revocations = revocations.map(|revocation| RevocationRow {
@@ -131,10 +222,11 @@ fn detail<K, S: Clone>(api: &ApiState<K, S>) -> RegionDetail {
         region: api.config.region.to_string(),
         host: api.config.host.clone(),
         state_dir: api.config.state_dir.clone(),
-        authorities: authorities(&list.cas, trust.cas())
-            .chain(authorities(&list.issuers, trust.issuers()))
-            .collect(),
-        certificates: certificates.collect(),
+        authorities: authorities(&trust),
+        key_file: api.config.tls.key.clone(),
+        certificates: rows.collect(),
+        keys: keys(&state, &trust, &certificates),
+        awaiting_renewal: awaiting_renewal(&state, &trust, &certificates),
         revocations: revocations.collect(),
         statements: trust.statements(),
     }

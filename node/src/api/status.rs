@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::input::Query;
-use super::{ApiState, problems};
+use super::{ApiState, problems, region};
 use crate::allocation::Ledger;
 use crate::allocation::ledger::AddressCounts;
 use crate::error::Error;
@@ -40,6 +40,8 @@ pub struct Status {
     pub draining: bool,
     /// What is wrong, and what to do about it.
     pub problems: Vec<String>,
+    /// What needs attention, although nothing is broken yet.
+    pub warnings: Vec<String>,
     /// Number of hosts by liveness.
     pub hosts: BTreeMap<String, usize>,
     /// Number of networks in the region.
@@ -185,6 +187,7 @@ pub(super) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
         ready: problems::not_ready(&state, &api.config).is_none(),
         draining: state.journal.draining(),
         problems: problems::all(api, &state, &ledger),
+        warnings: region::warnings(api, &state),
         hosts,
         networks: ledger.networks.len(),
         members: state.journal.live().count(),

@@ -9,14 +9,15 @@ use std::time::Duration;
 use gossip::id::{HostId, Region};
 use gossip::trust::Trust;
 use gossip::trust::authority::Authority;
-use gossip::trust::certificate::{Validity, from_pem_file, to_pem};
+use gossip::trust::certificate::{Validity, all_from_pem_file, from_pem_file, to_pem};
 use gossip::trust::key::SigningKey;
 
+use crate::certificates;
 use crate::error::Error;
 use crate::store::write_whole;
 
 /// How long the CA certificate of a region is valid: ten years.
-const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
+pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// Creates a region's CA: `ca.pem` and `ca.key` in a directory. Uses the key if there is one without a certificate.
 /// Returns when it expires, in seconds since 1970.
@@ -28,8 +29,9 @@ pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
     let (certificate, key) = (dir.join("ca.pem"), dir.join("ca.key"));
     if certificate.exists() {
         // Never replaced: hosts with certificates of different CAs reject each other.
-        return Err(Error::conflict(format!("{} exists already", certificate.display()))
-            .hint("a region's CA cannot be replaced: use another directory for another region"));
+        return Err(Error::conflict(format!("{} exists already", certificate.display())).hint(
+            "use another directory for another region, or replace this CA with `warren region rotate`",
+        ));
     }
     let validity = valid_for(CA_LIFETIME);
     let ca = Authority::create(region, key_at(&key)?, validity);
@@ -52,7 +54,7 @@ pub fn region_of(ca: &Path) -> Option<Region> {
     Some(trust.region().clone())
 }
 
-/// Opens the CA in a directory.
+/// Opens the newest CA in a directory.
 ///
 /// # Errors
 /// One of its files is missing or damaged.
@@ -62,9 +64,10 @@ pub fn open_ca(dir: &Path) -> Result<Authority, Error> {
         Error::failed(format!("cannot use {}: {error}", path.display()))
             .hint("create the region first: `warren region init --region NAME --dir DIR`")
     };
-    let certificate = from_pem_file(&certificate_path).map_err(|e| unusable(&certificate_path, e))?;
-    let key = SigningKey::from_pem_file(&key_path).map_err(|e| unusable(&key_path, e))?;
-    Authority::open(certificate, key).map_err(|e| unusable(&certificate_path, e.to_string()))
+    let cas = all_from_pem_file(&certificate_path).map_err(|e| unusable(&certificate_path, e))?;
+    let trust = Trust::new(cas).map_err(|e| unusable(&certificate_path, e.to_string()))?;
+    certificates::authority(dir, None, &trust)?
+        .ok_or_else(|| unusable(&key_path, "it is missing, or belongs to another CA".to_owned()))
 }
 
 /// Issues a host's certificate for a key. Returns when it expires, in seconds since 1970.
@@ -83,14 +86,6 @@ pub fn issue(
     let certificate = ca.issue(host, &key.verifying_key(), validity);
     write(path, &to_pem(&certificate), 0o644, replace)?;
     Ok(validity.to)
-}
-
-/// Writes certificates in PEM form, and replaces those in the file.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn save(path: &Path, certificates: &str) -> Result<(), Error> {
-    write(path, certificates, 0o644, true)
 }
 
 /// The key in a file. Creates it if it is missing.
@@ -115,7 +110,8 @@ pub fn new_key(path: &Path) -> Result<SigningKey, Error> {
     Ok(key)
 }
 
-fn valid_for(lifetime: Duration) -> Validity {
+/// The validity of a certificate that is issued now.
+pub fn valid_for(lifetime: Duration) -> Validity {
     Validity::after(gossip::unix_s(), lifetime.as_secs().cast_signed())
 }
 

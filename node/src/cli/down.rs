@@ -10,6 +10,7 @@ use super::log::LogArgs;
 use super::output::Output;
 use super::reset::{self, gone};
 use super::up::{ConfigDocument, InstalledFiles, Membership, Progress, require_root, systemd};
+use crate::certificates::{CA_KEY, NEXT_CA_KEY};
 use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR, Tls};
 use crate::error::Error;
 use crate::text::count;
@@ -68,7 +69,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
 fn losses(config: &Config, Membership { members, other_hosts, .. }: &Membership) -> Vec<String> {
     let members = (*members > 0)
         .then(|| format!("{} would be cut off from private networks", count(*members, "container")));
-    let has_key = *other_hosts > 0 && config.state_dir.join("ca.key").exists();
+    let has_key = *other_hosts > 0 && config.state_dir.join(CA_KEY).exists();
     let key = has_key.then(|| {
         "the key of the region's CA would be deleted, and no host could join the region any more".to_owned()
     });
@@ -96,7 +97,7 @@ fn confirm(losses: &[String]) -> Result<(), Error> {
 fn remove_state(config: &Config) -> Result<(), Error> {
     let dir = &config.state_dir;
     let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);
-    for file in [ca, dir.join("ca.key"), cert, key] {
+    for file in [ca, dir.join(CA_KEY), dir.join(NEXT_CA_KEY), cert, key] {
         gone(fs::remove_file(&file))
             .map_err(|e| Error::failed(format!("cannot remove {}: {e}", file.display())))?;
     }

@@ -1,5 +1,6 @@
 //! `warren region`: issues the certificates of a region and its hosts, and revokes them.
 
+mod authorities;
 mod revoke;
 mod show;
 mod signing;
@@ -29,6 +30,11 @@ pub enum RegionCommand {
     Issue(Issue),
     /// Expel a host from the region for good
     Revoke(revoke::RevokeArgs),
+    /// Choose the hosts that issue and renew certificates
+    #[command(subcommand)]
+    Issuer(authorities::IssuerCommand),
+    /// Replace the region's CA, and renew all certificates
+    Rotate(authorities::RotateArgs),
     /// Show the region's certificates and revocations
     Show,
 }
@@ -72,6 +78,8 @@ pub fn run(client: &Client, command: RegionCommand, out: &Output) -> Result<Exit
         RegionCommand::Init(args) => init(&args)?,
         RegionCommand::Issue(args) => issue(&args)?,
         RegionCommand::Revoke(args) => return revoke::run(client, &args, out),
+        RegionCommand::Issuer(command) => return authorities::change_issuers(client, &command, out),
+        RegionCommand::Rotate(args) => return authorities::rotate(client, &args, out),
         RegionCommand::Show => return show::run(client, out),
     };
     out.one(&written, &written.certificate.display().to_string(), || {
@@ -87,8 +95,12 @@ fn init(args: &Init) -> Result<Written, Error> {
 }
 
 fn issue(args: &Issue) -> Result<Written, Error> {
-    if args.host.as_str() == "ca" {
-        return Err(Error::invalid("a host named ca would have the files of the CA").hint("use another name"));
+    if matches!(args.host.as_str(), "ca" | "ca-next") {
+        return Err(Error::invalid(format!(
+            "a host named {} would overwrite the files of the CA",
+            args.host
+        ))
+        .hint("use another name"));
     }
     let ca = certificate::open_ca(&args.dir)?;
     let [path, key_path] = ["pem", "key"].map(|end| args.dir.join(format!("{}.{end}", args.host)));

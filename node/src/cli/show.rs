@@ -164,5 +164,6 @@ fn text(status: &Status) -> Vec<String> {
         format!("addresses  {network}: {}", addresses_of(claims))
     }));
     lines.extend(status.problems.iter().map(|problem| format!("problem    {problem}")));
+    lines.extend(status.warnings.iter().map(|warning| format!("warning    {warning}")));
     lines
 }

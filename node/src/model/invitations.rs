@@ -52,6 +52,11 @@ impl Invitations {
         self.names.get(host)
     }
 
+    /// The hosts that this one has issued certificates to, with their keys.
+    pub fn owners(&self) -> &BTreeMap<HostId, VerifyingKey> {
+        &self.names
+    }
+
     /// Releases the name of a host that has left the region by itself.
     pub fn remove_owner(&mut self, host: &HostId) {
         self.names.remove(host);

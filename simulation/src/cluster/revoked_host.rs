@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use gossip::memory;
-use node::region::{HostCertificates, HostRevocation};
 use tokio::time::Instant;
 
 use super::{Cluster, EndReason, HostState, running_agent};
@@ -15,12 +14,11 @@ impl Cluster {
         let (id, now_ns) = (self.hosts[host].id.clone(), (self.hosts[by].clock.wall())());
         let revoking = running_agent(&mut self.hosts, by)?;
         let view = revoking.agent.state.borrow().view.clone();
-        let known = view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
-        let (trust, certificates) = (revoking.identity.trust.clone(), known.collect::<HostCertificates>());
+        let key = view.hosts.get(&id).and_then(|host| host.records.seal.as_ref()?.key());
+        let (trust, key) = (revoking.identity.trust.clone(), key.context("the host is unknown")?);
         let now = Duration::from_nanos(now_ns).as_secs().cast_signed();
         let authority = memory::authority(&self.region);
-        let HostRevocation { statements, .. } =
-            node::region::revoke(&trust.current(), &certificates, &authority, &id, now)?;
+        let statements = node::region::revoke(&trust.current(), &authority, &id, key, now)?;
         self.trace.add(format_args!("{} is revoked", self.hosts[host].label()));
         let revoked = self.hosts[host].agent.take();
         self.model.agent_ended(host);

@@ -10,7 +10,7 @@ use crate::api::RegionDetail;
 use crate::cli::output::Output;
 use crate::client::Client;
 use crate::error::Error;
-use crate::region::{HostRevocation, revoke};
+use crate::region::{hosts_losing_trust, revoke};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -40,9 +40,11 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
     }
     let trust = region.trust()?;
     let authority = args.signing.authority(&region, &trust)?;
-    let HostRevocation { statements, hosts_to_rejoin } =
-        revoke(&trust, &region.certificates(), &authority, host, gossip::unix_s())?;
-    signing::publish(client, &statements)?;
+    let now = gossip::unix_s();
+    let after =
+        signing::publish(client, &revoke(&trust, &authority, host, region.key(host)?, now)?)?.trust()?;
+    let mut hosts_to_rejoin = hosts_losing_trust(&trust, &after, &region.certificates(), now);
+    hosts_to_rejoin.retain(|other| other != host);
     let revoked = Revoked { revoked: host, hosts_to_rejoin: &hosts_to_rejoin };
     out.one(&revoked, host.as_str(), || {
         let others = hosts_to_rejoin

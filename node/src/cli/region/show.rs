@@ -19,10 +19,20 @@ pub fn run(client: &Client, out: &Output) -> Result<ExitCode, Error> {
 fn text(region: &RegionDetail) -> Vec<String> {
     let authorities = region.authorities.iter().map(|authority| {
         let who = authority.host.as_ref().map_or_else(|| "CA".to_owned(), |host| format!("issuer {host}"));
-        vec![who, date(authority.expires)]
+        vec![who, date(authority.expires), if authority.retiring { "retiring" } else { "valid" }.to_owned()]
     });
-    let hosts = region.certificates.iter().map(|row| vec![format!("host {}", row.host), date(row.expires)]);
-    let mut lines = columns(&["CERTIFICATE", "EXPIRES"], &authorities.chain(hosts).collect::<Vec<_>>());
+    let hosts = region.keys.keys().map(|host| {
+        let expires = region.certificates.iter().find(|row| row.host == *host).map(|row| row.expires);
+        let state = match expires {
+            _ if region.awaiting_renewal.contains(host) => "awaiting renewal",
+            None => "absent",
+            Some(at) if at < gossip::unix_s() => "expired",
+            Some(_) => "valid",
+        };
+        vec![format!("host {host}"), expires.map_or_else(|| "-".to_owned(), date), state.to_owned()]
+    });
+    let mut lines =
+        columns(&["CERTIFICATE", "EXPIRES", "STATE"], &authorities.chain(hosts).collect::<Vec<_>>());
     if !region.revocations.is_empty() {
         let rows: Vec<Vec<String>> = region
             .revocations

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use gossip::trust::authority::Authority;
+use gossip::trust::key::SigningKey;
 use gossip::trust::{Statements, Trust};
 
 use crate::api::{RegionDetail, SignedStatements};
@@ -15,16 +16,30 @@ const BATCH: usize = 100;
 
 #[derive(Debug, clap::Args)]
 pub struct SigningArgs {
-    /// Directory with ca.key or issuer.key [default: the agent's state directory]
+    /// Directory with ca.key [default: the agent's state directory]
     #[arg(long)]
     dir: Option<PathBuf>,
 }
 
 impl SigningArgs {
-    /// The CA or the issuer whose key is in the directory.
+    /// The directory with the CA's files.
+    pub fn dir<'a>(&'a self, region: &'a RegionDetail) -> &'a Path {
+        self.dir.as_deref().unwrap_or(&region.state_dir)
+    }
+
+    /// The region's newest CA.
+    pub fn ca(&self, region: &RegionDetail, trust: &Trust) -> Result<Authority, Error> {
+        let dir = self.dir(region);
+        certificates::authority(dir, None, trust)?.ok_or_else(|| {
+            Error::permission_denied(format!("{} does not have the CA key of region {}", dir.display(), region.region))
+                .hint("run the command on the region's first host, or use `--dir` with the directory that has ca.key")
+        })
+    }
+
+    /// The CA if its key is in the directory, or else this host if it is an issuer.
     pub fn authority(&self, region: &RegionDetail, trust: &Trust) -> Result<Authority, Error> {
-        let dir: &Path = self.dir.as_deref().unwrap_or(&region.state_dir);
-        certificates::authority(dir, trust)?.ok_or_else(|| {
+        let (dir, host_key) = (self.dir(region), SigningKey::from_pem_file(&region.key_file).ok());
+        certificates::authority(dir, host_key.as_ref(), trust)?.ok_or_else(|| {
             let issuers: Vec<&str> =
                 region.authorities.iter().filter_map(|issuer| Some(issuer.host.as_ref()?.as_str())).collect();
             let elsewhere = match issuers[..] {
@@ -38,13 +53,13 @@ impl SigningArgs {
     }
 }
 
-/// Gives statements to the agent, which passes them on to the other hosts.
-pub fn publish(client: &Client, statements: &Statements) -> Result<(), Error> {
+/// Gives statements to the agent, which passes them on to the other hosts. Returns the region after the change.
+pub fn publish(client: &Client, statements: &Statements) -> Result<RegionDetail, Error> {
     let batches = statements.revocations.chunks(BATCH).map(<[_]>::to_vec);
     let batches = batches.chain(statements.revocations.is_empty().then(Vec::new));
     for revocations in batches {
         let batch = Statements { revocations, ..statements.clone() };
         client.post::<RegionDetail>("/v1/region/statements", &SignedStatements(batch))?;
     }
-    Ok(())
+    client.get("/v1/region")
 }

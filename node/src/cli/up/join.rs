@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use gossip::invitation::{Admission, JoinRefused, Token, request_certificate};
-use gossip::trust::certificate::{from_pem_file, to_pem};
+use gossip::trust::certificate::all_from_pem_file;
 use gossip::trust::key::SigningKey;
 use tokio::time::timeout;
 
@@ -51,9 +51,9 @@ pub fn join(
         let message = "/etc/warren/agent.toml names this host's certificate in the section [tls]";
         return Err(Error::conflict(message).hint("remove that section to join with a token"));
     }
-    let ca = from_pem_file(&config.tls.ca).ok();
-    let is_moving = ca.as_ref().is_some_and(|ca| !token.names(ca));
-    if ca.is_some() && !is_moving && certificates::load_valid(config).is_ok() {
+    let cas = all_from_pem_file(&config.tls.ca).unwrap_or_default();
+    let is_moving = !cas.is_empty() && !cas.iter().any(|ca| token.names(ca));
+    if !cas.is_empty() && !is_moving && certificates::load_valid(config).is_ok() {
         return Ok(false);
     }
     let old = Membership::read(config)?;
@@ -79,8 +79,8 @@ pub fn join(
         forget_region(&config.state_dir).map_err(failed)?;
     }
     *config = settings.check(&address::find)?;
-    certificate::save(&config.tls.ca, &to_pem(&admission.ca))?;
-    certificate::save(&config.tls.cert, &admission.chain.iter().map(to_pem).collect::<String>())?;
+    certificates::save(&config.tls.ca, &admission.cas)?;
+    certificates::save(&config.tls.cert, &admission.chain)?;
     Ok(true)
 }
 

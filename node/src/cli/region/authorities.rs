@@ -1,0 +1,175 @@
+//! `warren region issuer` and `warren region rotate`.
+//!
+//! Removing an issuer and replacing the CA take the same steps: mark the authority as retiring, wait until the agents
+//! have renewed their certificates, and drop it. Running a command again continues where it stopped.
+
+use std::fs;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use gossip::id::HostId;
+use gossip::trust::Trust;
+use gossip::trust::key::SigningKey;
+use serde::Serialize;
+
+use super::signing::{SigningArgs, publish};
+use crate::api::{RegionDetail, Status};
+use crate::certificates::{self, CA_KEY, NEXT_CA_KEY};
+use crate::cli::certificate::{CA_LIFETIME, key_at, valid_for};
+use crate::cli::output::Output;
+use crate::cli::pause;
+use crate::cli::up::Progress;
+use crate::client::Client;
+use crate::error::Error;
+use crate::region::{add_issuer, drop_retiring, retire_issuer, start_rotation};
+use crate::text::count;
+
+/// Time between two checks of the renewals.
+const POLL: Duration = Duration::from_millis(500);
+/// Time for the last new certificate to reach all hosts. They remove a host whose certificate they cannot verify.
+const SPREAD: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Subcommand)]
+pub enum IssuerCommand {
+    /// Let a host invite hosts, renew their certificates and revoke them
+    Add {
+        /// The host, as `warren region show` lists it
+        host: HostId,
+        #[command(flatten)]
+        signing: SigningArgs,
+    },
+    /// Replace the certificates that a host has issued, and stop it from issuing
+    Rm {
+        /// The issuer; it stays in the region
+        host: HostId,
+        #[command(flatten)]
+        retire: RetireArgs,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    long_about = "Replace the region's CA. Adds a new CA, waits until every host has a certificate from it, and \
+                        then drops the old one. Connections between containers continue. If some hosts are offline, \
+                        both CAs stay valid: run the command again when the hosts are back."
+)]
+pub struct RotateArgs {
+    #[command(flatten)]
+    retire: RetireArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RetireArgs {
+    #[command(flatten)]
+    signing: SigningArgs,
+    /// How long to wait for hosts to renew their certificates
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    wait: u64,
+    /// After the wait, finish without the hosts that have not renewed; they must join again
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Serialize)]
+struct AuthoritiesChanged {
+    hosts_to_rejoin: Vec<HostId>,
+}
+
+pub fn change_issuers(client: &Client, command: &IssuerCommand, out: &Output) -> Result<ExitCode, Error> {
+    let region = current_region(client)?;
+    let trust = region.trust()?;
+    match command {
+        IssuerCommand::Add { host, signing } => {
+            let ca = signing.ca(&region, &trust)?;
+            publish(client, &add_issuer(&trust, &ca, host, region.key(host)?, valid_for(CA_LIFETIME))?)?;
+            Ok(report(out, &format!("{host} can issue certificates"), Vec::new()))
+        }
+        IssuerCommand::Rm { host, retire } => {
+            publish(client, &retire_issuer(&trust, &retire.signing.ca(&region, &trust)?, host)?)?;
+            let left_behind = complete(client, retire)?;
+            Ok(report(out, &format!("{host} is no longer an issuer"), left_behind))
+        }
+    }
+}
+
+pub fn rotate(client: &Client, RotateArgs { retire }: &RotateArgs, out: &Output) -> Result<ExitCode, Error> {
+    let region = current_region(client)?;
+    let (trust, dir) = (region.trust()?, retire.signing.dir(&region));
+    let ca = retire.signing.ca(&region, &trust)?;
+    update_files(dir, &trust)?;
+    if !trust.authorities().is_rotating() {
+        let validity = valid_for(CA_LIFETIME);
+        let successor = ca.successor(key_at(&dir.join(NEXT_CA_KEY))?, validity);
+        update_files(dir, &publish(client, &start_rotation(&trust, &ca, &successor, validity))?.trust()?)?;
+    }
+    let left_behind = complete(client, retire)?;
+    let done = format!("region {} has a new CA; back up {}", region.region, dir.join(CA_KEY).display());
+    Ok(report(out, &done, left_behind))
+}
+
+/// The region, unless the agent's knowledge of it may be outdated.
+fn current_region(client: &Client) -> Result<RegionDetail, Error> {
+    if !client.get::<Status>("/v1/status")?.ready {
+        return Err(Error::unavailable("the agent is not ready, so it may not know all hosts")
+            .hint("`warren status` shows why"));
+    }
+    client.get("/v1/region")
+}
+
+/// Waits for the renewals and drops the retiring authorities. Returns the hosts that `--force` has left behind.
+fn complete(client: &Client, args: &RetireArgs) -> Result<Vec<HostId>, Error> {
+    let mut progress = Progress::new();
+    while progress.elapsed() < Duration::from_secs(args.wait) {
+        match current_region(client)?.awaiting_renewal.len() {
+            0 => break,
+            waiting => progress.waits_for(&format!("waiting for {} to renew", count(waiting, "host"))),
+        }
+        pause(POLL);
+    }
+    pause(SPREAD);
+    let region = current_region(client)?;
+    let waiting: Vec<&str> = region.awaiting_renewal.iter().map(HostId::as_str).collect();
+    let unfinished =
+        Error::timeout(format!("not finished: no new certificate yet on {}", waiting.join(", ")));
+    if region.awaiting_renewal.contains(&region.host) {
+        return Err(unfinished.hint(
+            "start the agent of an issuer, or issue the certificates with `warren region issue --force`; then run this \
+             command again",
+        ));
+    }
+    if !waiting.is_empty() && !args.force {
+        return Err(unfinished.hint(
+            "the old certificates stay valid. Run this command again when these hosts are online, or add --force to \
+             leave them behind",
+        ));
+    }
+    let trust = region.trust()?;
+    let after = publish(client, &drop_retiring(&trust, &args.signing.ca(&region, &trust)?))?;
+    update_files(args.signing.dir(&region), &after.trust()?)?;
+    Ok(region.awaiting_renewal)
+}
+
+/// Writes the region's CAs to `ca.pem`. Once the successor is the only one, its key replaces `ca.key`.
+fn update_files(dir: &Path, trust: &Trust) -> Result<(), Error> {
+    certificates::save(&dir.join("ca.pem"), &trust.authorities().cas)?;
+    let next = dir.join(NEXT_CA_KEY);
+    let is_listed = SigningKey::from_pem_file(&next).is_ok_and(|key| trust.is_ca(&key.verifying_key()));
+    if is_listed && !trust.authorities().is_rotating() {
+        fs::rename(&next, dir.join(CA_KEY)).map_err(|error| {
+            Error::failed(format!("cannot rename {} to {CA_KEY}: {error}", next.display()))
+        })?;
+    }
+    Ok(())
+}
+
+fn report(out: &Output, done: &str, hosts_to_rejoin: Vec<HostId>) -> ExitCode {
+    let changed = AuthoritiesChanged { hosts_to_rejoin };
+    out.one(&changed, done, || {
+        let advice = |host| {
+            format!("{host} must join again: run `warren down` there, and `warren up` with a new token")
+        };
+        [done.to_owned()].into_iter().chain(changed.hosts_to_rejoin.iter().map(advice)).collect()
+    });
+    ExitCode::SUCCESS
+}
