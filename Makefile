@@ -1,4 +1,4 @@
-# What people and CI run. `make help` lists it.
+# Targets for developers and CI. `make help` lists them.
 SHELL := /bin/bash
 CARGO ?= cargo
 ROOT  := $(if $(filter 0,$(shell id -u)),,sudo -E)
@@ -24,11 +24,11 @@ test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@rm -f target/left-out
 	@echo "== 1 of 3: unit tests"
 	@$(MAKE) --no-print-directory unit
-	@echo "== 2 of 3: 200 simulated regions, each with a history of faults"
+	@echo "== 2 of 3: 200 simulated regions, each with injected faults"
 	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..200
 	@echo "== 3 of 3: end-to-end tests, about twelve minutes"
 	@$(MAKE) --no-print-directory e2e
-	@if [ -s target/left-out ]; then echo; echo "Not run, because of what this machine lacks:"; \
+	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
 	  sort -u target/left-out | sed 's/^/  /'; fi
 
 check: ## formatting, lints, licences
@@ -44,19 +44,19 @@ e2e: ## hosts and containers as network namespaces, with real agents and packets
 	$(BUILD) --bin warren --bin warren-demo
 	@CARGO="$(CARGO)" .ci/tests e2e
 
-e2e-kernel: ## the same stories on the kernel's WireGuard: here, or emulated [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
+e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
 
-chaos: ## agents, engines and paths that come and go under 20 connections: make chaos MINUTES=10 [SEED=7]
+chaos: ## break agents, engines and paths under 20 connections: make chaos MINUTES=10 [SEED=7]
 	$(BUILD) --bins
 	WARREN_CHAOS_MINUTES=$(or $(MINUTES),10) WARREN_CHAOS_SEED=$(SEED) $(CARGO) test --workspace --test chaos -- --nocapture
 
-# Half a gigabyte of compilers and checkers, which `make test` does without: it asks by glibc, musl and dig.
-clients: ## names, asked by Go, Node and Java, and by the zone checkers zonemaster and dnsviz
+# Installs half a gigabyte of compilers and checkers. `make test` uses only glibc, musl and dig.
+clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dnsviz
 	@.ci/deps clients
 	$(CARGO) test --workspace --test clients -- --include-ignored
 
-sim: ## the same node on a simulated region: make sim SEEDS=1..200
+sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
@@ -74,7 +74,7 @@ fuzz: ## fuzz the resolver: make fuzz SECONDS=3600 (needs a nightly compiler and
 reference: ## write docs/reference from the code
 	WARREN_WRITE_REFERENCE=1 $(CARGO) test --workspace --lib -- --quiet reference_pages_are_current
 
-# mdBook is installed below target/, in the version whose result was looked at.
+# mdBook is installed under target/, pinned to the version that the site was reviewed with.
 docs: reference ## the documentation as a searchable site: target/site/index.html
 	$(CARGO) test --workspace --test documents -- --quiet
 	@[ -x target/mdbook/bin/mdbook ] \
@@ -98,7 +98,7 @@ deb: ## a Debian package: target/debian/warren_*.deb (needs cargo-deb)
 	@rm -rf target/debian
 	cargo deb -p node --no-build --strip
 
-deb-check: deb ## that package, installed, upgraded and purged on a machine that systemd boots
+deb-check: deb ## install, upgrade and purge the package on a machine with systemd
 	@.ci/deps test
 	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test package -- --include-ignored

@@ -30,10 +30,10 @@ pub(crate) enum ApplyOutcome {
     Duplicate,
     /// Versions between the stored state and the delta are missing.
     Gap,
-    /// Its seal does not match the merged state. The stored state has another history, which the host itself has made,
-    /// or the delta is forged. Only the whole state can tell.
+    /// Its seal does not match the merged state. Either the host has published two histories, or the delta is forged.
+    /// Telling them apart requires the whole state.
     Mismatch,
-    /// chitchat has removed this host. Its next heartbeat makes room for its records.
+    /// chitchat has removed this host. Its records can be stored after its next heartbeat.
     Removed,
 }
 

@@ -56,8 +56,7 @@ pub(crate) struct Codec {
 impl Codec {
     /// Opens both sockets on free loopback ports.
     pub(crate) async fn open() -> Result<Self, CodecError> {
-        // All of 127.0.0.0/8 is this machine. A random address avoids that another socket of this process has the same
-        // one.
+        // All of 127.0.0.0/8 is this machine. A random address avoids a collision with another socket of this process.
         let [b, c, d] = rand::random::<[u8; 3]>();
         let apart = SocketAddr::from((Ipv4Addr::new(127, b, c, d.clamp(1, 254)), 0));
         let theirs = chitchat::transport::UdpSocket::open(apart).await.map_err(CodecError::Socket)?;

@@ -19,7 +19,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Address that other hosts send to.
     pub advertise: SocketAddr,
-    /// First hosts to contact, as `ip:port` or `name:port`. Names are resolved again and again.
+    /// First hosts to contact, as `ip:port` or `name:port`. Names are resolved repeatedly.
     pub seeds: Vec<String>,
     /// Gossip interval. All hosts of a region use the same one, and it does not change while they run.
     pub interval: Duration,

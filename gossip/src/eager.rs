@@ -94,7 +94,7 @@ pub(crate) struct EagerPush {
 /// The result of a received frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PushOutcome {
-    /// Applied: it has changes of `owner`, and is to be forwarded if they are news.
+    /// Applied: it has changes of `owner`, and is to be forwarded if they are new.
     Applied { owner: ChitchatId, is_news: bool },
     /// Everything in it is known.
     Duplicate,

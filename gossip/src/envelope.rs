@@ -81,13 +81,13 @@ pub(crate) fn rewrite(
     let mut message = [&HEADER[..], &[kind]].concat();
     write_stream(&digest, &mut message);
     match kind {
-        // Behind the digest of a SYN is the region's name.
+        // In a SYN, the region's name follows the digest.
         0 => {
             let region = reader.text()?;
             message.extend_from_slice(&(region.len() as u16).to_le_bytes());
             message.extend_from_slice(region.as_bytes());
         }
-        // Behind that of a SYN-ACK are records, and they never count.
+        // In a SYN-ACK, records follow the digest. They are always ignored.
         1 => write_stream(&[], &mut message),
         _ => return Err(MalformedEnvelope::Format),
     }

@@ -25,7 +25,7 @@ pub(crate) fn host(name: &str) -> Record {
     Record::Host(HostRecord { counter: 1, ..host })
 }
 
-/// A member told apart by its number.
+/// A member identified by its number.
 pub(crate) fn member(number: u32) -> Record {
     let id: MemberId = format!("{number:016x}").parse().unwrap();
     let record = MemberRecord {

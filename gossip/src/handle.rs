@@ -21,9 +21,9 @@ use crate::trust::TrustStore;
 use crate::view::View;
 use crate::wire::{Request, RequestError, Wire};
 
-/// Commands that may wait for the gossip task; the caller of the next one waits.
+/// Capacity of the command queue. Callers wait when it is full.
 const COMMANDS_WAITING_MAX: usize = 256;
-/// Requests that may wait for the node; the next one gets no response.
+/// Capacity of the node's request queue. Further requests get no response.
 const REQUESTS_WAITING_MAX: usize = 256;
 
 /// This host's membership in its region, returned by [`JoinAttempt::join`](crate::JoinAttempt::join).

@@ -150,9 +150,9 @@ text_id!(
 );
 
 text_id!(
-    /// What people call a network or an app. It stands for an id: see [`IdOrName`].
+    /// The name of a network or an app. It stands for an id: see [`IdOrName`].
     Name, "name",
-    "1 to 63 characters of a-z, 0-9, '-' and '_', with a letter or digit at both ends; numbers and ids are no names",
+    "1 to 63 characters of a-z, 0-9, '-' and '_', with a letter or digit at both ends; numbers and ids are not names",
     name::is_valid
 );
 
@@ -187,8 +187,8 @@ impl MemberId {
 
 impl HostId {
     /// The gossip node id: the name itself, or `~` and 90 bits of its hash when it is longer than 16 bytes. Every host's
-    /// id is in every digest, and chitchat panics when a digest outgrows a datagram. No name has a `~`, and nobody finds
-    /// another name with the same hash.
+    /// id is in every digest, and chitchat panics when a digest outgrows a datagram. No name has a `~`, and finding a
+    /// hash collision is infeasible.
     pub fn node_id(&self) -> String {
         if self.0.len() <= 16 {
             return self.0.as_ref().to_owned();

@@ -54,19 +54,17 @@ pub enum IdentityError {
         /// What went wrong.
         error: String,
     },
-    /// The CA file holds something that is no CA certificate.
-    #[error(
-        "{path} is not a usable CA certificate: {error}; give the ca.pem that `warren region init` wrote"
-    )]
+    /// The CA file holds something that is not a CA certificate.
+    #[error("{path} is not a usable CA certificate: {error}; use the ca.pem that `warren region init` wrote")]
     Ca {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
         error: String,
     },
-    /// Another CA has signed the certificate, or nobody.
+    /// The certificate is not signed by this CA.
     #[error(
-        "{path} is not signed by the CA in {ca}; issue it with that region's CA, or give the CA that issued it"
+        "{path} is not signed by the CA in {ca}; issue it with that region's CA, or use the CA that issued it"
     )]
     OtherCa {
         /// The file.
@@ -84,7 +82,7 @@ pub enum IdentityError {
     },
     /// The key is another certificate's.
     #[error(
-        "the key in {path} does not belong to the certificate in {cert}; give the two files that were issued together"
+        "the key in {path} does not belong to the certificate in {cert}; use the two files that were issued together"
     )]
     OtherKey {
         /// The key's file.

@@ -21,7 +21,7 @@ pub use refused::JoinRefused;
 pub use request::{IssuedCertificate, JoinRequest, WantedCertificate};
 pub use token::{MalformedToken, Token};
 
-/// How long hosts are asked, again and again, while none can answer.
+/// How long to retry while no host responds.
 const ASKING_BOUND: Duration = Duration::from_secs(10);
 /// Pause until all addresses are tried again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ pub struct Admission {
     pub cas: Vec<CertificateDer<'static>>,
     /// The host's certificate, and that of its issuer below the CA.
     pub chain: Vec<CertificateDer<'static>>,
-    /// What the region says about itself.
+    /// The region's statements.
     pub statements: Statements,
     /// Gossip addresses of other hosts.
     pub seeds: Vec<SocketAddr>,

@@ -38,9 +38,9 @@ pub use link::{Delay, Link};
 use meter::Meter;
 use shard::{Shard, relay};
 
-/// Envelopes or requests that may wait for an agent; the oldest is dropped beyond.
+/// Envelopes or requests that may wait for an agent; a full queue drops the oldest.
 const WAITING_MAX: usize = 1024;
-/// Frames that may wait for an agent; the newest is dropped beyond.
+/// Frames that may wait for an agent; a full queue drops the newest.
 const FRAMES_WAITING_MAX: usize = 256;
 /// An envelope or frame that waits longer for its sender's network card is dropped, as on QUIC.
 const WRITE_BOUND: Duration = Duration::from_secs(5);
@@ -243,7 +243,7 @@ impl Agent {
         let from = sender.address;
         match message {
             Payload::Question { body, heard } => {
-                // Fails if the sender waits no longer.
+                // Fails if the sender has stopped waiting.
                 _ = heard.send(refusal.map_or_else(|| Ok(self.hear(sender, body)), Err));
             }
             _ if refusal.is_some() => {}

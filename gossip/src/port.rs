@@ -32,10 +32,10 @@ pub enum Protocol {
     Udp,
 }
 
-/// Text that is no published port.
+/// Text that is not a valid published port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "port {0:?} is malformed: expected tcp/PORT or udp/PORT, with :NAME behind it if the service has one \
+    "port {0:?} is malformed: expected tcp/PORT or udp/PORT, followed by :NAME if the service has one \
      (up to 15 of a-z, 0-9 and single '-', one letter at least)"
 )]
 pub struct MalformedPort(String);
@@ -98,7 +98,7 @@ impl From<Port> for String {
     }
 }
 
-/// A service name by RFC 6335, section 5.1, lower case only: DNS does not tell the cases apart.
+/// A service name by RFC 6335, section 5.1, lower case only: DNS is case-insensitive.
 fn is_service(name: &str) -> bool {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     (1..=NAME_BYTES_MAX).contains(&name.len())

@@ -78,7 +78,7 @@ pub(crate) async fn answer_probes(known: Vec<(HostId, u64)>, trust: TrustStore, 
             Some(RequestKind::Statements) => spread::answer(&trust.current(), &request.body),
             Some(RequestKind::Records | RequestKind::Node) | None => continue,
         };
-        // Fails if the sender waits no longer.
+        // Fails if the sender has stopped waiting.
         _ = request.reply.send(response);
     }
 }

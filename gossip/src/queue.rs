@@ -32,7 +32,7 @@ impl<T> Queue<T> {
         Self::with(capacity, Drop::Oldest)
     }
 
-    /// Drops the new item: those that wait are worth as much.
+    /// Drops the new item: queued items are just as useful.
     pub(crate) fn patient(capacity: usize) -> Self {
         Self::with(capacity, Drop::Newest)
     }

@@ -233,7 +233,7 @@ impl Wire for Quic {
 }
 
 impl Quic {
-    /// The next question of a host without a certificate; `None` once closed.
+    /// The next request from a host without a certificate; `None` once closed.
     pub async fn recv_join(&self) -> Option<JoinQuestion> {
         self.shared.joins.pop().await
     }
@@ -333,7 +333,7 @@ impl Shared {
         let trust = self.trust.current();
         if with.trust != trust.fingerprint() {
             let frame = spread::frame(&trust.statements());
-            // More than a frame has room for are exchanged on request.
+            // Statements that do not fit into a frame are exchanged on request.
             if frame.len() <= FRAME_BYTES_MAX && self.peer(with.advertise).frames.push(frame).is_some() {
                 self.counters.dropped("frame");
             }

@@ -75,7 +75,7 @@ pub(crate) struct GossipTask {
     generation: Arc<AtomicU64>,
     own: OwnRecords,
     eager: EagerPush,
-    /// What the region has said about itself, as far as this task has followed it.
+    /// The region's statements that this task has processed.
     trust: Arc<Trust>,
     seals: SealVerifier,
     builder: ViewBuilder,
@@ -218,7 +218,7 @@ impl GossipTask {
     }
 
     async fn handle(&mut self, command: Command) -> ControlFlow<()> {
-        // A reply fails if its receiver waits no longer. The command took effect anyway.
+        // A reply fails if its receiver has stopped waiting. The command took effect anyway.
         match command {
             Command::Publish { changes, done } => {
                 let published = self.publish(changes).await;
@@ -379,7 +379,7 @@ fn ticks(period: Duration) -> time::Interval {
     ticks
 }
 
-/// Waits for ever without a moment to wait for.
+/// Waits forever if there is no deadline.
 async fn at(moment: Option<Instant>) {
     match moment {
         Some(moment) => time::sleep_until(moment).await,
@@ -387,7 +387,7 @@ async fn at(moment: Option<Instant>) {
     }
 }
 
-/// Waits for the response, or for ever without a request.
+/// Waits for the response, or forever without a request.
 async fn response(request: &mut Option<BoxFuture<'static, Option<Snapshot>>>) -> Option<Snapshot> {
     let Some(response) = request else { return std::future::pending().await };
     let snapshot = response.await;

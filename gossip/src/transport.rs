@@ -118,7 +118,7 @@ pub(crate) fn digest_bytes<'a>(ids: impl Iterator<Item = &'a ChitchatId>) -> usi
 static CHITCHAT: Mutex<Option<task::Id>> = Mutex::new(None);
 
 /// Whether a panic on this task ends chitchat only, which the gossip task then restarts. A panic hook that ends the
-/// process must except it, or other hosts could end this one.
+/// process must exempt it, or other hosts could end this one.
 pub fn is_panic_contained() -> bool {
     let chitchat = *CHITCHAT.lock().unwrap_or_else(PoisonError::into_inner);
     chitchat.is_some() && task::try_id() == chitchat

@@ -93,7 +93,7 @@ pub fn anywhere() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
-/// Binds, as soon as who was there before has let go.
+/// Binds, as soon as the previous owner has released the address.
 pub async fn bind(at: SocketAddr, identity: &Identity) -> Quic {
     let started = Instant::now();
     loop {
@@ -116,7 +116,7 @@ pub fn host_record(name: &str) -> Record {
     Record::Host(HostRecord { counter: 1, ..HostRecord::new(host_id(name), vtep, 1500) })
 }
 
-/// A member told apart by its number.
+/// A member identified by its number.
 pub fn member(number: u32) -> Record {
     let id: MemberId = format!("{number:016x}").parse().unwrap();
     let network: NetworkId = NETWORK.parse().unwrap();
@@ -199,7 +199,7 @@ impl Node {
     }
 }
 
-/// Waits for a condition; the bound is for machines with much else to do.
+/// Waits for a condition; the timeout allows for busy machines.
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {

@@ -1,4 +1,4 @@
-//! Regions in memory, under a paused clock: how soon a change is everywhere, and what cannot get in.
+//! Regions in memory, under a paused clock: how fast changes spread, and which ones are rejected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl Region {
             region.hosts.push(host);
         }
         region.until("all see all", |view| view.hosts_up().count() == hosts && view.complete).await;
-        // Past the time in which everybody is news.
+        // Wait until no host counts as new.
         sleep(3 * INTERVAL).await;
         region
     }
@@ -66,7 +66,7 @@ impl Region {
         Ok(arrival.join(records, |_| Ok(())).await?.0)
     }
 
-    /// Waits until all views are so; returns how long that took.
+    /// Waits until all views meet the condition; returns how long that took.
     async fn until(&self, what: &str, mut condition: impl FnMut(&View) -> bool) -> Duration {
         let started = Instant::now();
         for host in &self.hosts {
@@ -144,7 +144,7 @@ async fn lost_frames_are_repaired() {
 #[tokio::test(start_paused = true)]
 async fn a_host_that_missed_frames_pulls_the_records() {
     let region = Region::of(8, true).await;
-    // So much that only windows are pushed.
+    // Enough records that only recent changes are pushed.
     let many: Vec<Change> = (0..60).map(|n| Change::Put(member(n))).collect();
     region.hosts[1].publish(many).await.unwrap();
     let has = |number: u32| {
@@ -236,7 +236,7 @@ async fn s20_forged_frames_change_nothing() {
     let own = region.hosts[0].generation();
     let other = region.hosts[1].generation();
     let count = |outcome| region.hosts[0].counters().get("gossip_pushes_total", &[("outcome", outcome)]);
-    // Each frame is from another host, as the first forged one is the last that a host accepts.
+    // Each frame is from another host, because a receiver ignores a sender after its first forged frame.
     let mut liars = 9..;
     let mut forge = async |bytes: Bytes, outcome: &'static str| {
         let liar = region.wire(liars.next().unwrap());
@@ -339,7 +339,7 @@ async fn hosts_that_all_start_at_once_get_the_whole_region() {
     assert!(took < 10 * INTERVAL, "{took:?}");
 }
 
-/// Until the others notice the crash, its old self counts as a duplicate host.
+/// Until the others notice the crash, its previous agent counts as a duplicate host.
 #[tokio::test(start_paused = true)]
 async fn a_crashed_host_may_return_at_another_address_within_the_detection_bound() {
     let mut region = Region::of(8, true).await;

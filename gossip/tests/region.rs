@@ -15,7 +15,7 @@ use gossip::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// `count` hosts named a, b, …; all know each other and are whole.
+/// `count` hosts named a, b, …; all know each other and have complete views.
 async fn region(authority: &Authority, count: usize) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for name in ["a", "b", "c", "d", "e"].iter().take(count) {
@@ -74,7 +74,7 @@ async fn published_records_reach_all_hosts() {
     assert_eq!(asker[1].gossip.request(&d, vec![], INTERVAL).await, Err(RequestError::Timeout));
 }
 
-/// Runs a host on a runtime of its own, so that it can be killed without a word.
+/// Runs a host on a runtime of its own, so that it can be killed without notifying the others.
 fn killable(
     authority: &Authority,
     name: &str,
@@ -100,7 +100,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
         let live =
             || nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Alive) && node.answering() == 3);
         eventually("x answers", live).await;
-        // Past the time in which it answers merely because it is new.
+        // Wait until it no longer counts as alive just because it is new.
         sleep(14 * INTERVAL).await;
         assert!(live());
     });
@@ -141,7 +141,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
     watchers.block_on(eventually("x is dead", || {
         nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Dead))
     }));
-    // One detection bound, twice for a machine that does much else.
+    // One detection bound, twice for a busy machine.
     assert!(killed.elapsed() < 24 * INTERVAL, "{:?}", killed.elapsed());
     assert!(nodes.iter().all(|node| node.view().hosts.contains_key(&x)), "its records are kept");
 }
@@ -158,7 +158,7 @@ fn a_host_that_was_suspended_does_not_suspect_the_others() {
     watchers.block_on(async {
         eventually("x knows all", || node.answering() == 4).await;
         sleep(14 * INTERVAL).await;
-        // Its only thread stands still, as a suspended machine's do.
+        // Its only thread stalls, as on a suspended machine.
         runtime.spawn(async { std::thread::park_timeout(30 * INTERVAL) });
         eventually("x is dead", || nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Dead))).await;
         let back = async {
@@ -200,7 +200,7 @@ async fn another_ca_is_rejected_by_both_sides() {
     let nodes = region(&authority, 2).await;
     let stranger = Node::start(&other.identity("x"), &[nodes[0].address]).await;
     eventually("both count", || nodes[0].rejected("tls") > 0 && stranger.rejected("tls") > 0).await;
-    // The other way round: the region calls the stranger.
+    // The other way round: the region connects to the foreign host.
     let before = stranger.rejected("tls");
     let caller = Node::start(&authority.identity("c"), &[stranger.address, nodes[0].address]).await;
     eventually("both count", || caller.rejected("tls") > 0 && stranger.rejected("tls") > before).await;
@@ -250,7 +250,7 @@ async fn a_duplicate_host_cannot_join_and_the_first_one_continues() {
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none() && node.answering() == 3));
 }
 
-/// Its old connections say nothing for 30 s, until they time out; that is not life.
+/// Its old connections take 30 s to time out. They must not make it count as alive.
 #[test]
 fn a_crashed_host_returns_at_another_address() {
     let authority = Authority::new();
@@ -281,7 +281,7 @@ fn a_crashed_host_returns_at_another_address() {
         let has = |view: &View| view.hosts[&x].address == back.address && view.hosts[&x].liveness.is_up();
         nodes.iter().all(|node| has(&node.view())) && back.answering() == 4
     }));
-    // One detection bound of 1.2 s, the hold time and the probes; more for a machine that does much else.
+    // One detection bound of 1.2 s, the hold time and the probes; more for a busy machine.
     assert!(crashed.elapsed() < Duration::from_secs(10), "{:?}", crashed.elapsed());
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none()));
 }

@@ -99,7 +99,7 @@ async fn a_revoked_host_is_out_of_all_views_within_milliseconds() {
 async fn a_host_that_was_cut_off_learns_of_a_revocation() {
     let network = MemoryNetwork::new();
     let hosts = region(&network, 5).await;
-    // With it is the one that is revoked.
+    // Cut off host 3 together with host 4, which is then revoked.
     for (here, there) in (0..3).flat_map(|here| [(here, 3), (here, 4)]) {
         network.cut(address(here), address(there));
         network.cut(address(there), address(here));

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 const BOUND: Duration = Duration::from_secs(10);
 
-/// Where wires come from.
+/// Creates wires.
 trait Network {
     async fn wire(&mut self, region: &str, host: &str) -> Box<dyn Wire>;
 }
@@ -116,7 +116,7 @@ async fn an_overlong_frame_is_counted_and_not_sent(network: &mut impl Network) {
     assert_eq!(frames_dropped(&*a), 1);
 }
 
-/// When nobody reads, the newest gives way, and every frame is accounted for.
+/// When nobody reads, the newest frame is dropped, and every frame is accounted for.
 async fn frames_beyond_the_queue_are_counted(network: &mut impl Network) {
     const BATCH: u32 = 60;
     const BATCHES: u32 = 6;
@@ -269,8 +269,7 @@ async fn agents_that_connect_to_each_other_at_once_reach_each_other() {
     }
 }
 
-/// An agent killed without a goodbye answers again as soon as it is back, long before its peers'
-/// connections to its former self time out.
+/// A killed agent responds as soon as it restarts, long before the old connections to it time out.
 #[test]
 fn a_killed_agent_responds_as_soon_as_it_is_back() {
     let runtime =
@@ -342,7 +341,7 @@ async fn a_network_without_delay_keeps_the_order() {
     assert_eq!(started.elapsed(), Duration::ZERO);
 }
 
-/// A frame under way is overtaken by one over a quicker link, and by none that leaves it later.
+/// A frame on a faster link overtakes one in flight. Later frames on the same link do not.
 #[tokio::test(start_paused = true)]
 async fn a_quick_link_overtakes_a_slow_one() {
     let network = MemoryNetwork::new();
@@ -378,8 +377,8 @@ async fn a_frame_may_arrive_twice() {
     assert!(timeout(BOUND, b.recv_frame()).await.is_err());
 }
 
-/// A question whose asker has given up, or whose answer is lost, was asked all the same; who crashes
-/// with it says nothing.
+/// A request is delivered even if its sender gives up or the response is lost. A receiver that crashes sends no
+/// response.
 #[tokio::test(start_paused = true)]
 async fn a_question_outlives_its_asker() {
     let network = MemoryNetwork::new();

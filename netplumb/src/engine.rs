@@ -271,7 +271,7 @@ impl Engine {
         set.ok_or_else(|| EngineError::NoInterface(id.to_owned()))
     }
 
-    /// Gives peers new keys. Each has its former key beside it. Their sessions stay until there are new ones.
+    /// Gives peers new keys. Each is paired with its former key. Their sessions stay until there are new ones.
     pub fn replace_peers(&self, id: &str, peers: Vec<(PublicKey, PeerConfig)>) -> Result<(), EngineError> {
         let replace = move |table: &mut InterfaceTable, id: &str| {
             peers.iter().try_for_each(|(former, peer)| table.replace_peer(id, former, peer))

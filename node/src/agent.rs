@@ -115,7 +115,7 @@ const SAVE_HOSTS: Duration = Duration::from_secs(5);
 struct EventLoop<K, S> {
     /// This host as others see it.
     here: LocalHost,
-    /// Whether this host does not return after this agent has stopped.
+    /// Whether this host leaves the region when this agent stops.
     is_leaving: bool,
     /// Underlay, clock and certificate as last read.
     facts: HostFacts,
@@ -127,7 +127,7 @@ struct EventLoop<K, S> {
     /// This host's records, as the journal says.
     own: OwnRecords,
     region: Region,
-    /// The region with this host's records in place of those that it has published.
+    /// The view, with this host's current records instead of the published ones.
     view: Arc<View>,
     resources: Resources,
     desired: DesiredKernel,
@@ -151,7 +151,7 @@ struct EventLoop<K, S> {
     state: watch::Sender<AgentState>,
 }
 
-/// What does not change while the agent runs.
+/// Settings that are fixed while the agent runs.
 struct Settings {
     timings: gossip::Timings,
     /// How long a released address is not reused.

@@ -38,7 +38,7 @@ impl AttachRequest {
     }
 }
 
-/// What a member is to be.
+/// The options of a new member.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AttachOptions {

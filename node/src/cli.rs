@@ -75,9 +75,9 @@ enum RootCommand {
     /// Manage the certificates of a region and its hosts, or expel a host
     #[command(subcommand)]
     Region(region::RegionCommand),
-    /// Print a token with which a new host joins the region
+    /// Print a token that lets a new host join the region
     #[command(
-        long_about = "Print a token with which a new host joins the region: `warren up TOKEN`.\n\nWhoever has the token \
+        long_about = "Print a token that lets a new host join the region: `warren up TOKEN`.\n\nWhoever has the token \
                       can join until it is used or expires, so pass it on like a password. Only hosts that can issue \
                       certificates print tokens; the error on others names them."
     )]

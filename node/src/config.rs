@@ -132,7 +132,7 @@ pub struct Tls {
     pub cert: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// How long the certificates are valid that this host issues.
+    /// The lifetime of certificates that this host issues.
     pub lifetime: Duration,
 }
 
@@ -160,7 +160,7 @@ pub struct Underlay {
 }
 
 impl Underlay {
-    /// Adds to an error about the address what to do.
+    /// Adds a hint to an error about the address.
     pub fn explain(&self, error: &netplumb::Error) -> Error {
         let key = self.address_key.unwrap_or("underlay.address");
         Error::failed(error.to_string()).hint(format!("set `{key}` to an address of this host"))

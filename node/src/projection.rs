@@ -109,7 +109,7 @@ pub fn address6_of(network: NetworkId, record: &MemberRecord) -> Option<Ipv6Addr
     record.address6.map(|_| address6(network, record.address))
 }
 
-/// A member's MAC address. It depends on the host, or another one could copy it with the member's id.
+/// A member's MAC address. It depends on the host, so another host cannot duplicate it by reusing the member's id.
 pub fn mac(host: &HostId, member: &MemberId) -> Mac {
     Mac::of_member(&format!("{host}/{member}"))
 }

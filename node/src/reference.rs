@@ -31,19 +31,19 @@ fn reference_pages_are_current() {
     assert!(outdated.is_empty(), "{} differ from the code: run `make reference`", outdated.join(" and "));
 }
 
-/// Sentences that were written without their final stop, as help texts are.
+/// Adds the final full stop that help texts omit.
 pub(crate) fn sentences(parts: impl IntoIterator<Item = String>) -> String {
     let parts = parts.into_iter().filter(|part| !part.is_empty());
     let ended = parts.map(|part| if part.ends_with(['.', '!', '?', ':']) { part } else { part + "." });
     ended.collect::<Vec<_>>().join(" ")
 }
 
-/// Text as a cell of a table holds it.
+/// Formats text for a table cell.
 pub(crate) fn cell(text: &str) -> String {
     escaped(&text.split_whitespace().collect::<Vec<_>>().join(" ")).replace('|', "\\|")
 }
 
-/// Plain text with code in backticks, without what Markdown takes for HTML.
+/// Escapes text outside backticks that Markdown would parse as HTML.
 pub(crate) fn escaped(text: &str) -> String {
     let parts = text.split('`').enumerate();
     let parts = parts.map(|(n, part)| if n % 2 == 0 { part.replace('<', "\\<") } else { part.to_owned() });

@@ -76,7 +76,7 @@ impl AgentState {
     }
 }
 
-/// How far the kernel has followed the desired state.
+/// The reconciler's progress towards the desired state.
 #[derive(Debug, Clone, Default)]
 pub struct KernelStatus {
     /// The last revision that the reconciler applied.
@@ -91,11 +91,11 @@ pub struct KernelStatus {
     pub errors: Vec<String>,
 }
 
-/// How far the disk has followed the journal.
+/// The progress of writing the journal to disk.
 #[derive(Debug, Clone, Default)]
 pub struct JournalStatus {
     /// The last revision that was written.
     pub revision: u64,
-    /// What of it could not be written, with the reasons. It is retried.
+    /// Items that could not be written, with the reasons. The agent retries them.
     pub failed: BTreeMap<ItemId, String>,
 }

@@ -42,7 +42,7 @@ pub struct StoredState {
     pub draining: bool,
     /// The invitations of this host.
     pub invitations: Invitations,
-    /// What the region says about itself.
+    /// The region's statements.
     pub statements: Statements,
     /// Damaged files. The store has renamed them.
     pub damaged: Vec<PathBuf>,
@@ -72,7 +72,7 @@ pub trait Store: Send + Sync + 'static {
     /// Writes an item of the journal. A new item survives a power failure once this returns. A replaced member may be back in
     /// its old state; the next boot releases it in either state.
     fn put(&self, item: &Item) -> impl Future<Output = io::Result<()>> + Send;
-    /// Removes an item of the journal. Works on a full disk. Removing a missing item is no error.
+    /// Removes an item of the journal. Works on a full disk. Removing a missing item is not an error.
     fn remove(&self, id: &ItemId) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes which network a Docker network stands for. This survives a power failure.
     fn put_docker_network(
@@ -86,7 +86,7 @@ pub trait Store: Send + Sync + 'static {
     fn remove_docker_network(&self, id: &str) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes a generation, before it is published. On a full disk, only the first one fails.
     fn set_generation(&self, generation: u64) -> io::Result<()>;
-    /// Writes what the region says about itself. This survives a power failure.
+    /// Writes the region's statements. This survives a power failure.
     fn set_statements(&self, statements: &Statements) -> io::Result<()>;
     /// Writes when the agent started the last few times.
     fn set_starts(&self, starts: &[u64]) -> io::Result<()>;

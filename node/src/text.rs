@@ -29,7 +29,7 @@ fn is_control(c: char) -> bool {
     c.is_control() || turns || matches!(c, '\u{2028}' | '\u{2029}')
 }
 
-/// What people call a member: `shop/api.web.2`. Networks and apps without a name appear with their ids.
+/// A member's display name: `shop/api.web.2`. Networks and apps without a name appear with their ids.
 pub fn member_name(
     network: &impl Display,
     app: &impl Display,

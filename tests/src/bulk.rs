@@ -1,4 +1,4 @@
-//! Much data over one connection, and whether it arrives as it was sent: `sha256sum` is asked at both ends.
+//! Bulk transfer over one connection, verified with `sha256sum` at both ends.
 
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,11 +13,11 @@ use crate::netns::Netns;
 use crate::process::{self, Place};
 use crate::wait::seconds;
 
-/// What is written at once.
+/// Size of each write.
 const CHUNK: usize = 1 << 16;
 
-/// The digests of what was sent from one namespace, noise that follows from the seed, and of what arrived at `at` in
-/// the other one.
+/// Sends seeded random data from one namespace to `at` in another. Returns the digests of the sent and the received
+/// data.
 ///
 /// # Errors
 /// Not connected, or 20 s without progress.
@@ -31,7 +31,7 @@ pub fn send(
     let listener = to.enter(|| TcpListener::bind(at))?;
     let outgoing = from.enter(|| TcpStream::connect_timeout(&at, seconds(10)))?;
     let (incoming, _) = listener.accept()?;
-    // Who is cut off in silence ends, too.
+    // Time out if the connection is silently dropped.
     SockRef::from(&incoming)
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(seconds(10)).with_interval(seconds(5)))?;
     outgoing.set_write_timeout(Some(seconds(20)))?;
@@ -40,7 +40,7 @@ pub fn send(
     Ok([digest(sent)?, digest(received)?])
 }
 
-/// Writes noise into the connection and into the `sha256sum` that is returned.
+/// Writes random data into the connection and into the `sha256sum` that is returned.
 fn noise(mut connection: TcpStream, bytes: usize, seed: u64) -> io::Result<Child> {
     let mut child = sha256sum(Stdio::piped())?;
     let mut pipe = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;

@@ -1,5 +1,4 @@
-//! What befalls a region, drawn from a seed: agents and engines are killed, hosts do not hear each other, containers
-//! come and go.
+//! Random faults from a seed: killed agents and engines, partitions, and short-lived containers.
 
 mod troubles;
 
@@ -17,22 +16,22 @@ use crate::host::Host;
 use crate::ids::{AP2, PN};
 use crate::wait::{clock, pause};
 
-/// Chance and what it has done so far.
+/// The random number generator and the faults injected so far.
 pub struct Chaos<'a> {
     hosts: &'a [Host],
     chance: StdRng,
     /// Agents that do not run, since when, and when they are started again.
     down: BTreeMap<usize, Span>,
-    /// Who does not hear the other, since when, and when they will again.
+    /// Partitioned hosts, with the start and end of each partition.
     cut: Option<(Vec<[usize; 2]>, Span)>,
-    /// Containers that stay for a moment.
+    /// Short-lived containers.
     guests: Vec<(Instant, Container)>,
     told: BTreeMap<&'static str, usize>,
     troubles: Troubles,
 }
 
 impl<'a> Chaos<'a> {
-    /// Nothing has happened yet; the same seed draws the same.
+    /// Starts without faults. The same seed gives the same faults.
     pub fn new(hosts: &'a [Host], seed: u64) -> Chaos<'a> {
         Chaos {
             hosts,
@@ -45,7 +44,7 @@ impl<'a> Chaos<'a> {
         }
     }
 
-    /// One thing after the other for so long.
+    /// Injects faults one after another for this duration.
     pub fn rage(&mut self, duration: Duration) {
         let end = clock() + duration;
         while clock() < end {
@@ -56,21 +55,20 @@ impl<'a> Chaos<'a> {
         }
     }
 
-    /// Everything that was broken is whole again, the guests have gone: how often what happened, and what there was
-    /// to suffer from.
+    /// Ends all faults and removes the short-lived containers. Returns the fault counts and the outages.
     pub fn calm(mut self) -> (BTreeMap<&'static str, usize>, Troubles) {
-        // Later than anything was drawn for.
+        // Later than the end of any scheduled fault.
         self.mend(clock() + Duration::from_secs(60));
         self.hosts.iter().for_each(Host::wait_ready);
         self.hosts.iter().for_each(|host| host.wait_hosts(self.hosts.len()));
         (self.told, self.troubles)
     }
 
-    /// Ends what was to end by `now`.
+    /// Ends the faults that expire by `now`.
     fn mend(&mut self, now: Instant) {
         for (number, down) in self.down.extract_if(.., |_, down| down.end <= now) {
             let host = &self.hosts[number];
-            // Starts are counted, and their number would delay the next join: not what is asked here.
+            // Reset the start count, which would otherwise delay the next join.
             let _ = fs::remove_file(host.dir().join("state/starts"));
             host.start_agent();
             self.troubles.headless.push((number, down.start..clock()));
@@ -128,7 +126,7 @@ impl<'a> Chaos<'a> {
         self.troubles.killed.push((host, start..clock()));
     }
 
-    /// A host does not hear another one, or none, or nobody hears it either.
+    /// A host drops packets from one host or from all, or is cut off in both directions.
     fn deafen(&mut self, number: usize) -> &'static str {
         let now = clock();
         let until = now + self.within(200..4_000);
@@ -148,7 +146,7 @@ impl<'a> Chaos<'a> {
         what
     }
 
-    /// A container joins the network for a while; whether it may, is not asked: its agent may have just started.
+    /// A container joins the network for a while; the attach may fail, because its agent may have just started.
     fn invite(&mut self, host: usize) -> &'static str {
         let count = self.told.values().sum::<usize>();
         let guest = self.hosts[host].container(&format!("g{count}"));

@@ -1,4 +1,4 @@
-//! What `warren` answers on the command line.
+//! The results of `warren` commands.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Output;
@@ -34,8 +34,8 @@ impl Outcome {
         self
     }
 
-    /// Panics unless the command was refused with this exit code, in one sentence for people that
-    /// has each of `words`.
+    /// Panics unless the command was refused with this exit code, and a one-sentence error that contains each of
+    /// `words`.
     #[track_caller]
     pub fn refused(&self, code: i32, words: &[&str]) -> &Outcome {
         assert_eq!(self.code, code, "`{}`: {}{}", self.command, self.stderr, self.stdout);
@@ -61,7 +61,7 @@ impl Outcome {
     }
 }
 
-/// What an attach answered.
+/// The result of an attach.
 #[derive(Debug, Clone)]
 pub struct Attached {
     /// The member.
@@ -80,9 +80,9 @@ pub struct Attached {
     pub mac: String,
     /// Its number.
     pub ordinal: Option<u64>,
-    /// The names it is found by.
+    /// Its DNS names.
     pub names: Vec<String>,
-    /// Other hosts of the network that did not say in time that they have it.
+    /// Other hosts of the network that did not confirm it in time.
     pub missing: Vec<String>,
     /// All of it.
     pub json: Value,

@@ -79,12 +79,12 @@ impl Container {
         process.as_ref().unwrap_or_else(|| panic!("{} is held by no process", self.name)).id()
     }
 
-    /// Runs `warren attach` for this container with further arguments; JSON is asked for.
+    /// Runs `warren attach` for this container with further arguments; requests JSON output.
     pub fn attach(&self, network: &str, app: &str, more: &[&str]) -> Outcome {
         self.attach_with(&[&["--network", network, "--app", app], more].concat())
     }
 
-    /// Runs `warren attach` for this container with these arguments; JSON is asked for.
+    /// Runs `warren attach` for this container with these arguments; requests JSON output.
     pub fn attach_with(&self, more: &[&str]) -> Outcome {
         let socket = self.socket.display().to_string();
         let held = match &*self.process.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -112,7 +112,7 @@ impl Container {
         warren(&["--socket", &socket, "detach", "--network", network, &self.name])
     }
 
-    /// An echo server in it, TCP and UDP, that answers by the container's name.
+    /// An echo server in it, TCP and UDP, that responds with the container's name.
     #[track_caller]
     pub fn echo(&self, port: u16) -> Echo {
         Echo::serve(&self.netns, &self.name, port)

@@ -14,10 +14,10 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use crate::netns::Netns;
 use crate::wait;
 
-/// The name server containers are told.
+/// The name server that containers use.
 pub const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 240, 0, 53), 53);
 
-/// What a name server said.
+/// A name server's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The response code.
@@ -94,8 +94,8 @@ impl Poll {
         Poll { stop, thread }
     }
 
-    /// Asks 50 times a second, whether or not the last queries were answered, each with a socket of its own and as
-    /// patient as the stub resolvers of libcs are.
+    /// Asks 50 times a second, whether or not the last queries were answered, each with a socket of its own and the
+    /// timeout of a libc stub resolver.
     pub fn dense(netns: &Netns, name: &str) -> Poll {
         let (netns, name, stop) = (netns.clone(), name.to_owned(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();

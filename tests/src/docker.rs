@@ -1,4 +1,4 @@
-//! A Docker engine of a host's own: in the host's namespace, with everything it keeps in the host's directory.
+//! A Docker engine for one host: in the host's namespace, with everything it keeps in the host's directory.
 //!
 //! Several run on one machine at once. Where a machine cannot run one, starting it panics with the reason: a test that
 //! needs Docker fails there, it does not pass.
@@ -20,7 +20,7 @@ use crate::netns::Netns;
 use crate::process;
 use crate::wait::{eventually, seconds, want};
 
-/// The one image there is: a busybox and nothing else.
+/// The only image: a busybox and nothing else.
 pub const IMAGE: &str = "busybox:lab";
 
 /// An engine and its containers. They end with it.
@@ -93,7 +93,7 @@ impl Docker {
             .arg(format!("--data-root={dir}/data"))
             .arg(format!("--exec-root={dir}/exec"))
             .arg(format!("--pidfile={dir}/dockerd.pid"))
-            // Its default asks for a right that not every machine gives.
+            // Its default needs a privilege that some machines deny.
             .args(["--oom-score-adjust=0", "--debug"])
             .args(self.live_restore.get().then_some("--live-restore"))
             .stdin(Stdio::null())
@@ -117,7 +117,7 @@ impl Docker {
         let mut child = self.daemon.take().expect("the engine runs");
         process::signal(&child, Signal::KILL);
         child.wait().expect("a child can be waited for");
-        // It goes with the engine. Where nobody waits for orphans the next engine would take it for alive.
+        // It goes with the engine. If nothing reaps orphans, the next engine would consider it alive.
         let file = self.dir.join("exec/containerd/containerd.pid");
         let pid = fs::read_to_string(&file).unwrap_or_default();
         eventually(seconds(20), "containerd ends with its engine", || {
@@ -148,7 +148,7 @@ impl Docker {
         Outcome::of(format!("docker {}", args.join(" ")), &output)
     }
 
-    /// Makes a Docker network called `name` of a private one.
+    /// Makes a Docker network called `name` for a private network.
     #[track_caller]
     pub fn network(&self, name: &str, network: &str, more: &[&str]) {
         let option = format!("network={network}");
@@ -224,13 +224,13 @@ pub fn image_of(dir: &Path, files: &[&str], more: impl FnOnce(&Path) -> io::Resu
     tar
 }
 
-/// Copies a file or a directory to its place below `root`, links as what they lead to, libraries too.
+/// Copies a file or a directory to its place below `root`, following symlinks and including libraries.
 fn copy(file: &Path, root: &Path) -> io::Result<()> {
     if file.is_dir() {
         return fs::read_dir(file)?.try_for_each(|entry| copy(&entry?.path(), root));
     }
     let to = root.join(file.strip_prefix("/").unwrap_or(file));
-    // A link of a package's that leads nowhere is of no use to it either.
+    // Skip dangling symlinks.
     if to.exists() || !file.exists() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! A TCP connection that must last: blocks of its own, echoed and compared.
+//! A long-lived TCP connection that sends blocks and verifies their echoes.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -10,11 +10,11 @@ use std::time::Duration;
 use crate::netns::Netns;
 use crate::wait::{clock, paced, seconds};
 
-/// What every block begins with: whoever sees it on the underlay has seen through the encryption.
+/// The prefix of every block. Finding it on the underlay means that traffic was not encrypted.
 pub const MARK: &[u8] = b"a-block-of-a-flow-in-clear";
-/// How long one block may be on its way: while nothing passes TCP doubles its pauses, and tries again at their end only.
+/// Timeout for one block. It allows for TCP's exponential backoff during an outage.
 const PATIENCE: Duration = seconds(900);
-/// The longest of those pauses (TCP_RTO_MAX), and a little.
+/// The longest backoff (TCP_RTO_MAX), plus a margin.
 pub const PAUSE: Duration = seconds(130);
 
 /// Blocks to an [`crate::traffic::Echo`] over one connection until it is stopped.
@@ -25,7 +25,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Connects from `netns`, and sends a block of so many bytes every `period`, the next one once it is back.
+    /// Connects from `netns`, and sends a block of this many bytes every `period`, the next one once it is back.
     #[track_caller]
     pub fn start(netns: &Netns, to: SocketAddr, bytes: usize, period: Duration) -> Flow {
         let connected = netns.enter(|| TcpStream::connect_timeout(&to, seconds(10)).and_then(greeted));
@@ -41,7 +41,7 @@ impl Flow {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// It broke.
+    /// Whether the connection failed.
     pub fn broke(&self) -> bool {
         self.thread.is_finished()
     }
@@ -49,14 +49,14 @@ impl Flow {
     /// Ends it: the longest time that a block took.
     ///
     /// # Errors
-    /// The connection broke, before or now, or brought back something else.
+    /// The connection broke, before or now, or returned different data.
     pub fn stop(self) -> io::Result<Duration> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("it does not panic")
     }
 }
 
-/// The stream behind the server's name and line end, which come first.
+/// The stream after the server's name and line end, which come first.
 fn greeted(mut stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;

@@ -1,4 +1,4 @@
-//! What a region takes of its machines: to be the same after a while as before it.
+//! The resources that a region uses, for detecting leaks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,10 +26,10 @@ impl Footprint {
         Footprint { things: things.collect(), descriptors: hosts.iter().flat_map(descriptors).collect() }
     }
 
-    /// Waits until it is as it was; panics with what is more or less.
+    /// Waits until the footprint matches this one. Panics with the difference.
     #[track_caller]
     pub fn is_back(&self, hosts: &[Host], containers: &[&Container]) -> Footprint {
-        eventually(seconds(20), "what is taken is what was taken", || {
+        eventually(seconds(20), "resource usage is back to its baseline", || {
             let now = Footprint::of(hosts, containers);
             let changed: Vec<&String> = now.things.symmetric_difference(&self.things).collect();
             want(changed.is_empty(), changed)?;
@@ -59,10 +59,10 @@ fn of_host(host: &Host) -> Vec<String> {
     things
 }
 
-/// Line by line: in which order the kernel shows them says nothing.
+/// Line by line: the kernel's order does not matter.
 fn of_container(container: &Container) -> Vec<String> {
     let netns = container.netns();
-    // eth0 has routes of its own, which the kernel adds when it likes.
+    // eth0 has routes of its own, which the kernel adds asynchronously.
     let routes = ["ip -4 route show table all proto 87", "ip -6 route show table all proto 87"];
     let looks = [routes[0], routes[1], "nft list tables", "ss -Hlntu"];
     let seen = looks.map(|look| (look, netns.run(look)));

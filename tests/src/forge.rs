@@ -1,4 +1,4 @@
-//! Frames nobody honest would send.
+//! Forged frames.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};

@@ -25,7 +25,7 @@ pub struct Step {
     pub output: Vec<String>,
 }
 
-/// All commands of `page` that stand behind a prompt.
+/// All commands of `page` that follow a prompt.
 pub fn steps(page: &str) -> Vec<Step> {
     blocks(page).flat_map(steps_of_block).collect()
 }

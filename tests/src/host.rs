@@ -107,7 +107,7 @@ impl Host {
         self
     }
 
-    /// Forgets what [`Host::set`] was told.
+    /// Undoes [`Host::set`].
     pub fn unset(&self) {
         lock(&self.settings).clear();
     }
@@ -200,7 +200,7 @@ impl Host {
         process::spawn(command).unwrap_or_else(|e| panic!("cannot start the agent of {}: {e}", self.name))
     }
 
-    /// SIGKILL: the agent learns nothing, its kernel objects stay.
+    /// SIGKILL: the agent cannot clean up, so its kernel objects stay.
     pub fn kill_agent(&self) {
         let mut child = lock(&self.agent).take().unwrap_or_else(|| panic!("no agent on {}", self.name));
         process::signal(&child, Signal::KILL);
@@ -221,7 +221,7 @@ impl Host {
         let pid = Pid::from_raw(raw).expect("a process has a pid");
         kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine of {}: {e}", self.name));
         eventually(seconds(10), "the engine has ended", || {
-            // Whoever adopted it may not have waited for it yet.
+            // Its new parent may not have reaped it yet.
             let stat = fs::read_to_string(format!("/proc/{raw}/stat")).unwrap_or_default();
             want(stat.is_empty() || stat.contains(") Z "), stat)
         });

@@ -1,4 +1,4 @@
-//! As much HTTP/1.1 as asking an agent takes: one request on a connection that ends with it.
+//! A minimal HTTP/1.1 client for the agent: one request per connection.
 
 use std::io::{self, Read, Write};
 
@@ -22,7 +22,7 @@ impl Response {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("not JSON ({e}): {self:?}"))
     }
 
-    /// Whether the header says so, in lower case.
+    /// Whether the headers contain this text, in lower case.
     pub fn says(&self, line: &str) -> bool {
         self.head.iter().any(|l| l == line)
     }
@@ -42,7 +42,7 @@ pub fn ask(
         body.len()
     );
     on.write_all(head.as_bytes())?;
-    // Who refuses a body need not read it.
+    // The server may reject the body without reading it.
     let _ = on.write_all(body);
     let mut bytes = Vec::new();
     match on.read_to_end(&mut bytes) {

@@ -1,4 +1,4 @@
-//! Identifiers as users have them.
+//! Realistic identifiers.
 
 /// A private network.
 pub const PN: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
@@ -13,7 +13,7 @@ pub const AP2: &str = "ap-3f9c2f6e-1f6b-4a52-9d8c-6a1f0d2b7e44";
 /// The zone all private names end in.
 pub const ZONE: &str = "private-network.internal";
 
-/// A name in a network: `labels` stand before the network's id.
+/// A name in a network: `labels` precede the network's id.
 pub fn name(labels: &str, network: &str) -> String {
     format!("{labels}.{network}.{ZONE}")
 }

@@ -1,4 +1,4 @@
-//! One laboratory: a directory, a region, an underlay, and what must be left of it in the end.
+//! One laboratory: a directory, a region, an underlay, and the final check for leftovers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ impl Lab {
         });
     }
 
-    /// What is left of the product, in words.
+    /// Describes the objects that warren left behind.
     pub fn left(&self) -> Vec<String> {
         let mut left = Vec::new();
         for host in self.site.hosts.lock().unwrap_or_else(PoisonError::into_inner).iter() {

@@ -45,7 +45,7 @@ pub struct Machine {
 
 impl Machine {
     /// Boots one with systemd, called `name`. `prepare` changes its files before, given the directory above this
-    /// machine's; `binds` are files of this machine and where they stand in the other.
+    /// machine's; `binds` are files of this machine and their mount points in the new one.
     #[track_caller]
     pub fn boot(name: &str, prepare: impl FnOnce(&Path), binds: &[(&Path, &str)]) -> Machine {
         Machine::start(Init::Systemd, name, prepare, binds)
@@ -77,7 +77,7 @@ impl Machine {
         let options = std::ffi::CString::new(options).expect("paths have no zero");
         mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
             .unwrap_or_else(|e| panic!("no overlay at {}: {e}", root.display()));
-        // systemd-nspawn that is killed leaves what it has booted: in a process namespace of its own that ends with it.
+        // Killing systemd-nspawn leaves the machine running, so run it in a PID namespace that ends with it.
         let mut command = process::command("unshare", Place::Here);
         command
             .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])
@@ -152,7 +152,7 @@ impl Machine {
         said.ok().stdout.trim().parse().expect("a process id")
     }
 
-    /// What its agent says of itself.
+    /// Its agent's status.
     #[track_caller]
     pub fn status(&self) -> Value {
         self.run("warren status -o json").json()

@@ -1,4 +1,4 @@
-//! Network namespaces: made as mounts, entered by threads that end and by children.
+//! Network namespaces: made as mounts, entered by temporary threads and child processes.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +13,7 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 use crate::process::{self, Place};
 
 /// A network namespace by its path. Holds nothing open: an open descriptor pins a namespace, and
-/// its death is what some tests are about.
+/// some tests check its removal.
 #[derive(Debug, Clone)]
 pub struct Netns {
     path: PathBuf,
@@ -50,7 +50,7 @@ impl Netns {
         self.try_enter(|| ()).is_ok()
     }
 
-    /// The inode of what stands at the path.
+    /// The inode of the file at the path.
     pub fn inode(&self) -> u64 {
         fs::metadata(&self.path).unwrap_or_else(|e| panic!("{}: {e}", self.path.display())).ino()
     }

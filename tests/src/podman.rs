@@ -34,7 +34,7 @@ impl Drop for Service {
 }
 
 impl Podman {
-    /// Sets it up, with the hook that is shipped and the one image there is.
+    /// Sets it up, with the hook that is shipped and the only image.
     #[track_caller]
     pub fn new(host: &Host) -> Podman {
         process::need(&["podman", "runc", "conmon"]);
@@ -48,7 +48,7 @@ impl Podman {
 
     fn lay_out(&self, host: &Host) -> std::io::Result<()> {
         fs::create_dir_all(self.dir.join("hooks.d"))?;
-        // Its defaults ask for rights that not every machine gives.
+        // Its defaults need privileges that some machines deny.
         let limits = "[containers]\ndefault_ulimits=[\"nofile=1024:4096\",\"nproc=4096:4096\"]\n";
         let plugins = self.dir.join("netavark");
         let network = format!("[network]\nnetavark_plugin_dirs=[\"{}\"]\n", plugins.display());
@@ -61,7 +61,7 @@ impl Podman {
         fs::write(self.dir.join("hooks.d/warren.json"), hook.to_string())
     }
 
-    /// Whether its networks may be of plugins, which came with netavark 1.6; why not, otherwise.
+    /// Checks that it supports network plugins, which need netavark 1.6.
     ///
     /// # Errors
     /// What it has instead.

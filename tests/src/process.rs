@@ -14,7 +14,7 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// Where a child runs.
 pub enum Place {
-    /// Where this process does.
+    /// In this process's namespace.
     Here,
     /// In a network namespace; the descriptor is closed with the command.
     In(OwnedFd),
@@ -82,7 +82,7 @@ pub fn warren() -> PathBuf {
     })
 }
 
-/// Says loudly that a test was left out, here and in the list that `make test` ends with.
+/// Reports a skipped test, here and in the list that `make test` ends with.
 pub fn left_out(test: &str, why: &str) {
     let line = format!("{test}: {why}\n");
     eprint!("LEFT OUT {line}");

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use crate::netns::Netns;
 use crate::wait::{clock, paced, seconds};
 
-/// Between two datagrams.
+/// Interval between datagrams.
 const PERIOD: Duration = Duration::from_millis(10);
-/// How long the last ones are waited for.
+/// How long to wait for the last echoes.
 const PATIENCE: Duration = seconds(5);
-/// The echo server writes its name over the beginning; the number is behind it.
+/// The echo server writes its name over the beginning; the number follows it.
 const BYTES: usize = 64;
 
 /// Datagrams to an [`crate::Echo`] until stopped.
@@ -25,12 +25,12 @@ pub struct Pulse {
     thread: JoinHandle<io::Result<(Beat, Vec<Range<Instant>>)>>,
 }
 
-/// What came of it.
+/// The result.
 #[derive(Debug, Clone, Copy)]
 pub struct Beat {
     /// Datagrams sent.
     pub sent: usize,
-    /// Those that no echo came of.
+    /// Datagrams without an echo.
     pub lost: usize,
     /// The longest time between two echoes.
     pub gap: Duration,
@@ -42,7 +42,7 @@ impl Pulse {
         Pulse::every(PERIOD, netns, to)
     }
 
-    /// As [`Pulse::start`], in another rhythm.
+    /// As [`Pulse::start`], with another interval.
     pub fn every(period: Duration, netns: &Netns, to: SocketAddr) -> Pulse {
         let (netns, stop) = (netns.clone(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
@@ -55,7 +55,7 @@ impl Pulse {
         Pulse { stop, thread }
     }
 
-    /// Stops, and waits for what is still on its way.
+    /// Stops, and waits for datagrams in flight.
     #[track_caller]
     pub fn stop(self) -> Beat {
         self.pauses().0
@@ -81,7 +81,7 @@ fn beat(
         paced(period, || {
             let mut datagram = [0; BYTES];
             datagram[BYTES - 8..].copy_from_slice(&sent.to_be_bytes());
-            // What an interface that is gone refuses is lost, too.
+            // A send that fails on a missing interface counts as a loss.
             let _ = socket.send(&datagram);
             sent += 1;
             !stopped.load(Ordering::Relaxed)

@@ -1,4 +1,4 @@
-//! Somebody who changes the kernel behind the agent's back, and goes on doing it.
+//! Repeatedly changes kernel objects that the agent owns.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::netns::Netns;
 
-/// How long is waited between two attempts.
+/// Interval between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Repeats one command in a namespace until it is dropped.
@@ -17,7 +17,7 @@ pub struct Saboteur {
 }
 
 impl Saboteur {
-    /// Repeats `line` in `netns`; that it fails because the work is done already is fine.
+    /// Repeats `line` in `netns`. Ignores failures, because the change may already be in place.
     pub fn repeat(netns: &Netns, line: &str) -> Saboteur {
         let stop = Arc::new(AtomicBool::new(false));
         let (stopped, netns, line) = (stop.clone(), netns.clone(), line.to_owned());

@@ -21,7 +21,7 @@ pub(crate) enum Family {
     V6,
 }
 
-/// What everything in one laboratory stands on.
+/// The shared state of a laboratory.
 pub(crate) struct Site {
     pub(crate) dir: PathBuf,
     pub(crate) underlay: Netns,

@@ -1,4 +1,4 @@
-//! Every frame that passes a namespace, and what it is.
+//! Captures and classifies the frames in a namespace.
 
 use std::io;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub struct Frame(pub Vec<u8>);
 pub enum Kind {
     /// Address resolution and neighbour discovery of the hosts themselves.
     Neighbours,
-    /// A "port unreachable" for the VXLAN or the gossip port, or in VXLAN for WireGuard's: the tunnel end does not stand
-    /// yet, the agent does not run, the engine is gone. What it quotes is as encrypted as the frame it answers.
+    /// A "port unreachable" for the VXLAN or the gossip port, or in VXLAN for WireGuard's: the tunnel endpoint does not
+    /// exist yet, the agent does not run, the engine is gone. What it quotes is as encrypted as the frame it answers.
     Unreachable,
     /// UDP from or to a gossip port.
     Gossip,
@@ -91,7 +91,7 @@ fn open(link: Option<&str>) -> io::Result<Socket> {
     let every = (libc::ETH_P_ALL as u16).to_be();
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(every))))?;
     socket.set_read_timeout(Some(Duration::from_millis(20)))?;
-    // Best effort: in a user namespace the limit stands.
+    // Best effort: in a user namespace the limit cannot be raised.
     let _ = socket.set_recv_buffer_size(8 << 20);
     if let Some(link) = link {
         socket.bind(&link_address(link, every)?)?;

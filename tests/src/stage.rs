@@ -1,5 +1,4 @@
-//! A stage for programs that run a laboratory by themselves: namespaces of their own, which take
-//! everything along when they end.
+//! Isolates programs that run their own laboratory in namespaces, so that everything is removed when they exit.
 
 use std::ffi::OsStr;
 use std::io;
@@ -11,7 +10,7 @@ use rustix::mount::{MountFlags, mount};
 /// process namespaces of its own; as a user in a user namespace too.
 ///
 /// # Errors
-/// What this machine does not allow. It was tried, not guessed: kernels and containers forbid namespaces in many ways.
+/// What this machine does not allow. Detected by trying: kernels and containers forbid namespaces in many ways.
 pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, String> {
     let user = !rustix::process::geteuid().is_root();
     let mut unshare = Command::new("unshare");

@@ -13,7 +13,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::netns::Netns;
 
-/// How often a server looks whether it should stop.
+/// How often a server checks whether it should stop.
 const ROUND: Duration = Duration::from_millis(50);
 /// How long a client waits.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -67,13 +67,13 @@ fn serve<'scope, 'env>(
         while let Ok((length, from)) = udp.recv_from(&mut buffer) {
             let over = greeting.len().min(length);
             buffer[..over].copy_from_slice(&greeting.as_bytes()[..over]);
-            // A client that has gone is its own business.
+            // Ignore clients that disconnect.
             let _ = udp.send_to(&buffer[..length], from);
         }
     }
 }
 
-/// Says who serves, then echoes until either side has enough; an error ends it as well.
+/// Sends the server's name, then echoes until either side stops; an error ends it as well.
 fn converse(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
     let mut talk = || -> io::Result<()> {
         stream.set_nonblocking(false)?;

@@ -6,15 +6,15 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// How often a condition is looked at.
+/// How often a condition is polled.
 const POLL: Duration = Duration::from_millis(20);
 
-/// A duration of so many seconds.
+/// A duration of this many seconds.
 pub const fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// How much longer things may take than on a machine: on an emulated one by far (`WARREN_TEST_PATIENCE`).
+/// The factor for timeouts on slow machines, such as emulated ones (`WARREN_TEST_PATIENCE`).
 pub fn patience(bound: Duration) -> Duration {
     let times = std::env::var("WARREN_TEST_PATIENCE").ok().and_then(|times| times.parse().ok());
     bound * times.unwrap_or(1)
@@ -54,7 +54,7 @@ pub fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (result, started.elapsed())
 }
 
-/// Does `work` once every `period` until it says that it is enough.
+/// Does `work` once every `period` until it asks to stop.
 pub fn paced(period: Duration, mut work: impl FnMut() -> bool) {
     let mut next = Instant::now();
     while work() {

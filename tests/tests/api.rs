@@ -1,4 +1,5 @@
-//! What the API says: as it describes itself, and to those who do not speak it RFC 9457, a hint, and never a crash.
+//! The API matches its OpenAPI description. Invalid requests get an RFC 9457 problem with a hint, and never crash the
+//! agent.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -14,13 +15,13 @@ use tests::{Host, Lab, seconds};
 
 const JSON: &str = "application/json";
 
-/// What the agent says of its API: OpenAPI 3.1.
+/// The agent's API description: OpenAPI 3.1.
 struct Description(Value);
 
 impl Description {
     fn of(host: &Host) -> Description {
         let mut document = host.api("GET", "/v1/openapi.json", JSON, b"").unwrap().json();
-        // An answer has what is described, and nothing else.
+        // A response may have only documented fields.
         for schema in document["components"]["schemas"].as_object_mut().unwrap().values_mut() {
             if schema.get("properties").is_some() {
                 schema["additionalProperties"] = false.into();
@@ -29,7 +30,7 @@ impl Description {
         Description(document)
     }
 
-    /// Paths with what is said of them, of the listener on TCP or the one on the Unix socket.
+    /// Paths and their descriptions, for the listener on TCP or the one on the Unix socket.
     fn paths(&self, tcp: bool) -> impl Iterator<Item = (&str, &Value)> {
         let (paths, everywhere) = (self.0["paths"].as_object().unwrap(), &self.0["servers"]);
         let of = move |item: &Value| {
@@ -39,7 +40,7 @@ impl Description {
         paths.iter().filter(move |(_, item)| of(item)).map(|(path, item)| (path.as_str(), item))
     }
 
-    /// What is said of a request on the Unix socket.
+    /// The description of a request on the Unix socket.
     fn operation(&self, method: &str, path: &str) -> Option<&Value> {
         let path = path.split('?').next().unwrap_or_default();
         let fits = |template: &str| {
@@ -92,7 +93,7 @@ impl Description {
     }
 }
 
-/// A path with its variables, and what it has to be asked with: from `c-a` to this address.
+/// A path with its variables, and its required parameters: from `c-a` to this address.
 fn filled(template: &str, operation: &Value, to: &str) -> String {
     let value = |name: &str| match name {
         "network" => PN.to_owned(),
@@ -172,10 +173,10 @@ fn responses_match_the_openapi_description() {
     assert!(unasked.is_empty(), "described, and never asked here: {unasked:?}");
 }
 
-/// Method, path, content type, body, status, what is said.
+/// Method, path, content type, body, status, expected message.
 type Case<'a> = (&'a str, &'a str, &'a str, &'a str, u16, &'a [&'a str]);
 
-/// The answer is a problem (RFC 9457) of the case's status that says its words, and a described one; or what it is.
+/// Checks that the response is a documented problem (RFC 9457) with the expected status and message.
 fn problem(
     host: &Host,
     description: &Description,
@@ -209,7 +210,7 @@ fn bad_requests_get_a_status_and_a_hint() {
     let member = format!("/v1/networks/{PN}/members/c1");
     let good = format!(r#"{{"app":"{AP}","netns":{{"path":"/no/such/netns"}}}}"#);
     let with = |key: &str, value: &str| good.replacen('{', &format!("{{\"{key}\":{value},"), 1);
-    // What is wrong with a request is looked at when its namespace is there.
+    // The agent validates a request only if its namespace exists.
     let container = hosts[0].container("c1");
     let there = container.netns().path().display().to_string();
     let in_container = |key: &str, value: &str| with(key, value).replace("/no/such/netns", &there);
@@ -289,7 +290,7 @@ fn input_that_is_not_http_is_refused() {
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read(&mut [0; 1024]);
     }
-    // Callers that say nothing more are in nobody's way.
+    // Stalled clients do not block others.
     let idle: Vec<UnixStream> = (0..50)
         .map(|_| {
             let mut stream = connect();
@@ -334,7 +335,7 @@ fn s07_names_of_others_are_not_answered(host: &Host) {
     }
 }
 
-/// Any user of the host may connect, and say half of what they want.
+/// Any user of the host may connect, and send an incomplete request.
 fn s06_held_connections_are_in_nobody_s_way(host: &Host) {
     let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", host.agent_pid())).unwrap().count();
     let before = descriptors();

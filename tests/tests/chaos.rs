@@ -1,4 +1,4 @@
-//! Whatever befalls agents, engines and the paths between hosts: connections last, and nothing is left over.
+//! Connections survive faults in agents, engines and paths between hosts, and nothing leaks.
 //!
 //! `make test` runs a short form; `make chaos MINUTES=10 [SEED=7]` the long one.
 
@@ -22,13 +22,13 @@ use tests::{Attached, Container, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 const FLOWS: usize = 20;
-/// Of each flow, and between two blocks of it.
+/// The block size of each flow, and the interval between blocks.
 const BLOCK: usize = 2_000;
 const PERIOD: Duration = Duration::from_millis(50);
-/// How long after the last thing that could keep packets from arriving they do again, on a machine as busy as this test
-/// makes it: a session is asked for once a second. REKEY_TIMEOUT of WireGuard would be more than 5 s.
+/// Time for traffic to resume after the last fault, under this test's load: the engine retries handshakes once a
+/// second. REKEY_TIMEOUT of WireGuard would be more than 5 s.
 const BACK: Duration = seconds(5);
-/// The short form's.
+/// Default for the short form.
 const SHORT: Duration = seconds(10);
 
 fn setting<T: FromStr>(name: &str) -> Option<T> {
@@ -49,7 +49,7 @@ fn all_move_on(flows: &[(Pair, Flow)], what: &str) {
     let before: Vec<usize> = flows.iter().map(|(_, flow)| flow.rounds()).collect();
     eventually(PAUSE, what, || {
         let all = flows.iter().zip(&before);
-        // What broke says why when it is stopped.
+        // A failed flow reports its error when it is stopped.
         let stuck: Vec<&Pair> = all
             .filter(|((_, flow), before)| flow.rounds() < *before + 3 && !flow.broke())
             .map(|((pair, _), _)| pair)
@@ -85,7 +85,7 @@ fn connections_survive_random_faults() {
     let flow = |(from, other): Pair| Flow::start(containers[from].netns(), to(other), BLOCK, PERIOD);
     let flows: Vec<(Pair, Flow)> = pairs.iter().map(|pair| (*pair, flow(*pair))).collect();
     let pulses = [(0, 2), (2, 4), (4, 0)].map(|(from, other)| {
-        // Two members stand on each host.
+        // Each host has two members.
         ([from / 2, other / 2], Pulse::every(PERIOD, containers[from].netns(), to(other)))
     });
     all_move_on(&flows, "all flow");
@@ -94,7 +94,7 @@ fn connections_survive_random_faults() {
     let mut chaos = Chaos::new(&hosts, seed);
     chaos.rage(duration);
     let (told, troubles) = chaos.calm();
-    // First that the paths are there, for whoever asks now.
+    // First check that new connections work.
     for (from, other) in &pairs {
         eventually(seconds(10), "a new connection comes about", || {
             let name = containers[*from].ask_tcp(to(*other).ip(), PORT).map_err(|e| e.to_string())?;

@@ -1,4 +1,4 @@
-//! Programs of others that ask our name server: the stub resolvers apps come with, and checkers of zones.
+//! Third-party clients of our name server: stub resolvers and zone checkers.
 //!
 //! They run in a namespace as a container has it: resolv.conf names our address, and `wg0` has a /32, without which
 //! glibc would sort by prefix (RFC 6724 §5, rule 9) what was shuffled. The slow ones are `make clients`.
@@ -89,7 +89,7 @@ impl Drop for Place {
     }
 }
 
-/// Runs a program to its end, which has to be a good one.
+/// Runs a program and expects it to succeed.
 #[track_caller]
 fn printed(mut command: Command) -> String {
     let output = command.output().unwrap_or_else(|e| panic!("cannot run {command:?}: {e}"));
@@ -138,7 +138,7 @@ fn of_type(process: &str) -> String {
 
 /// Runs a stub resolver: each of the types once, a type that is missing, and the one of 20 many times.
 ///
-/// `takes` says how many addresses of so many it is to get.
+/// `takes` says how many of the addresses it should return.
 #[track_caller]
 fn check_stub(place: &Place, what: &str, command: &[&str], takes: fn(usize) -> BTreeSet<usize>) {
     let names: Vec<String> = COUNTS.iter().map(|count| of_type(&format!("n{count}"))).collect();
@@ -168,7 +168,7 @@ fn check_search_list(place: &Place, what: &str, program: &str) {
     assert_eq!((addresses(lines[0], 20).len(), lines[1]), (20, "missing"), "{what}");
 }
 
-/// The addresses of a line: each once, and of those that there are.
+/// The addresses of a line: all must be distinct and known.
 #[track_caller]
 fn addresses(line: &str, count: usize) -> BTreeSet<Ipv4Addr> {
     let listed: Vec<Ipv4Addr> = line
@@ -213,7 +213,7 @@ fn glibc_gets_all_addresses() {
     check_search_list(&place, "glibc", "./glibc");
 }
 
-/// musl has room for 48 addresses. Before 1.2.4 it does not ask again by TCP either, and lives with the 24 that fit
+/// musl has room for 48 addresses. Before 1.2.4 it does not ask again by TCP either, and gets only the 24 that fit
 /// into a datagram without EDNS, which it does not speak.
 #[test]
 fn musl_gets_as_many_addresses_as_it_has_room_for() {

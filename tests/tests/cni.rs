@@ -27,7 +27,7 @@ fn call(command: &str, config: &Value, environment: &[(&str, &str)]) -> (bool, V
     (output.status.success(), said)
 }
 
-/// The plugin, told what to do.
+/// The plugin with its arguments.
 fn start(command: &str, config: &Value, environment: &[(&str, &str)]) -> Child {
     let mut plugin = process::command(&process::warren().display().to_string(), process::Place::Here);
     plugin.env("CNI_COMMAND", command).env("CNI_PATH", "/opt/cni/bin").envs(environment.iter().copied());
@@ -78,7 +78,7 @@ fn every_command_works_in_every_spec_version() {
 fn restarted_under_its_id(host: &Host) {
     let config = config(host, "1.1.0");
     for turn in ["first", "second", "third"] {
-        // It ends with the turn.
+        // Dropped at the end of this iteration.
         let container = host.container_of_process(turn);
         let path = container.netns().path().display().to_string();
         let of = [("CNI_CONTAINERID", "again"), ("CNI_NETNS", &path), ("CNI_IFNAME", "eth1")];
@@ -113,7 +113,7 @@ fn a_killed_add_does_not_complete_after_its_del() {
         host.signal_agent(Signal::CONT);
         assert!(del.wait_with_output().unwrap().status.success());
     }
-    // What was begun before it has ended when it is there.
+    // Once this attach completes, all earlier calls have finished.
     let last = host.container("last");
     last.join(PN, AP, "web");
     let live: Vec<Value> = host.members().into_iter().filter(|m| m["state"] != "released").collect();
@@ -136,7 +136,7 @@ fn a_second_interface_is_refused(host: &Host) {
         let (ok, said) = call("ADD", &config, &of("eth2"));
         let message = said["msg"].as_str().unwrap_or_default();
         assert!(!ok && said["code"] == 106 && message.contains("already, as eth1"), "{said}");
-        // The runtime takes back what failed; the first one stays.
+        // The runtime rolls back the failed attachment; the first one stays.
         assert_eq!(call("DEL", &config, &of("eth2")), (true, Value::Null));
     }
     assert!(call("CHECK", &config, &of("eth1")).0);
@@ -165,7 +165,7 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
         );
     }
     assert!(host.members().iter().all(|member| member["type"] == "worker"));
-    // Another configuration for the same private network, and a member that no runtime of CNI's has attached.
+    // Another configuration for the same private network, and a member that no CNI runtime has attached.
     let mut other = config.clone();
     other["name"] = json!("other");
     let foreign = host.container("foreign");
@@ -185,7 +185,7 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
     config["cni.dev/valid-attachments"] = json!([{ "containerID": "kept", "ifname": "eth1" }]);
     assert_eq!(call("GC", &config, &[]), (true, Value::Null));
     assert_eq!(left(), ["by-hand", "cni:other:foreign:eth1", "cni:shop:kept:eth1"]);
-    // A runtime in Go writes an empty list so.
+    // A runtime in Go writes an empty list this way.
     other["cni.dev/valid-attachments"] = Value::Null;
     assert_eq!(call("GC", &other, &[]), (true, Value::Null));
     assert_eq!(left(), ["by-hand", "cni:shop:kept:eth1"]);
@@ -244,8 +244,8 @@ fn nomad_job_group_and_index_become_app_type_and_ordinal() {
     lab.assert_clean();
 }
 
-/// A container of containerd's, started by `ctr run --cni` in a view of the file system of its own: that reads
-/// `/etc/cni` and `/opt/cni` alone.
+/// A containerd container. `ctr run --cni` runs in its own mount namespace, because it reads only `/etc/cni` and
+/// `/opt/cni`.
 struct Ctr<'a> {
     docker: &'a Docker,
     id: &'static str,

@@ -1,4 +1,4 @@
-//! One Compose file on three hosts, as users are given it.
+//! One Compose file on three hosts, as shown in the guide.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 

@@ -46,7 +46,7 @@ fn reaches(from: &Member, to: &Member) {
         let udp = from.container.ask_udp(address, PORT, bytes);
         assert_eq!(udp.unwrap_or_else(|e| panic!("{bytes} bytes by UDP, {what}: {e}")), server, "{what}");
     }
-    // To itself a container sends by lo, which is wider.
+    // Packets to the container's own address use lo, which has a larger MTU.
     if from.attached.member != to.attached.member {
         let too_long = from.container.ask_udp(address, PORT, mtu - HEADERS + 1);
         let emsgsize = rustix::io::Errno::MSGSIZE.raw_os_error();
@@ -184,7 +184,7 @@ fn a_host_without_ipv6_publishes_no_aaaa_records() {
     let (off, on) = (hosts[0].container_without_ipv6("off"), hosts[1].container("on"));
     let _echoes = [off.echo(PORT), on.echo(PORT)];
     let (off_member, on_member) = (off.join(PN, AP, "web"), on.join(PN, AP, "web"));
-    // The interface's own switch is ours to turn: the address is there, or it is not in the names.
+    // The agent may enable IPv6 on its own interface. DNS must list the address only if it exists.
     assert!(on_member.address6.is_some(), "IPv6 is on there");
     for member in [&off_member, &on_member] {
         let expected: Vec<IpAddr> = member.address6.into_iter().map(IpAddr::from).collect();
@@ -225,7 +225,7 @@ fn bulk_data_arrives_unchanged_in_both_directions() {
         assert_eq!((sent.len(), sent), (64, received));
     }
     assert_ne!(digests[0], digests[1]);
-    // In pieces, which are put together again behind WireGuard.
+    // The datagram is fragmented, and reassembled after decryption.
     for (from, to) in [(c1, two), (c2, one)] {
         let ping = format!("ping -n -q -c 3 -i 0.2 -W 2 -M dont -s 8000 {}", to.address);
         let shown = from.netns().run(&ping);

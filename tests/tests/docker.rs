@@ -1,4 +1,5 @@
-//! Containers of real Docker engines join by `docker run --network`, and whoever dies meanwhile costs nobody else.
+//! Containers of real Docker engines join by `docker run --network`, and a crash of one component does not affect the
+//! others.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -15,7 +16,7 @@ const PORT: u16 = 3000;
 /// `wg0` on an underlay of 1500 bytes, without IPv4 and UDP headers.
 const DATAGRAM_MAX: usize = 1390 - 28;
 
-/// A host with its engine. The engine goes first.
+/// A host with its engine. The engine is dropped first.
 struct Machine {
     docker: Docker,
     host: Host,
@@ -143,7 +144,7 @@ fn docker_containers_on_two_hosts_reach_each_other_by_name() {
     let across = a.docker.container("front").enter(|| ask_tcp((stranger, PORT).into(), b"ping"));
     assert_ne!(across.unwrap_or_default(), "stranger");
 
-    // Docker tells its user what it was given, and nothing more of it is in the container.
+    // Docker reports the assigned address, and the interface has no link-local one.
     let networks = a.docker.inspect("front")["NetworkSettings"]["Networks"]["pn1"].clone();
     assert_eq!(networks["IPAddress"], front.to_string());
     assert_eq!(networks["IPPrefixLen"], 32, "every address of the subnet is a member's");
@@ -195,7 +196,7 @@ fn call(docker: &Docker, method: &str, body: &[u8]) -> Value {
     http::ask(stream, "POST", &format!("/{method}"), "application/json", body).unwrap().json()
 }
 
-/// What a real engine sent, cut short and bent; and the same whole, where it asks for nothing of the engine's own.
+/// Replays a real engine's requests, truncated and corrupted, and unchanged where they need no engine.
 #[track_caller]
 fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
     let golden = include_str!("../golden/docker-20.10.jsonl");
@@ -246,13 +247,13 @@ fn members_survive_the_death_of_docker_agent_or_engine() {
     let _echo = b.echo("peer");
     a.reaches("stays", peer, "peer");
 
-    // A container's own death.
+    // A container dies.
     let pid = a.docker.inspect("goes")["State"]["Pid"].to_string();
     let killed = a.host.run("kill", &["-9", &pid]);
     killed.ok();
     a.has_members(&["stays"]);
 
-    // The agent's: the container is reached meanwhile and after, and Docker's calls find the next agent.
+    // The agent dies: the container stays reachable, and Docker's calls find the next agent.
     a.host.kill_agent();
     a.reaches("stays", peer, "peer");
     a.host.start_agent();
@@ -263,7 +264,7 @@ fn members_survive_the_death_of_docker_agent_or_engine() {
     a.reaches("again", peer, "peer");
     a.docker.run(&["rm", "-f", "again"]).ok();
 
-    // The engine's: it comes back and ends what it had left running.
+    // The engine dies: it comes back and ends what it had left running.
     let stays = a.docker.container("stays");
     a.docker.kill_daemon();
     reaches(&stays, peer, "peer");
@@ -295,7 +296,7 @@ fn members_survive_the_death_of_docker_agent_or_engine() {
     lab.assert_clean();
 }
 
-/// Docker starts them before it answers anybody's question, so nobody can say at first whose endpoint it is.
+/// Docker starts them before its API responds, so the agent cannot identify their endpoints at first.
 #[test]
 fn restarted_containers_rejoin() {
     let lab = Lab::new("docker-always");

@@ -1,4 +1,4 @@
-//! `warren doctor` on hosts that are well and hosts that are not.
+//! `warren doctor` on healthy and broken hosts.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -68,7 +68,7 @@ fn doctor_reports_what_is_wrong_with_a_host() {
         want(status.code == 0, &status)
     });
 
-    // The agent of the other host is gone: who it was is known, what time it has there is not.
+    // The agent of the other host is gone: the host is still listed, but its clock cannot be checked.
     hosts[1].kill_agent();
     finds(&hosts[0], &[], "clock", "unknown", "b does not respond");
 }

@@ -1,4 +1,4 @@
-//! A host that is drained: nothing new comes, names lead elsewhere, and what is there goes on.
+//! A drained host accepts no new members and leaves DNS. Its containers keep running.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -66,13 +66,13 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     assert!(status.contains("ready, draining") && status.contains("warren drain --off"), "{status}");
     assert_eq!((a.metric("warren_draining", &[]), b.metric("warren_draining", &[])), (0.0, 1.0));
 
-    // Nobody new; who is there already is there.
+    // New members are refused. Attaching an existing member still succeeds.
     let late = b.container("late");
     late.attach(PN, AP, &[]).refused(6, &["host b is being drained", "warren drain --off"]);
     assert_eq!(there.join(PN, AP, "web").member, two.member);
     assert_eq!(here.ask_tcp(second, PORT).unwrap(), there.name(), "its address is reached");
 
-    // It is a fact of the host, not of the agent's life.
+    // The drain survives an agent restart.
     b.kill_agent();
     b.restart_agent();
     finds(&here, name, &[first]);
@@ -96,7 +96,7 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     eventually(seconds(10), "the connection goes on", || want(flow.rounds() > rounds + 5, flow.rounds()));
     flow.stop().unwrap();
 
-    // It ends with everything else of the agent.
+    // A reset ends the drain.
     b.warren(&["drain"]).ok();
     b.stop_agent();
     let config = b.dir().join("agent.toml").display().to_string();

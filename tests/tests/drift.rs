@@ -145,7 +145,7 @@ fn changes_without_a_notification_are_repaired_by_the_audit() {
         let counted = hosts[0].metric("warren_drift_total", &[&format!("kind=\"{kind}\"")]);
         assert!(counted >= 2.0, "{kind} is counted: {counted}");
     }
-    // Where nothing changes nothing is written, however often it is looked at.
+    // Audits of unchanged state write nothing.
     let written = || hosts[0].metric("warren_reconcile_ops_total", &[]);
     let before = written();
     container.netns().run("ip link add theirs type bridge");

@@ -1,4 +1,4 @@
-//! `warren explain` and `ping` on real hosts: every step is broken for real, and it is the one that is named.
+//! `warren explain` and `ping` on real hosts: the tests break each step and check that it is reported.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -93,7 +93,7 @@ fn explain_accepts_every_kind_of_name_and_checks_every_step() {
         assert!(steps.iter().all(|step| step["state"] == "ok"), "{explanation}");
         assert_eq!(steps.len(), 1 + 2 * 8 + 4);
     }
-    // Asked at a host that has neither: both are asked.
+    // A host with neither container queries both of their hosts.
     let other = scene.lab.host("c");
     other.start_agent();
     other.wait_ready();

@@ -1,4 +1,4 @@
-//! Who can write to the underlay, or into a host's tables, still cannot write into a container.
+//! An attacker with access to the underlay or to a host's tables cannot inject packets into a container.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -17,7 +17,7 @@ const WIREGUARD: u16 = 51820;
 const FORGED: &[u8] = b"nobody with a key has written this";
 /// In a datagram that was sent by a member, once.
 const ONCE: &[u8] = b"this is to arrive one single time";
-/// In a datagram of a member's that proves that the sniffer works.
+/// In a member's datagram that proves that the sniffer works.
 const HONEST: &[u8] = b"this one was sent by a member";
 
 /// A member of the network on this host.
@@ -27,7 +27,7 @@ fn join(host: &Host, name: &str) -> (Container, Attached) {
     (container, attached)
 }
 
-/// Sends a datagram from a container, whatever becomes of it.
+/// Sends a datagram from a container, ignoring errors.
 fn say(from: &Container, to: Ipv4Addr, text: &[u8]) {
     from.netns().enter(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(text, (to, PORT)).unwrap());
 }
@@ -139,7 +139,7 @@ fn a_wrong_row_never_delivers_to_a_wrong_container() {
         }
     };
     {
-        // On its own host to the one beside it.
+        // Redirect to another container on the same host.
         let near_port = port(&beside, &fourth);
         let _local = Saboteur::repeat(
             &beside,
@@ -149,7 +149,7 @@ fn a_wrong_row_never_delivers_to_a_wrong_container() {
     }
     is_itself("its own row is put right");
     {
-        // To another host, and there to another container's port, by whose MAC it may be called.
+        // To another host, and there to another container's port, possibly using that container's MAC.
         let far_port = port(&there, &third);
         let _row = Saboteur::repeat(
             &here,
@@ -171,7 +171,7 @@ fn a_wrong_row_never_delivers_to_a_wrong_container() {
     for (who, inside) in ["far", "near"].into_iter().zip(inside.map(Sniffer::stop)) {
         assert!(!has(&inside, FORGED), "on the interface of {who}: {inside:?}");
     }
-    // The audit would put the neighbour right, within 30 s.
+    // The audit would repair the neighbour entry within 30 s.
     let called = format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, two.mac);
     bind(&hosts[0], &one).run(&called);
     is_itself("the row is put right");

@@ -1,4 +1,4 @@
-//! Hosts that die: their containers are replaced by name, and an operator has the region forget them.
+//! Hosts that die: their containers are replaced by name, and an operator removes them from the region.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -10,7 +10,7 @@ use tests::{Host, Lab, eventually, seconds, want};
 const PORT: u16 = 5432;
 const ADDRESS: &str = "10.240.0.77";
 
-/// The standing of each host that `asked` lists.
+/// The liveness of each host that `asked` lists.
 fn standings(asked: &Host) -> Vec<(String, String)> {
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
     let rows = asked.warren(&["hosts", "-o", "json"]).rows();
@@ -56,7 +56,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     a.warren(&["hosts", "rm", "c"]).refused(6, &["host c is alive"]);
     a.warren(&["hosts", "rm", "x"]).refused(4, &["no host x", "warren hosts"]);
 
-    // Whether it lost its power or its cable: the others cannot tell.
+    // Other hosts cannot tell a power failure from a network failure.
     c.cut();
     lists(b, &[("a", "alive"), ("b", "alive"), ("c", "dead"), ("d", "alive")]);
     eventually(seconds(20), "the replacement starts", || {
@@ -69,7 +69,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     b.restart_agent();
     serves("new");
 
-    // It returns, and its container loses: the address is another one, the number is nobody's.
+    // It returns, and its container loses: it gets another address and no ordinal.
     c.heal();
     eventually(seconds(20), "the old one has lost both, and says so", || {
         let (lost, moved) = (events(c, "ordinal-lost"), events(c, "address-changed"));
@@ -83,7 +83,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
         want(restored.len() == 1, restored)
     });
 
-    // Forgotten while another host is cut off.
+    // Remove the host while another host is cut off.
     c.kill_agent();
     b.cut();
     lists(a, &[("a", "alive"), ("b", "dead"), ("c", "dead"), ("d", "alive")]);
@@ -97,7 +97,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     for asked in [a, b] {
         lists(asked, &[("a", "alive"), ("b", "alive"), ("d", "alive")]);
     }
-    // What the dead one had by chance is free as well.
+    // The dead host's automatically allocated resources are free as well.
     assert_eq!(new.join(PN, AP, "db").ordinal, Some(1));
 
     c.restart_agent();

@@ -68,7 +68,7 @@ fn crates_import_only_what_the_architecture_allows() {
     }
 }
 
-/// Every place that may do a thing; any other production file that names it fails the test.
+/// Lists the files that may use each I/O API. Any other production file that names it fails the test.
 #[test]
 fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
@@ -85,7 +85,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             "UnixListener",
         ),
         (&["gossip", "resolver", "netplumb"], &[], "UnixStream"),
-        // aide's `api_route` describes what it routes. What Docker asks is described by Docker.
+        // aide's `api_route` describes what it routes. Docker documents its own plugin protocol.
         (&["node"], &["node/src/integrations/docker.rs"], ".route("),
         (&["netplumb"], &["netplumb/src/engine"], "AddressFamily::UNIX"),
         (&["gossip", "resolver", "node"], &[], "netlink_"),

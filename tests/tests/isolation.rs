@@ -1,4 +1,4 @@
-//! What must never work: another network, a neighbour, a forger, an eavesdropper, a stranger.
+//! Isolation from other networks, neighbours, forged packets, eavesdroppers and foreign hosts.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -175,7 +175,7 @@ fn nothing_leaves_unencrypted_while_the_agent_is_dead() {
     assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2");
     let sniffer = Sniffer::start(hosts[0].netns(), Some(&c1.port()));
     hosts[0].kill_agent();
-    // Whether the datapath outlives the agent or not: it is the private one, or none.
+    // Whether the datapath outlives the agent or not: traffic uses the private network or is dropped.
     if let Ok(name) = c1.ask_udp(two.address, PORT, 64) {
         assert_eq!(name, "c2");
     }
@@ -268,7 +268,7 @@ fn the_underlay_carries_only_gossip_and_encrypted_vxlan() {
     const SECRET: &[u8] = b"the-quick-brown-fox-jumps-over-the-lazy-dog";
     let lab = Lab::new("wire");
     let hosts = lab.region(&["a", "b"]);
-    // The control: in clear it is found.
+    // Control: the sniffer finds the text when it is unencrypted.
     let control = Sniffer::start(lab.underlay(), None);
     let clear = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(SECRET, (hosts[1].address(), 9));
     hosts[0].netns().enter(clear).unwrap();

@@ -21,7 +21,7 @@ const AUDIT: Duration = seconds(45);
 
 /// Two hosts, each with its backend, and a container on each, both serving.
 struct Scene {
-    // Before the hosts: an echo server holds its container's namespace.
+    // Dropped before the hosts: an echo server holds its container's namespace.
     _echoes: Vec<Echo>,
     webs: Vec<(Container, Attached)>,
     hosts: Vec<Host>,
@@ -138,7 +138,7 @@ fn a_host_with_the_module_and_one_without_reach_each_other() {
                 want(found.len() == 2, found)
             });
         }
-        // The first of the two attached while the second was not there: who comes later is met at once, too.
+        // The first of the two attached while the second was not there: a later member gets its handshake at once too.
         let late = scene.hosts[0].container("late");
         late.join(PN, AP, "worker");
         assert_eq!(late.ask_tcp(scene.webs[1].1.address, PORT).unwrap(), scene.webs[1].0.name());
@@ -240,7 +240,7 @@ fn a_host_without_state_and_engine_recovers_keys_from_the_kernel() {
     assert_eq!((&again.member, again.address), (&lost.member, lost.address));
     carried_on(pulse.stop());
     assert_eq!(scene.inside("ip -o link show wg0"), link);
-    // Its name for the container is lost: the member's stands in.
+    // Its name for the container is lost: the member id replaces it.
     host.warren(&["detach", "--network", PN, &lost.member]).ok();
     scene.webs[1].0.detach(PN).ok();
     scene.lab.assert_clean();
@@ -280,7 +280,7 @@ fn a_reset_removes_kernel_interfaces() {
     assert!(left.is_empty(), "{left:?}");
     scene.hosts[0].restart_agent();
     let again = scene.webs[0].0.join(PN, AP, "web");
-    // The first packet is the other's: whose greeting was lost would wait for WireGuard's retry, 5 s.
+    // The other side sends first: after a lost handshake, this one would wait 5 s for WireGuard's retry.
     let (_, took) = timed(|| {
         eventually(seconds(10), "who has just joined is reached", || {
             let reached = scene.webs[1].0.ask_tcp(again.address, PORT).map_err(|e| e.to_string())?;

@@ -18,7 +18,7 @@ const ROUNDS: usize = 12;
 
 /// Two containers on host a and one on host b. All serve.
 struct Scene {
-    // Before the hosts: an echo server holds its container's namespace.
+    // Dropped before the hosts: an echo server holds its container's namespace.
     _echoes: Vec<Echo>,
     members: Vec<(Container, Attached)>,
     hosts: Vec<Host>,

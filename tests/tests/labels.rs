@@ -8,7 +8,7 @@ use tests::ids::{AP, AP2, PN, PN2};
 use tests::podman::Podman;
 use tests::{Host, Lab, Netns, eventually, seconds, want};
 
-/// `docker run` and `podman run` take the same.
+/// `docker run` and `podman run` take the same options.
 fn run_args<'a>(container: &'a str, labels: &[&'a str]) -> Vec<&'a str> {
     let labels = labels.iter().flat_map(|label| ["--label", label]);
     let args = ["run", "-d", "--name", container, "--network", "none"].into_iter().chain(labels);
@@ -111,7 +111,7 @@ fn s04_an_image_cannot_join_its_containers_by_labels() {
     assert_eq!(host.members()[0]["app_name"], "named");
     docker.run(&["rm", "-f", "named"]).ok();
     has_members(&host, &[]);
-    // What its user says counts.
+    // The user's labels apply.
     let (network, app) = (format!("warren.network={PN2}"), format!("warren.app={AP2}"));
     run("meant", &["--network", "none", "--label", &network, "--label", &app]).ok();
     has_members(&host, &["meant"]);

@@ -191,7 +191,7 @@ fn warren_run_starts_a_command_as_a_member() {
     lab.assert_clean();
 }
 
-/// Whoever may write to the directory for temporary files has links in place of the next ones, to a file of root's.
+/// An attacker creates symlinks to a root-owned file at the next temporary file names.
 #[test]
 fn s09_run_does_not_follow_planted_files() {
     let lab = Lab::new("links");

@@ -1,4 +1,4 @@
-//! Names beyond addresses: published services, facts, names of others, and a container that throws our rules away.
+//! SRV and TXT records, forwarding, and a container that flushes our firewall rules.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use hickory_proto::rr::RecordType;
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::{Container, Host, Lab, eventually, lab, seconds, want};
 
-/// A name server that knows every name there is, on the host's own loopback; it ends with what is returned.
+/// A name server that answers for every name, on the host's own loopback; it stops when the result is dropped.
 fn upstream(host: &Host) -> Arc<()> {
     let socket = host.netns().enter(|| UdpSocket::bind("127.0.0.1:5353")).expect("the port is free");
     socket.set_read_timeout(Some(seconds(1))).expect("a timeout can be set");
@@ -18,7 +18,7 @@ fn upstream(host: &Host) -> Arc<()> {
         let mut query = [0; 512];
         while still.strong_count() > 0 {
             let Ok((length, from)) = socket.recv_from(&mut query) else { continue };
-            // A response without an error, and an address behind the question.
+            // A response without an error, and an address after the question.
             (query[2], query[3], query[7]) = (0x81, 0x80, 1);
             let address = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 4, 198, 51, 100, 1];
             let _ = socket.send_to(&[&query[..length], &address].concat(), from);
@@ -27,7 +27,7 @@ fn upstream(host: &Host) -> Arc<()> {
     wanted
 }
 
-/// What a container hears of a name that is nobody's in the region.
+/// The response that a container gets for a public name.
 fn elsewhere(container: &Container) -> Result<ResponseCode, String> {
     let answer = container.lookup("www.example.org", RecordType::A).map_err(|e| e.to_string())?;
     let expected = if answer.code == ResponseCode::NoError { 1 } else { 0 };
@@ -71,13 +71,13 @@ fn a_network_can_disable_forwarding_of_other_names() {
     }
     b.warren(&["network", "update", PN2, "--forward", "off"]).refused(4, &["no member", "--forward"]);
 
-    // It outlives the agent: from the first answer on, and without anybody else's word.
+    // The setting survives a restart: it applies from the first query, without input from other hosts.
     b.kill_agent();
     b.start_agent();
     let first = eventually(seconds(10), "it is answered again", || elsewhere(&c2));
     assert_eq!(first, ResponseCode::NXDomain);
 
-    // A new member may bring the word along, the first of a network too.
+    // An attach can change the setting, even the first one in a network.
     b.wait_ready();
     b.container("c3").attach(PN, AP, &["--forward", "on"]).ok();
     eventually(seconds(5), "it is passed on again", || {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tests::wait::pause;
 use tests::{Host, Lab};
 
-/// Unpacked, it is 300 MB of nothing.
+/// Unpacked, it is 300 MB of filler.
 fn bomb() -> Vec<u8> {
     // A frame of zstd (RFC 8878) with one block: 65,535 times the same byte.
     let block = [0x28, 0xb5, 0x2f, 0xfd, 0x60, 0xff, 0xfe, 0xfb, 0xff, 0x07, 0];

@@ -28,7 +28,7 @@ fn call(host: &Host, arguments: &[&str], input: &Value) -> (bool, Value) {
     let mut plugin = process::command(&link.display().to_string(), process::Place::Here);
     plugin.env("WARREN_SOCKET", host.socket()).args(arguments);
     let mut child = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    // What takes no input answers without reading it.
+    // A command without input responds without reading it.
     let _ = child.stdin.take().unwrap().write_all(input.to_string().as_bytes());
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -70,7 +70,7 @@ fn the_netavark_plugin_answers_every_request() {
     assert_eq!((&member["container"], &member["type"]), (&setup["container_name"], &json!("worker")));
     assert_eq!(call(host, &["setup", &path], &setup), (true, said), "a second time it changes nothing");
 
-    // Requests that make no sense are told so in the protocol's own words, and change nothing.
+    // Invalid requests get an error in the protocol's format, and change nothing.
     let mut unknown = setup.clone();
     unknown["network"]["options"]["app"] = json!("Shop");
     unknown["container_name"] = json!("c2");

@@ -20,7 +20,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
     assert_eq!(created["name"], "shop");
     assert_ne!(created["subnet"], "10.240.0.0/22", "it is free for networks that are made by id");
 
-    // Nothing but the network has to be said.
+    // Only the network is required.
     let (api, worker) = (a.container("api"), b.container("worker-1"));
     let member = attach(&api, &["--network", "shop"]);
     assert_eq!(
@@ -54,7 +54,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
     let ended = a.warren(&["ps"]).ok().stdout.clone();
     assert!(ended.contains(&format!(" test/{AP}.web.1 ")), "{ended}");
 
-    // Errors say what was typed.
+    // Errors use the name that the user typed.
     a.warren(&["network", "rm", "shop"]).refused(6, &["shop has 2 members", "--network shop"]);
     a.warren(&["network", "inspect", "shot"]).refused(4, &["network shot not found"]);
     a.warren(&["network", "create", "Shop"]).refused(2, &["\"Shop\"", "a-z"]);

@@ -133,7 +133,7 @@ fn leaving_one_network_keeps_the_other() {
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    // What it built is built after it has looked.
+    // The agent observes the kernel before it builds anything.
     let another = hosts[0].container("another");
     another.join(PN, AP, "web");
     let ops = |kind: &str| hosts[0].metric("warren_reconcile_ops_total", &[&format!("kind=\"{kind}\"")]);
@@ -166,7 +166,7 @@ fn leaving_one_network_keeps_the_other() {
         want(reached == "far-one", reached)
     });
 
-    // Reset takes both, and the network that was made here.
+    // Reset removes both, and the network that was made here.
     assert_eq!(hosts[0].stop_agent(), 0);
     let config = hosts[0].write_config().display().to_string();
     hosts[0].run(&tests::process::warren().display().to_string(), &["reset", "--config", &config]).ok();
@@ -192,7 +192,7 @@ fn overlapping_networks_are_refused_with_a_hint() {
     );
     assert_eq!(hosts[0].members().len(), 1, "nothing is left of what was refused");
 
-    // As told.
+    // Follow the hint.
     create(&hosts[0], PN2, "10.240.4.0/22");
     assert_eq!(container.join(PN2, AP2, "web").ifname, "wg1");
     // A subnet that the container uses by itself.
@@ -201,7 +201,7 @@ fn overlapping_networks_are_refused_with_a_hint() {
     other.attach(PN2, AP2, &[]).refused(6, &["10.240.5.0/24", "overlaps"]);
 }
 
-/// The two sides of a cut give a network different subnets; the one that holds overlaps another network of a container.
+/// The two sides of a cut give a network different subnets; the winning one overlaps another network of a container.
 #[test]
 fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     let lab = Lab::new("twice");
@@ -249,7 +249,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
         tests::wait::pause(Duration::from_millis(50));
     }
 
-    // A look at the container finds what was made there, and nothing to put back but what is wrong.
+    // An audit recognizes the container's objects, and repairs only the wrong ones.
     both.netns().run("ip link set wg0 mtu 1300");
     eventually(seconds(5), "the MTU is put back", || {
         let link = both.netns().run("ip link show wg0");
@@ -257,7 +257,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     });
     assert_eq!(hosts[1].metric("warren_drift_total", &["kind=\"unreachable\""]), 0.0);
 
-    // As told.
+    // Follow the hint.
     both.detach(PN).ok();
     eventually(seconds(10), "now it is in the other one", || {
         let found = both.addresses(&names);
@@ -299,7 +299,7 @@ fn networks_are_created_shown_and_removed() {
     let set = network(&hosts[0], &["update", PN, "--forward", "off", "-o", "json"]).json();
     assert_eq!(set["forward"], false);
 
-    // It outlives its agent, and an attach on another host goes by it.
+    // It outlives its agent, and an attach on another host uses its subnet.
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
@@ -321,10 +321,10 @@ fn networks_are_created_shown_and_removed() {
     network(&hosts[0], &["rm", PN]).ok();
     network(&hosts[0], &["rm", PN2]).refused(4, &["not found", "warren networks"]);
     assert!(!hosts[0].dir().join(format!("state/networks/{PN}.json")).exists());
-    // Its address rests on the other host, and the network as long.
+    // Its address cools down on the other host, which keeps the network until then.
     network(&hosts[0], &["create", PN, "--subnet", "10.98.0.0/20"])
         .refused(6, &["10.99.0.0/20", "cooled down"]);
-    // An attach makes a network as well; then its subnet stands.
+    // An attach makes a network as well; then its subnet is fixed.
     container.join(PN2, AP, "web");
     network(&hosts[1], &["create", PN2, "--subnet", "10.98.0.0/20"])
         .refused(6, &["already has the subnet 10.240.0.0/22"]);

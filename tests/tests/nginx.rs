@@ -1,5 +1,5 @@
 //! The typical use: nginx published to the outside, its backend on another host with no published port at all. The
-//! configuration is the one that users are given.
+//! configuration is the one in the guide.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -35,7 +35,7 @@ fn import(docker: &Docker, dir: &Path) {
     docker.run(&["import", "--change", command, &tar.display().to_string(), NGINX]).ok();
 }
 
-/// Writes a file into the host's directory: what a container gets it from.
+/// Writes a file into the host's directory, for a container to mount.
 fn given(host: &Host, name: &str, text: &str) -> PathBuf {
     let path = host.dir().join(name);
     fs::write(&path, text).unwrap();

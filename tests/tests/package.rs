@@ -79,7 +79,7 @@ fn the_package_installs_upgrades_and_purges() {
     };
     let machine = Machine::boot("package", permit, &[(&package, "/srv/warren.deb")]);
     machine.run("rm -rf /etc/warren").ok();
-    // But for what changes by itself, this project's build among it.
+    // Excludes files that change on their own, such as this project's build.
     let ours = format!(
         "find / -xdev -iname '*warren*' -not -path '/proc/*' -not -path '/srv/*' -not -path '{}/*' \
          -not -path '/root/*' -not -path '/tmp/*' -not -path '/var/log/*' | sort",

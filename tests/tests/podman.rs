@@ -49,7 +49,7 @@ fn podman_containers_join_before_their_first_process_starts() {
     let echoed = netns.enter(|| ask_tcp((answer.addresses[0], PORT).into(), b"ping")).unwrap();
     assert_eq!(echoed, "back");
 
-    // Who cannot be attached does not start, and its user is told why.
+    // A container that cannot be attached does not start, and Podman shows why.
     let refused = start(a, "wrong", "Shop", &["--rm"], &["sleep", "1"]);
     assert_ne!(refused.code, 0);
     assert!(refused.stderr.contains("warren.app"), "{}", refused.stderr);
@@ -69,7 +69,7 @@ fn podman_containers_join_before_their_first_process_starts() {
 fn containers_join_by_a_cdi_device() {
     let lab = Lab::new("podman-device");
     let hosts = ["a", "b"].map(|name| lab.host(name));
-    // A network is there until the last address has rested for the TTL and 5 s.
+    // A network is there until the last address has cooled down for the TTL and 5 s.
     hosts.iter().for_each(|host| _ = host.set("dns.ttl_s", "1"));
     tests::lab::start(&hosts);
     let podman = Podman::new(&hosts[0]);
@@ -127,7 +127,7 @@ fn s04_an_image_cannot_join_its_containers_by_annotations() {
     let said = run(&[]).ok().stdout.clone();
     assert!(!said.contains("wg0"), "{said}");
     assert!(hosts[0].members().is_empty(), "{:?}", hosts[0].members());
-    // What its user says counts, and the image does not complete it.
+    // The user's annotations apply, and the image cannot add to them.
     let other = format!("warren.network={PN2}");
     let refused = run(&["--annotation", &other]);
     assert!(refused.code != 0 && refused.stderr.contains("which app"), "{}", refused.stderr);

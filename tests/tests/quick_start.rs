@@ -1,4 +1,4 @@
-//! The README's quick start, typed as it stands there: from two machines with nothing to two containers that talk by name.
+//! The README's quick start, run verbatim: from two machines with nothing to two containers that talk by name.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -68,7 +68,7 @@ fn quick_start(name: &str, init: Init) {
             token = said.split_whitespace().find(|word| word.starts_with("wr1.")).unwrap().to_owned();
         }
         let said = said.replace(&region, REGION).replace(&token, &shown);
-        // The time that a host takes to answer is another one each time.
+        // The time that a host takes to answer varies.
         let mut lines = said.lines().map(|line| line.split(" answers in ").next().unwrap());
         for expected in output {
             let expected = expected.split(" answers in ").next().unwrap();

@@ -1,4 +1,4 @@
-//! Attaches that cannot be: each is refused with one sentence and an exit code, and leaves nothing
+//! Invalid attaches: each is refused with one sentence and an exit code, and leaves nothing
 //! in the container or on the host.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
@@ -25,7 +25,7 @@ fn bad_arguments_are_refused_with_a_hint() {
     let hosts = lab.region(&["a"]);
     let c1 = hosts[0].container("c1");
     let long_id = "x".repeat(256);
-    // Arguments beside a good network, exit code, what is said.
+    // Arguments beside a good network, exit code, expected message.
     let cases: &[(&[&str], i32, &[&str])] = &[
         (&["--type", "Web!"], 2, &["Web!"]),
         (&["--type", ""], 2, &["--type"]),
@@ -105,7 +105,7 @@ fn a_namespace_replaced_at_its_path_is_another_container() {
     let (old, _) = (c1.join(PN, AP, "web"), far.join(PN, AP2, "web"));
     let inode = c1.netns().inode();
     c1.netns().unmount();
-    // The kernel hands inodes out again: try until it does, or believe it after some.
+    // The kernel reuses inodes: retry until it does, up to a limit.
     let mut tries = 0;
     let replaced = loop {
         let replaced = Netns::make(c1.netns().path());
@@ -134,7 +134,7 @@ fn attach_refuses_conflicting_interfaces_and_routes() {
     let lab = Lab::new("in-the-way");
     let hosts = lab.region(&["a"]);
     let host = &hosts[0];
-    // What stands in the container, and what is said.
+    // Existing objects in the container, and expected message.
     let cases: &[(&str, &[&str])] = &[
         ("ip address add 10.240.1.7/24 dev eth0", &["10.240.1.7/24", "10.240.0.0/22"]),
         ("ip route add 10.240.0.0/16 dev eth0", &["10.240.0.0/16"]),
@@ -166,7 +166,7 @@ fn attach_refuses_conflicting_interfaces_and_routes() {
     listener.join(PN, AP, "web");
 }
 
-/// Refused, in a laboratory where something else than the product is called wg0.
+/// Refused, in a laboratory where another program's interface is called wg0.
 #[track_caller]
 fn refused_but_for_wg0(container: &Container, more: &[&str], code: i32, words: &[&str]) {
     container.attach(PN, AP, more).refused(code, words);
@@ -194,7 +194,7 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
         container.attach(PN, AP, &["--address", "10.240.0.7"]).refused(6, &["10.240.0.7", member]);
     }
     here.attach(PN, AP, &["--id", "c1"]).refused(6, &["c1", "another network namespace"]);
-    // The same number of another type or app is another thing, and so is another network's address.
+    // The same number of another type or app does not conflict, and neither does another network's address.
     far.attach(PN, AP, &["--type", "worker", "--ordinal", "7"]).ok();
     there.attach(PN, AP2, &["--ordinal", "7"]).ok();
     here.attach(PN2, AP, &["--ordinal", "7", "--address", "10.240.0.7"]).ok();
@@ -204,14 +204,14 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
     lab.assert_clean();
 }
 
-/// Attach on the second host is refused while `taken` stands, and goes when `free` has been run.
+/// Attach on the second host is refused while the conflict exists, and succeeds once `free` has been run.
 #[track_caller]
 fn in_the_way_on_the_host(lab: &Lab, host: &Host, words: &[&str], free: impl FnOnce()) {
     let container = host.container("blocked");
     container.attach(PN, AP, &[]).refused(6, words);
     let left: Vec<String> =
         lab.left().into_iter().filter(|w| w.contains("blocked") || w.contains("/b/")).collect();
-    // The thing in the way is a link of the host that is not ours.
+    // The conflicting object is a link of the host that is not ours.
     let ours: Vec<&String> = left.iter().filter(|what| !what.contains("vx9")).collect();
     assert!(ours.is_empty(), "{ours:?}");
     free();
@@ -328,7 +328,7 @@ fn a_second_agent_on_the_host_with_a_network_of_the_same_name() {
         assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "the first agent's goes on");
     }
     {
-        // With a port of its own it has namespaces of its own, and nobody in common with the first one's.
+        // With a port of its own it has namespaces of its own, and shares no members with the first agent.
         let second = Second::start(&lab, &hosts[1], 4790);
         let member: Attached = second.attach(&theirs).json().into();
         let echo = theirs.echo(PORT);

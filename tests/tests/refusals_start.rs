@@ -1,5 +1,4 @@
-//! Agents that cannot start as told, and agents that start in hard times: one clear sentence, an
-//! exit code, nothing half-made.
+//! Agent startup with invalid settings or on a degraded host: one clear error, an exit code, and no partial state.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -34,7 +33,7 @@ fn bad_configuration_is_refused_with_a_hint() {
     let lab = Lab::new("config");
     let host = lab.host("a");
     let key = lab.dir().join("region/a.key").display().to_string();
-    // Setting, value, exit code, what is said.
+    // Setting, value, exit code, expected message.
     let cases: &[(&str, &str, i32, &[&str])] = &[
         ("regoin", "x", 2, &["regoin", "did you mean `region`"]),
         ("gossip.sead", "[]", 2, &["did you mean `seeds`"]),
@@ -179,7 +178,7 @@ fn an_unwritable_state_directory_is_reported() {
     lab.assert_clean();
 }
 
-/// A full disk keeps neither the dead in the names, nor the living out of them.
+/// On a full disk, ended members still leave DNS and live members stay in it.
 #[test]
 fn a_full_disk_refuses_only_new_members() {
     let lab = Lab::new("full");
@@ -247,7 +246,7 @@ fn an_unreachable_seed_is_reported() {
     let hosts = [lab.host("a"), lab.host("b")];
     hosts[0].start_agent();
     hosts[0].wait_serving();
-    // It may be the first of its region: work begins, and its caller is told.
+    // It may be the first of its region: the attach succeeds, with a note for the caller.
     let container = hosts[0].container("c1");
     let member = container.join(PN, AP, "web");
     assert!(member.json["notes"].to_string().contains("192.0.2.2:7946"), "{member:?}");
@@ -347,7 +346,7 @@ fn a_host_without_state_finds_its_running_containers_again() {
     let _echo = old.echo(8080);
     assert_eq!(far.ask_tcp(lost.address, 8080).unwrap(), "old");
     assert_eq!(old.addresses(&lost.names[0]), [IpAddr::from(lost.address)]);
-    // Its name for the container is lost: the member's stands in.
+    // Its name for the container is lost: the member id replaces it.
     hosts[0].warren(&["detach", "--network", PN, &lost.member]).ok();
     for container in [&new, &far] {
         container.detach(PN).ok();

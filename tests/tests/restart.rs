@@ -1,4 +1,4 @@
-//! Agents stop, die and come back; hosts are lost and found. Containers of others do not notice.
+//! Agents stop, die and come back; hosts fail and return. Containers of others do not notice.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -13,7 +13,7 @@ use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// Fewest lookups a poll of a second and more at 25 a second must have made to mean anything.
+/// Minimum number of lookups for a valid poll, which runs for at least a second at 25 per second.
 const LOOKUPS_MIN: usize = 25;
 
 /// A container on each host: `web` members of one app.
@@ -54,7 +54,7 @@ enum Restart {
 fn names_stay(restart: Restart) {
     let lab = Lab::new("names-stay");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
-    // The interval users have: a host that is silent for 5 s is dead.
+    // The production interval: a host that is silent for 5 s is dead.
     for host in &hosts {
         host.set("gossip.interval_ms", "500");
     }
@@ -95,7 +95,7 @@ fn serves_its_own(host: &Host, webs: &[(Container, Attached)]) {
         want(found == all, found)
     });
     let row = host.members().into_iter().find(|row| row["member"] == attached.member.as_str());
-    let row = row.unwrap_or_else(|| panic!("{} is no member any more", attached.member));
+    let row = row.unwrap_or_else(|| panic!("{} is no longer a member", attached.member));
     assert_eq!(row["address"], attached.address.to_string());
     assert_eq!(row["state"], "ready");
     let again = own.attach(PN, AP, &[]).json();
@@ -139,7 +139,7 @@ fn a_suspended_agent_declares_nobody_dead() {
     });
     tests::wait::pause(seconds(1));
     hosts[0].signal_agent(Signal::CONT);
-    // Nobody else was silent: it was the agent that did not listen.
+    // The other hosts are not declared dead: this agent was the one that stalled.
     let poll = Poll::start(webs[0].0.netns(), &webs[1].1.names[0]);
     eventually(seconds(20), "the others have it again", || {
         let found = webs[1].0.addresses(&name(AP, PN));
@@ -192,7 +192,7 @@ fn a_dead_hosts_names_disappear_until_it_returns() {
     serves_its_own(&hosts[0], &webs);
 }
 
-/// People are told of the dead host wherever they look.
+/// Every status output reports the dead host.
 #[track_caller]
 fn is_reported_dead(host: &Host, dead: &str, member: &Attached) {
     let status = host.warren(&["status", "--check"]);
@@ -218,7 +218,7 @@ fn stays_dead_after_a_restart(host: &Host, webs: &[(Container, Attached)], dead:
     let poll = Poll::start(webs[0].0.netns(), &name(AP, PN));
     host.kill_agent();
     host.restart_agent();
-    // Longer than a host that is first heard of is given.
+    // Longer than the grace period of a newly discovered host.
     tests::wait::pause(seconds(3));
     let answers = poll.stop();
     let found: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
@@ -303,7 +303,7 @@ fn an_agent_killed_during_an_attach_leaves_nothing_behind() {
             let outcome = attach.join().unwrap();
             assert!([0, 1, 3].contains(&outcome.code), "{delay_ms} ms: {outcome:?}");
         });
-        // Starts are counted, and their number would delay the next join: not what is asked here.
+        // Reset the start count, which would otherwise delay the next join.
         std::fs::remove_file(hosts[0].dir().join("state/starts")).unwrap();
         hosts[0].start_agent();
         hosts[0].wait_ready();

@@ -1,4 +1,4 @@
-//! A revoked host is out of the region, whatever it does and whoever was away.
+//! A revoked host is out of the region, whatever it does, even for hosts that were offline.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -11,7 +11,7 @@ use tests::wait::pause;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
-/// Between two datagrams.
+/// Interval between datagrams.
 const PERIOD: Duration = Duration::from_millis(10);
 
 /// Whether a host has this one in its view.
@@ -105,7 +105,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     is_out(&[a, b, d], &members, &revoked);
     all_reach(&members);
 
-    // Whoever starts again remembers.
+    // The revocation survives restarts.
     for host in &hosts {
         host.kill_agent();
         let _ = std::fs::remove_file(host.dir().join("state/starts"));

@@ -16,7 +16,7 @@ const PORT: u16 = 8080;
 
 /// Two hosts with a container on each, both serving.
 struct Scene {
-    // Before the hosts: an echo server holds its container's namespace.
+    // Dropped before the hosts: an echo server holds its container's namespace.
     echoes: Vec<Echo>,
     webs: Vec<(Container, Attached)>,
     hosts: Vec<Host>,
@@ -59,7 +59,7 @@ impl Scene {
         });
     }
 
-    /// Everything there is to see of the first container's interface.
+    /// The complete state of the first container's interface.
     fn link(&self) -> String {
         let show = |what: &str| self.webs[0].0.netns().run(&format!("ip -o {what}"));
         show("link show wg0") + &show("address show dev wg0") + &show("route show table all dev wg0")
@@ -100,7 +100,7 @@ fn traffic_does_not_notice_an_agents_restart() {
             host.kill_agent();
         }
         tests::wait::pause(Duration::from_millis(300));
-        // The engine that runs is told; what it serves already stays where it is.
+        // The running engine gets the new setting. Existing interfaces stay on their threads.
         host.set("wireguard.threads", &(round + 1).to_string());
         host.restart_agent();
         host.assert_nothing_written();
@@ -144,7 +144,7 @@ fn a_killed_engine_is_replaced_at_once() {
         "made once, at the attach"
     );
 
-    // What the new engine holds is as good: the agent may die now.
+    // The new engine holds all descriptors too: the agent may die now.
     let pulse = scene.pulse(1);
     let poll = Poll::dense(scene.webs[0].0.netns(), &name(AP, PN));
     tests::wait::pause(Duration::from_millis(300));

@@ -1,4 +1,4 @@
-//! Underlays: of IPv6, wide, narrow, and changing under what they carry.
+//! Underlays with IPv6, with large and small MTUs, and with changes under traffic.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -23,7 +23,7 @@ fn join(hosts: &[Host]) -> Vec<(Container, Attached)> {
     hosts.iter().map(Host::web).collect()
 }
 
-/// Everybody reaches everybody by name, with what fits and not with a byte more.
+/// All members reach each other by name with packets up to the MTU, and no larger.
 #[track_caller]
 fn all_reach_all(members: &[(Container, Attached)], mtu: usize) {
     let _echoes: Vec<_> = members.iter().map(|(container, _)| container.echo(PORT)).collect();
@@ -91,7 +91,7 @@ fn an_underlay_mtu_of_1280_works() {
         let hosts = [lab.host_with_mtu("a", 1280), lab.host_with_mtu("b", 1280)];
         tests::lab::start(&hosts);
         let members = join(&hosts);
-        // Inside there is no room for IPv6 (RFC 8200), so there are no names for it.
+        // The inner MTU is too small for IPv6 (RFC 8200), so there are no AAAA records.
         assert!(
             members.iter().all(|(_, attached)| attached.address6.is_none()),
             "{members:?}",
@@ -340,7 +340,7 @@ fn a_host_with_the_other_address_family_is_refused() {
     check(&["--set", "underlay.address=2001:db8::99"]).refused(1, &["2001:db8::99", "underlay.address"]);
     check(&["--set", "gossip.listen=[2001:db8::2]:7946"]).refused(2, &["gossip.seeds", "expected an IPv6"]);
 
-    // At the join it is told the same, and joins when it is set right.
+    // The join fails with the same error, and succeeds once the address is corrected.
     let container = hosts[1].container("c1");
     assert_eq!(hosts[1].stop_agent(), 0);
     hosts[1].set("underlay.address", "2001:db8::2").start_agent();

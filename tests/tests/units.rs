@@ -15,7 +15,7 @@ fn boot() -> Machine {
     let prepare = |upper: &Path| {
         let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/dist");
         let system = upper.join("etc/systemd/system");
-        // Sooner than a user would want it.
+        // Shorter than in production.
         let hurry = system.join("warren.service.d");
         fs::create_dir_all(&hurry).unwrap();
         fs::write(hurry.join("hurry.conf"), "[Service]\nWatchdogSec=4\n").unwrap();

@@ -17,7 +17,7 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     machine
 }
 
-/// Everything of the product on a machine, except for the binary of these tests.
+/// All of warren's files on a machine, except for the binary of these tests.
 fn left(machine: &Machine) -> String {
     let found = "find /etc /opt /run /usr /var/lib -xdev -iname '*warren*' | sort; pgrep -a warren";
     machine.run(found).stdout
@@ -115,7 +115,7 @@ fn a_host_that_cannot_start_says_what_to_do() {
     assert_eq!(left(&host), "", "nothing is half-made");
 
     host.run("cp /bin/true /usr/local/bin/warren").ok();
-    up("").refused(6, &["/usr/local/bin/warren is another version", "remove that file"]);
+    up("").refused(6, &["/usr/local/bin/warren and", "different versions", "remove that file"]);
     host.run("rm /usr/local/bin/warren && mkdir -p /etc/warren && echo 'region = [' >/etc/warren/agent.toml")
         .ok();
     up("").refused(2, &["agent.toml is not valid TOML", "correct the file"]);

@@ -15,16 +15,16 @@ fn the_guard() {
         assert_eq!(verdict, expected, "{from}..{to} gc {gc} onto {version} gc {held_gc}");
     };
     use ApplyOutcome::*;
-    // Nothing new, whatever else it says.
+    // A delta without a newer version is a duplicate.
     check((0, 5, 0), (5, 0), Duplicate);
     check((3, 5, 9), (6, 0), Duplicate);
-    // The whole state takes the place of what is held, and no collection is undone.
+    // A whole state replaces the stored one, without undoing garbage collection.
     check((0, 5, 0), (0, 0), Replace { gc: 0 });
     check((0, 9, 5), (5, 3), Replace { gc: 5 });
     check((0, 9, 0), (5, 3), Replace { gc: 3 });
-    // 16: a snapshot that is older than what is held would take keys away.
+    // 16: a snapshot that is older than the stored state would remove keys.
     check((0, 6, 3), (10, 0), Duplicate);
-    // A window joins what reaches into it.
+    // A partial delta merges if the stored version is within its range.
     check((3, 9, 0), (3, 0), Merge);
     check((3, 9, 0), (8, 8), Merge);
     check((3, 9, 4), (5, 2), Merge);
@@ -48,7 +48,7 @@ type Keys = BTreeMap<String, Written>;
 struct World {
     owner: ChitchatId,
     holders: Vec<Chitchat>,
-    /// What lived after each version.
+    /// The live keys after each version.
     history: Vec<BTreeMap<String, String>>,
     frames: Vec<(VersionRange, Keys)>,
 }
@@ -61,11 +61,11 @@ enum Step {
     Delete {
         key: u8,
     },
-    /// A holder forgets its tombstones, as after their grace.
+    /// A holder forgets its tombstones, as after their grace period.
     Collect {
         holder: usize,
     },
-    /// The owner cuts a frame from so many versions ago, or of everything.
+    /// The owner builds a frame of this many recent versions, or of its whole state.
     Cut {
         back: Option<u64>,
     },
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// The owner itself takes nothing.
+    /// The owner applies no deltas.
     fn apply(&mut self, holder: usize, range: VersionRange, keys: &Keys) {
         let before = self.held(holder).0;
         if holder == 0 || range.to == 0 {
@@ -221,8 +221,8 @@ fn frame_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..Default::default() })]
 
-    /// With frames and snapshots alone, in any order, with any losses, every holder has exactly what
-    /// lived at its version: the owner's history up to there, and nothing else.
+    /// With frames and snapshots alone, in any order, with any losses, every holder has exactly the keys that were live
+    /// at its version: the owner's history up to there, and nothing else.
     #[test]
     fn every_state_is_a_prefix_of_its_owners_history(
         steps in prop::collection::vec(prop_oneof![own_step(), frame_step()], 1..60),
@@ -251,7 +251,8 @@ async fn s18_two_records_of_one_version_are_refused() {
     let both = of(0, 5, vec![record("a", 5), record("b", 5)]);
     let valid = |_: &SealedRecords<'_>| Ok(());
     assert_eq!(apply(&mut held, &both, valid), Err(MalformedDelta::Twice));
-    // Nor do two deltas bring them. The versions of single keys are not sealed, so the second may contradict the first.
+    // Two deltas must not produce duplicate versions either. The versions of single keys are not sealed, so the second
+    // may contradict the first.
     assert_eq!(apply(&mut held, &of(0, 5, vec![record("a", 5)]), valid), Ok(ApplyOutcome::Replace { gc: 0 }));
     let older = of(0, 7, vec![record("a", 3), record("b", 5)]);
     assert_eq!(apply(&mut held, &older, valid), Ok(ApplyOutcome::Replace { gc: 0 }));

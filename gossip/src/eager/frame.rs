@@ -20,7 +20,7 @@ pub(super) struct Header<'a> {
     pub(super) generation: u64,
     pub(super) address: SocketAddr,
     pub(super) range: VersionRange,
-    /// Whether receivers forward it: it is news, and not a repair for one host.
+    /// Whether receivers forward it: it is a new change, not a repair for one host.
     pub(super) is_news: bool,
 }
 

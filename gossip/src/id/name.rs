@@ -173,7 +173,7 @@ mod tests {
             // Clients read these as addresses.
             ("2", "numbers"),
             ("0x7f", "numbers"),
-            ("ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c", "ids are no names"),
+            ("ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c", "ids are not names"),
             (&"a".repeat(64), "name"),
         ] {
             let error = text.parse::<IdOrName<NetworkId>>().unwrap_err().to_string();

@@ -10,7 +10,7 @@ use crate::id::HostId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinRefused {
-    /// The token's time is over.
+    /// The token has expired.
     #[error("the token has expired; run `warren invite` on {issuer} for a new one")]
     Expired {
         /// The host that printed it.
@@ -54,7 +54,7 @@ pub enum JoinRefused {
         /// What went wrong.
         error: String,
     },
-    /// The issuer has no longer a key to issue certificates.
+    /// The issuer no longer has a key to issue certificates.
     #[error("{issuer} can no longer issue certificates; run `warren invite` on {}", names(.others))]
     NoIssuer {
         /// The host that printed the token.
@@ -97,7 +97,7 @@ pub enum JoinRefused {
         host: HostId,
     },
     /// A signature is not valid, or the answer is for another request.
-    #[error("the request or its answer was changed on its way; run `warren invite` on another host")]
+    #[error("the request or its response was modified in transit; run `warren invite` on another host")]
     Altered,
 }
 

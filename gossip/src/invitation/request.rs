@@ -59,7 +59,7 @@ impl JoinRequest {
         Signed::new(&Invited { issuer: token.issuer().clone(), request }, &token.key())
     }
 
-    /// Reads a request whose signatures are valid. Whether there is such an invitation, only the issuer knows.
+    /// Reads a request whose signatures are valid. Only the issuer knows whether the invitation exists.
     pub fn verify(signed: &Signed) -> Option<Self> {
         let Invited { issuer, request } = signed.verify().ok()?;
         let wanted = request.verify().ok()?;
@@ -73,7 +73,7 @@ pub struct IssuedCertificate {
     /// The host's certificate, and that of its issuer below the CA.
     #[serde(serialize_with = "statement::encode", deserialize_with = "statement::decode")]
     pub chain: Vec<CertificateDer<'static>>,
-    /// What the region says about itself.
+    /// The region's statements.
     pub statements: Statements,
     /// Gossip addresses of other hosts.
     pub seeds: Vec<SocketAddr>,

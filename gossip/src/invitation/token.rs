@@ -19,7 +19,7 @@ pub const ADDRESSES_MAX: usize = 3;
 
 const PREFIX: &str = "wr1.";
 const CHECKSUM_BYTES: usize = 4;
-/// No token is longer: 3 IPv6 addresses and a name of 63 characters.
+/// Maximum length of a token: 3 IPv6 addresses and a name of 63 characters.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// An invitation to a region. Its text is secret: whoever has it can join.

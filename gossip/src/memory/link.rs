@@ -257,8 +257,7 @@ mod tests {
         assert_eq!(arrivals(&mut links, &[(1, 2, 0), (2, 1, 0)]), [(Some(70), None), (Some(10), None)]);
     }
 
-    /// One card sends one message after another, whoever they are for, and receives them so, whoever
-    /// they are from.
+    /// A card sends and receives one message at a time, regardless of the other host.
     #[test]
     fn a_card_serves_one_message_at_a_time() {
         let card = || fixed(|link| link.bandwidth = Some(1_000_000));

@@ -111,7 +111,7 @@ mod tests {
         [syn(), envelope(syn_ack), envelope(ack), envelope(ChitchatMessage::BadCluster)]
     }
 
-    /// Measured or taken from the last time, the length is what the codec of the real wire makes.
+    /// Both measured and cached lengths match the real codec's.
     #[tokio::test]
     async fn an_envelope_is_as_long_as_on_the_real_wire() {
         let mut codec = Codec::open().await.unwrap();

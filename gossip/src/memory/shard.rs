@@ -167,7 +167,7 @@ mod tests {
         assert!(asked.is_err());
         assert_eq!(answered.unwrap().unwrap(), b"question, answered");
 
-        // Who has crashed is silent, and is there no more.
+        // A crashed agent does not respond and is removed.
         drop(other);
         network.exchange();
         assert!(here.block_on(ask(b"anybody")).is_err());

@@ -7,7 +7,7 @@ use crate::view::KnownHost;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// A look at a region: who is seen, with which records.
+/// A region under test: its hosts and their records.
 struct Region {
     builder: ViewBuilder,
     now: Instant,
@@ -68,7 +68,7 @@ impl Region {
         Self { builder, now, seen: vec![seen("a", 1, 1, &[host("a")])] }
     }
 
-    /// Replaces what is seen of a generation, looks, and tells the view.
+    /// Replaces a generation's state and returns the updated view.
     fn read_state(&mut self, new: Seen) -> Arc<View> {
         self.seen.retain(|old| (&old.node_id, old.generation) != (&new.node_id, new.generation));
         self.seen.push(new);
@@ -125,7 +125,7 @@ async fn a_generation_counts_once_its_host_record_has_arrived() {
     assert_eq!(region.members("b"), 2);
     let view = region.read_state(seen("b", 6, 2, &[member(1), host("b")]));
     assert_eq!((region.members("b"), view.hosts[&"b".parse::<HostId>().unwrap()].generation), (1, 6));
-    // What the old one still says does not count any more.
+    // Further records of the old generation are ignored.
     region.read_state(seen("b", 5, 9, &[member(1), member(2), member(3), host("b")]));
     assert_eq!(region.members("b"), 1);
 }
@@ -176,7 +176,7 @@ async fn a_malformed_host_record_leaves_the_previous_one() {
     broken.key_values.push(("host".into(), host("b").encode().replace(r#""v":1"#, r#""v":9"#)));
     region.read_state(broken);
     assert_eq!(region.members("b"), 2);
-    // Somebody's host record under another owner counts for nobody.
+    // A host record published by another owner is ignored.
     let view = region.read_state(seen("d", 1, 1, &[host("b")]));
     assert_eq!(view.hosts.len(), 2);
 }
@@ -251,7 +251,7 @@ async fn a_host_of_three_that_reaches_no_other_is_isolated() {
     check(vec![silent("b", host("b"))], false);
     check(vec![silent("b", host("b")), silent("c", host("c"))], true);
     check(vec![silent("b", host("b")), seen("c", 1, 1, &[host("c")])], false);
-    // Who said goodbye is not missed.
+    // A host that left gracefully does not count as unreachable.
     check(vec![silent("b", host("b")), silent("c", away("c"))], false);
 }
 
@@ -332,7 +332,7 @@ async fn a_new_own_generation_does_not_declare_others_dead() {
     let view = region.after(Duration::from_secs(100));
     let b: HostId = "b".parse().unwrap();
     assert_eq!(view.hosts[&b].liveness, Liveness::Alive);
-    // The new failure detector has heard nobody yet.
+    // The new failure detector has received no heartbeats yet.
     region.builder.begin_generation(1, address(b'a'), region.now);
     let unheard = Seen { live: false, ..seen("b", 5, 1, &[host("b")]) };
     assert_eq!(region.read_state(unheard).hosts[&b].liveness, Liveness::Alive);
@@ -371,7 +371,7 @@ async fn records_from_disk_are_stale_until_another_host_confirms_them() {
             region.read_state(heard);
         }
         assert_eq!(region.after(Duration::ZERO).stale, stale);
-        // Who is gone holds nothing, and nobody waits for it.
+        // An expired host no longer makes the view stale.
         let gone = Timings::of(INTERVAL).expiry;
         region.seen.clear();
         region.after(gone);
@@ -382,7 +382,7 @@ async fn records_from_disk_are_stale_until_another_host_confirms_them() {
     check(Some(Seen { live: false, ..seen("b", 5, 3, &[member(1), host("b")]) }), false);
     check(Some(seen("b", 5, 4, &[host("b")])), false);
     check(Some(seen("b", 6, 1, &[host("b")])), false);
-    // A generation without its `host` record does not count, and takes nothing back.
+    // A generation without its `host` record is ignored and removes nothing.
     check(Some(seen("b", 6, 1, &[member(1)])), true);
     let mut region = Region::of(&written);
     region.builder.set_complete();
@@ -432,7 +432,7 @@ async fn a_restart_window_does_not_start_again_after_a_restart_of_this_agent() {
     assert_eq!(region.after(Duration::ZERO).hosts[&b].liveness, Liveness::Dead);
 }
 
-/// What a peer knows of the others' lives counts where their records are as this host knows them, too.
+/// Liveness from another host applies even if the records are unchanged.
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_updates_the_liveness_of_hosts_with_unchanged_records() {
     let (start, b) = (Instant::now(), "b".parse::<HostId>().unwrap());
@@ -460,10 +460,10 @@ async fn a_snapshot_updates_the_liveness_of_hosts_with_unchanged_records() {
     for gossips in [false, true] {
         check(None, remembered(5, silent(60)), gossips, Liveness::Dead);
         check(None, remembered(5, silent(1000)), gossips, Liveness::Expired);
-        // What it says of an older generation is no news.
+        // Its liveness for an older generation is ignored.
         check(None, remembered(4, silent(60)), gossips, Liveness::Alive);
     }
     check(Some(1000), remembered(5, None), false, Liveness::Alive);
-    // Once this agent gossips, it hears for itself who lives.
+    // Once this agent gossips, it detects liveness itself.
     check(Some(1000), remembered(5, None), true, Liveness::Dead);
 }

@@ -89,7 +89,7 @@ impl OpenJoins {
         is_free
     }
 
-    /// Frees the place.
+    /// Frees the slot.
     pub(super) fn end(&mut self, from: IpAddr) {
         if let Some(at) = self.0.iter().position(|other| *other == source(from)) {
             self.0.swap_remove(at);

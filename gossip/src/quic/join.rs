@@ -1,4 +1,4 @@
-//! Requests of hosts that have no certificate yet. They connect with a protocol of their own, may ask one question, and
+//! Requests of hosts that have no certificate yet. They connect with a protocol of their own, may send one request, and
 //! are served by no other code.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,7 +16,7 @@ use super::{HANDSHAKE_BOUND, Shared, lock, tls};
 use crate::trust::certificate::{CertificateHash, SERVER_NAME};
 use crate::wire::{RESPONSE_BYTES_MAX, Rejection};
 
-/// Longest question in bytes.
+/// Longest request in bytes.
 const QUESTION_BYTES_MAX: usize = 4096;
 /// Timeout for an answer. The issuer may be another host.
 const ANSWER_BOUND: Duration = Duration::from_secs(8);
@@ -25,18 +25,18 @@ const DELIVERY_BOUND: Duration = Duration::from_secs(2);
 /// Closes the connection of a host that has to ask again later.
 const BUSY: VarInt = VarInt::from_u32(2);
 
-/// A question of a host without a certificate. Dropping `reply` closes the connection.
+/// A request from a host without a certificate. Dropping `reply` closes the connection.
 #[derive(Debug)]
 pub struct JoinQuestion {
     /// Where it comes from.
     pub from: SocketAddr,
-    /// The question; anybody can send anything.
+    /// The request, which is untrusted input.
     pub body: Vec<u8>,
     /// Takes the answer.
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
-/// Why a host did not answer a question.
+/// Why a host did not respond to a request.
 #[derive(Debug)]
 pub(crate) enum Unanswered {
     /// Its certificate is of another CA.
@@ -51,7 +51,7 @@ pub(super) fn is_wanted(connection: &Connection) -> bool {
     data.is_some_and(|data| data.protocol.as_deref() == Some(JOIN_ALPN))
 }
 
-/// Receives a question and sends its answer.
+/// Receives a request and sends the response.
 pub(super) async fn serve(shared: &Shared, connection: Connection) {
     let from = connection.remote_address();
     if !lock(&shared.open_joins).begin(from.ip()) {

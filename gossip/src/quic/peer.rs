@@ -15,9 +15,9 @@ use crate::counters::Counters;
 use crate::queue::Queue;
 use crate::wire::{Rejection, RequestError};
 
-/// Envelopes that may wait; the oldest is dropped beyond.
+/// Envelopes that may wait; a full queue drops the oldest.
 const ENVELOPES_WAITING_MAX: usize = 16;
-/// Frames that may wait; the newest is dropped beyond.
+/// Frames that may wait; a full queue drops the newest.
 const FRAMES_WAITING_MAX: usize = 64;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);

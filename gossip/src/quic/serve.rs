@@ -124,7 +124,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, succeeded: impl FnOnce()
             succeeded();
             connection(shared, established, None).await;
         }
-        // Its handshake keeps its place like a failed one, because anybody can get here.
+        // Its handshake keeps its slot like a failed one, because anybody can get here.
         Ok(Admitted::Joining(connection)) => join::serve(&shared, connection).await,
         Err(ended) => shared.report_rejection(address, &ended),
     }
@@ -212,7 +212,7 @@ async fn answer(shared: &Shared, established: &Established, mut send: SendStream
         shared.questions.push(Request { from, address, body, reply });
         tokio::select! {
             answer = time::timeout(ANSWER_BOUND, answer) => answer.ok().and_then(Result::ok),
-            // The sender waits no longer. Dropping `reply`'s receiver reports that.
+            // The sender has stopped waiting. Dropping `reply`'s receiver reports that.
             _ = send.stopped() => None,
         }
     } else {

@@ -115,7 +115,7 @@ fn loopback(last: u8) -> SocketAddr {
     SocketAddr::from(([127, 0, 5, last], 0))
 }
 
-/// First packets of handshakes, as they are sent by whoever does not wait for an answer.
+/// First packets of handshakes, from a sender that ignores the responses.
 async fn first_packets(identity: &Identity, count: usize) -> Vec<Vec<u8>> {
     let sink = tokio::net::UdpSocket::bind(loopback(1)).await.unwrap();
     let mut endpoint = Endpoint::client(loopback(1)).unwrap();
@@ -157,7 +157,7 @@ async fn s05_a_flood_of_handshakes_keeps_no_host_out() {
     }
     assert!(counted("begun") < 50, "{} handshakes of one sender without an address", counted("begun"));
 
-    // Now by somebody who has an address, and proves it.
+    // Repeat from a sender with a validated address.
     let mut endpoint = Endpoint::client(loopback(3)).unwrap();
     endpoint.set_default_client_config(tls::client(&stranger).unwrap());
     let connecting: Vec<_> =
@@ -208,7 +208,7 @@ fn forged_heartbeat(host: &str, generation: u64, address: SocketAddr, heartbeat:
     [&[0x53, 0xb0, 0, 0, 1, 0], &*digest.concat(), &"r".to_owned().serialize_to_vec()].concat().into()
 }
 
-/// Heartbeats only grow: to whoever believes a forged one, the host's own are old news for good.
+/// Heartbeats only grow: a host that accepts a forged one ignores all real ones after it.
 #[tokio::test]
 async fn s15_a_host_whose_heartbeat_is_forged_starts_a_new_generation() {
     let ca = authority();
@@ -273,7 +273,7 @@ async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     assert_eq!(answer.unwrap().1, b"late");
 }
 
-/// Without a certificate, only one question is possible, and only with the protocol for it.
+/// Without a certificate, only one request is possible, and only with the protocol for it.
 #[tokio::test]
 async fn a_host_without_a_certificate_reaches_nothing_but_the_question_to_join() {
     let ca = authority();

@@ -14,7 +14,7 @@ pub enum MalformedRecord {
     #[error("public key is not 32 bytes of base64")]
     PublicKey,
     /// Neither `host` nor `net/<pn>` nor `mem/<pn>/<member>`.
-    #[error("key {0:?} is none of host, net/<pn>, mem/<pn>/<member>")]
+    #[error("key {0:?} is not one of host, net/<pn>, mem/<pn>/<member>")]
     Key(String),
     /// Longer than [`VALUE_BYTES_MAX`].
     #[error("value of {key} has {bytes} bytes, at most {VALUE_BYTES_MAX} fit")]
@@ -51,11 +51,11 @@ pub enum MalformedRecord {
     /// The VNI is 0 or longer than 24 bits (RFC 7348, section 5).
     #[error("VNI {0} is not in 1..2^24")]
     Vni(u32),
-    /// The subnet is larger or smaller than [`SUBNET_PREFIXES`] allow, outside of [`SUBNET_RANGES`], or has bits behind
-    /// its prefix.
+    /// The subnet is larger or smaller than [`SUBNET_PREFIXES`] allow, outside of [`SUBNET_RANGES`], or has host bits
+    /// set.
     #[error("subnet {0} is not a /16 to /29 of private addresses")]
     Subnet(Ipv4Net),
-    /// The MTU is none of [`UNDERLAY_MTUS`].
+    /// The MTU is outside [`UNDERLAY_MTUS`].
     #[error(
         "underlay MTU {0} is not from {min} to {max}; set it on the interface that has the host's address",
         min = UNDERLAY_MTUS.start(),
@@ -63,10 +63,10 @@ pub enum MalformedRecord {
     )]
     Mtu(u32),
     /// The tunnel endpoint's address cannot belong to a host.
-    #[error("{0} is no address of a tunnel endpoint")]
+    #[error("{0} is not a valid tunnel endpoint address")]
     Vtep(SocketAddr),
     /// The member's address lies outside of [`SUBNET_RANGES`], or its IPv6 address is not unique local (RFC 4193).
-    #[error("{0} is no private address")]
+    #[error("{0} is not a private address")]
     Address(IpAddr),
     /// A name that does not stand for the id beside it.
     #[error("{name} is not the name of {id}")]
@@ -76,7 +76,7 @@ pub enum MalformedRecord {
         /// The id of the network or app.
         id: String,
     },
-    /// A host record that names another host than its owner.
+    /// A host record that names a host other than its owner.
     #[error("host record of {name} is published by {owner}")]
     Foreign {
         /// The owner's node id.

@@ -212,7 +212,7 @@ fn s16_what_is_malformed_is_refused_with_its_reason() {
 proptest::proptest! {
     #[test]
     fn no_text_panics(key in "\\PC{0,80}", value in "\\PC{0,200}") {
-        // Only that it returns is checked: random text is a record with no probability worth a test.
+        // Checks only that decoding does not panic: random text is almost never a valid record.
         let refused = Record::decode("a", &key, &value).is_err();
         proptest::prop_assert!(refused);
     }

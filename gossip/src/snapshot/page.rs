@@ -27,7 +27,7 @@ const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(super) enum Answer<'a> {
     #[serde(borrow)]
     Page(Page<'a>),
-    /// This host is busy. These may have time.
+    /// This host is busy. Try these hosts instead.
     Busy(Vec<SocketAddr>),
     /// This host does not have all records itself.
     Incomplete,

@@ -26,7 +26,7 @@ fn builder() -> ViewBuilder {
     ViewBuilder::new(&config("joiner"), Arc::default(), Instant::now())
 }
 
-/// What a host has that knows so many others, each with so many members.
+/// The state of a host that knows the given numbers of hosts and members.
 struct Peer {
     served: SnapshotServer,
     chitchat: Chitchat,
@@ -106,7 +106,7 @@ async fn who_has_enough_to_do_names_another() {
     let mut joiner = builder();
     snapshot.restore(&mut joiner, &mut verifier(), Instant::now()).unwrap();
     assert_eq!(joiner.build().unwrap().hosts.len(), 5, "of the host that was named");
-    // Who does not come back for the next page has given up.
+    // A host that does not request the next page has given up.
     time::sleep(ASKER_TIMEOUT).await;
     let snapshot = fetch(&wire(&network, 3), [address(1)], u64::MAX).await.unwrap();
     assert!(snapshot.pages.len() > 1);
@@ -138,7 +138,7 @@ async fn the_dead_and_the_gone_are_remembered_with_their_age() {
     let mut tasks = JoinSet::new();
     let mut peer = Peer::knowing(3, 2, Vec::new());
     let timings = Timings::of(INTERVAL);
-    // Nobody's heartbeat is heard: all are dead after a bound, and gone much later.
+    // No heartbeats arrive: all hosts are dead after one detection bound, and expire much later.
     let beats = |peer: &mut Peer| peer.builder.update_liveness(std::iter::empty(), Instant::now());
     beats(&mut peer);
     time::sleep(timings.detection).await;
@@ -156,7 +156,7 @@ async fn the_dead_and_the_gone_are_remembered_with_their_age() {
     let view = joiner.build().unwrap();
     assert!(view.hosts.values().all(|host| host.liveness == Liveness::Expired));
     assert_eq!(view.retained_claims().count(), 6);
-    // Nothing of them goes into chitchat: each joiner would keep them there for another grace.
+    // Their records stay out of chitchat: each join would keep them there for another grace period.
     let mut empty = Peer::knowing(0, 0, Vec::new()).chitchat;
     snapshot.apply(&mut empty, &mut verifier(), &Interner::default());
     assert_eq!(empty.node_states().len(), 1);

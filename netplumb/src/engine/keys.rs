@@ -72,8 +72,8 @@ impl InterfaceKeys {
         [&self.current].into_iter().chain(self.former(now))
     }
 
-    /// The key for the `attempt`th initiation without a response. Every third one uses the former key, in case
-    /// that the peer knows only that.
+    /// The key for the `attempt`th initiation without a response. Every third one uses the former key, in case the peer
+    /// knows only that.
     pub(super) fn for_attempt(&self, attempt: u32, now: Instant) -> &KeyPair {
         let former = self.former(now).filter(|_| attempt % 3 == 2);
         former.unwrap_or(&self.current)

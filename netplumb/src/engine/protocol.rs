@@ -90,7 +90,7 @@ pub(super) enum Request {
         #[serde(with = "private_key")]
         key: PrivateKey,
     },
-    /// Give peers new keys, and keep their sessions. Each has its former key beside it.
+    /// Give peers new keys, and keep their sessions. Each is paired with its former key.
     ReplacePeers { id: String, peers: Vec<(PublicKey, PeerConfig)> },
 }
 

@@ -136,7 +136,7 @@ impl EngineServer {
         Ok(ready.map(|(position, _)| position).collect())
     }
 
-    /// Whether an engine should continue that has had no agent for the time `alone`.
+    /// Whether the engine should keep running after the time `alone` without an agent.
     fn should_run(&self, state: &mut ServerState, alone: Duration, ever_connected: bool) -> io::Result<bool> {
         if alone >= STORED_FDS_TTL && !state.stored_fds.is_empty() {
             tracing::warn!(

@@ -19,7 +19,7 @@ use crate::state::PublicKey;
 pub(super) const NUMBER_BITS: u32 = 3;
 /// Maximum number of sessions with a peer.
 const SESSIONS_MAX: usize = 1 << NUMBER_BITS;
-/// How long a session still decrypts after another one has taken its place. No packet is under way for longer.
+/// How long a session still decrypts after another one has taken its place. No packet stays in flight longer.
 const REPLACED_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of packets that wait for a session.
 const QUEUE_MAX: usize = 256;
@@ -49,7 +49,7 @@ struct Session {
     has_expired: bool,
 }
 
-/// What boringtun's timers have to say about a session.
+/// The result of running boringtun's timers for a session.
 pub(super) enum TimerOutput {
     Nothing,
     /// A message of this length to send.

@@ -131,7 +131,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(entry)
     }
 
-    /// Checks whether this host accepts new members. Returns the reason if it only has to wait.
+    /// Checks whether this host accepts new members. Returns a reason if the attach has to wait.
     pub(super) fn check_accepts_members(&self) -> Result<Option<String>, Error> {
         self.check_not_revoked()?;
         self.check_host_is_unique()?;
@@ -166,7 +166,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let live = self.journal.live().count();
         let released = MEMBERS_MAX - live;
         let message = format!(
-            "this host has {live} members and {released} released ones that cool down; its limit is {MEMBERS_MAX}"
+            "this host has {live} members and {released} released ones in cool-down; its limit is {MEMBERS_MAX}"
         );
         Err(Error::conflict(message).hint("attach again when the cool-downs are over, or use another host"))
     }
@@ -215,7 +215,7 @@ pub(super) fn with_name(record: NetworkRecord, network: &IdOrName<NetworkId>) ->
     NetworkRecord { name, ..record }
 }
 
-/// Fails if an attach asks for other values than the container's member has. Omitted values match.
+/// Fails if an attach requests values that differ from the existing member's. Omitted values match.
 fn check_same(entry: &Entry, name: &str, options: &AttachOptions) -> Result<(), Error> {
     let app = options.app.as_ref().filter(|app| app.id(entry.network) != entry.app);
     let difference = |what: &str, current: String, asked: Option<String>| {

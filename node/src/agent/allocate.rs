@@ -24,7 +24,7 @@ use crate::store::Store;
 
 /// Time until the next round when this host is not ready yet.
 const RETRY: Duration = Duration::from_millis(20);
-/// A delay that a caller notices.
+/// Shortest delay that is reported to the caller.
 const NOTICEABLE: Duration = Duration::from_millis(500);
 
 /// Who holds what, and who decides.
@@ -120,7 +120,7 @@ pub struct AllocationDelay {
 }
 
 impl AllocationDelay {
-    /// The delay in words, if a caller noticed it.
+    /// Describes the delay, if it is long enough to report.
     pub fn note(&self) -> Option<String> {
         let seconds = self.time.as_secs_f64();
         (self.time >= NOTICEABLE).then(|| format!("delayed by {seconds:.1} s: {}", self.reason))

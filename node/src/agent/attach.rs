@@ -240,7 +240,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Ok(entry)
     }
 
-    /// Removes the member of a failed attach, and waits until the kernel is rid of it.
+    /// Removes the member of a failed attach, and waits until its kernel objects are gone.
     async fn undo(&self, member: MemberId) {
         if let Ok(revision) = self.send(|reply| Command::RemoveMember(member, reply)).await {
             let _ = self.wait_for_kernel(revision, Instant::now() + ATTACH_TIMEOUT).await;

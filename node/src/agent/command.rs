@@ -34,11 +34,11 @@ pub(super) enum Command {
     MarkReady(MemberId, oneshot::Sender<Result<Entry, Error>>),
     /// Remove a member. Replies with the kernel revision that no longer contains it.
     RemoveMember(MemberId, oneshot::Sender<u64>),
-    /// Check whether a member may get a new key, and who has to have the current one before.
+    /// Check whether a member may get a new key, and which hosts must confirm the current one first.
     PrepareKeyChange(MemberId, oneshot::Sender<Result<KeyUsers, Error>>),
     /// Replace a member's key if it is still this one. Replies with the kernel revision that contains the new key.
     ReplaceKey(MemberId, PublicKey, PrivateKey, oneshot::Sender<Result<u64, Error>>),
-    /// Publish the new keys that interfaces have by now. Replies whether there were any.
+    /// Publish the new keys that are already set on their interfaces. Replies whether there were any.
     PublishKeys(oneshot::Sender<bool>),
     /// Do not recover this member, which the journal does not contain. Replies whether it might have been recovered.
     DetachUnknown(MemberId, oneshot::Sender<bool>),
@@ -56,7 +56,7 @@ pub(super) enum Command {
     ResolveConflict(MemberId, Box<Attempt>, oneshot::Sender<Round<()>>),
     /// Ask a coordinator for a resource. Replies with nothing if it does not respond in time.
     AskCoordinator(HostId, AllocationRequest, oneshot::Sender<Option<AllocationResponse>>),
-    /// Recover these members, which another host remembers of this one.
+    /// Recover these members, using another host's copy of this host's records.
     RecoverMembers(Vec<PublishedMember>),
 
     /// Create a network.
@@ -112,7 +112,7 @@ impl From<Error> for Blocked {
     }
 }
 
-/// What became of adding a member.
+/// The result of adding a member.
 pub(super) enum AddOutcome {
     /// The container is a member of the network already.
     Existing(Box<Entry>),
@@ -126,7 +126,7 @@ pub(super) enum AddOutcome {
     NameTaken(Box<Entry>),
 }
 
-/// Who has to have a member's key before it changes.
+/// The hosts that must confirm a member's key before it changes.
 pub(super) struct KeyUsers {
     /// The member.
     pub(super) entry: Entry,

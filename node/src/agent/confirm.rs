@@ -86,7 +86,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.answer_confirmations();
     }
 
-    /// Asks the hosts whose records are late for them.
+    /// Requests overdue records from their hosts.
     pub(super) fn pull_missing_records(&mut self) {
         let Some(gossip) = &self.region.gossip else { return };
         for host in self.confirmations.take_late(Instant::now()) {

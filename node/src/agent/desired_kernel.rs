@@ -19,7 +19,7 @@ use crate::projection::{self, Inputs, LocalHost, NetworkUpdate, ProjectedNetwork
 /// How long a member counts as recent. This host starts the handshake with it, unless it confirmed the member in time.
 const RECENT: Duration = Duration::from_secs(10);
 
-/// The desired state, and its way to the reconciler.
+/// The desired state, and the channel that sends it to the reconciler.
 pub(super) struct DesiredKernel {
     pub(super) state: Desired,
     /// MTU of bridges, VXLAN devices and veths in bytes; 0 until the first view.

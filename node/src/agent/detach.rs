@@ -28,7 +28,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.end(entry.member).await.map(|_| ())
     }
 
-    /// Detaches all of these members, and waits until the kernel is rid of them.
+    /// Detaches all of these members, and waits until their kernel objects are gone.
     pub async fn detach_all(self, entries: Vec<Entry>) -> Result<(), Error> {
         let members: Vec<MemberId> = entries.into_iter().map(|entry| entry.member).collect();
         let ended = join_all(members.iter().map(|member| self.end(member.clone()))).await;

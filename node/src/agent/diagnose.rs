@@ -1,4 +1,4 @@
-//! Diagnoses the way between two containers for `warren explain`: what this host knows, what its kernel has, and which
+//! Diagnoses the path between two containers for `warren explain`: what this host knows, what its kernel has, and which
 //! echoes are answered.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,7 +21,7 @@ use crate::model::Entry;
 use crate::projection;
 use crate::store::Store;
 
-/// Time limit of the first echo. It includes a WireGuard handshake with its first repetitions.
+/// Time limit of the first echo. It includes a WireGuard handshake with its first retries.
 pub(super) const FIRST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit of an echo after one was answered.
 const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -29,7 +29,7 @@ const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) const SMALL: u32 = 84;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Responds with what this host knows and has of the way from its member to another one.
+    /// Responds with this host's state of the path from its member to another one.
     pub(super) fn inspect(&mut self, query: PathQuery, reply: oneshot::Sender<Vec<u8>>) {
         let (before, kernel) = (self.known_of(query), self.handle.kernel.clone());
         self.tasks.spawn(async move {
@@ -146,7 +146,7 @@ impl<K: Kernel> Echoes<'_, K> {
     async fn small_and_full(&self, full: u32) -> (PingResult, PingResult) {
         let small = self.send(SMALL, FIRST_TIMEOUT).await;
         let long = if small.arrived() { self.send(full, NEXT_TIMEOUT).await } else { PingResult::Timeout };
-        // Once more: one lost packet does not mean that the path is too narrow.
+        // Once more: one lost packet does not mean that the path's MTU is too small.
         let long =
             if small.arrived() && !long.arrived() { self.send(full, NEXT_TIMEOUT).await } else { long };
         (small, long)

@@ -1,4 +1,4 @@
-//! An agent on memory twins, for tests.
+//! An agent with an in-memory network, kernel and store, for tests.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The way into a running agent: sends commands to the event loop, and waits until the kernel and the disk have followed.
+//! A handle to a running agent: sends commands to the event loop, and waits until changes reach the kernel and the
+//! disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit of a write to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Sends commands to the agent's event loop. Clones lead to the same agent.
+/// Sends commands to the agent's event loop. Clones refer to the same agent.
 pub struct Handle<K, S> {
     /// The kernel, to inspect namespaces.
     pub kernel: Arc<K>,
@@ -32,7 +33,7 @@ pub struct Handle<K, S> {
     pub(super) commands: mpsc::Sender<Command>,
     /// What the reconciler has built.
     pub kernel_status: watch::Receiver<Arc<KernelStatus>>,
-    /// What of the journal is on disk.
+    /// How much of the journal is on disk.
     pub journal_status: watch::Receiver<Arc<JournalStatus>>,
     /// Attach containers although the kernel has no nf_tables.
     pub(super) unguarded: bool,

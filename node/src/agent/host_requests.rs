@@ -69,7 +69,7 @@ pub(super) struct ConfirmationRequest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiagnosticRequest {
-    /// What your records, kernel and DNS say of the way from your member to another one: a
+    /// What your records, kernel and DNS say about the path from your member to another one: a
     /// [`crate::explain::PathState`].
     Path(PathQuery),
     /// Which echoes from your member to another one are answered: [`crate::explain::ProbeResults`].

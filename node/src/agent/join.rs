@@ -18,8 +18,8 @@ use crate::store::{Store, is_disk_full};
 
 /// Time until the next attempt after a failed join.
 const JOIN_RETRY: Duration = Duration::from_secs(5);
-/// The same while an agent at another address has this host's name. It may be this host's own before a crash, which the
-/// region takes for alive until it misses the heartbeats.
+/// The retry interval while an agent at another address has this host's name. That may be this host's own crashed
+/// agent, which the region considers alive until its heartbeats time out.
 const DUPLICATE_RETRY: Duration = Duration::from_secs(1);
 
 /// What a join needs.
@@ -30,7 +30,7 @@ pub(super) struct Joiner<S, W> {
     pub(super) progress: mpsc::Sender<JoinProgress>,
 }
 
-/// How far a join is.
+/// The progress of a join.
 pub(super) enum JoinProgress {
     /// The region's records are here, and nothing is published yet.
     Probed(Box<JoinAttempt>),

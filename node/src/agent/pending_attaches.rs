@@ -1,5 +1,5 @@
 //! Attaches in progress, by network and container name. A detach cancels them and waits for their end, so that none
-//! completes after the detach that followed it: runtimes kill a plugin that takes too long, and detach then.
+//! completes after the detach that followed it: runtimes kill a plugin that takes too long, and then detach.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

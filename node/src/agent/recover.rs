@@ -34,7 +34,7 @@ impl Recovery {
 }
 
 /// Releases entries of another boot, of an unfinished attach, and of a namespace that no longer exists. The reconciler
-/// then removes what is left of them. An attach that a runtime was told of is kept.
+/// then removes what is left of them. An attach that was reported to a runtime is kept.
 pub(super) async fn release_dead_entries<K: Kernel>(
     mut entries: Vec<Entry>,
     boot_id: &str,
@@ -87,8 +87,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Asks another host which members it remembers of this one. Another host is asked at the next tick if it does not
-    /// respond.
+    /// Asks another host which of this host's members it remembers. Another host is asked at the next tick if it does
+    /// not respond.
     pub(super) fn request_own_members(&mut self) {
         if self.recovery.is_done || !self.region.view.complete {
             return;
@@ -112,7 +112,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     ) {
         let own = self.region.own_host().and_then(|h| h.records.networks.get(&network));
         let claim = self.resources.ledger.networks.get(network).or_else(|| own.cloned());
-        // Nobody remembers the record of a network that only this host had: it starts again where its members are.
+        // No other host has the record of a network that only this host used, so rebuild it from its members.
         let claim = claim.unwrap_or_else(|| {
             let (counter, vni) = (self.resources.ledger.next_counter(), vni_candidate(network, 0));
             NetworkRecord::new(counter, vni, found.subnet.unwrap_or(DEFAULT_SUBNET))

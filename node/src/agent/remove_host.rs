@@ -1,4 +1,4 @@
-//! Removing a dead host from the region: it frees what the host's members had before the host expires by itself.
+//! Removing a dead host from the region: releases its members' resources without waiting for it to expire.
 
 use gossip::id::HostId;
 use gossip::liveness::Liveness;

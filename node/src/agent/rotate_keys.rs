@@ -1,4 +1,4 @@
-//! New WireGuard keys for members that live long.
+//! New WireGuard keys for long-lived members.
 //!
 //! 1. All hosts of the network confirm that they have the member's current key. So none is left with an older one,
 //! whatever happens next.
@@ -89,7 +89,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Who has to have a member's current key before it gets a new one.
+    /// The hosts that must confirm a member's current key before it gets a new one.
     pub(super) fn prepare_key_change(&self, member: &MemberId) -> Result<KeyUsers, Error> {
         self.check_host_is_unique()?;
         if let Some(reason) = self.not_joined() {
@@ -99,7 +99,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let entry =
             entry.ok_or_else(|| Error::conflict(format!("member {member} is not ready, or has ended")))?;
         if self.key_rotation.revisions.contains_key(member) {
-            return Err(Error::conflict(format!("member {member} is getting a new key already")));
+            return Err(Error::conflict(format!("member {member} is already getting a new key")));
         }
         // The containers of a host whose agent is down may still run.
         let mut hosts = Vec::new();
@@ -125,7 +125,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let is_current = self.journal.get(member).is_some_and(|entry| entry.public_key == current);
         if !is_current {
             return Err(Error::conflict(format!(
-                "member {member} has got a new key meanwhile, or has ended"
+                "member {member} has ended, or its key changed in the meantime"
             )));
         }
         let now_ms = self.events.now_ms();
@@ -135,7 +135,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(self.desired.revision)
     }
 
-    /// Publishes the new keys that interfaces have by now. Returns whether there were any.
+    /// Publishes the new keys that are already set on their interfaces. Returns whether there were any.
     pub(super) fn publish_keys(&mut self) -> bool {
         let status = self.handle.kernel_status.borrow().clone();
         let revisions = &mut self.key_rotation.revisions;
@@ -160,7 +160,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         !installed.is_empty()
     }
 
-    /// Gives members new keys whose keys are too old.
+    /// Rotates keys that are too old.
     pub(super) fn rotate_old_keys(&mut self) {
         let (now, now_ms) = (Instant::now(), self.events.now_ms());
         let Some(age_max) = self.key_rotation.age_max.filter(|_| now >= self.key_rotation.next_check) else {

@@ -267,8 +267,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     /// The entry with app, name and a free ordinal.
     fn identified(&mut self, entry: &Entry, spec: MemberSpec, attempt: Box<Attempt>) -> Round<Entry> {
         let app = spec.app.id(entry.network);
-        // During a partition each host takes the other one for dead, so only a user may take over the ordinal of a member
-        // on a dead host.
+        // During a partition each host considers the other one dead, so only a user may take over the ordinal of a
+        // member on a dead host.
         let claims = self.resources.ledger.claims(entry.network);
         let is_on_dead_host = |ordinal: &u32| {
             let claims = claims.ordinal_claims(app, &spec.process, *ordinal);

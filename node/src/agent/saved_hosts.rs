@@ -94,7 +94,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.saved_hosts.save(&self.region, &self.settings.timings, &mut self.tasks, |last, now| last == now);
     }
 
-    /// Saves at once that a host has died: an agent that restarts must not take it for alive.
+    /// Saves at once that a host has died: an agent that restarts must not consider it alive.
     pub(super) fn save_hosts_that_died(&mut self) {
         let same = |last: &SavedHost, now: &SavedHost| last.liveness() == now.liveness();
         self.saved_hosts.save(&self.region, &self.settings.timings, &mut self.tasks, same);

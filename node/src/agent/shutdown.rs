@@ -14,7 +14,7 @@ use crate::store::Store;
 pub struct Agent<K, S> {
     /// Attaches, detaches and changes settings.
     pub handle: Handle<K, S>,
-    /// The agent's state, newest first.
+    /// The agent's latest state.
     pub state: watch::Receiver<AgentState>,
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,

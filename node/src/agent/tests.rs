@@ -1,4 +1,4 @@
-//! Whole agents on memory twins.
+//! Tests of whole agents with an in-memory network, kernel and store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,7 +60,7 @@ async fn whatever_names_a_member_is_held_to_the_same_bounds() {
     };
     let refusal = agent.handle.bind_endpoint(binding.clone()).await.unwrap_err();
     assert!(refusal.message.contains("c2 publishes 100 ports"), "{refusal}");
-    // And when it learns only later who it is.
+    // The same if the member is identified later.
     let (bound, _) = agent.handle.bind_endpoint(EndpointBinding { spec: None, ..binding }).await.unwrap();
     let refusal = agent.handle.identify_member(&bound.member, naming).await.unwrap_err();
     assert!(refusal.message.contains("c2 publishes 100 ports"), "{refusal}");

@@ -228,7 +228,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
     }
 
-    /// The journal for changes. Readers of the last one keep it as it was.
+    /// Returns the journal for modification. Existing snapshots do not change.
     pub(super) fn journal_mut(&mut self) -> &mut Journal {
         Arc::make_mut(&mut self.journal)
     }

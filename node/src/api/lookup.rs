@@ -1,4 +1,4 @@
-//! What a container would be answered, asked at the agent: the same `answer` on the same zones.
+//! Resolves a name as a container would, using the same `answer` function and zones.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::model::Entry;
 use crate::state::AgentState;
 
-/// An answer in words.
+/// The result of a DNS lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Lookup {
     /// The name asked.
@@ -45,8 +45,7 @@ pub struct ServiceTarget {
     pub priority: u16,
 }
 
-/// Answers `name` as the container of `asker` would be, a member or container id; without one, as
-/// a container in all networks with members here.
+/// Resolves `name` for `asker`, a member or container id. Without `asker`, uses all networks with members on this host.
 pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -> Result<Lookup, Error> {
     let name = Name::from_str(name).map_err(|_| {
         Error::invalid(format!("{name:?} is no DNS name"))
@@ -60,7 +59,7 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let networks: BTreeMap<NetworkId, bool> =
         state.journal.live().filter(is_asker).map(|e| (e.network, e.claim.forwards())).collect();
     if let (Some(asker), true) = (asker, networks.is_empty()) {
-        let detail = format!("{asker} is no member on this host");
+        let detail = format!("{asker} is not a member on this host");
         return Err(Error::not_found(detail).hint("`warren ps` lists this host's members"));
     }
     let zones = networks.keys().filter_map(|network| state.zones.get(network).cloned()).collect();

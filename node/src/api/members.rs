@@ -75,7 +75,7 @@ pub struct MemberRow {
 }
 
 impl MemberRow {
-    /// What people call the member.
+    /// The member's display name.
     pub fn name(&self) -> String {
         let network = IdOrName::new(self.network, self.network_name.clone());
         let app = IdOrName::new(self.app, self.app_name.clone());

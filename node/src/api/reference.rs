@@ -1,4 +1,4 @@
-//! `docs/reference/api.md`, of the API's OpenAPI description.
+//! `docs/reference/api.md`, generated from the API's OpenAPI description.
 
 use std::fmt::Write as _;
 
@@ -86,7 +86,7 @@ fn parameters(page: &mut String, operation: &Value) {
     }
 }
 
-/// What a good answer holds, and which errors there may be.
+/// Describes the success response and the possible errors.
 fn answers(page: &mut String, operation: &Value, api: &Value) {
     let mut errors = Vec::new();
     for (status, response) in operation["responses"].as_object().unwrap() {

@@ -23,7 +23,7 @@ pub struct RotateKeysRequest {
     pub member: Option<String>,
 }
 
-/// What became of a member's key.
+/// The result of rotating a member's key.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct KeyRow {
     /// The member.

@@ -150,7 +150,7 @@ fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         .api_route(
             "/v1/invitations",
             post_with(invitations::invite::<K, S>, |documented| {
-                let about = "Creates a token with which new hosts join the region.";
+                let about = "Creates a token that lets new hosts join the region.";
                 optional_body(operation("invite", about, &[Conflict, Unavailable, Timeout, Failed])(documented))
             }),
         )

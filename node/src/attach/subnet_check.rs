@@ -12,7 +12,7 @@ use crate::allocation::{DEFAULT_SUBNET, vni_candidate};
 use crate::error::Error;
 use crate::projection;
 
-/// The range of subnets that nobody has chosen.
+/// The range for automatically assigned subnets.
 const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12);
 
 /// The subnet of a new network. One that is made by id gets the default. One with a name gets a subnet of its own, outside of

@@ -48,7 +48,7 @@ pub fn unused(_state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
     Ok(if is_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() })
 }
 
-/// Waits until the host has lost the address that was found at the start, and has another one. Pending for ever if the
+/// Waits until the host has lost the address that was found at the start, and has another one. Pending forever if the
 /// address is configured: then the agent reports the loss.
 pub async fn changed(config: &Config, mut state: watch::Receiver<AgentState>) -> IpAddr {
     let used = config.underlay.address;

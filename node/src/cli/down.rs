@@ -65,7 +65,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What nobody can restore afterwards.
+/// Describes the irreversible effects.
 fn losses(config: &Config, Membership { members, other_hosts, .. }: &Membership) -> Vec<String> {
     let members = (*members > 0)
         .then(|| format!("{} would be cut off from private networks", count(*members, "container")));
@@ -93,7 +93,7 @@ fn confirm(losses: &[String]) -> Result<(), Error> {
     Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to accept that"))
 }
 
-/// Removes certificates, keys and the agent's memory. A directory that an operator has chosen may have other files.
+/// Removes certificates, keys and the agent's state. A directory that an operator has chosen may have other files.
 fn remove_state(config: &Config) -> Result<(), Error> {
     let dir = &config.state_dir;
     let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);

@@ -25,7 +25,7 @@ pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode,
     Ok(ExitCode::SUCCESS)
 }
 
-/// What to do with an invitation that lasts that long.
+/// Instructions for using an invitation with this lifetime.
 pub fn text(invitation: &Invitation, ttl_s: u64) -> Vec<String> {
     let hosts = match invitation.uses {
         1 => "a host".to_owned(),

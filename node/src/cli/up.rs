@@ -126,7 +126,7 @@ pub fn require_root() -> Result<(), Error> {
     Err(Error::permission_denied("only root can change this host").hint(format!("run `sudo warren {line}`")))
 }
 
-/// Adds to the settings what they lack, and what the arguments say.
+/// Fills in missing settings and applies the arguments.
 fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error> {
     let find_address: FindAddress<'_> =
         &|dir, seeds| args.address.map_or_else(|| address::find(dir, seeds), Ok);

@@ -94,7 +94,7 @@ struct TlsSection {
     cert: Option<PathBuf>,
     /// Private key of this host. Without it, `host.key` in `state_dir`.
     key: Option<PathBuf>,
-    /// How long the certificates are valid that this host issues, in seconds, 10 to 315360000. Without it, 90 days. Hosts
+    /// Lifetime of the certificates that this host issues, in seconds, 10 to 315360000. Without it, 90 days. Hosts
     /// renew theirs after two thirds of that time.
     lifetime_s: Option<u64>,
 }

@@ -263,7 +263,7 @@ fn agent(here: &PathEnd, there: &PathEnd, side: &HostSide) -> Step {
             StepKind::Agent,
             host,
             format!("the agent does not know member {}", here.member),
-            "the record is of a previous run of that agent: attach the container again",
+            "the record is from a previous run of that agent: attach the container again",
         );
     }
     match state.other.as_ref().map(|other| other.liveness.as_str()) {

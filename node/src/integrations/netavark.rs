@@ -50,7 +50,7 @@ struct NetworkOptions {
     static_ips: Option<Vec<IpAddr>>,
 }
 
-/// Who a container is: the options of its network, and an alias that says it for one container.
+/// A container's identity, from its network's options or from its own alias.
 #[derive(Debug, Default, Clone, PartialEq)]
 struct MemberIdentity {
     app: Option<IdOrName<AppId>>,
@@ -172,7 +172,7 @@ fn of_options(network: &PodmanNetwork) -> Result<MemberIdentity, Error> {
             "network" => {}
             "app" => identity.app = Some(value.parse().map_err(|e| unread(&e))?),
             "type" => identity.process = Some(value.parse().map_err(|e| unread(&e))?),
-            _ => return Err(unread(&"unknown option; supported are network, app and type")),
+            _ => return Err(unread(&"unknown option; expected network, app or type")),
         }
     }
     Ok(identity)

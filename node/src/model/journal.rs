@@ -34,7 +34,7 @@ pub struct Journal {
 struct Released {
     /// When the cool-down of its address ends.
     until: Instant,
-    /// Whether the kernel has nothing left of it.
+    /// Whether all of its kernel objects are removed.
     torn_down: bool,
 }
 
@@ -170,7 +170,7 @@ impl Journal {
         }
     }
 
-    /// Records that the kernel has nothing left of a released member.
+    /// Records that a released member's kernel objects are removed.
     pub fn mark_torn_down(&mut self, member: &MemberId) {
         if let Some(released) = self.released.get_mut(member) {
             released.torn_down = true;
@@ -188,7 +188,7 @@ impl Journal {
         self.released.values().any(|r| r.torn_down && r.until <= now)
     }
 
-    /// Removes the members whose cool-down has ended and that the kernel has nothing left of.
+    /// Removes the members whose cool-down has ended and whose kernel objects are removed.
     pub fn expire(&mut self, now: Instant) -> Vec<Entry> {
         let expired = self.released.iter().filter(|(_, r)| r.torn_down && r.until <= now);
         let expired: Vec<MemberId> = expired.map(|(member, _)| member.clone()).collect();
@@ -255,7 +255,7 @@ impl Journal {
         &self.invitations
     }
 
-    /// The invitations, for changes.
+    /// Returns the invitations for modification.
     pub fn invitations_mut(&mut self) -> &mut Invitations {
         &mut self.invitations
     }
@@ -377,7 +377,7 @@ mod tests {
             // Its address is not in the subnet that its network has now.
             member(1, 1, "10.1.0.0/24", [10, 9, 0, 1]),
             member(2, 1, "10.1.0.0/16", [10, 1, 0, 2]),
-            // Meets only the first one, which is not served.
+            // Overlaps only the first one, which is not served.
             member(3, 1, "10.2.0.0/24", [10, 2, 0, 3]),
             member(4, 1, "10.2.0.0/22", [10, 2, 0, 4]),
             // The same subnets in another container.

@@ -46,7 +46,7 @@ pub fn zone_member(
     })
 }
 
-/// The TXT record of a member: facts for people.
+/// The TXT record of a member: human-readable details.
 fn txt_record(key: &MemberKey, record: &MemberRecord) -> TxtRecord {
     let (host, _, member) = key;
     let ports = record.ports.iter().map(|port| format!("port={port}"));

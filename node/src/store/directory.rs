@@ -20,7 +20,7 @@ use crate::model::{Item, ItemId};
 const VIEW: &str = "view.json";
 /// The hosts that were removed through this host.
 const REMOVED_HOSTS: &str = "removed-hosts.json";
-/// What the region says about itself.
+/// The region's statements.
 const STATEMENTS: &str = "statements.json";
 /// Exists while this host is draining.
 const DRAINING: &str = "draining";

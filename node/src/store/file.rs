@@ -26,7 +26,7 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// The file cannot be written. `AlreadyExists` if it is not to be replaced.
 pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::Result<()> {
     let new = path.with_added_extension("new");
-    // One that a crash has left may have another mode.
+    // A file left by a crash may have another mode.
     remove(&new)?;
     let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
     let write = || {
@@ -104,7 +104,7 @@ fn write_in_place(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Removes a file. A missing file is no error.
+/// Removes a file. A missing file is not an error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {

@@ -1,4 +1,4 @@
-//! Contains panics: a query that causes one is dropped, and the agent keeps running.
+//! Catches panics: a query that causes one is dropped, and the agent keeps running.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

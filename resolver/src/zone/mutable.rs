@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// The process type behind an app's own name.
 const DEFAULT_PROCESS_TYPE: &str = "web";
 
-/// Builds a [`Zone`] again and again while its members change. Each build encodes only the names that changed since the
+/// Rebuilds a [`Zone`] as its members change. Each build encodes only the names that changed since the
 /// last one.
 ///
 /// An address has at most one member.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use gossip::memory::{Link, MemoryNetwork};
 use tokio::time::Instant;
 
-/// With more loss than this, a live host may be taken for dead.
+/// With more loss than this, a live host may be declared dead.
 const LOSS_MAX: f64 = 0.11;
 
 /// The network with its current faults, and what the invariants need to know about past ones.
@@ -28,7 +28,7 @@ pub struct NetworkConditions {
     last_change: Option<Instant>,
     /// Last time at which delayed messages could arrive.
     last_late_delivery: Option<Instant>,
-    /// Last time with so much loss that live hosts could be taken for dead.
+    /// Last time with so much loss that live hosts could be declared dead.
     last_heavy_loss: Option<Instant>,
     last_disturbance: Instant,
 }
@@ -70,7 +70,7 @@ impl NetworkConditions {
         self.links != Link::default() || !self.delayed.is_empty()
     }
 
-    /// Whether there is so much loss that live hosts may be taken for dead, or was less than `time` ago.
+    /// Whether there is so much loss that live hosts may be declared dead, or was less than `time` ago.
     pub fn were_lossy_within(&self, time: Duration) -> bool {
         self.has_heavy_loss() || self.last_heavy_loss.is_some_and(|at| at.elapsed() < time)
     }

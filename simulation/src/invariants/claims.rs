@@ -48,7 +48,7 @@ pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
         }
         let address = new.entry.address;
         let cools_down = cluster.model.cooling_down(new.entry.network).contains(&address);
-        // A caller may choose an address in cool-down: names that led to it lead to it again.
+        // A caller may choose an address in cool-down: names that resolved to it then resolve to it again.
         let is_allowed = new.address_chosen || may_be_full(cluster, new);
         ensure!(!cools_down || is_allowed, "{id} got {address} during its cool-down");
     }

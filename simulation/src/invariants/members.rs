@@ -1,4 +1,4 @@
-//! Members: checks that attached members stay, at home and in all views.
+//! Members: checks that attached members remain on their host and in all views.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -130,7 +130,7 @@ fn members_by_network(cluster: &Cluster) -> BTreeMap<NetworkId, Vec<(&MemberId, 
     networks
 }
 
-/// Whether nothing of a member may be missing at the moment.
+/// Whether all of a member's objects must currently exist.
 fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     let host = &cluster.hosts[member.host];
     let may_be_faulty = host.kernel_fault_at.is_some_and(|at| at.elapsed() < REPAIR_TIME);

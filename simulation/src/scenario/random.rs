@@ -91,7 +91,7 @@ async fn join_during_attaches(runner: &mut Runner, rng: &mut SmallRng) -> anyhow
         .await
 }
 
-/// Two halves take each other for dead and allocate the same addresses and ordinals. Then the partition ends.
+/// Two halves declare each other dead and allocate the same addresses and ordinals. Then the partition ends.
 async fn cause_conflicts(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
     let mut hosts: Vec<usize> = (0..runner.cluster.hosts.len()).collect();
     hosts.shuffle(rng);

@@ -79,7 +79,7 @@ pub(super) fn partition(Size { hosts, .. }: Size) -> Vec<Operation> {
         region(hosts),
         vec![halves(hosts), seconds(1)],
         attach(0..hosts, WEB),
-        // Each side takes the other one for dead and allocates the same address.
+        // Each side declares the other one dead and allocates the same address.
         vec![
             seconds(10),
             AttachWithAddress(0, WEB, 1),

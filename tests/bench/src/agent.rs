@@ -1,4 +1,4 @@
-//! What an agent costs that has much to know and nothing to do, and what it costs others that one is killed.
+//! Measures an idle agent in a large region, and the effect of killing an agent.
 
 mod crowd;
 mod kills;
@@ -16,15 +16,15 @@ use crate::report::Row;
 
 /// 100 hosts of 50 members, in networks of 1,000, nearly as many as there may be.
 const REGION: Size = Size { hosts: 100, members: 10, networks: 5 };
-/// As long as a round of audits takes: everything that comes again is in it.
+/// One full round of audits, so that all periodic work is included.
 const WATCHED_S: u64 = 30;
-/// After the last attach peers are greeted for 10 s, and the first round of audits ends.
+/// After the last attach the agent initiates handshakes for 10 s, and the first round of audits ends.
 const SETTLED_S: u64 = 40;
 const TARGET_MB: f64 = 60.0;
 const TARGET_CPU: f64 = 1.0;
-/// What all audits of a round may work, in seconds: 50 members with 1,022 peers.
+/// Time budget for one round of audits, in seconds: 50 members with 1,022 peers.
 const TARGET_AUDIT_S: f64 = 1.0;
-/// Gossip that is sent in a second at 100 hosts.
+/// Gossip sent per second at 100 hosts.
 const TARGET_GOSSIP_KB: f64 = 40.0;
 
 pub use self::kills::measure as kills;
@@ -63,7 +63,7 @@ fn attach_all(host: &Host) -> Vec<Container> {
     containers
 }
 
-/// It has every member of the region, and the kernel all that follows.
+/// The view has every member of the region, and the kernel matches it.
 fn knows_all(host: &Host) {
     let all = REGION.hosts * REGION.members * REGION.networks;
     eventually(seconds(30), "all members are known", || {

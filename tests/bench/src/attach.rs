@@ -1,6 +1,6 @@
-//! Attach and detach: beside the bare kernel calls on one host, as whole calls in a region of three.
+//! Attach and detach: compared with bare kernel calls on one host, and as whole calls in a region of three.
 //!
-//! Calls go over the API's Unix socket from this process: the start of a CLI process is not theirs.
+//! Calls go over the API's Unix socket from this process: CLI startup time is not included.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -23,21 +23,21 @@ const MEMBERS: usize = 50;
 const SERIAL: usize = 30;
 /// Attaches at once.
 const AT_ONCE: usize = 20;
-/// Containers that are spoken to as soon as they are attached.
+/// Containers that receive traffic as soon as they are attached.
 const ECHOES: usize = 20;
 /// Where their apps listen.
 const PORT: u16 = 3000;
 /// Gossip interval of a region that does not set one.
 const INTERVAL_MS: &str = "500";
 
-/// Everything; `dir` is on a real disk.
+/// Runs the benchmark; `dir` is on a real disk.
 pub fn measure(dir: &Path) -> Vec<Row> {
     let (mut rows, floor) = building(&dir.join("one"));
     rows.extend(region(&dir.join("three"), floor));
     rows
 }
 
-/// Attach on a host alone, in turn with the bare kernel calls. Also gives back the floor's median.
+/// Times attaches on a single host, alternating with bare kernel calls. Also returns the baseline's median.
 fn building(dir: &Path) -> (Vec<Row>, f64) {
     let lab = Lab::new("bench");
     let host = make_host(&lab, "solo", dir);
@@ -73,7 +73,7 @@ fn building(dir: &Path) -> (Vec<Row>, f64) {
     let rows = vec![
         Row::told("floor: the same kernel calls by a bare program, p50", own.p50()),
         Row::told("floor, p99", own.p99()),
-        Row::told("beside the floor: a row at each member before it, p50", others.p50()),
+        Row::told("beside the floor: neighbour entries of earlier members, p50", others.p50()),
         Row::told("beside the floor: the journal's two fsynced writes, p50", journal),
         Row::told("attach, 1st of a network, one host", first),
         Row::told("of attach: the agent's reconciler, mean", reconciled / (MEMBERS - 1) as f64),
@@ -142,7 +142,7 @@ fn make_host(lab: &Lab, name: &str, state: &Path) -> Host {
     fs::create_dir_all(state).unwrap_or_else(|e| panic!("{}: {e}", state.display()));
     let host = lab.host(name);
     host.set("state_dir", &state.display().to_string()).set("gossip.interval_ms", INTERVAL_MS);
-    // What the floor makes is a TUN.
+    // The baseline creates a TUN device.
     host.set("wireguard.backend", "userspace");
     host
 }
@@ -223,8 +223,8 @@ fn until_gone(hosts: &[Host], containers: &[&Container]) -> Duration {
     timed(|| eventually(seconds(10), "nothing is left", look)).1
 }
 
-/// As [`until_gone`], and then until what is measured next has RTNL for itself: the kernel takes namespaces apart
-/// after they are gone, and holds it meanwhile.
+/// As [`until_gone`], and then until RTNL is free for the next measurement: the kernel holds it while it destroys
+/// namespaces in the background.
 fn until_calm(hosts: &[Host], containers: &[&Container]) -> Duration {
     let gone = until_gone(hosts, containers);
     pause(seconds(3));
@@ -243,7 +243,7 @@ fn reconcile_ms(host: &Host) -> f64 {
     host.metric("warren_reconcile_duration_seconds_sum", &[]) * 1e3
 }
 
-/// What the journal does for one attach: `joining`, then `ready`, each written beside, fsynced,
+/// What the journal does for one attach: `joining`, then `ready`, each written to a temporary file, fsynced,
 /// renamed, and the directory fsynced.
 fn journal(dir: &Path) -> io::Result<()> {
     let (path, beside) = (dir.join("floor.json"), dir.join("floor.new"));

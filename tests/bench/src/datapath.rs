@@ -1,9 +1,9 @@
-//! The datapath between two hosts: how much passes, at what cost, and for how long nothing does when the engine dies.
+//! The datapath between two hosts: throughput, CPU cost, and the outage when the engine dies.
 //!
-//! Everybody takes the same path, in turn, round by round: a container's `wg0`, the binding namespace, `br0` and
-//! `vxlan0` of the network, and the underlay. Ours is made by two agents. The others are daemons that people know; each
-//! pair of them stands in the binding namespaces of two more members, with containers of its own. The ceiling is the
-//! same path without WireGuard. A figure is the median of its rounds.
+//! All implementations use the same path, taking turns in each round: a container's `wg0`, the binding namespace, `br0`
+//! and `vxlan0` of the network, and the underlay. Ours is made by two agents. The others are well-known daemons; each
+//! pair runs in the binding namespaces of two more members, with containers of its own. The ceiling is the same path
+//! without WireGuard. A figure is the median of its rounds.
 
 mod flow;
 mod idle;
@@ -27,11 +27,11 @@ pub use peers::install;
 
 use crate::report::Row;
 
-/// Rounds where `ROUNDS` in the environment says nothing.
+/// Number of rounds unless `ROUNDS` is set.
 const ROUNDS: usize = 5;
-/// How many times what wireguard-go of Debian 12 and boringtun-cli pass.
+/// Target throughput as a multiple of Debian 12's wireguard-go and of boringtun-cli.
 const TARGETS: [(&str, f64); 2] = [(peers::GO, 10.0), (peers::BORINGTUN, 8.0)];
-/// The same beside boringtun-cli where the underlay's card cuts no packets.
+/// The same target against boringtun-cli without segmentation offload on the underlay.
 const TARGET_UNCUT: f64 = 4.0;
 const ENGINE: &str = "warren";
 const CEILING: &str = "no WireGuard";
@@ -41,17 +41,17 @@ const SMALL_TIME: Duration = Duration::from_secs(2);
 /// How long a stream lasts.
 const ROUND_S: u64 = 5;
 
-/// A way from one container to another.
+/// A path from one container to another.
 struct Way {
     name: &'static str,
     from: Netns,
     to: Netns,
     address: IpAddr,
-    /// Whose CPU time is spent on it, on both hosts.
+    /// The processes whose CPU time is measured, on both hosts.
     processes: Vec<i32>,
 }
 
-/// Everything; what is installed for the bench is below `target`.
+/// Runs the benchmark. Its tools are installed under `target`.
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "wireguard-go", "wg"]);
     let rounds = env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
@@ -162,7 +162,7 @@ fn uncut(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// Every way once in each round.
+/// Measures every path once in each round.
 fn in_turn<T: Clone>(
     what: &str,
     ways: &[Way],
@@ -180,7 +180,7 @@ fn in_turn<T: Clone>(
     Ok(flows)
 }
 
-/// Has the hosts' underlay devices take no packet longer than their MTU, as a card without offloads.
+/// Limits the hosts' underlay devices to MTU-sized packets, like a NIC without offloads.
 fn cut_in_software(hosts: &[Host; 2]) {
     const OFFLOADS: [&str; 5] =
         ["tso", "gso", "tx-udp-segmentation", "tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation"];

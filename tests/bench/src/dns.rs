@@ -1,7 +1,7 @@
-//! Names: what a query costs the server, beside the name servers people know, all in one run; and what a thousand
-//! containers cost.
+//! DNS: CPU time per query, compared with well-known name servers in the same run, and the cost of a thousand
+//! containers.
 //!
-//! Servers stand on one CPU and the client on another; they take turns round by round, and a figure is the median
+//! Servers run on one CPU and the client on another; they take turns round by round, and a figure is the median
 //! of its rounds. CPU time is the kernel's own count of the server's threads, loopback's work included.
 
 mod containers;
@@ -25,7 +25,7 @@ use tests::wait::{eventually, seconds};
 
 use crate::report::{Row, Samples};
 
-/// The first argument of a process of this bench's, before its name and number.
+/// The first argument of this benchmark's child processes, before its name and number.
 pub const SERVE: &str = "dns-server";
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
@@ -34,10 +34,10 @@ const ROUND: Duration = Duration::from_millis(500);
 /// Queries a second at which latency is taken.
 const PACE: u32 = 5000;
 const PACED: Duration = Duration::from_millis(1500);
-/// What our CPU time may be of NSD's, by kind.
+/// Limit for our CPU time relative to NSD's, by kind.
 const TARGETS: [(Kind, f64); 2] = [(Kind::One, 1.0), (Kind::Twenty, 0.9)];
 
-/// Is one of this bench's processes; `number` is a server's port, or how many containers there are.
+/// Runs as one of this bench's processes; `number` is a server's port, or how many containers there are.
 pub fn serve(name: &str, number: u16) -> io::Result<()> {
     match name {
         containers::NAME => containers::serve(number),
@@ -45,7 +45,7 @@ pub fn serve(name: &str, number: u16) -> io::Result<()> {
     }
 }
 
-/// Everything; `dir` is for the servers' files, `plot` for the picture.
+/// Runs the benchmark; `dir` is for the servers' files, `plot` for the picture.
 pub fn measure(dir: &Path, plot: &Path) -> io::Result<Vec<Row>> {
     need(&servers::PROGRAMS);
     loopback_up()?;
@@ -74,7 +74,7 @@ fn loopback_up() -> io::Result<()> {
     if ended.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }
 }
 
-/// Until it has loaded the zone and answers rightly.
+/// Until it has loaded the zone and answers correctly.
 fn wait_for(server: &Server) {
     let questions = names::questions(Kind::One);
     eventually(seconds(60), &format!("{} answers", server.name), || {

@@ -1,6 +1,6 @@
-//! The floor: what an attach asks of the kernel, asked by a bare program.
+//! The baseline: the kernel calls of an attach, made by a minimal program.
 //!
-//! No agent, no journal, no plan, nothing is looked at first; blocking netlink, messages to one
+//! No agent, no journal, no plan, no observation; blocking netlink, messages to one
 //! socket in one write where their order allows it, and one thread for each namespace entered. Two
 //! calls are the product's own: the nft transaction (which reads the table before it writes) and
 //! the opening of a TUN.
@@ -38,9 +38,9 @@ use tests::wait::timed;
 const LO: u32 = 1;
 /// Interface index asked for `eth0`.
 const ETH0: u32 = 2;
-/// As the product has it on an underlay of 1500 bytes.
+/// The value that warren uses on an underlay of 1500 bytes.
 const FABRIC_MTU: u32 = 1450;
-/// As the product has it on an underlay of 1500 bytes.
+/// The value that warren uses on an underlay of 1500 bytes.
 const MTU: u32 = 1390;
 const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 22);
 const ULA: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 1, 2, 3, 0, 0, 0, 0), 64);
@@ -78,7 +78,7 @@ struct Member {
     address: Ipv4Addr,
     mac: [u8; 6],
     binding: Route,
-    /// Held as the agent holds them: closing one takes the link along.
+    /// Held as the agent holds them: closing one removes the link.
     _open: (OwnedFd, UdpSocket),
 }
 
@@ -242,7 +242,7 @@ fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// In the calling thread's namespace; a file that is missing is of something this kernel lacks.
+/// In the calling thread's namespace; a missing file means that the kernel lacks the feature.
 fn sysctl(name: &str, value: &str) -> io::Result<()> {
     match fs::write(Path::new("/proc/sys/net").join(name), value) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -270,7 +270,7 @@ fn link(index: u32, attributes: Vec<LinkAttribute>, up: bool) -> Message {
     Message::SetLink(message)
 }
 
-/// Both ends born in one message: the port here, `eth0` in `binding`.
+/// Creates both ends in one message: the port here, `eth0` in `binding`.
 fn veth(port: u32, binding: BorrowedFd<'_>, mac: [u8; 6]) -> Message {
     let mut peer = LinkMessage::default();
     peer.header.index = ETH0;

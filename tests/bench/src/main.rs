@@ -1,9 +1,9 @@
-//! `make bench`: what the product promises in figures, measured on this machine. Prints a table, and
+//! `make bench`: measures warren against its performance targets on this machine. Prints a table, and
 //! appends one JSON object per row to `target/bench.jsonl`:
 //! `{"bench","metric","value","unit","peer","peer_value","ratio","target","ok"}`.
 //!
-//! Exit 0 when everything was measured, whatever came out: `ok` in the rows says which targets were
-//! met. 1 when something could not be measured, 2 for a name that is no bench here.
+//! Exit 0 when everything was measured, whatever the results: `ok` in the rows says which targets were
+//! met. 1 when something could not be measured, 2 for an unknown benchmark.
 
 #![expect(clippy::print_stdout, reason = "printing is what it is for")]
 
@@ -32,7 +32,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Set for the bench inside its own namespaces: its directory on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
-/// Benches there are.
+/// All benchmarks.
 const BENCHES: [&str; 8] =
     ["agent", "allocation", "attach", "convergence", "datapath", "dns", "runtimes", "simulation"];
 /// Those that need no namespaces.
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     let asked: Vec<String> =
         env::args().skip(1).flat_map(|a| a.split(',').map(str::to_owned).collect::<Vec<_>>()).collect();
     if let Some(name) = asked.iter().find(|name| !BENCHES.contains(&name.as_str())) {
-        eprintln!("`{name}` is no bench; there are {}", BENCHES.join(", "));
+        eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
         return ExitCode::from(2);
     }
     let wanted = |name: &str| asked.is_empty() || asked.iter().any(|asked| asked == name);
@@ -97,8 +97,8 @@ fn tell(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     })
 }
 
-/// Runs this program again in namespaces of its own, which take every host, agent and link along
-/// when it ends, however it ends; as a user in a user namespace too.
+/// Runs this program again in namespaces of its own, so that all hosts, agents and links are removed however it exits.
+/// Without root, adds a user namespace.
 fn enter(target: &Path) -> ExitCode {
     let failed = |what: String| {
         eprintln!("the bench cannot run: {what}");
@@ -151,7 +151,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     }
 }
 
-/// Is one of the DNS bench's servers, which run as processes of this program.
+/// Runs as one of the DNS bench's servers, which run as processes of this program.
 fn serve(name: &str, port: &str) -> ExitCode {
     let served = port.parse().map_err(io::Error::other).and_then(|port| dns::serve(name, port));
     served.map_or_else(

@@ -13,47 +13,47 @@ pub struct Row {
     pub metric: String,
     /// The figure.
     pub value: f64,
-    /// Of what it is a number.
+    /// Its unit.
     pub unit: String,
-    /// What it stands beside: its name and figure.
+    /// The baseline: its name and figure.
     pub peer: Option<(String, f64)>,
-    /// What it may be; none where the figure is only told.
+    /// Its target, if it has one.
     pub target: Option<Target>,
 }
 
 /// A bound of a figure.
 #[derive(Debug, Clone, Copy)]
 pub enum Target {
-    /// It may be so much and no more.
+    /// An upper bound.
     AtMost(f64),
-    /// It may be so much and no less.
+    /// A lower bound.
     AtLeast(f64),
 }
 
 impl Row {
-    /// Milliseconds that are only told.
+    /// A duration in milliseconds, without a target.
     pub fn told(metric: impl Into<String>, value: f64) -> Row {
         Row::figure(metric, "ms", value)
     }
 
-    /// A figure that is only told.
+    /// A figure without a target.
     pub fn figure(metric: impl Into<String>, unit: &str, value: f64) -> Row {
         Row { metric: metric.into(), value, unit: unit.into(), peer: None, target: None }
     }
 
-    /// With the most it may be.
+    /// Sets an upper bound.
     pub fn at_most(mut self, target: f64) -> Row {
         self.target = Some(Target::AtMost(target));
         self
     }
 
-    /// With the least it may be.
+    /// Sets a lower bound.
     pub fn at_least(mut self, target: f64) -> Row {
         self.target = Some(Target::AtLeast(target));
         self
     }
 
-    /// With what it stands beside.
+    /// Sets the baseline.
     pub fn beside(mut self, peer: &str, value: f64) -> Row {
         self.peer = Some((peer.to_owned(), value));
         self
@@ -89,7 +89,7 @@ impl Samples {
         ms(self.0[rank - 1])
     }
 
-    /// The middle one, in milliseconds.
+    /// The median, in milliseconds.
     pub fn p50(&self) -> f64 {
         self.percentile(50)
     }
@@ -105,7 +105,7 @@ pub fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-/// Says on what the figures were taken.
+/// Describes the machine that ran the benchmark.
 pub fn machine(dir: &Path) {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Docker's containers in a private network beside those in a Swarm overlay: from `docker run` until another host has the
-//! container's first byte, by its name. Three engines each, in namespaces of the same kind, in turn.
+//! Docker's containers in a private network, compared with those in a Swarm overlay: from `docker run` until another
+//! host has the container's first byte, by its name. Three engines each, in namespaces of the same kind, in turn.
 //!
 //! The overlay is the one that does not encrypt: the other one needs ESP of the kernel, which not every machine has.
 
@@ -24,16 +24,16 @@ use crate::report::{Row, Samples, ms};
 const ROUNDS: usize = 30;
 /// Where they serve.
 const PORT: u16 = 3000;
-/// How long one is waited for.
+/// Timeout for each container.
 const BOUND: Duration = Duration::from_secs(30);
-/// Between two attempts of who waits for it.
+/// Interval between the client's attempts.
 const PACE: Duration = Duration::from_millis(2);
 /// Docker's own name server in a container.
 const EMBEDDED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
-/// Prints what nobody asked for, so that a byte comes.
+/// The HTTP server that each container runs.
 const SERVE: &str = "mkdir /www; echo here > /www/index.html; exec busybox httpd -f -p 3000 -h /www";
 
-/// Everything; `picture` is where the plot goes.
+/// Runs the benchmark; `picture` is where the plot goes.
 pub fn measure(picture: &Path) -> io::Result<Vec<Row>> {
     let sides = [Side::private()?, Side::swarm()?];
     let mut reached: [Vec<Duration>; 2] = Default::default();
@@ -70,7 +70,7 @@ struct Side {
     private: bool,
     waiting: Netns,
     dockers: Vec<Docker>,
-    // They go after the engines in them.
+    // Dropped after their engines.
     _hosts: Vec<Host>,
     _lab: Lab,
 }
@@ -79,7 +79,7 @@ impl Side {
     fn private() -> io::Result<Side> {
         let lab = Lab::new("bench-private");
         let hosts = ["a", "b", "c"].map(|name| lab.host(name));
-        // As products gossip, not as laboratories do.
+        // Use the production gossip interval.
         hosts.iter().for_each(|host| _ = host.set("gossip.interval_ms", "500"));
         let dockers: Vec<Docker> = hosts.iter().map(Docker::start).collect();
         lab::start(&hosts);
@@ -110,7 +110,7 @@ impl Side {
     ) -> io::Result<Side> {
         let waiting = Netns::at("/nowhere");
         let mut side = Side { title, private, waiting, dockers, _hosts: hosts, _lab: lab };
-        // On the third one is there as well: names and addresses go to every host that has a member.
+        // The third host has a member too: names and addresses go to every host that has a member.
         for docker in [&side.dockers[0], &side.dockers[2]] {
             side.run(docker, "waiting", "sleep 1000000")?;
         }
@@ -122,7 +122,7 @@ impl Side {
         let labels = [format!("warren.app={AP}"), format!("warren.type={container}")];
         let labels =
             if self.private { vec!["--label", &labels[0], "--label", &labels[1]] } else { Vec::new() };
-        // What Docker does not know shall be refused at once, not asked of somebody who is not there.
+        // Unknown names must fail at once, instead of going to an unreachable upstream.
         let run = ["run", "-d", "--name", container, "--network", "net", "--dns", "127.0.0.2"];
         done(docker, &[&run[..], &labels, &[IMAGE, "sh", "-c", command]].concat()).map(|_| ())
     }
@@ -137,14 +137,14 @@ impl Side {
         let (netns, started) = (self.waiting.clone(), clock());
         let waiting = thread::spawn(move || netns.enter(|| first_byte(server, &name)));
         let returned = self.run(&self.dockers[1], &container, SERVE).map(|()| started.elapsed());
-        let panicked = |_| io::Error::other("who waited for the container has panicked");
+        let panicked = |_| io::Error::other("the client thread panicked");
         let reached = waiting.join().map_err(panicked)??;
         done(&self.dockers[1], &["rm", "-f", &container])?;
         Ok((reached - started, returned?))
     }
 }
 
-/// Asks for the name and connects, again and again, until a byte comes: when it came.
+/// Retries the lookup and the connection until a byte arrives. Returns its arrival time.
 fn first_byte(server: SocketAddrV4, name: &str) -> io::Result<Instant> {
     let until = clock() + BOUND;
     loop {
@@ -167,7 +167,7 @@ fn attempt(server: SocketAddrV4, name: &str) -> io::Result<()> {
     stream.read_exact(&mut [0])
 }
 
-/// What `docker` printed; an error is what it complained of.
+/// The output of `docker`, or its error message.
 fn done(docker: &Docker, args: &[&str]) -> io::Result<String> {
     let outcome = docker.run(args);
     match outcome.code {

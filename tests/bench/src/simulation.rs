@@ -1,4 +1,4 @@
-//! What the simulation itself takes: it is to be run often, and on machines as people have them.
+//! Time and memory of the simulation, which has to run often on ordinary machines.
 
 use std::env;
 use std::io;
@@ -12,7 +12,7 @@ use crate::report::{Row, Target};
 
 /// Hosts of the large region, unless `HOSTS` says otherwise.
 const HOSTS: usize = 100;
-/// As many hosts the targets are for.
+/// The number of hosts that the targets apply to.
 const LARGE: usize = 1000;
 /// Members of each host: how long a minute may take, and how much memory in MB.
 const REGIONS: [(usize, f64, Option<f64>); 2] = [(5, 480.0, None), (20, 900.0, Some(14.0 * 1024.0))];
@@ -23,7 +23,7 @@ const SEEDS_S: f64 = 120.0;
 /// How long it takes, and how much memory.
 ///
 /// # Errors
-/// A simulation that is not there, or in which a law broke.
+/// The simulation's binary is missing, or an invariant was violated.
 pub fn measure() -> io::Result<Vec<Row>> {
     let asked = env::var("HOSTS").ok().map(|hosts| hosts.parse().map_err(io::Error::other));
     let hosts: usize = asked.transpose()?.unwrap_or(HOSTS);
@@ -67,7 +67,7 @@ fn watch(child: &mut Child) -> io::Result<f64> {
     let mut peak = 0.0;
     loop {
         if let Some(status) = child.try_wait()? {
-            let broke = io::Error::other("the simulation did not hold; it says why above");
+            let broke = io::Error::other("the simulation failed; see its output above");
             return if status.success() { Ok(peak) } else { Err(broke) };
         }
         peak = peak_mb(child.id() as i32).unwrap_or(peak);

@@ -3,21 +3,21 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// From when to when.
+/// A time span.
 pub type Span = Range<Instant>;
 
-/// What an agent whose engine is gone, too, takes to have everything built again: it waits for the region first, 2 s at
-/// most. One that ends before starts over.
+/// Time for an agent to rebuild everything after the engine has died too. It first waits up to 2 s for the region. If
+/// the agent ends sooner, the next one starts over.
 const REBUILT: Duration = Duration::from_secs(2);
 
-/// What has befallen hosts, by their numbers.
+/// The faults so far, by host number.
 #[derive(Debug, Default)]
 pub struct Troubles {
     /// Engines that were killed.
     pub killed: Vec<(usize, Span)>,
     /// Hosts without an agent, which would have the engine replaced.
     pub headless: Vec<(usize, Span)>,
-    /// Hosts of which one did not hear the other.
+    /// Pairs of hosts with a partition in at least one direction.
     pub deaf: Vec<([usize; 2], Span)>,
 }
 

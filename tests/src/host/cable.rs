@@ -1,4 +1,4 @@
-//! How a host hangs on the underlay, and whom it hears there.
+//! A host's link to the underlay, and its packet filters.
 
 use std::net::IpAddr;
 
@@ -46,12 +46,12 @@ impl Host {
         lay(&self.site.underlay, self.number, 1500, (&self.netns, self.address));
     }
 
-    /// Pulls the host's cable.
+    /// Disconnects the host from the underlay.
     pub fn cut(&self) {
         self.site.underlay.run(&format!("ip link set p{} down", self.number));
     }
 
-    /// Plugs the host's cable in again.
+    /// Reconnects the host to the underlay.
     pub fn heal(&self) {
         self.site.underlay.run(&format!("ip link set p{} up", self.number));
     }
@@ -65,9 +65,9 @@ impl Host {
             .run(&format!("nft {chain} ; add rule inet cut in {family} saddr {} drop", other.address()));
     }
 
-    /// It hears everybody again.
+    /// Accepts packets from all hosts again.
     pub fn hear(&self) {
-        // It may have ignored nobody.
+        // There may be no filter to remove.
         let _ = self.netns.try_run("nft delete table inet cut");
     }
 }

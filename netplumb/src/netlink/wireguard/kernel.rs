@@ -1,6 +1,6 @@
 //! The kernel's WireGuard, through wireguard-control.
 //!
-//! The library has traps that this module works around:
+//! The library has pitfalls that this module works around:
 //! - It creates a missing interface, so every call first checks that ours exists, in the same namespace.
 //! - Its dumps split large peers, so parts are merged by key.
 //! - Its errors contain keys, so their texts are dropped.

@@ -18,7 +18,7 @@ use crate::netns;
 use crate::observed::ObservedPeer;
 use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
-/// As many as one op has.
+/// Matches the maximum number of peers in one op.
 const PEERS_AT_ONCE: usize = 256;
 
 /// Opens TUN device and UDP socket in the binding namespace, and moves the TUN device to the container.

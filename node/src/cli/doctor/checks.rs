@@ -145,7 +145,7 @@ pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> Finding {
         (true, _, false) => finding("gossip port", Health::Ok, format!("UDP {port} is free")),
         (false, true, _) => finding("gossip port", Health::Ok, format!("UDP {port} is used by {who}")),
         (true, ..) => finding("gossip port", Health::Failed, format!("no process listens on UDP {port}"))
-            .hint("the agent uses another port than this configuration: restart it"),
+            .hint("the agent does not use the configured port: restart it"),
         (false, ..) => finding("gossip port", Health::Failed, format!("UDP {port} is used by {who}"))
             .hint("stop that process, or set gossip.listen to another port"),
     }

@@ -10,7 +10,7 @@ use crate::config::{Config, FindAddress};
 use crate::error::{Error, ErrorKind};
 use crate::store::write_whole;
 
-/// Stands behind each value that `warren up` has set, so that `warren down` removes these and no others.
+/// Follows each value that `warren up` has set, so that `warren down` removes these and no others.
 const MARK: &str = " # set by `warren up`";
 
 /// The configuration file.

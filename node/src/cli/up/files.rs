@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::cli::reset::gone;
 use crate::store::write_whole;
 
-/// A list of paths, one a line.
+/// A list of paths, one per line.
 pub struct InstalledFiles {
     list: PathBuf,
 }

@@ -87,7 +87,7 @@ impl Membership {
         while is_agent_running(config) {
             if stopping.elapsed() > STOP_TIMEOUT {
                 return Err(Error::timeout(format!(
-                    "the agent has not stopped for {} s",
+                    "the agent did not stop within {} s",
                     STOP_TIMEOUT.as_secs()
                 )));
             }

@@ -1,4 +1,4 @@
-//! What a command waits for, said once it takes longer than a second.
+//! Progress messages, printed once a command has taken more than a second.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ impl Progress {
         Progress { since: Instant::now(), shown: String::new() }
     }
 
-    /// Prints what the command waits for, unless it is new or has printed the same.
+    /// Prints what the command waits for, unless it has just started or the message is a repeat.
     pub fn waits_for(&mut self, what: &str) {
         if self.since.elapsed() > QUIET && self.shown != what {
             self.shown = what.to_owned();

@@ -22,8 +22,8 @@ const UNITS: [(&str, &str); 4] = [
 const OWN_UNITS: &str = "/etc/systemd/system";
 /// Where packages install units.
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
-/// Where programs are that a service may run. Elsewhere a file may belong to a user, be gone after a reboot, or be
-/// denied to systemd by SELinux.
+/// Directories from which a service may run programs. Elsewhere a file may belong to a user, be gone after a reboot, or
+/// be denied to systemd by SELinux.
 const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
 const PROGRAM_COPY: &str = "/usr/local/bin/warren";
 
@@ -81,7 +81,7 @@ fn program(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
     if fs::read(&copy).is_ok_and(|there| there == bytes) {
         return Ok((copy, false));
     }
-    let message = format!("{PROGRAM_COPY} is another version of warren than {}", own.display());
+    let message = format!("{PROGRAM_COPY} and {} are different versions of warren", own.display());
     Err(Error::conflict(message).hint(format!("run `{PROGRAM_COPY} up`, or remove that file first")))
 }
 
@@ -119,7 +119,7 @@ pub fn stop(progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["stop", "warren.service", "warren.socket"], progress, STOPPING)
 }
 
-/// Removes the units from the boot, and those files that [`install`] has created.
+/// Disables the units, and removes the files that [`install`] has created.
 ///
 /// # Errors
 /// systemd refuses, or a file cannot be removed.
@@ -130,7 +130,7 @@ pub fn uninstall(files: &InstalledFiles, progress: &mut Progress) -> Result<(), 
     systemctl(&["daemon-reload"], progress, STOPPING)
 }
 
-/// Runs systemctl; `what` is what people wait for.
+/// Runs systemctl; `what` is the progress message.
 fn systemctl(args: &[&str], progress: &mut Progress, what: &str) -> Result<(), Error> {
     let line = format!("systemctl {}", args.join(" "));
     let failed = |why: &str| Error::failed(format!("`{line}` failed: {why}"));

@@ -52,7 +52,7 @@ struct Ipam {
     options: Option<BTreeMap<String, String>>,
 }
 
-/// A container's end in a network.
+/// A container's endpoint in a network.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Endpoint {
     /// The container's name.
@@ -71,7 +71,7 @@ pub struct Endpoint {
 pub struct Listed {
     #[serde(default)]
     names: Vec<String>,
-    /// Its labels, those of its image among them.
+    /// Its labels, including those of its image.
     #[serde(default)]
     pub labels: Option<BTreeMap<String, String>>,
     /// Its image's id.
@@ -101,7 +101,7 @@ impl Listed {
         self.network_settings.networks.iter().flatten().any(|(_, end)| end.endpoint == id)
     }
 
-    /// Its name; a link of another container's has a second slash.
+    /// Its name; names of container links have a second slash.
     pub fn name(&self) -> &str {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/')).unwrap_or_default()
@@ -129,11 +129,11 @@ pub struct Container {
     pub config: ContainerConfig,
 }
 
-/// What a container was made of.
+/// A container's configuration.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerConfig {
-    /// Its labels, those of its image among them.
+    /// Its labels, including those of its image.
     #[serde(default)]
     pub labels: Option<BTreeMap<String, String>>,
 }

@@ -93,7 +93,7 @@ pub(super) struct InterfaceName {
     pub(super) prefix: &'static str,
 }
 
-/// A route of the container's.
+/// A route in the container.
 #[derive(Debug, Serialize)]
 pub(super) struct StaticRoute {
     #[serde(rename = "Destination")]
@@ -131,7 +131,7 @@ pub(super) struct Address {
     pub(super) options: Option<BTreeMap<String, String>>,
 }
 
-/// Key and value by which a gateway's address is asked for.
+/// The key and value that mark a request for a gateway address.
 pub(super) const GATEWAY: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");
-/// Where CreateNetwork has what the user gave with `--opt`.
+/// The key in CreateNetwork that holds the user's `--opt` values.
 pub(super) const GENERIC: &str = "com.docker.network.generic";

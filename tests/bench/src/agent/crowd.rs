@@ -1,5 +1,5 @@
-//! The other hosts of a large region: seats that gossip as agents do, on QUIC with certificates of their own, and have
-//! no containers. All are in one namespace, on ports of their own.
+//! The other hosts of a large region: stand-ins that gossip as agents do, on QUIC with certificates of their own, and
+//! have no containers. All are in one namespace, on ports of their own.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Between two rounds of gossip.
+/// The gossip interval.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How many join at once.
 const DOOR: usize = 12;
@@ -32,7 +32,7 @@ const VNI: u32 = 5000;
 /// How large a region is.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
-    /// Its hosts, the one that is no part of the crowd included.
+    /// Its hosts, including the one under test.
     pub hosts: usize,
     /// Members of each host in each network.
     pub members: usize,
@@ -40,7 +40,7 @@ pub struct Size {
     pub networks: usize,
 }
 
-/// Seats that are taken; they end with it.
+/// The running stand-in hosts. They stop when this is dropped.
 pub struct Crowd {
     seats: Vec<Gossip>,
     _runtime: Runtime,
@@ -57,8 +57,8 @@ pub fn app(number: usize) -> String {
 }
 
 impl Crowd {
-    /// Takes all seats of a region but one, in the namespace of a host without an agent, whose address and certificate
-    /// the first one has. All see each other when this returns.
+    /// Starts all hosts of a region but one, in the namespace of a host without an agent. The first one uses that
+    /// host's address and certificate. All see each other when this returns.
     pub fn join(lab: &Lab, place: &Host, size: Size) -> io::Result<Crowd> {
         let (region, address) = (lab.dir().join("region"), place.address());
         let identities = identities(&region, place, size.hosts - 1)?;
@@ -71,7 +71,7 @@ impl Crowd {
             Ok(Crowd { seats, _runtime: runtime })
         });
         let crowd = joining.join().map_err(|_| io::Error::other("the crowd's thread panicked"))??;
-        // Meanwhile each connects to each, 4,851 pairs.
+        // Meanwhile all hosts connect to each other: 4,851 pairs.
         eventually(seconds(300), "the crowd sees itself", || {
             let seen = crowd.seats.iter().map(|seat| seat.view().borrow().hosts_up().count()).min();
             want(seen == Some(size.hosts - 1), seen)
@@ -103,7 +103,7 @@ async fn take_all(identities: Vec<Identity>, address: IpAddr, size: Size) -> io:
     let shared = (Interner::shared(), Arc::new(numbers));
     for (number, identity) in identities.into_iter().enumerate() {
         eprint!("\r{number} hosts have joined  ");
-        // The second one joins by the first one.
+        // The second one joins through the first one.
         if joining.len() == DOOR || number == 1 {
             seats.extend(joining.join_next().await.transpose()?.transpose()?);
         }
@@ -194,7 +194,7 @@ fn records(number: usize, host: &HostId, size: Size) -> io::Result<Vec<Record>> 
     Ok(records)
 }
 
-/// The member at the so-manieth address of a network.
+/// The member at the nth address of a network.
 fn member(network: usize, place: usize) -> io::Result<MemberRecord> {
     let mut key = [0; 32];
     rand::fill(&mut key);

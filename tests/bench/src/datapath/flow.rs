@@ -1,4 +1,4 @@
-//! What passes along a way: a stream by iperf3, small datagrams, pings.
+//! Traffic over a path: an iperf3 stream, small datagrams, pings.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -13,10 +13,10 @@ use tests::wait::{clock, pause};
 
 use super::Way;
 
-/// After so much silence nothing more is on its way.
+/// After this long without a packet, none is still in flight.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// What passed in one round.
+/// The result of one round.
 #[derive(Debug, Clone, Copy)]
 pub struct Flow {
     pub mbits: f64,
@@ -25,7 +25,7 @@ pub struct Flow {
     pub cpu_s: f64,
 }
 
-/// One TCP stream for so many seconds.
+/// One TCP stream for this many seconds.
 pub fn stream(way: &Way, seconds: u64) -> io::Result<Flow> {
     let mut server = way.to.command("iperf3");
     server.args(["-s", "-1"]).stdout(Stdio::null()).stderr(Stdio::null());
@@ -50,7 +50,7 @@ pub fn stream(way: &Way, seconds: u64) -> io::Result<Flow> {
     }
 }
 
-/// Datagrams of so many bytes, sent as fast as they are taken: how many thousands arrive in a second.
+/// Sends datagrams of this size as fast as possible. Returns the receive rate in thousands per second.
 pub fn datagrams(way: &Way, time: Duration, bytes: usize) -> io::Result<f64> {
     let receiver = way.to.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
     receiver.set_read_timeout(Some(QUIET))?;
@@ -66,7 +66,7 @@ pub fn datagrams(way: &Way, time: Duration, bytes: usize) -> io::Result<f64> {
     });
     let (datagram, start) = (vec![0; bytes], clock());
     while start.elapsed() < time {
-        // What nobody takes is lost, as on any path.
+        // A failed send counts as packet loss.
         let _ = sender.send(&datagram);
     }
     let count = counting.join().map_err(|_| io::Error::other("the receiver panicked"))?;

@@ -1,4 +1,4 @@
-//! What an engine costs that has much to know and nothing to do.
+//! Measures an idle engine with many peers.
 
 use std::fs;
 use std::io;
@@ -18,13 +18,13 @@ use crate::report::Row;
 
 const INTERFACES: usize = 50;
 const PEERS: usize = 1000;
-/// So many interfaces are peers of each other: 32 × 31 sessions.
+/// This many interfaces are peers of each other: 32 × 31 sessions.
 const ACTIVE: usize = 32;
 const WATCHED: Duration = seconds(10);
 const TARGET_MB: f64 = 20.0;
 const TARGET_CPU: f64 = 0.5;
 
-/// One engine with 50 interfaces of 1,000 peers each, first asleep, then a thousand of them with sessions.
+/// One engine with 50 interfaces of 1,000 peers each, first idle, then a thousand of them with sessions.
 pub fn measure() -> io::Result<Vec<Row>> {
     let up = Command::new("ip").args(["link", "set", "lo", "up"]).status()?;
     assert!(up.success(), "`ip link set lo up` failed");
@@ -60,7 +60,7 @@ fn address(n: usize, peer: usize) -> Ipv4Addr {
     Ipv4Addr::from(0x0af0_0000 + (n as u32) * 0x1000 + peer as u32)
 }
 
-/// An interface with peers that nobody is; gives its port.
+/// Adds an interface with dummy peers and returns its port.
 fn add(engine: &EngineClient, n: usize) -> io::Result<u16> {
     let tun = open_tun(&id(n), Framing::VnetHeader)?;
     let udp = open_udp(0)?;

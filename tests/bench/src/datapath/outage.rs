@@ -1,4 +1,4 @@
-//! For how long nothing passes when the engine is killed.
+//! Measures the outage when the engine is killed.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,9 +12,9 @@ use crate::report::{Row, Samples};
 
 const KILLS: usize = 20;
 const PORT: u16 = 3000;
-/// Between two datagrams: what the figure is exact to.
+/// Interval between datagrams, and so the resolution of the measurement.
 const PERIOD: Duration = Duration::from_millis(1);
-/// What the 99th percentile may be, in milliseconds.
+/// Limit for the 99th percentile, in milliseconds.
 const TARGET_MS: f64 = 50.0;
 
 /// Kills the engine of the host that answers.

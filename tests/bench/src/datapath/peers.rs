@@ -1,4 +1,4 @@
-//! Userspace WireGuard that people know, on the same path as ours.
+//! Well-known userspace WireGuard implementations, on the same path as ours.
 
 use std::fs;
 use std::io;
@@ -22,7 +22,7 @@ const PORT: u16 = 51821;
 const MTU: u32 = 1390;
 const INSIDE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 200, 0, 1), Ipv4Addr::new(10, 200, 0, 2)];
 
-/// Builds boringtun-cli below `target`, once. Where that cannot be done its rows are missing, which is said.
+/// Builds boringtun-cli below `target`, once. If the build fails, the benchmark reports it and omits those rows.
 pub fn install(target: &Path) {
     if boringtun(target).is_some() {
         return;

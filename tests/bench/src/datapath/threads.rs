@@ -1,4 +1,4 @@
-//! What two pairs of containers pass at once, where one thread of each engine serves both, and where each has its own.
+//! Combined throughput of two pairs of containers, with a shared engine thread and with one thread each.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::report::Row;
 
 const THREADS: [u16; 2] = [1, 2];
 
-/// In turn, round by round; every engine is replaced between two, since an interface keeps its thread.
+/// Alternates the settings in each round. Replaces the engines in between, since an interface keeps its thread.
 pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usize) -> io::Result<Vec<Row>> {
     let other = join(hosts, "other");
     let ways = [pair, &other].map(|pair| {
@@ -34,7 +34,7 @@ pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usi
     Ok(vec![Row::figure(metric, "Mbit/s", two).beside("1 thread", one)])
 }
 
-/// Gives the host an engine with so many threads.
+/// Gives the host an engine with this many threads.
 fn shard(host: &Host, threads: u16) {
     host.unset();
     host.set("wireguard.threads", &threads.to_string());
@@ -50,7 +50,7 @@ fn shard(host: &Host, threads: u16) {
     });
 }
 
-/// One stream along each way: what they pass together, in Mbit/s.
+/// Runs one stream on each path. Returns the total throughput, in Mbit/s.
 fn at_once(ways: &[Way; 2]) -> io::Result<f64> {
     std::thread::scope(|scope| {
         let flows = ways.each_ref().map(|way| scope.spawn(|| flow::stream(way, ROUND_S)));

@@ -1,4 +1,4 @@
-//! A thousand containers on one host: how long it takes to listen in all of them, and what that keeps.
+//! A thousand containers on one host: how long it takes to listen in all of them, and how much memory that uses.
 //!
 //! Their listeners are in a process of their own, opened as the agent does it, one after another.
 
@@ -34,7 +34,7 @@ const APP: &str = "ap-a71da13f-7c70-4c00-a644-eee8558d8053";
 const MEMORY_MB_MAX: f64 = 15.0;
 const OPEN_MS_MAX: f64 = 1000.0;
 
-/// Makes the namespaces, has them listened in, and asks in each.
+/// Creates the namespaces, starts their listeners, and sends a query in each.
 pub fn measure(dir: &Path) -> io::Result<Vec<Row>> {
     fs::create_dir_all(dir)?;
     let containers: Vec<Netns> = (0..CONTAINERS)
@@ -144,7 +144,7 @@ fn resident_mb() -> io::Result<f64> {
     field_mb(&status, "VmRSS:").ok_or_else(|| io::Error::other("no VmRSS in /proc/self/status"))
 }
 
-/// The kernel's own small memory, of all the machine.
+/// The kernel's slab memory for the whole machine.
 fn slab_mb() -> f64 {
     field_mb(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), "Slab:").unwrap_or(f64::NAN)
 }

@@ -10,19 +10,19 @@ use tests::wait::clock;
 
 use super::names::Kind;
 
-/// Queries on their way at a time.
+/// Maximum queries in flight.
 const OUTSTANDING: u64 = 256;
 const BATCH: usize = 32;
-/// After which what is outstanding counts as lost.
+/// Time after which outstanding queries count as lost.
 const SILENCE: Duration = Duration::from_millis(200);
 const REPLY_BYTES: usize = 2048;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Default)]
 pub struct Came {
-    /// Right replies.
+    /// Correct replies.
     pub answered: u64,
-    /// Replies with another code or count than the question has.
+    /// Replies with an unexpected response code or record count.
     pub wrong: u64,
     /// Queries without a reply.
     pub lost: u64,
@@ -122,7 +122,7 @@ impl Client {
         }
     }
 
-    /// Reads what has come; `each` gets the ids.
+    /// Reads pending replies; `each` gets the ids.
     fn hear(&mut self, kind: Kind, came: &mut Came, each: &mut dyn FnMut(u16)) -> io::Result<usize> {
         let mut slices: Vec<_> = self.replies.iter_mut().map(|reply| [IoSliceMut::new(reply)]).collect();
         let flags = MsgFlags::MSG_DONTWAIT;

@@ -10,10 +10,10 @@ use resolver::{TxtRecord, Zone, ZoneMember};
 /// The network's zone, as long as real ones.
 pub const ORIGIN: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c.private-network.internal";
 const NETWORK: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
-/// Below which our names live.
+/// The suffix of all private names.
 pub const SUFFIX: &str = "private-network.internal";
-/// Applications, each with [`MEMBERS`] containers: twenty times what a network may have, so that nobody's cache
-/// of the processor holds them all.
+/// Applications, each with [`MEMBERS`] containers: twenty times what a network may have, so that they do not fit into
+/// the CPU cache.
 const APPS: u32 = 1000;
 /// Containers of an application.
 pub const MEMBERS: u32 = 20;
@@ -36,7 +36,7 @@ impl Kind {
     /// All of them.
     pub const ALL: [Kind; 3] = [Kind::One, Kind::Twenty, Kind::Missing];
 
-    /// As the table calls it.
+    /// Its label in the table.
     pub fn name(self) -> &'static str {
         match self {
             Kind::One => "1 A",
@@ -45,7 +45,7 @@ impl Kind {
         }
     }
 
-    /// Response code and answers of a right reply.
+    /// Response code and answers of a correct reply.
     pub fn expected(self) -> (u8, u16) {
         match self {
             Kind::One => (0, 1),
@@ -55,7 +55,7 @@ impl Kind {
     }
 }
 
-/// Questions of one kind, of all applications, in an order that is nobody's.
+/// Questions of one kind, of all applications, in an order that favours no server.
 pub fn questions(kind: Kind) -> Vec<Vec<u8>> {
     // A stride prime to the number of applications visits each once.
     (0..APPS)
@@ -70,7 +70,7 @@ pub fn questions(kind: Kind) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// An A query with this behind the question.
+/// An A query with these bytes after the question.
 fn query(name: &str, additional: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, u8::from(!additional.is_empty())];
     for label in name.split('.') {

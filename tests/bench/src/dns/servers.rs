@@ -13,7 +13,7 @@ use tests::process::{self, Place};
 use super::hickory::Names;
 use super::names::{ORIGIN, SUFFIX, zone};
 
-/// What is measured; the first is ours, the second what ours stands beside.
+/// The servers under test: ours first, then the baseline.
 pub const NAMES: [&str; 6] = ["warren", "NSD", "Knot", "Unbound", "dnsmasq", "hickory-server"];
 /// Debian packages of the programs.
 pub const PROGRAMS: [&str; 4] = ["nsd", "knotd", "unbound", "dnsmasq"];

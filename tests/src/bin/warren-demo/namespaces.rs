@@ -43,12 +43,12 @@ pub fn tell(story: &mut Story) -> Option<()> {
     story.step("a neighbour outside reaches nothing", || neighbours(&cast, &members))?;
     story.step("an agent is killed: names and addresses stay", || agent_killed(&cast, &members))?;
     let picture = picture(&cast);
-    story.step("a host dies: its names go, the others stay", || host_dies(&cast, &members))?;
+    story.step("a host dies: only its members leave DNS", || host_dies(&cast, &members))?;
     story.step("it comes back: names return, packets flow", || host_returns(&cast, &members))?;
-    story.step("a container dies: it leaves names and kernel", || container_dies(&cast, &members))?;
+    story.step("a container dies: it leaves DNS and the kernel", || container_dies(&cast, &members))?;
     story.step("the rest is detached", || detach(&cast))?;
     story.step("nothing is left on any host", || nothing_left(&cast))?;
-    story.say(&format!("\nWhat stood in the middle of it:\n{picture}"));
+    story.say(&format!("\nThe region during the demo:\n{picture}"));
     Some(())
 }
 
@@ -207,7 +207,7 @@ fn host_dies(cast: &Cast, members: &Members<Attached>) -> ((), String) {
         resolves(&cast.worker, &name(&format!("web.{AP}"), PN), &[members.web1.address], seconds(10));
     });
     assert_eq!(cast.worker.ask_tcp(members.web1.address, PORT).as_deref().ok(), Some("web-1"));
-    ((), format!("out of the names after {:.1} s (gossip every 0.2 s)", took.as_secs_f32()))
+    ((), format!("removed from DNS after {:.1} s (gossip every 0.2 s)", took.as_secs_f32()))
 }
 
 fn host_returns(cast: &Cast, members: &Members<Attached>) -> ((), String) {
@@ -244,7 +244,7 @@ fn detach(cast: &Cast) -> ((), String) {
 fn nothing_left(cast: &Cast) -> ((), String) {
     cast.lab.assert_clean();
     for host in &cast.hosts {
-        assert_eq!(host.stop_agent(), 0, "the agent of {} did not stop well", host.name());
+        assert_eq!(host.stop_agent(), 0, "the agent of {} did not stop cleanly", host.name());
     }
     ((), "no link, namespace, route, rule, socket or member".into())
 }

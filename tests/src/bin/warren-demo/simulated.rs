@@ -42,9 +42,9 @@ pub fn tell(story: &mut Story) -> Option<()> {
     story.simulated("every host knows every tunnel and peer", || tunnels(&hosts, &members))?;
     story.step("every form of name resolves on every host", || names(&members))?;
     story.step("another network sees nothing", || strangers(&members))?;
-    story.step("a host dies: its names go, the others stay", || host_dies(&mut hosts, &members))?;
+    story.step("a host dies: only its members leave DNS", || host_dies(&mut hosts, &members))?;
     story.step("it comes back with the same address and names", || host_returns(&mut hosts, &members))?;
-    story.simulated("a container dies: it leaves names and kernel", || container_dies(&hosts, &members))?;
+    story.simulated("a container dies: it leaves DNS and the kernel", || container_dies(&hosts, &members))?;
     Some(())
 }
 
@@ -149,7 +149,7 @@ impl Host {
         self.agent.as_ref().expect("its agent runs")
     }
 
-    /// Waits until its agent sees so many hosts answering, itself included.
+    /// Waits until its agent sees this many hosts answering, itself included.
     fn wait_hosts(&self, n: usize) {
         eventually(seconds(20), &format!("{} sees {n} hosts", self.name), || {
             let seen = self.agent().state.borrow().view.hosts_up().count();
@@ -275,7 +275,7 @@ fn strangers(members: &Members<Member>) -> ((), String) {
 }
 
 fn host_dies(hosts: &mut Hosts, members: &Members<Member>) -> ((), String) {
-    // Dropping an agent ends it without a word to the others.
+    // Dropping an agent ends it without notifying the others.
     hosts.hosts[1].agent = None;
     let ((), took) = timed(|| resolves(&members.worker, &name(&format!("web.{AP}"), PN), &[&members.web1]));
     ((), format!("removed from DNS after {:.1} s (gossip every 0.2 s)", took.as_secs_f32()))

@@ -109,7 +109,7 @@ impl Story {
         }
     }
 
-    /// Prints the sum of it all.
+    /// Prints the summary.
     pub fn end(self) -> ExitCode {
         let left = self.steps - self.done.min(self.steps);
         if self.failed > 0 || left > 0 {

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 const SETTLE_STEP: Duration = Duration::from_millis(10);
 /// Time limit for the start.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Gossip rounds after the start. For the first few, chitchat takes new hosts for dead and gossips less with them.
+/// Gossip rounds after the start. For the first few, chitchat considers new hosts dead and gossips less with them.
 const SETTLED_ROUNDS: u32 = 10;
 /// Interval of other changes.
 const CHURN_INTERVAL: Duration = Duration::from_millis(20);
