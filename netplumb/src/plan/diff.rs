@@ -1,4 +1,4 @@
-//! Compares observed and desired state: the network's own objects, then those of each member.
+//! Compares observed and desired state: the network's own objects, then those of each member. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

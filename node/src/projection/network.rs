@@ -1,4 +1,4 @@
-//! The desired state of one network in this host's kernel.
+//! The desired state of one network in this host's kernel. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};

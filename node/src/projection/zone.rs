@@ -1,4 +1,4 @@
-//! The members of a network as DNS has them.
+//! The members of a network as DNS has them. Pure.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

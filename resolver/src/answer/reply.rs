@@ -1,4 +1,4 @@
-//! Writes replies.
+//! Writes replies. Pure.
 
 use crate::message::question::{Edns, OPT_BYTES};
 use crate::message::{HEADER_BYTES, Transport, push_record, rtype};
