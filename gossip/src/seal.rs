@@ -20,7 +20,7 @@ use crate::interner::Interner;
 use crate::record::{CERTIFICATE_KEY, SEAL_KEY, Seal};
 use crate::trust::certificate::HostCertificate;
 use crate::trust::key::{Purpose, Signature, VerifyingKey};
-use crate::trust::{Trust, TrustStore, Untrusted};
+use crate::trust::{AuthoritiesVersion, Trust, TrustStore, Untrusted};
 
 impl Seal {
     /// The host's certificate.
@@ -117,8 +117,8 @@ struct VerifiedHost {
     /// The value of [`CERTIFICATE_KEY`].
     text: String,
     certificate: HostCertificate,
-    /// The [`authorities_version`] that it was verified with.
-    authorities: (u64, usize),
+    /// The authorities that it was verified with.
+    authorities: AuthoritiesVersion,
     /// The signed message and the signature.
     last: (Vec<u8>, String),
 }
@@ -175,12 +175,6 @@ impl SealVerifier {
     }
 }
 
-/// Changes whenever an authority may have lost its rights: the number of the list, and how many issuers are revoked.
-fn authorities_version(trust: &Trust) -> (u64, usize) {
-    let revoked = trust.issuers().iter().filter(|issuer| trust.revoked().contains_key(&issuer.key));
-    (trust.authorities().number, revoked.count())
-}
-
 /// Verifies a host's certificate, unless it was verified with the same authorities before.
 fn verified<'h>(
     hosts: &'h mut BTreeMap<String, VerifiedHost>,
@@ -189,7 +183,7 @@ fn verified<'h>(
     node_id: &str,
     text: &str,
 ) -> Result<&'h mut VerifiedHost, InvalidSeal> {
-    let authorities = authorities_version(trust);
+    let authorities = trust.authorities_version();
     if hosts.get(node_id).is_none_or(|host| host.text != text || host.authorities != authorities) {
         let der = CertificateDer::from(BASE64.decode(text).map_err(|_| InvalidSeal::Missing)?);
         let HostCertificate { host, validity, .. } = HostCertificate::read(&der).map_err(Untrusted::from)?;

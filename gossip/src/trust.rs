@@ -19,15 +19,15 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use crate::id::Region;
 use certificate::{AuthorityCertificate, CertificateHash, HostCertificate, MalformedCertificate};
-use key::VerifyingKey;
+use key::{Signature, VerifyingKey};
 use statement::{Authorities, InvalidStatement, Revocation, Signed};
 pub use store::TrustStore;
 
-/// Most revoked keys. A new CA makes room: see [`Trust::is_obsolete`].
+/// Most keys that the CA can revoke, and that all issuers together can. A new CA makes room: see [`Trust::is_obsolete`].
 pub const REVOCATIONS_MAX: usize = 1024;
 
-/// The part of them that issuers may use. The CA must still have room to revoke an issuer.
-const ISSUER_REVOCATIONS_MAX: usize = REVOCATIONS_MAX - 64;
+/// How long a revocation may take to reach all issuers, in seconds. Until then, one may renew the revoked key.
+const REVOCATION_DELAY_S: i64 = 7 * 86_400;
 
 /// The signed statements of a region, as hosts exchange and store them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +42,9 @@ pub struct Statements {
 
 /// Identifies the statements of a host. Hosts with the same ones have the same fingerprint.
 pub type TrustFingerprint = [u8; 16];
+
+/// See [`Trust::authorities_version`].
+pub(crate) type AuthoritiesVersion = (Option<Signature>, usize);
 
 /// The region's authorities and revocations, as this host knows them.
 #[derive(Debug, Clone)]
@@ -160,6 +163,12 @@ impl Trust {
         &self.issuers
     }
 
+    /// Changes whenever an authority may have lost its rights: the list's signature, and how many issuers are revoked.
+    pub(crate) fn authorities_version(&self) -> AuthoritiesVersion {
+        let revoked = self.issuers.iter().filter(|issuer| self.revoked.contains_key(&issuer.key));
+        (self.signed_authorities.as_ref().map(Signed::signature), revoked.count())
+    }
+
     /// The revoked keys.
     pub fn revoked(&self) -> &BTreeMap<VerifyingKey, Revocation> {
         &self.revoked
@@ -200,6 +209,11 @@ impl Trust {
 
     fn is_revoked_by_ca(&self, key: &VerifyingKey) -> bool {
         self.signed_revocations.get(key).is_some_and(|signed| self.is_ca(&signed.signer()))
+    }
+
+    /// The revocations whose signer still has its rights.
+    pub fn valid_revocations(&self) -> impl Iterator<Item = &Revocation> {
+        self.revoked.values().filter(|revocation| self.has_valid_revocation(&revocation.key))
     }
 
     /// The revocations that only this signer has signed. They need another signature before it loses its rights.
@@ -336,9 +350,12 @@ impl Trust {
             return if is_current { Err(InvalidStatement::Signer) } else { Ok(false) };
         }
         signed.verify::<Revocation>()?;
-        let limit = if self.is_ca(&signed.signer()) { REVOCATIONS_MAX } else { ISSUER_REVOCATIONS_MAX };
-        if self.revoked.len() >= limit && !self.revoked.contains_key(&revocation.key) {
-            return Err(InvalidStatement::TooMany);
+        // Issuers cannot use up the CA's room, and their excess does not block the other statements.
+        let is_by_ca = self.is_ca(&signed.signer());
+        let counted =
+            self.signed_revocations.values().filter(|other| self.is_ca(&other.signer()) == is_by_ca);
+        if counted.count() >= REVOCATIONS_MAX {
+            return if is_by_ca { Err(InvalidStatement::TooMany) } else { Ok(false) };
         }
         self.insert_revocation(revocation, signed);
         Ok(true)
@@ -388,13 +405,12 @@ impl Trust {
     /// Whether the owner of `signer` may revoke a key. Issuers revoke hosts, and only a CA revokes an issuer.
     pub fn may_revoke(&self, signer: &VerifyingKey, key: &VerifyingKey) -> bool {
         let is_valid_issuer = self.is_issuer(signer) && !self.revoked.contains_key(signer);
-        self.is_ca(signer) || is_valid_issuer && !self.is_ca(key) && !self.is_issuer(key)
+        !self.is_ca(key) && (self.is_ca(signer) || is_valid_issuer && !self.is_issuer(key))
     }
 
-    /// Whether a revocation is older than all CAs. They have never signed a certificate for its key, as nobody issues
-    /// one for a revoked key.
+    /// Whether a revocation is so much older than all CAs that none of them can have certified its key.
     fn is_obsolete(&self, revocation: &Revocation) -> bool {
-        self.cas.iter().all(|ca| revocation.at < ca.validity.from)
+        self.cas.iter().all(|ca| revocation.at < ca.validity.from - REVOCATION_DELAY_S)
     }
 
     fn remove_obsolete(&mut self) {

@@ -153,6 +153,13 @@ impl Certificates {
         self.identity.verify(&trust).is_ok() && self.identity.verify(&trust.without_retiring()).is_err()
     }
 
+    /// Whether this host can issue certificates, but has its own from another issuer. Revoking that one would expel it.
+    pub fn depends_on_other_issuer(&self) -> bool {
+        let own = self.identity.certificate();
+        let Some(issuer) = own.chain.get(1) else { return false };
+        matches!(self.authority(), Ok(Some(authority)) if authority.certificate() != issuer)
+    }
+
     /// Updates the CA file during a rotation. Leaves it alone if the operator has put another region's CA there.
     fn save_cas(&self) -> Result<(), Error> {
         let (trust, path) = (self.identity.trust.current(), &self.config.tls.ca);
@@ -189,6 +196,13 @@ impl Certificates {
         let renewed = renewed.map_err(|error| unusable(&error))?;
         if renewed.host != self.identity.host {
             return Err(unusable(&format_args!("it is for host {}", renewed.host)));
+        }
+        // The issuer's clock may be wrong, or it may not know of a rotation yet.
+        let trust = self.identity.trust.current().without_retiring();
+        let new = trust.verify(&chain[0], &chain[1..], unix_s()).map_err(|error| unusable(&error))?.validity;
+        let old = self.identity.certificate();
+        if chain == old.chain || (new.from, new.to) < (old.validity.from, old.validity.to) {
+            return Err(unusable(&"it is not newer than the current one"));
         }
         let saved = self.save_cas().and_then(|()| save(&self.config.tls.cert, &chain));
         // The region drops an authority once no host uses it, so a restart must not bring the old certificate back.

@@ -8,12 +8,14 @@ use gossip::trust::authority::Authority;
 use gossip::trust::certificate::{CertificateDer, Validity};
 use gossip::trust::key::VerifyingKey;
 use gossip::trust::statement::{Authorities, Revocation, Signed};
-use gossip::trust::{Statements, Trust};
+use gossip::trust::{REVOCATIONS_MAX, Statements, Trust};
 
 use crate::error::Error;
 
 /// Most issuers. During a rotation the signed list has two certificates for each, and it must fit into a frame.
 const ISSUERS_MAX: usize = 8;
+/// Most revocations that the CA takes over from a revoked issuer.
+const ADOPTED_MAX: usize = REVOCATIONS_MAX / 2;
 
 /// The certificates of a region's hosts.
 pub type HostCertificates = BTreeMap<HostId, CertificateDer<'static>>;
@@ -57,7 +59,9 @@ pub fn revoke(
         at,
     });
     // The revocations that this host has signed need a signer that stays valid.
-    let old = keys.iter().flat_map(|key| trust.revocations_by(key)).cloned();
+    // A compromised issuer may have signed many, with dates that never become obsolete.
+    let old = keys.iter().flat_map(|key| trust.revocations_by(key)).take(ADOPTED_MAX);
+    let old = old.map(|revocation| Revocation { at: revocation.at.min(at), ..revocation.clone() });
     let signed = new.chain(old).map(|revocation| Signed::new(&revocation, authority.key()));
     Ok(Statements { revocations: signed.collect(), ..trust.statements_since(trust) })
 }
@@ -121,7 +125,7 @@ pub fn start_rotation(
 
 /// Drops the old CA and the retiring issuers. `ca` is the CA that stays; it signs all revocations again.
 pub fn drop_retiring(trust: &Trust, ca: &Authority) -> Statements {
-    let revocations = trust.revoked().values().map(|revocation| Signed::new(revocation, ca.key())).collect();
+    let revocations = trust.valid_revocations().map(|revocation| Signed::new(revocation, ca.key())).collect();
     Statements { revocations, ..sign(trust.without_retiring().authorities().clone(), ca) }
 }
 

@@ -230,7 +230,9 @@ fn a_rotation_waits_for_an_offline_host_unless_it_is_forced() {
     let d = admit(&lab, &b, "d");
     // It knows only the old CA, and all others have certificates from the new one.
     c.restart_agent();
-    a.warren(&["region", "rotate"]).ok();
+    fs::remove_file(a.dir().join("state/ca-next.key")).unwrap();
+    assert!(a.warren(&["region", "rotate"]).stderr.contains("--restart"));
+    a.warren(&["region", "rotate", "--restart"]).ok();
     [&a, &b, &c, &d].iter().for_each(|host| host.wait_hosts(4));
 
     c.kill_agent();
@@ -256,6 +258,8 @@ fn the_hosts_of_a_removed_issuer_stay_in_the_region() {
 fn revoking_an_issuer_expels_the_hosts_that_it_admitted() {
     let lab = Lab::new("issuer-revoked");
     let [a, _b, c] = region_with_two_issuers(&lab);
+    let ca = lab.dir().join("region").display().to_string();
+    c.warren(&["region", "revoke", "b", "--dir", &ca]).refused(6, &["would expel this host"]);
     let revoked = a.warren(&["region", "revoke", "b", "-o", "json"]).json();
     assert_eq!(revoked["hosts_to_rejoin"], serde_json::json!(["c"]));
     wait_for_status(&a, |text| text.contains("hosts      1 alive\n"));

@@ -120,6 +120,10 @@ impl Signed {
         self.signer
     }
 
+    pub(super) fn signature(&self) -> Signature {
+        self.signature
+    }
+
     /// The signed text.
     pub(super) fn text(&self) -> &str {
         &self.text

@@ -103,14 +103,15 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Lowers the counters of members whose resources another host claims late. Returns whether anything changed.
+    /// Gives counter 0 to members whose resources another host claims late. Returns whether anything changed.
     pub(super) fn defend_claims(&mut self) -> bool {
         let is_current = self.region.gossip.is_some() && self.view.complete;
         let with_new_counter = |entry: &Entry| {
-            let counter = match self.resources.disputes.counter_to_win(&entry.member) {
-                Some(counter) if counter < entry.counter => counter,
-                // The attack is over. A replacement of this member needs room for a lower counter.
-                None if entry.counter == 0 && is_current => self.resources.ledger.next_counter(),
+            let has_rival = || self.resources.ledger.claims(entry.network).has_rival(&entry.record());
+            let counter = match (self.resources.disputes.is_disputed(&entry.member), entry.counter) {
+                (true, 1..) => 0,
+                // The dispute is over. A replacement of this member needs room for a lower counter.
+                (false, 0) if is_current && !has_rival() => self.resources.ledger.next_counter(),
                 _ => return None,
             };
             Some(Entry { counter, ..entry.clone() })

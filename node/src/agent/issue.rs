@@ -193,8 +193,12 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// Records that a name belongs to a key, unless it belongs to another one.
+    /// Records that a name belongs to a key before its certificate is renewed. The host must have sealed its records with
+    /// that key. Otherwise, an issuer could invent hosts that no operator sees, and have others renew them.
     pub(super) fn claim_name(&mut self, host: HostId, key: VerifyingKey) -> Result<(), JoinRefused> {
+        if self.published_key(&host) != Some(key) {
+            return Err(JoinRefused::Altered);
+        }
         if self.owner(&host).is_some_and(|owner| owner != key) {
             return Err(JoinRefused::NameTaken { host, issuer: self.here.host.clone() });
         }
@@ -202,11 +206,12 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// Releases the names of hosts that have left by themselves: they may return with another key.
+    /// Releases the names of hosts that have left or were revoked: they may return with another key.
     pub(super) fn release_names(&mut self) {
         let names =
             self.region.hosts_that_left().filter(|host| self.journal.invitations().owner(host).is_some());
-        for host in names.cloned().collect::<Vec<_>>() {
+        let revoked = self.journal.invitations().owners().iter().filter(|(_, key)| self.is_revoked(key));
+        for host in names.chain(revoked.map(|(host, _)| host)).cloned().collect::<Vec<_>>() {
             self.journal_mut().invitations_mut().remove_owner(&host);
         }
     }
@@ -219,9 +224,12 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let own = self.handle.certificates.as_ref().filter(|_| *host == self.here.host);
         let own = own.map(|of| of.identity.key().verifying_key());
         let issued = || self.journal.invitations().owner(host).copied();
-        let published = || self.region.view.hosts.get(host)?.records.seal.as_ref()?.key();
-        let owner = own.or_else(issued).or_else(published);
+        let owner = own.or_else(issued).or_else(|| self.published_key(host));
         owner.filter(|key| !self.is_revoked(key))
+    }
+
+    fn published_key(&self, host: &HostId) -> Option<VerifyingKey> {
+        self.region.view.hosts.get(host)?.records.seal.as_ref()?.key()
     }
 
     fn is_revoked(&self, key: &VerifyingKey) -> bool {

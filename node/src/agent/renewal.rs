@@ -25,7 +25,7 @@ pub(super) async fn renew_certificate<K: Kernel, S: Store>(certificates: Certifi
     loop {
         let (validity, now) = (certificates.identity.certificate().validity, unix_s());
         let mut pause = validity.renewal() - now;
-        if pause <= 0 || certificates.is_retiring() {
+        if pause <= 0 || certificates.is_retiring() || certificates.depends_on_other_issuer() {
             let renewed = renew(&certificates, &agent).await;
             match &renewed {
                 Ok(()) => tracing::info!("renewed the certificate"),
@@ -54,11 +54,13 @@ async fn renew<K: Kernel, S: Store>(certificates: &Certificates, agent: &Handle<
     for issuer in issuers {
         let request = CertificateRequest::Renew(identity.certificate().chain.clone());
         let issued = agent.request_certificate(issuer.clone(), request).await;
-        match issued.and_then(|issued| issued.map_err(|refusal| refusal.to_string())) {
-            Ok(issued) => {
-                identity.trust.merge(&issued.statements).map_err(|error| error.to_string())?;
-                return certificates.replace(issued.chain).map_err(|error| error.message);
-            }
+        let replaced = issued.and_then(|issued| {
+            let issued = issued.map_err(|refusal| refusal.to_string())?;
+            identity.trust.merge(&issued.statements).map_err(|error| error.to_string())?;
+            certificates.replace(issued.chain).map_err(|error| error.message)
+        });
+        match replaced {
+            Ok(()) => return Ok(()),
             Err(error) => why = format!("{issuer}: {error}"),
         }
     }

@@ -34,12 +34,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     pub(super) async fn update(&mut self) {
         let mut changed = ChangedNetworks::default();
         self.update_view(&mut changed);
-        let has_new_disputes = self.resources.disputes.find(&self.resources.ledger, &changed);
-        if has_new_disputes
-            | self.defend_claims()
-            | self.apply_network_changes()
-            | self.update_ipv6_addresses()
-        {
+        if self.defend_claims() | self.apply_network_changes() | self.update_ipv6_addresses() {
             self.update_view(&mut changed);
         }
         self.journal_writer.write(&self.journal);

@@ -2,7 +2,7 @@
 //!
 //! The lowest counter wins a conflict, but a host chooses its own counters. So each agent also checks the order in which
 //! claims arrive. A claim is *late* if its host was alive long enough to see that the resource has a holder. The agent
-//! leaves a late claim out of its view for as long as it would win. The holder's host lowers the holder's counter, which
+//! leaves a late claim out of its view for as long as it would win. The holder's host sets the holder's counter to 0, which
 //! settles the conflict for agents that did not see the order.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState, PublicKey};
-use gossip::view::HostRecords;
+use gossip::view::{HostChange, HostRecords};
 use gossip::{Liveness, Timings, View};
 use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
 use super::MemberKey;
-use super::changed_networks::ChangedNetworks;
-use super::ledger::Ledger;
+use super::ledger::{Claim, Ledger};
+use super::view_changes::each_change;
 
 /// Something that only one member of a network may have.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,9 +43,10 @@ struct Dispute {
 pub struct Disputes {
     local: HostId,
     timings: Timings,
-    /// The current view and the one before it, with all claims.
+    /// The current view, with all claims.
     view: Arc<View>,
-    before: Arc<View>,
+    /// The claims with counter 0, by host. There are none except during a dispute.
+    at_zero: BTreeMap<(NetworkId, Exclusive), BTreeMap<HostId, BTreeSet<MemberId>>>,
     last_tick: Instant,
     /// The view at the start of the current period.
     sample: (Instant, Arc<View>),
@@ -60,6 +61,19 @@ impl Exclusive {
     fn all_of(record: &MemberRecord) -> impl Iterator<Item = Exclusive> {
         let ordinal = record.ordinal.map(|n| Exclusive::Ordinal(record.app, record.process_type.clone(), n));
         [Exclusive::Address(record.address), Exclusive::Key(record.key)].into_iter().chain(ordinal)
+    }
+
+    /// The live members that claim this resource in the ledger.
+    fn claimants(&self, network: NetworkId, ledger: &Ledger, view: &View) -> Vec<MemberKey> {
+        let claims = ledger.claims(network);
+        let candidates: Vec<&Claim> = match self {
+            Exclusive::Address(address) => claims.address_claims(*address).iter().collect(),
+            Exclusive::Ordinal(app, process, n) => claims.ordinal_claims(*app, process, *n).iter().collect(),
+            Exclusive::Key(key) if claims.has_key(key) => claims.live().collect(),
+            Exclusive::Key(_) => Vec::new(),
+        };
+        let members = candidates.into_iter().map(|claim| (claim.host.clone(), network, claim.member.clone()));
+        members.filter(|member| self.counter(view, member).is_some()).collect()
     }
 
     /// The counter with which a member claims this resource. None if it does not.
@@ -98,7 +112,7 @@ impl Disputes {
             local,
             timings,
             view: Arc::default(),
-            before: Arc::default(),
+            at_zero: BTreeMap::new(),
             last_tick: now,
             sample: (now, Arc::default()),
             seen_by: BTreeMap::new(),
@@ -134,7 +148,7 @@ impl Disputes {
         // A holder that has not lowered its counter for a whole period has accepted the loss.
         let count = self.late_claims.len();
         self.late_claims.retain(|dispute| match (dispute.counters(&sample), dispute.counters(&self.view)) {
-            (Some((then, rival)), Some((holder, _))) => holder != then || holder <= rival,
+            (Some(_), Some((holder, _))) => holder == 0,
             _ => true,
         });
         self.late_claims.len() < count
@@ -142,9 +156,13 @@ impl Disputes {
 
     /// Takes the next view, and returns it without the late claims that would win. `ledger` is that of the last result.
     pub fn filter(&mut self, view: Arc<View>, ledger: &Ledger) -> Arc<View> {
-        self.before = std::mem::replace(&mut self.view, view);
+        let before = std::mem::replace(&mut self.view, view.clone());
         self.late_claims.retain(|dispute| dispute.counters(&self.view).is_some());
-        self.update_late_subnets(ledger);
+        for change in view.host_changes_since(&before) {
+            self.check_members(&change, &before, ledger);
+            self.check_subnets(&change, ledger);
+        }
+        self.late_subnets.retain(|(host, network)| displaced_subnet(&view, ledger, host, *network).is_some());
         let mut view = self.view.clone();
         for Dispute { resource, rival: (host, network, member), .. } in self.rejected_claims() {
             let Some(records) = records_mut(&mut view, host) else { continue };
@@ -162,70 +180,94 @@ impl Disputes {
         view
     }
 
-    fn update_late_subnets(&mut self, ledger: &Ledger) {
-        let subnet = |view: &View, host: &HostId, network: &NetworkId| -> Option<Ipv4Net> {
-            Some(view.hosts.get(host)?.records.networks.get(network)?.subnet)
-        };
-        // The subnet that this host uses, if the other one differs from it and would win.
-        let threatened = |host: &HostId, network: &NetworkId| {
-            let theirs = self.view.hosts.get(host)?.records.networks.get(network)?;
-            let own = subnet(&self.view, &self.local, network).filter(|own| *own != theirs.subnet)?;
-            (theirs.counter <= ledger.networks.get(*network)?.counter).then_some(own)
-        };
-        self.late_subnets.retain(|(host, network)| threatened(host, network).is_some());
-        for change in self.view.host_changes_since(&self.before) {
-            let (Some(host), Some(seen)) = (change.new, self.seen_by.get(change.host)) else { continue };
-            for network in host.records.networks.keys() {
-                let own = threatened(change.host, network);
-                if own.is_some() && seen.hosts.keys().any(|other| subnet(seen, other, network) == own) {
-                    self.late_subnets.insert((change.host.clone(), *network));
-                }
+    fn check_subnets(&mut self, change: &HostChange<'_>, ledger: &Ledger) {
+        let seen = self.seen_by.get(change.host).filter(|_| *change.host != self.local);
+        let (Some(host), Some(seen)) = (change.new, seen) else { return };
+        for (network, record) in &host.records.networks {
+            if change.old.is_some_and(|old| old.records.networks.get(network) == Some(record)) {
+                continue;
+            }
+            let displaced = displaced_subnet(&self.view, ledger, change.host, *network);
+            if displaced.is_some_and(|subnet| hosts_with_subnet(seen, *network, subnet) > 0) {
+                self.late_subnets.insert((change.host.clone(), *network));
             }
         }
     }
 
-    /// Looks for late claims among the conflicts of the changed networks. Returns whether there are new ones: then the
-    /// view has to be [filtered](Self::filter) again.
-    pub fn find(&mut self, ledger: &Ledger, changed: &ChangedNetworks) -> bool {
-        let count = self.late_claims.len();
-        let contested = ledger.all_claims().filter(|(id, c)| changed.get(id).is_some() && c.has_conflicts());
-        for (network, claims) in contested {
-            let mut claimants: BTreeMap<Exclusive, Vec<MemberKey>> = BTreeMap::new();
-            for claim in claims.live() {
-                let member = (claim.host.clone(), *network, claim.member.clone());
-                for resource in live_record(&self.view, &member).into_iter().flat_map(Exclusive::all_of) {
-                    claimants.entry(resource).or_default().push(member.clone());
+    fn check_members(&mut self, change: &HostChange<'_>, before: &View, ledger: &Ledger) {
+        let none = BTreeMap::new();
+        let [old, new] =
+            [change.old, change.new].map(|host| host.map_or(&none, |host| &host.records.members));
+        each_change(old, new, |(network, member), old, new| {
+            let [old, new] = [old, new].map(|record| record.filter(|r| r.state != MemberState::Released));
+            let at_zero = |record: &&MemberRecord| record.counter == 0;
+            let is_relevant = ledger.tracks(network) || old.iter().chain(&new).any(at_zero);
+            if !is_relevant || old == new {
+                return;
+            }
+            let member = (change.host.clone(), *network, member.clone());
+            for resource in old.filter(at_zero).into_iter().flat_map(Exclusive::all_of) {
+                self.remove_zero_claim(&member, resource);
+            }
+            for resource in new.into_iter().flat_map(Exclusive::all_of) {
+                if !old.into_iter().flat_map(Exclusive::all_of).any(|claimed| claimed == resource) {
+                    self.check_new_claim(&member, &resource, ledger);
+                }
+                if new.iter().any(at_zero) {
+                    self.add_zero_claim(&member, resource, before);
                 }
             }
-            let mut found = Vec::new();
-            for (resource, members) in &claimants {
-                let pairs = members.iter().flat_map(|a| members.iter().map(move |b| (a, b)));
-                let pairs = pairs.filter(|(holder, rival)| holder.0 != rival.0 && rival.0 != self.local);
-                let disputes = pairs.map(|(holder, rival)| Dispute {
-                    resource: resource.clone(),
-                    holder: holder.clone(),
-                    rival: rival.clone(),
-                });
-                found.extend(disputes.filter(|dispute| self.is_late(dispute)));
-            }
-            self.late_claims.extend(found);
-        }
-        self.late_claims.len() > count
+        });
     }
 
-    fn is_late(&self, dispute: &Dispute) -> bool {
-        let Dispute { resource, holder, rival } = dispute;
-        let reverse = Dispute { resource: resource.clone(), holder: rival.clone(), rival: holder.clone() };
-        let Some(counters) = dispute.counters(&self.view) else { return false };
-        let claims = |view: &View, member| resource.counter(view, member).is_some();
-        let is_second = claims(&self.before, holder) && !claims(&self.before, rival);
-        match resource {
-            _ if self.late_claims.contains(&reverse) => false,
-            // One of the two hosts lies, and this agent has not seen which. It rejects both claims, except its own.
-            _ if counters == (0, 0) => claims(&self.before, holder) || !claims(&self.before, rival),
-            // Keys are random, so the second claim is a copy.
-            Exclusive::Key(_) => is_second || holder.0 == self.local,
-            _ => is_second && self.seen_by.get(&rival.0).is_some_and(|seen| claims(seen, holder)),
+    fn check_new_claim(&mut self, rival: &MemberKey, resource: &Exclusive, ledger: &Ledger) {
+        for holder in resource.claimants(rival.1, ledger, &self.view) {
+            let seen = self.seen_by.get(&rival.0).and_then(|seen| resource.counter(seen, &holder));
+            // Keys are random, so the second claim to one is a copy.
+            if seen.is_some() || matches!(resource, Exclusive::Key(_)) {
+                self.reject(Dispute { resource: resource.clone(), holder, rival: rival.clone() });
+            }
+        }
+    }
+
+    /// If two hosts claim a resource with counter 0, one of them lies. An agent that has not seen which claim came
+    /// first rejects both, except its own.
+    fn add_zero_claim(&mut self, member: &MemberKey, resource: Exclusive, before: &View) {
+        let (host, network, id) = member;
+        let hosts = self.at_zero.entry((*network, resource.clone())).or_default();
+        hosts.entry(host.clone()).or_default().insert(id.clone());
+        let others = hosts.iter().filter(|(other, _)| *other != host);
+        let others =
+            others.flat_map(|(other, ids)| ids.iter().map(|id| (other.clone(), *network, id.clone())));
+        let is_old = |member| resource.counter(before, member).is_some();
+        for other in &others.collect::<Vec<_>>() {
+            let both = [(member, other), (other, member)].map(|(holder, rival)| {
+                let dispute =
+                    Dispute { resource: resource.clone(), holder: holder.clone(), rival: rival.clone() };
+                (dispute, holder.0 == self.local || is_old(holder) || !is_old(rival))
+            });
+            if both.iter().all(|(dispute, _)| !self.late_claims.contains(dispute)) {
+                both.into_iter()
+                    .filter(|(_, may_be_late)| *may_be_late)
+                    .for_each(|(dispute, _)| self.reject(dispute));
+            }
+        }
+    }
+
+    fn remove_zero_claim(&mut self, (host, network, id): &MemberKey, resource: Exclusive) {
+        let key = (*network, resource);
+        let Some(hosts) = self.at_zero.get_mut(&key) else { return };
+        hosts.entry(host.clone()).or_default().remove(id);
+        hosts.retain(|_, ids| !ids.is_empty());
+        if hosts.is_empty() {
+            self.at_zero.remove(&key);
+        }
+    }
+
+    fn reject(&mut self, dispute: Dispute) {
+        let is_foreign = dispute.rival.0 != self.local && dispute.rival.0 != dispute.holder.0;
+        if is_foreign && dispute.counters(&self.view).is_some() {
+            self.late_claims.insert(dispute);
         }
     }
 
@@ -233,10 +275,9 @@ impl Disputes {
         self.late_claims.iter().filter(|dispute| dispute.rival_may_win(&self.view))
     }
 
-    /// The counter that a member of this host needs to beat all late claims against it. None if there are none.
-    pub fn counter_to_win(&self, member: &MemberId) -> Option<u64> {
-        let against = self.late_claims.iter().filter(|d| d.holder.0 == self.local && d.holder.2 == *member);
-        against.filter_map(|dispute| Some(dispute.counters(&self.view)?.1.saturating_sub(1))).min()
+    /// Whether there is a late claim against a member of this host.
+    pub fn is_disputed(&self, member: &MemberId) -> bool {
+        self.late_claims.iter().any(|d| d.holder.0 == self.local && d.holder.2 == *member)
     }
 
     /// The hosts with records that are left out of the view, each with one example of what it claims.
@@ -249,6 +290,20 @@ impl Disputes {
         });
         claims.chain(subnets).collect()
     }
+}
+
+/// The subnet that a host's record of a network would replace. None if a second host publishes the same subnet: then
+/// the network is moving, and a host that stayed behind would split it.
+fn displaced_subnet(view: &View, ledger: &Ledger, host: &HostId, network: NetworkId) -> Option<Ipv4Net> {
+    let (theirs, current) =
+        (view.hosts.get(host)?.records.networks.get(&network)?, ledger.networks.get(network)?);
+    let would_win = theirs.subnet != current.subnet && theirs.counter <= current.counter;
+    (would_win && hosts_with_subnet(view, network, theirs.subnet) == 1).then_some(current.subnet)
+}
+
+fn hosts_with_subnet(view: &View, network: NetworkId, subnet: Ipv4Net) -> usize {
+    let records = view.hosts.values().filter_map(|host| host.records.networks.get(&network));
+    records.filter(|record| record.subnet == subnet).count()
 }
 
 fn live_record<'v>(view: &'v View, (host, network, member): &MemberKey) -> Option<&'v MemberRecord> {

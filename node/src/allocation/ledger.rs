@@ -130,6 +130,11 @@ impl Ledger {
         self.claims.entry(network).or_default()
     }
 
+    /// Whether the ledger has the claims of a network.
+    pub(super) fn tracks(&self, network: &NetworkId) -> bool {
+        self.tracked.has(network)
+    }
+
     /// Stops tracking the claims of all networks but these.
     pub fn untrack_others(&mut self, keep: &BTreeSet<NetworkId>) {
         if let Tracked::Only(tracked) = &mut self.tracked {

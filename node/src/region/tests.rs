@@ -1,5 +1,5 @@
+use gossip::trust::Untrusted;
 use gossip::trust::key::SigningKey;
-use gossip::trust::{REVOCATIONS_MAX, Untrusted};
 
 use super::*;
 
@@ -56,13 +56,13 @@ fn a_rotation_drops_old_revocations_but_readmits_no_host() {
     let ((trust, ca, issuer), key) = (region(), new_key());
     let certificate = issuer.issue(&host("c"), &key, year());
     let trust = merge(&trust, &revoke(&trust, &ca, &host("c"), key, NOW).unwrap());
-    let validity = Validity::after(NOW + DAY, DAY);
+    let validity = Validity::after(NOW + 30 * DAY, DAY);
     let successor = ca.successor(SigningKey::generate(), validity);
     let trust = merge(&trust, &start_rotation(&trust, &ca, &successor, validity));
     let trust = merge(&trust, &drop_retiring(&trust, &successor));
     assert_eq!((trust.cas().len(), trust.issuers().len(), trust.revoked().len()), (1, 1, 0));
     let presented = [issuer.certificate().clone(), ca.certificate().clone()];
-    assert_eq!(trust.verify(&certificate, &presented, NOW + DAY), Err(Untrusted::Authority));
+    assert_eq!(trust.verify(&certificate, &presented, NOW + 30 * DAY), Err(Untrusted::Authority));
 }
 
 #[test]
@@ -93,4 +93,21 @@ fn the_longest_list_of_issuers_can_be_rotated() {
     }
     assert!(add_issuer(&trust, &ca, &host("b"), new_key(), year()).is_err());
     merge(&trust, &start_rotation(&trust, &ca, &ca.successor(SigningKey::generate(), year()), year()));
+}
+
+#[test]
+fn s43_the_key_of_the_ca_cannot_be_revoked() {
+    let (trust, ca, _) = region();
+    assert!(revoke(&trust, &ca, &host("c"), ca.key().verifying_key(), NOW).is_err());
+}
+
+/// The revoked host may have renewed its certificate on the other side of a partition.
+#[test]
+fn a_rotation_keeps_recent_revocations() {
+    let ((trust, ca, issuer), key) = (region(), new_key());
+    let trust = merge(&trust, &revoke(&trust, &issuer, &host("c"), key, NOW).unwrap());
+    let validity = Validity::after(NOW + DAY, DAY);
+    let successor = ca.successor(SigningKey::generate(), validity);
+    let trust = merge(&trust, &start_rotation(&trust, &ca, &successor, validity));
+    assert!(merge(&trust, &drop_retiring(&trust, &successor)).revoked().contains_key(&key));
 }

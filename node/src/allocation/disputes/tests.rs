@@ -42,13 +42,9 @@ impl Observer {
     }
 
     fn receive(&mut self, view: View) {
-        let view = Arc::new(view);
-        for _ in 0..2 {
-            let filtered = self.disputes.filter(view.clone(), &self.ledger);
-            let changed = self.ledger.apply(&ViewChanges::between(&self.view, &filtered)).networks;
-            self.view = filtered;
-            self.disputes.find(&self.ledger, &changed);
-        }
+        let filtered = self.disputes.filter(Arc::new(view), &self.ledger);
+        self.ledger.apply(&ViewChanges::between(&self.view, &filtered));
+        self.view = filtered;
     }
 
     fn wait(&mut self, seconds: u64) {
@@ -73,8 +69,8 @@ fn s39_a_low_counter_takes_no_address_ordinal_or_key() {
     for (thief, host) in [thief(), ordinal, key].iter().flat_map(|thief| [(thief, "v"), (thief, "w")]) {
         let (mut observer, thief) = (Observer::established(host), std::slice::from_ref(thief));
         observer.receive(region(victim(), thief));
-        assert!(!observer.ledger.claims(pn()).has_conflicts());
-        assert_eq!(observer.disputes.counter_to_win(&victim().member), (host == "v").then_some(0));
+        assert!(!observer.ledger.claims(pn()).has_rival(&victim().record()));
+        assert_eq!(observer.disputes.is_disputed(&victim().member), host == "v");
         observer.receive(region(Entry { counter: 0, ..victim() }, thief));
         observer.wait(100);
         let holder = observer.ledger.claims(pn()).ordinal_holder(victim().app, &victim().process, 7);
@@ -98,8 +94,10 @@ fn s39_a_host_cannot_replace_the_subnet_of_a_network() {
 fn a_late_claim_stays_late_when_its_counter_drops() {
     let mut observer = Observer::established("w");
     observer.receive(region(victim(), &[Entry { counter: 99, ..thief() }]));
+    let defended = || Entry { counter: 0, ..victim() };
+    observer.receive(region(defended(), &[Entry { counter: 99, ..thief() }]));
     observer.wait(100);
-    observer.receive(region(victim(), &[thief()]));
+    observer.receive(region(defended(), &[thief()]));
     assert_eq!(observer.holder(), Some("v"));
 }
 
@@ -150,4 +148,14 @@ fn a_holder_that_does_not_lower_its_counter_loses() {
     observer.receive(region(victim(), &[thief()]));
     observer.wait(20);
     assert_eq!(observer.holder(), Some("a"));
+}
+
+#[test]
+fn s39_one_rejected_claim_does_not_hide_another() {
+    let mut observer = Observer::established("w");
+    let copy = Entry { public_key: victim().public_key, ..thief() };
+    observer.receive(region(victim(), &[Entry { address: Ipv4Addr::new(10, 240, 0, 9), ..copy.clone() }]));
+    observer.receive(region(victim(), &[copy]));
+    observer.receive(region(victim(), &[thief()]));
+    assert_eq!(observer.holder(), Some("v"));
 }

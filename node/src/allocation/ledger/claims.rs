@@ -107,11 +107,17 @@ impl Claims {
         self.addresses.values().flatten().filter(|claim| claim.state == ClaimState::Live)
     }
 
-    /// Whether two live members claim the same address or ordinal, or two members the same key.
-    pub(in crate::allocation) fn has_conflicts(&self) -> bool {
-        let mut all = self.addresses.values().chain(self.ordinals.values().flat_map(BTreeMap::values));
-        all.any(|claims| claims.get(1).is_some_and(|second| second.state == ClaimState::Live))
-            || self.keys.values().any(|count| *count > 1)
+    /// Whether any member has this key.
+    pub(in crate::allocation) fn has_key(&self, key: &PublicKey) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// Whether a second member claims the address, the ordinal or the key of this one.
+    pub fn has_rival(&self, record: &MemberRecord) -> bool {
+        let is_held = |claim: &&Claim| claim.state != ClaimState::Released;
+        self.address_claims(record.address).iter().filter(is_held).count() > 1
+            || self.same_ordinal(record).count() > 1
+            || self.keys.get(&record.key).is_some_and(|count| *count > 1)
     }
 
     /// Every claimed address with its strongest claim.

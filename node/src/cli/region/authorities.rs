@@ -55,6 +55,9 @@ pub enum IssuerCommand {
                         both CAs stay valid: run the command again when the hosts are back."
 )]
 pub struct RotateArgs {
+    /// Start an unfinished rotation again with another new CA, because ca-next.key was lost
+    #[arg(long)]
+    restart: bool,
     #[command(flatten)]
     retire: RetireArgs,
 }
@@ -93,12 +96,22 @@ pub fn change_issuers(client: &Client, command: &IssuerCommand, out: &Output) ->
     }
 }
 
-pub fn rotate(client: &Client, RotateArgs { retire }: &RotateArgs, out: &Output) -> Result<ExitCode, Error> {
+pub fn rotate(
+    client: &Client,
+    RotateArgs { restart, retire }: &RotateArgs,
+    out: &Output,
+) -> Result<ExitCode, Error> {
     let region = current_region(client)?;
     let (trust, dir) = (region.trust()?, retire.signing.dir(&region));
-    let ca = retire.signing.ca(&region, &trust)?;
+    let (ca, is_new) = match retire.signing.ca(&region, &trust) {
+        Err(_) if *restart => {
+            let oldest = Trust::new(trust.authorities().cas[..1].to_vec());
+            (retire.signing.ca(&region, &oldest.map_err(|error| Error::failed(error.to_string()))?)?, true)
+        }
+        ca => (ca?, !trust.authorities().is_rotating()),
+    };
     update_files(dir, &trust)?;
-    if !trust.authorities().is_rotating() {
+    if is_new {
         let validity = valid_for(CA_LIFETIME);
         let successor = ca.successor(key_at(&dir.join(NEXT_CA_KEY))?, validity);
         update_files(dir, &publish(client, &start_rotation(&trust, &ca, &successor, validity))?.trust()?)?;

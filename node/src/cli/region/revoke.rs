@@ -41,10 +41,23 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
     let trust = region.trust()?;
     let authority = args.signing.authority(&region, &trust)?;
     let now = gossip::unix_s();
-    let after =
-        signing::publish(client, &revoke(&trust, &authority, host, region.key(host)?, now)?)?.trust()?;
+    let statements = revoke(&trust, &authority, host, region.key(host)?, now)?;
+    let after = trust.merged(&statements).ok().flatten().ok_or_else(|| {
+        Error::conflict(format!("cannot revoke {host}: the region's list of revocations is full"))
+            .hint("`warren region rotate` drops the revocations that are older than a week")
+    })?;
     let mut hosts_to_rejoin = hosts_losing_trust(&trust, &after, &region.certificates(), now);
     hosts_to_rejoin.retain(|other| other != host);
+    if hosts_to_rejoin.contains(&region.host) {
+        return Err(Error::conflict(format!(
+            "revoking {host} would expel this host, whose certificate it issued"
+        ))
+        .hint(format!(
+            "run the command on an issuer, or first run `warren region issuer add {}`",
+            region.host
+        )));
+    }
+    signing::publish(client, &statements)?;
     let revoked = Revoked { revoked: host, hosts_to_rejoin: &hosts_to_rejoin };
     out.one(&revoked, host.as_str(), || {
         let others = hosts_to_rejoin

@@ -31,6 +31,12 @@ impl SigningArgs {
     pub fn ca(&self, region: &RegionDetail, trust: &Trust) -> Result<Authority, Error> {
         let dir = self.dir(region);
         certificates::authority(dir, None, trust)?.ok_or_else(|| {
+            if trust.authorities().is_rotating() {
+                return Error::permission_denied(format!("{} does not have the key of the new CA", dir.display())).hint(
+                    "use the directory in which the rotation started, which has ca-next.key. If that file is lost, run \
+                     `warren region rotate --restart`",
+                );
+            }
             Error::permission_denied(format!("{} does not have the CA key of region {}", dir.display(), region.region))
                 .hint("run the command on the region's first host, or use `--dir` with the directory that has ca.key")
         })
