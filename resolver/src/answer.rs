@@ -156,6 +156,8 @@ fn negative_authority(question: &Question<'_>, scope: &Scope, authority: Authori
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
+mod short_name_tests;
+#[cfg(test)]
 mod srv_tests;
 #[cfg(test)]
 mod tests;

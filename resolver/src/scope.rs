@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// First label of the name server's name. The scope's suffix follows.
 pub(crate) const NAME_SERVER_LABEL: &[u8] = b"\x02ns";
+/// Never the short name of an app: it always means the container itself (RFC 6761 §6.3).
+const LOCALHOST_LABEL: &[u8] = b"\x09localhost";
 
 /// The zones of a container's networks.
 #[derive(Clone, Debug)]
@@ -97,13 +99,42 @@ impl Scope {
                 );
             }
         }
-        if let Some(labels) = name.strip(&self.suffix) {
-            return match self.zones {
-                ScopeZones::NotReady => Lookup::NotReady,
-                ScopeZones::Ready(_) => Lookup::inside(self.authority(name), None, suffix_content(labels)),
-            };
+        let Some(labels) = name.strip(&self.suffix) else {
+            let named = self.short_lookup(name).or_else(|| self.named_lookup(name));
+            return named.or_else(|| self.reverse_lookup(name)).unwrap_or(Lookup::Outside);
+        };
+        let inside = |content| Lookup::inside(self.authority(name), None, content);
+        match (&self.zones, suffix_content(labels)) {
+            (ScopeZones::NotReady, _) => Lookup::NotReady,
+            // The suffix may be `internal` itself.
+            (_, Content::Missing) => self.named_lookup(name).unwrap_or_else(|| inside(Content::Missing)),
+            (_, content) => inside(content),
         }
-        self.reverse_lookup(name).unwrap_or(Lookup::Outside)
+    }
+
+    /// Looks up a single label as the name of an app with addresses. Of several networks that have one, the first in
+    /// the alphabet wins, and those without a name come last.
+    fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
+        let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
+        let found = self.zones().iter().enumerate().filter_map(|(index, zone)| {
+            Some((index, zone, zone.records_by_app_name(label).filter(|records| !records.a.is_empty())?))
+        });
+        let (index, zone, records) =
+            found.min_by_key(|&(_, zone, _)| (zone.name().is_none(), zone.name().map(|name| &name.text)))?;
+        Some(Lookup::inside(Authority::outside_suffix(0, zone), Some(index), Content::Records(zone, records)))
+    }
+
+    /// Looks up a name that ends in `<network name>.internal`.
+    fn named_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
+        self.zones().iter().enumerate().find_map(|(index, zone)| {
+            let labels = name.strip(&zone.name()?.suffix)?;
+            let content = match zone.records_by_app_name(labels).or_else(|| zone.records(labels)) {
+                _ if labels.is_empty() => Content::Apex,
+                Some(records) => Content::Records(zone, records),
+                None => Content::Missing,
+            };
+            Some(Lookup::inside(Authority::outside_suffix(labels.len(), zone), Some(index), content))
+        })
     }
 
     /// The authority for the suffix itself. Its serial is the highest one of the networks.
@@ -121,9 +152,7 @@ impl Scope {
                 ReverseLookup::Missing => Content::Missing,
             };
             let apex = name.start_of_last(zone.reverse().apex_labels())?;
-            let authority =
-                Authority { owner: (HEADER_BYTES + apex) as u16, suffix: None, serial: zone.serial() };
-            Some(Lookup::inside(authority, Some(index), content))
+            Some(Lookup::inside(Authority::outside_suffix(apex, zone), Some(index), content))
         })
     }
 }
@@ -182,6 +211,11 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
+    /// For a question that need not end in the scope's suffix. The zone's name starts at the offset `apex` in it.
+    fn outside_suffix(apex: usize, zone: &Zone) -> Authority {
+        Authority { owner: (HEADER_BYTES + apex) as u16, suffix: None, serial: zone.serial() }
+    }
+
     fn forward(scope: &Scope, name: &QuestionName, apex: usize, serial: u32) -> Authority {
         let suffix = name.len() - scope.suffix.wire().len();
         Authority {

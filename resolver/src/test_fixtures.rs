@@ -20,6 +20,7 @@ pub(crate) fn member(app: &str, process_type: &str, ordinal: u32, address: [u8; 
     let ordinal = (ordinal > 0).then_some(ordinal);
     ZoneMember {
         app: app.into(),
+        app_name: None,
         process_type: process_type.into(),
         ordinal,
         address: address.into(),

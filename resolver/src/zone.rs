@@ -1,17 +1,19 @@
 //! The names of one network.
 
+mod app_names;
 mod mutable;
 pub(crate) mod records;
 pub(crate) mod reverse;
 pub(crate) mod srv;
 
+use self::app_names::AppNames;
 pub use self::mutable::MutableZone;
 use self::records::RecordSet;
 pub use self::records::TxtRecord;
 use self::reverse::ReverseZone;
 pub use self::srv::PublishedPort;
 use self::srv::SrvRecordSet;
-use crate::message::name::{self, Labels, Suffix};
+use crate::message::name::{self, Labels, NAME_BYTES_MAX, Suffix};
 use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -22,6 +24,8 @@ use std::sync::Arc;
 pub struct ZoneMember {
     /// The app, `ap-<uuid>`.
     pub app: String,
+    /// The app's name, such as `api`. In one network, a name always stands for the same app.
+    pub app_name: Option<String>,
     /// The process type, such as `web`.
     pub process_type: String,
     /// The ordinal, starting from 1. A member without one has no name of its own.
@@ -77,15 +81,33 @@ pub enum ZoneError {
 /// - `<app>.<network>.Z`: all containers of type `web`;
 /// - `<ordinal>.<type>.<app>.<network>.Z`: one container;
 /// - `_<service>._<protocol>` before any of these: the containers that publish the service, with their ports.
+///
+/// A network with a name has the same names below `<name>.internal`, where `<app>` may be an app's name too.
 #[derive(Debug)]
 pub struct Zone {
     network: String,
+    name: Option<NetworkName>,
+    app_names: AppNames,
     suffix: Suffix,
     ttl_s: u32,
     serial: u32,
     /// By the labels before [`Self::suffix`]. Includes empty non-terminals (RFC 8020).
     names: Arc<BTreeMap<Labels, Arc<NameRecords>>>,
     reverse: ReverseZone,
+}
+
+/// The name of a network.
+#[derive(Clone, Debug)]
+pub(crate) struct NetworkName {
+    pub(crate) text: String,
+    /// `<name>.internal`.
+    pub(crate) suffix: Suffix,
+}
+
+impl NetworkName {
+    fn new(text: &str) -> Result<NetworkName, ZoneError> {
+        Ok(NetworkName { text: text.to_owned(), suffix: parse_suffix(&format!("{text}.internal"))? })
+    }
 }
 
 /// The records of one name.
@@ -132,7 +154,7 @@ impl Zone {
         Ok(zone.build(serial))
     }
 
-    /// The network's name, `pn-<uuid>`.
+    /// The network's id, `pn-<uuid>`.
     pub fn network(&self) -> &str {
         &self.network
     }
@@ -176,6 +198,21 @@ impl Zone {
     pub(crate) fn records(&self, labels: &[u8]) -> Option<&NameRecords> {
         self.names.get(labels).map(Arc::as_ref)
     }
+
+    pub(crate) fn name(&self) -> Option<&NetworkName> {
+        self.name.as_ref()
+    }
+
+    /// As [`Self::records`], where the last label is the name of an app. Needs no allocation.
+    pub(crate) fn records_by_app_name(&self, labels: &[u8]) -> Option<&NameRecords> {
+        let (before, app) = name::split_last(labels);
+        let id = self.app_names.id(app)?;
+        let mut buffer = [0; NAME_BYTES_MAX];
+        let with_id = buffer.get_mut(..before.len() + id.len())?;
+        with_id[..before.len()].copy_from_slice(before);
+        with_id[before.len()..].copy_from_slice(id);
+        self.records(with_id)
+    }
 }
 
 /// Longest suffix. Leaves room for the labels of members and the name server.
@@ -202,6 +239,7 @@ mod tests {
     fn member(app: &str, process_type: &str, ordinal: Option<u32>, last: u8) -> ZoneMember {
         ZoneMember {
             app: app.into(),
+            app_name: None,
             process_type: process_type.into(),
             ordinal,
             address: Ipv4Addr::new(10, 240, 0, last),

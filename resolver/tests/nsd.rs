@@ -41,6 +41,7 @@ fn members() -> Vec<ZoneMember> {
         let process = ["web", "worker", "worker"][usize::from(n % 3)];
         ZoneMember {
             app: app.into(),
+            app_name: None,
             process_type: process.into(),
             ordinal: (!n.is_multiple_of(7)).then_some(u32::from(n)),
             address: Ipv4Addr::new(10, 240, (n >> 8) as u8, n as u8),

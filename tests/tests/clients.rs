@@ -102,6 +102,7 @@ fn printed(mut command: Command) -> String {
 fn serve(netns: &Netns) -> Listener {
     let member = |count: usize, n: u32| ZoneMember {
         app: AP.into(),
+        app_name: None,
         process_type: format!("n{count}"),
         ordinal: Some(n),
         address: address(count, n),

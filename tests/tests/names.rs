@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use tests::ids::{AP, AP2, PN, PN2, name};
-use tests::{Container, Host, Lab, eventually, lab, seconds, want};
+use tests::{Attached, Container, Host, Lab, eventually, lab, seconds, want};
 
 /// A name server that answers for every name, on the host's own loopback; it stops when the result is dropped.
 fn upstream(host: &Host) -> Arc<()> {
@@ -141,4 +141,52 @@ fn flushed_firewall_rules_are_restored_and_reported() {
     hosts[0].warren(&["status", "--check"]).refused(7, &[]);
     c1.detach(PN).ok();
     lab.assert_clean();
+}
+
+#[test]
+fn short_names_resolve_in_their_network_and_other_names_are_forwarded() {
+    const UPSTREAM: &str = "198.51.100.1";
+    let lab = Lab::new("short-names");
+    let hosts = [lab.host("a"), lab.host("b")];
+    let [a, b] = &hosts;
+    b.set("dns.upstreams", "127.0.0.1:5353");
+    let _upstream = upstream(b);
+    lab::start(&hosts);
+    let (api, worker) = (a.container("api"), a.container("worker"));
+    let (client, stranger) = (b.container("client"), b.container("stranger"));
+    let web = api.join("shop", "api", "web");
+    let second = ["--type", "worker", "--ordinal", "2", "--publish", "tcp/3000:http"];
+    let second = Attached::from(worker.attach("shop", "api", &second).json());
+    // By its id: this host learns the network's name from the other one.
+    client.join(&web.network, AP, "web");
+    stranger.join("bank", AP, "web");
+    // The upstream cannot answer queries with EDNS.
+    let digs = |container: &Container, query: &str, expected: &str| {
+        eventually(seconds(5), &format!("{query} is {expected} for {}", container.name()), || {
+            let answer = container.dig(&format!("+short +noedns {query}"));
+            want(answer.trim() == expected, answer)
+        });
+    };
+    for (query, expected) in [
+        ("api", web.address.to_string()),
+        ("api.shop.internal", web.address.to_string()),
+        ("worker.api.shop.internal", second.address.to_string()),
+        ("2.worker.api.shop.internal", second.address.to_string()),
+        (&web.names[0], web.address.to_string()),
+    ] {
+        digs(&client, query, &expected);
+        digs(&client, &format!("+tcp {query}"), &expected);
+    }
+    let service = client.dig("+short SRV _http._tcp.worker.api.shop.internal");
+    assert!(service.contains(&format!(" 3000 {}.", second.names[0])), "{service}");
+    for other in ["printer", "api.shop", "host.docker.internal", "api.bank.internal"] {
+        digs(&client, other, UPSTREAM);
+    }
+    for private in ["api", "api.shop.internal"] {
+        digs(&stranger, private, UPSTREAM);
+    }
+
+    api.detach("shop").ok();
+    digs(&client, "api", UPSTREAM);
+    assert!(client.dig("web.api.shop.internal").contains("status: NXDOMAIN"));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use gossip::View;
-use gossip::id::NetworkId;
+use gossip::id::{Name, NetworkId};
 use ipnet::Ipv4Net;
 use resolver::{MutableZone, Zone, ZoneError, ZoneMember};
 
@@ -45,6 +45,14 @@ impl ZoneBuilder {
     /// Sets the TTL, and the subnet whose addresses have PTR records. Returns whether that changed the zone.
     pub(super) fn set_ttl_and_subnet(&mut self, ttl_s: u32, subnet: Ipv4Net) -> bool {
         self.zone.configure(ttl_s, subnet)
+    }
+
+    /// Sets the network's name. Returns whether that changed the zone.
+    pub(super) fn set_name(&mut self, name: Option<&Name>) -> bool {
+        self.zone.set_name(name.map(Name::as_str)).unwrap_or_else(|error| {
+            tracing::error!(network = %self.network, "cannot add the network's name to DNS: {error}");
+            false
+        })
     }
 
     pub(super) fn build(&mut self) -> Zone {

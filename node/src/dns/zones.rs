@@ -91,9 +91,9 @@ impl Zones {
         journal: &Journal,
         changed: Option<&ChangedMembers>,
     ) -> Option<Zone> {
-        let own = journal.live().find(|e| e.network == network).map(|e| e.claim.subnet);
-        let subnet =
-            ledger.networks.get(network).map(|record| record.subnet).or(own).unwrap_or(DEFAULT_SUBNET);
+        let own = || journal.live().find(|e| e.network == network).map(|e| e.claim.clone());
+        let record = ledger.networks.get(network).or_else(own);
+        let (subnet, name) = record.map_or((DEFAULT_SUBNET, None), |record| (record.subnet, record.name));
         let existing = self.builders.remove(&network);
         let is_new = existing.is_none();
         let builder =
@@ -103,6 +103,7 @@ impl Zones {
             .ok()?;
         let changed = if is_new { Some(&ChangedMembers::All) } else { changed };
         let has_changed = changed.is_some_and(|changed| builder.update(view, ledger, changed)) || is_new;
+        let has_changed = builder.set_name(name.as_ref()) || has_changed;
         if has_changed {
             self.recent.insert(network, Instant::now() + RECENT);
         }

@@ -36,6 +36,7 @@ pub fn zone_member(
     });
     Some(ZoneMember {
         app: record.app.to_string(),
+        app_name: record.app_name.as_ref().map(ToString::to_string),
         process_type: record.process_type.to_string(),
         ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
         address: record.address,
@@ -65,7 +66,7 @@ pub fn serial(prints: u64) -> u32 {
 /// A hash of everything in a member that its zone contains.
 pub fn fingerprint(member: &ZoneMember) -> u64 {
     let mut hash = Blake2b::<U8>::new();
-    for label in [&member.app, &member.process_type] {
+    for label in [&member.app, &member.process_type].into_iter().chain(&member.app_name) {
         hash.update((label.len() as u64).to_le_bytes());
         hash.update(label);
     }

@@ -12,12 +12,12 @@ use std::net::Ipv4Addr;
 
 const HTTPS: u16 = 65;
 
-fn rng() -> SmallRng {
+pub(super) fn rng() -> SmallRng {
     SmallRng::seed_from_u64(1)
 }
 
 /// `CODE flags | answers | authorities`, sorted, with the zone's name as `Z`.
-fn summary(message: &Message) -> String {
+pub(super) fn summary(message: &Message) -> String {
     let metadata = &message.metadata;
     let flags = [(metadata.authoritative, " aa"), (metadata.truncation, " tc")];
     let flags: String = flags.iter().filter(|(set, _)| *set).map(|(_, name)| *name).collect();

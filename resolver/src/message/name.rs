@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 /// Longest name, including the root byte (RFC 1035 §2.3.4).
-const NAME_BYTES_MAX: usize = 255;
+pub(crate) const NAME_BYTES_MAX: usize = 255;
 /// Longest label (RFC 1035 §2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
 /// A 255-byte name has at most 127 labels of one byte each.
@@ -69,6 +69,11 @@ impl QuestionName {
         }
     }
 
+    /// The name's label in wire format, if it has exactly one.
+    pub(crate) fn single_label(&self) -> Option<&[u8]> {
+        (self.labels == 1).then(|| &self.wire[..self.len - 1])
+    }
+
     /// The labels before `suffix`. `None` if the name does not end in it.
     pub(crate) fn strip(&self, suffix: &Suffix) -> Option<&[u8]> {
         let start = self.start_of_last(suffix.labels)?;
@@ -126,6 +131,13 @@ pub(crate) fn push_label(wire: &mut Vec<u8>, label: &str) -> Option<()> {
     wire.push(label.len() as u8);
     wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
     Some(())
+}
+
+/// Splits labels in wire format before the last one.
+pub(crate) fn split_last(labels: &[u8]) -> (&[u8], &[u8]) {
+    let next = |start: &usize| Some(start + 1 + usize::from(*labels.get(*start)?));
+    let starts = std::iter::successors(Some(0), next).take_while(|start| *start < labels.len());
+    labels.split_at(starts.last().unwrap_or(0))
 }
 
 /// The labels of a name written by [`push_label`], top-level last.

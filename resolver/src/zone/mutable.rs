@@ -1,9 +1,10 @@
 //! A network's names while its members change.
 
+use super::app_names::AppNames;
 use super::records::{RecordSet, TxtRecord};
 use super::reverse::ReverseZone;
 use super::srv::{SrvRecordSet, SrvTarget};
-use super::{NameRecords, Zone, ZoneError, ZoneMember, parse_suffix};
+use super::{NameRecords, NetworkName, Zone, ZoneError, ZoneMember, parse_suffix};
 use crate::message::name::{self, Labels, Suffix};
 use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,8 @@ const DEFAULT_PROCESS_TYPE: &str = "web";
 #[derive(Debug)]
 pub struct MutableZone {
     network: String,
+    name: Option<NetworkName>,
+    app_names: AppNames,
     suffix: Suffix,
     ttl_s: u32,
     subnet: Ipv4Net,
@@ -40,6 +43,8 @@ struct MemberNames {
     /// The most specific name: PTR and SRV records point to it.
     primary: Labels,
     has_ordinal: bool,
+    /// The app's name and id, if it has a name.
+    named_app: Option<(Labels, Labels)>,
     names: Box<[(Labels, NameUse)]>,
 }
 
@@ -65,6 +70,8 @@ impl MutableZone {
         let names = BTreeMap::from([(Labels::default(), Arc::default())]).into();
         Ok(MutableZone {
             network: network.to_owned(),
+            name: None,
+            app_names: AppNames::default(),
             suffix,
             ttl_s,
             subnet,
@@ -94,6 +101,18 @@ impl MutableZone {
         true
     }
 
+    /// Sets the network's name, such as `shop`. Returns whether it is different from before.
+    ///
+    /// # Errors
+    /// [`ZoneError::Name`].
+    pub fn set_name(&mut self, name: Option<&str>) -> Result<bool, ZoneError> {
+        if self.name.as_ref().map(|name| name.text.as_str()) == name {
+            return Ok(false);
+        }
+        self.name = name.map(NetworkName::new).transpose()?;
+        Ok(true)
+    }
+
     /// All members, sorted by address.
     pub fn members(&self) -> impl Iterator<Item = &ZoneMember> {
         self.members.values().map(|names| &names.member)
@@ -118,6 +137,9 @@ impl MutableZone {
             uses.insert(uses.partition_point(|other| *other < name_use), name_use);
             self.changed.insert(labels.clone());
         }
+        if let Some((name, id)) = member.named_app.clone() {
+            self.app_names.add(name, id);
+        }
         self.members.insert(address, Box::new(member));
         Ok(())
     }
@@ -126,6 +148,9 @@ impl MutableZone {
     pub fn remove(&mut self, address: Ipv4Addr) {
         let Some(member) = self.members.remove(&address) else { return };
         self.reverse.set(address, None);
+        if let Some((name, _)) = &member.named_app {
+            self.app_names.remove(name);
+        }
         for (labels, name_use) in member.names {
             if let Some(uses) = self.uses.get_mut(&labels) {
                 if let Ok(index) = uses.binary_search(&(address, name_use)) {
@@ -155,6 +180,8 @@ impl MutableZone {
         }
         Zone {
             network: self.network.clone(),
+            name: self.name.clone(),
+            app_names: self.app_names.clone(),
             suffix: self.suffix.clone(),
             ttl_s: self.ttl_s,
             serial,
@@ -189,7 +216,9 @@ impl MutableZone {
         let is_primary = |(name, _): &&(Labels, NameUse)| **name == *labels.primary();
         let primary =
             names.iter().find(is_primary).map_or_else(|| labels.primary().into(), |(name, _)| name.clone());
-        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), member, primary, names })
+        let app_name = member.app_name.as_ref().map(|name| prepend_label(&member, name, &[])).transpose()?;
+        let named_app = app_name.map(|name| (name.into(), self.intern(&labels.app)));
+        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), named_app, member, primary, names })
     }
 
     /// Returns the existing copy of these labels, or a new one.

@@ -57,6 +57,7 @@ fn zone(serial: u32, members: &[ZoneMember]) -> Zone {
 fn member(process_type: &str, third: u8, last: u8) -> ZoneMember {
     ZoneMember {
         app: APP.into(),
+        app_name: None,
         process_type: process_type.into(),
         ordinal: Some(u32::from(third) << 8 | u32::from(last)),
         address: Ipv4Addr::new(10, 240, third, last),

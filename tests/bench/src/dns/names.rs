@@ -90,6 +90,7 @@ fn app(n: u32) -> String {
 pub fn zone() -> Zone {
     let member = |n: u32| ZoneMember {
         app: app(n / MEMBERS),
+        app_name: None,
         process_type: "web".into(),
         ordinal: Some(n % MEMBERS + 1),
         address: Ipv4Addr::from(0x0a00_0001 + n),

@@ -1,0 +1,110 @@
+use super::tests::{rng, summary};
+use super::*;
+use crate::scope::ScopeZones;
+use crate::test_fixtures::{APP, TestQuery, Z, member, parse_message, scope};
+use crate::zone::{MutableZone, ZoneMember};
+use std::sync::Arc;
+
+const FORWARDED: &str = "forwarded";
+const MISSING: &str = "3 aa |  | shop.internal. SOA 5 ns.Z 7";
+const EMPTY: &str = "0 aa |  | shop.internal. SOA 5 ns.Z 7";
+const FIRST: &str = "0 aa | A 30 10.240.0.1 | ";
+const SECOND: &str = "0 aa | A 30 10.240.0.2 | ";
+
+/// A member of an app with a name. Its address ends in its ordinal.
+fn named(name: &str, process_type: &str, ordinal: u8) -> ZoneMember {
+    let member = member(&format!("{APP}-{name}"), process_type, ordinal.into(), [10, 240, 0, ordinal]);
+    ZoneMember { app_name: Some(name.into()), ..member }
+}
+
+fn network(id: &str, name: Option<&str>, members: &[ZoneMember]) -> MutableZone {
+    let mut zone = MutableZone::new(id, Z, 30, "10.240.0.0/22".parse().unwrap()).unwrap();
+    zone.set_name(name).unwrap();
+    members.iter().for_each(|member| zone.insert(member.clone()).unwrap());
+    zone
+}
+
+/// The answer for a container in these networks, which is the same over UDP and TCP.
+fn ask(zones: &mut [MutableZone], name: &str, rtype: u16) -> String {
+    let scope =
+        scope(ScopeZones::Ready(zones.iter_mut().map(|zone| Arc::new(zone.build(7))).collect()), true);
+    let [udp, tcp] = [Transport::Udp, Transport::Tcp].map(|transport| {
+        let mut out = Vec::new();
+        match answer(&TestQuery::new(name, rtype).bytes(), &scope, transport, &mut rng(), &mut out) {
+            Outcome::Forward => FORWARDED.to_owned(),
+            _ => summary(&parse_message(&out)),
+        }
+    });
+    assert_eq!(udp, tcp, "{name}");
+    udp
+}
+
+#[test]
+fn names_of_apps_and_networks_resolve_and_all_others_are_forwarded() {
+    let members = [
+        named("api", "web", 1),
+        named("api", "worker", 2),
+        named("jobs", "worker", 3),
+        named("localhost", "web", 4),
+    ];
+    let zones = &mut [network("pn-1", Some("shop"), &members)];
+    // With the app's id in place of its name, this one would have more than 255 bytes.
+    let longest = format!("{}api.shop.internal", "x.".repeat(118));
+    for (name, rtype, expected) in [
+        ("api", rtype::A, FIRST),
+        ("API", rtype::A, FIRST),
+        ("api", rtype::AAAA, "0 aa |  | api. SOA 5 ns.Z 7"),
+        ("api.Shop.internal", rtype::A, FIRST),
+        ("worker.api.shop.internal", rtype::A, SECOND),
+        ("2.worker.api.shop.internal", rtype::A, SECOND),
+        (&format!("{APP}-api.shop.internal"), rtype::A, FIRST),
+        (&format!("{APP}-api.pn-1.{Z}"), rtype::A, FIRST),
+        ("api.shop.internal", rtype::AAAA, EMPTY),
+        ("jobs.shop.internal", rtype::A, EMPTY),
+        ("shop.internal", rtype::DS, EMPTY),
+        ("shop.internal", rtype::SOA, "0 aa | shop.internal. SOA 5 ns.Z 7 | "),
+        ("1.worker.api.shop.internal", rtype::A, MISSING),
+        ("db.shop.internal", rtype::A, MISSING),
+        (&longest, rtype::A, MISSING),
+    ] {
+        assert_eq!(ask(zones, name, rtype), expected, "{name}, type {rtype}");
+    }
+    for name in ["db", "jobs", "localhost", "internal", "api.shop", "worker.api", "api.bank.internal"] {
+        assert_eq!(ask(zones, name, rtype::A), FORWARDED, "{name}");
+    }
+}
+
+#[test]
+fn a_name_ends_with_its_last_member() {
+    let zones = &mut [network("pn-1", Some("shop"), &[named("api", "web", 1), named("api", "web", 2)])];
+    zones[0].remove([10, 240, 0, 1].into());
+    assert_eq!(ask(zones, "api", rtype::A), SECOND);
+    zones[0].insert(ZoneMember { app_name: None, ..named("api", "web", 2) }).unwrap();
+    assert_eq!(ask(zones, "api", rtype::A), FORWARDED);
+    assert_eq!(ask(zones, "api.shop.internal", rtype::A), MISSING);
+    zones[0].insert(named("api", "worker", 1)).unwrap();
+    assert_eq!(ask(zones, "api", rtype::A), SECOND, "members that were attached by id have the name too");
+}
+
+#[test]
+fn a_short_name_belongs_to_the_first_network_in_the_alphabet() {
+    let zones = &mut [
+        network("pn-1", None, &[named("db", "web", 3), named("api", "web", 1)]),
+        network("pn-2", Some("shop"), &[named("db", "web", 1)]),
+        network("pn-3", Some("billing"), &[named("db", "web", 2)]),
+    ];
+    assert_eq!(ask(zones, "db", rtype::A), SECOND);
+    assert_eq!(ask(zones, "db.shop.internal", rtype::A), FIRST);
+    assert_eq!(ask(zones, "api", rtype::A), FIRST, "the network needs no name");
+}
+
+#[test]
+fn a_network_named_like_the_suffix_hides_no_other_name() {
+    let zones = &mut [
+        network("pn-1", Some("private-network"), &[named("api", "web", 1)]),
+        network("pn-2", None, &[named("db", "web", 2)]),
+    ];
+    assert_eq!(ask(zones, &format!("api.{Z}"), rtype::A), FIRST);
+    assert_eq!(ask(zones, &format!("{APP}-db.pn-2.{Z}"), rtype::A), SECOND);
+    assert_eq!(ask(zones, &format!("ns.{Z}"), rtype::A), "0 aa | A 5 127.240.0.53 | ");
+}
