@@ -87,3 +87,11 @@ fn four_commands_connect_containers_with_systemd() {
 fn four_commands_connect_containers_without_systemd() {
     quick_start("quick-start", Init::Nothing);
 }
+
+#[test]
+fn the_guide_has_the_commands_of_the_readme() {
+    let guide = steps(include_str!("../../docs/quickstart.md"));
+    for step in steps(include_str!("../../README.md")) {
+        assert!(guide.contains(&step), "docs/quickstart.md lacks {step:?}");
+    }
+}
