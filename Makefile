@@ -8,10 +8,10 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e e2e-kernel chaos clients bench sim fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos clients bench sim fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
 
 demo: ## three hosts on this machine, with a check for each promise
 	@.ci/deps demo
@@ -46,6 +46,9 @@ e2e: ## hosts and containers as network namespaces, with real agents and packets
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
+
+upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
+	@CARGO="$(CARGO)" .ci/upgrade $(FROM)
 
 chaos: ## break agents, engines and paths under 20 connections: make chaos MINUTES=10 [SEED=7]
 	$(BUILD) --bins

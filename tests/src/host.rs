@@ -20,7 +20,7 @@ use crate::http::{self, Response};
 use crate::ids::{AP, PN};
 use crate::netns::Netns;
 use crate::process;
-use crate::site::{REGION, Site, warren};
+use crate::site::{REGION, Site, run_binary};
 use crate::wait::{eventually, patience, seconds, want};
 
 /// The agents' gossip port.
@@ -40,6 +40,7 @@ pub struct Host {
     dir: PathBuf,
     netns: Netns,
     settings: Mutex<Vec<(String, String)>>,
+    binary: Mutex<PathBuf>,
     agent: Mutex<Option<Child>>,
     containers: Mutex<u8>,
 }
@@ -62,6 +63,7 @@ impl Host {
             has_default_route: false,
             netns,
             settings: Mutex::default(),
+            binary: Mutex::new(process::warren()),
             agent: Mutex::default(),
             containers: Mutex::default(),
             dir,
@@ -112,12 +114,21 @@ impl Host {
         lock(&self.settings).clear();
     }
 
+    /// Uses another `warren` for this host's commands, and for its agent from the next start on.
+    pub fn install(&self, binary: &Path) {
+        binary.clone_into(&mut lock(&self.binary));
+    }
+
+    fn binary(&self) -> PathBuf {
+        lock(&self.binary).clone()
+    }
+
     /// Issues this host's certificate from the CA in `region`, with further arguments.
     pub fn issue(&self, region: &Path, more: &[&str]) -> Outcome {
         let dir = region.display().to_string();
         let mut args = vec!["region", "issue", "--dir", &dir, "--host", &self.name];
         args.extend(more);
-        warren(&args)
+        run_binary(&self.binary(), &args)
     }
 
     /// Gives this host the key of the region's CA, so that it can issue certificates.
@@ -131,7 +142,7 @@ impl Host {
     pub fn start_agent(&self) {
         let mut agent = lock(&self.agent);
         assert!(agent.is_none(), "the agent of {} runs already", self.name);
-        *agent = Some(self.spawn_agent(self.netns.command(&process::warren().display().to_string())));
+        *agent = Some(self.spawn_agent(self.netns.command(&self.binary().display().to_string())));
     }
 
     /// Starts the agent once more, as if it had not been started a moment ago: starts are counted, and many would
@@ -292,7 +303,7 @@ impl Host {
     /// Runs `warren` against this host's agent.
     pub fn warren(&self, args: &[&str]) -> Outcome {
         let socket = self.socket().display().to_string();
-        warren(&[&["--socket", &socket], args].concat())
+        run_binary(&self.binary(), &[&["--socket", &socket], args].concat())
     }
 
     /// Reads a path of the agent's TCP listener.

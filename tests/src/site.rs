@@ -34,7 +34,12 @@ pub(crate) struct Site {
 
 /// Runs `warren` outside of any host.
 pub fn warren(args: &[&str]) -> Outcome {
-    let mut command = process::command(&process::warren().display().to_string(), Place::Here);
+    run_binary(&process::warren(), args)
+}
+
+/// As [`warren`], with a certain binary.
+pub(crate) fn run_binary(binary: &Path, args: &[&str]) -> Outcome {
+    let mut command = process::command(&binary.display().to_string(), Place::Here);
     let output = command.args(args).output().unwrap_or_else(|e| panic!("cannot run warren: {e}"));
     Outcome::of(format!("warren {}", args.join(" ")), &output)
 }

@@ -1,0 +1,183 @@
+//! A rolling upgrade under traffic, from the binary in `WARREN_PREVIOUS_BIN` to this commit's. `make upgrade-check`
+//! builds that of the last release. Without one, a copy of this commit's binary takes its place.
+
+#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tests::dns::Poll;
+use tests::flow::Flow;
+use tests::pulse::Pulse;
+use tests::traffic::Echo;
+use tests::{Attached, Container, Host, Lab, eventually, lab, process, seconds, want};
+
+const PORT: u16 = 8080;
+const NETWORK: &str = "shop";
+
+/// A container with an echo server.
+struct Member {
+    container: Container,
+    attached: Attached,
+    _echo: Echo,
+}
+
+impl Member {
+    /// Attaches a new container, with the `warren` that its host has.
+    #[track_caller]
+    fn attach(host: &Host, app: &str) -> Member {
+        let container = host.container(&format!("{app}-{}", host.name()));
+        let netns = container.netns().path().display().to_string();
+        let attach = ["attach", "--network", NETWORK, "--app", app, "-o", "json"];
+        let outcome = host.warren(&[&attach[..], &["--id", container.name(), "--netns", &netns]].concat());
+        Member { attached: outcome.json().into(), _echo: container.echo(PORT), container }
+    }
+
+    fn server(&self) -> SocketAddr {
+        (self.attached.address, PORT).into()
+    }
+
+    /// Resolves the other one's own name, and connects to it.
+    #[track_caller]
+    fn reaches(&self, other: &Member) {
+        let (from, to) = (&self.container, &other.attached);
+        eventually(seconds(10), &format!("{} reaches {}", from.name(), other.container.name()), || {
+            let addresses = from.addresses(&to.names[0]);
+            want(addresses == [to.address], addresses)?;
+            let answer = from.ask_tcp(to.address, PORT).map_err(|e| e.to_string())?;
+            want(answer == other.container.name(), answer)
+        });
+    }
+}
+
+fn previous_binary(scratch: &Path) -> PathBuf {
+    std::env::var_os("WARREN_PREVIOUS_BIN").map(PathBuf::from).unwrap_or_else(|| {
+        let why =
+            "the test upgraded from a copy of this commit's binary; `make upgrade-check` builds the release";
+        process::left_out("the upgrade from the last release", why);
+        let copy = scratch.join("warren");
+        fs::copy(process::warren(), &copy).unwrap();
+        copy
+    })
+}
+
+/// Waits until the host's agent and engine run from these binaries, and are connected.
+#[track_caller]
+fn runs(host: &Host, agent: &Path, engine: &Path) {
+    let expected = [agent, engine].map(|binary| Some(binary.canonicalize().unwrap()));
+    eventually(seconds(10), &format!("{} runs {expected:?}", host.name()), || {
+        let status = host.warren(&["status", "-o", "json"]).json();
+        let pids = [host.agent_pid().to_string(), status["engine"]["pid"].to_string()];
+        let binaries = pids.map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+        want(binaries == expected, binaries)
+    });
+}
+
+#[track_caller]
+fn detach(hosts: &[Host], members: Vec<Member>) {
+    for (host, member) in hosts.iter().zip(members) {
+        host.warren(&["detach", "--network", NETWORK, member.container.name()]).ok();
+    }
+}
+
+/// Every host attaches a member of a new app, which talks to all `webs` by name, and detaches it again.
+#[track_caller]
+fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
+    hosts.iter().for_each(|host| host.wait_hosts(hosts.len()));
+    let members: Vec<Member> = hosts.iter().map(|host| Member::attach(host, app)).collect();
+    for (host, member) in hosts.iter().zip(&members) {
+        for web in webs {
+            member.reaches(web);
+            web.reaches(member);
+            // It asks the other host's agent.
+            host.warren(&["explain", &member.attached.names[0], &web.attached.names[0]]).ok();
+        }
+        let metrics = host.get("/metrics").unwrap().body;
+        let malformed =
+            metrics.lines().filter(|line| line.starts_with("warren_gossip") && line.contains("malformed"));
+        let counted: Vec<&str> = malformed.filter(|line| !line.ends_with(" 0")).collect();
+        assert!(counted.is_empty(), "{} cannot read what others send: {counted:?}", host.name());
+    }
+    let name = members[0].attached.names[2].clone();
+    detach(hosts, members);
+    for web in webs {
+        eventually(seconds(5), "the app has left DNS", || {
+            let addresses = web.container.addresses(&name);
+            want(addresses.is_empty(), addresses)
+        });
+    }
+}
+
+/// Each member with the next one.
+fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
+    members.iter().zip(members.iter().cycle().skip(1))
+}
+
+/// Restarts the agent from another binary. That loses no datagram, and the new agent reads all files of the old one.
+#[track_caller]
+fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
+    let pulses: Vec<Pulse> =
+        ring(webs).map(|(from, to)| Pulse::start(from.container.netns(), to.server())).collect();
+    host.install(binary);
+    assert_eq!(host.stop_agent(), 0);
+    host.restart_agent();
+    for beat in pulses.into_iter().map(Pulse::stop) {
+        assert!(beat.sent > 0 && beat.lost == 0, "{}: {beat:?}", host.name());
+    }
+    let state = host.dir().join("state").display().to_string();
+    assert_eq!(host.run("find", &[&state, "-name", "*.damaged"]).ok().stdout, "");
+}
+
+/// Stops the lookups. Each must have found all `webs`. Returns their number.
+#[track_caller]
+fn all_answered(polls: Vec<Poll>, webs: &[Member]) -> usize {
+    let answers: Vec<_> = polls.into_iter().flat_map(Poll::stop).map(Result::unwrap).collect();
+    for answer in &answers {
+        let has = |web: &Member| answer.addresses.contains(&IpAddr::from(web.attached.address));
+        assert!(webs.iter().all(has), "{answer:?}");
+    }
+    answers.len()
+}
+
+#[test]
+fn hosts_are_upgraded_one_by_one_under_traffic() {
+    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (previous, current) = (previous_binary(scratch.path()), process::warren());
+    let lab = Lab::new("upgrade");
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    for host in &hosts {
+        host.install(&previous);
+        host.issue(&lab.dir().join("region"), &["--force"]).ok();
+    }
+    lab::start(&hosts);
+    let webs: Vec<Member> = hosts.iter().map(|host| Member::attach(host, "web")).collect();
+    webs.iter().for_each(|from| webs.iter().for_each(|to| from.reaches(to)));
+    let period = Duration::from_millis(20);
+    let flows: Vec<Flow> = ring(&webs)
+        .map(|(from, to)| Flow::start(from.container.netns(), to.server(), 8192, period))
+        .collect();
+    let polls = webs.iter().map(|web| Poll::dense(web.container.netns(), &web.attached.names[2])).collect();
+
+    for (upgraded, host) in hosts.iter().enumerate() {
+        runs(host, &previous, &previous);
+        replace_agent(host, &current, &webs);
+        runs(host, &current, &previous);
+        region_works(&hosts, &webs, &format!("agent{upgraded}"));
+        host.kill_engine();
+        runs(host, &current, &current);
+        region_works(&hosts, &webs, &format!("engine{upgraded}"));
+        if upgraded == 1 {
+            // The last old agent joins through new ones.
+            replace_agent(&hosts[2], &previous, &webs);
+        }
+    }
+
+    let lookups = all_answered(polls, &webs);
+    let pause = flows.into_iter().map(|flow| flow.stop().expect("the connection lasts")).max().unwrap();
+    eprintln!("from {}: {lookups} lookups answered, TCP paused for at most {pause:.0?}", previous.display());
+    assert!(pause < tests::wait::patience(seconds(10)), "{pause:?}");
+    detach(&hosts, webs);
+    lab.assert_clean();
+}
