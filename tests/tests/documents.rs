@@ -1,4 +1,4 @@
-//! Links between the documents, and the pages of the site that `make docs` builds.
+//! Links between the documents, the pages of the site that `make docs` builds, and the tests that documents name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -97,4 +97,52 @@ fn every_page_is_in_the_table_of_contents() {
     let pages = documents.keys().filter_map(|page| page.strip_prefix("docs").ok()?.to_str());
     let missing: Vec<&str> = pages.filter(|page| *page != "SUMMARY.md" && !listed.contains(page)).collect();
     assert!(missing.is_empty(), "docs/SUMMARY.md does not list {}", missing.join(", "));
+}
+
+/// The names of all tests below a directory, except for ignored ones.
+fn test_names(dir: &Path) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for path in fs::read_dir(dir).expect("a directory of sources").flatten().map(|entry| entry.path()) {
+        if path.is_dir() && !path.ends_with("target") && !path.ends_with(".git") {
+            names.extend(test_names(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = fs::read_to_string(&path).expect("a source file");
+            let file = syn::parse_file(&text).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+            names.extend(file.items.iter().flat_map(tests_in));
+        }
+    }
+    names
+}
+
+fn tests_in(item: &syn::Item) -> Vec<String> {
+    let has = |function: &syn::ItemFn, name: &str| {
+        function.attrs.iter().filter_map(|attr| attr.path().segments.last()).any(|last| last.ident == name)
+    };
+    match item {
+        syn::Item::Fn(function) if has(function, "test") && !has(function, "ignore") => {
+            vec![function.sig.ident.to_string()]
+        }
+        syn::Item::Mod(syn::ItemMod { content: Some((_, items)), .. }) => {
+            items.iter().flat_map(tests_in).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn every_statement_about_an_attacker_names_a_test_that_exists() {
+    let (documents, tests) = (documents(), test_names(&root()));
+    let mut sections = documents[Path::new("docs/security.md")].split("\n## ");
+    let attackers =
+        sections.find(|section| section.starts_with("Attackers")).expect("a section about attackers");
+    let is_header = |line: &str| line.ends_with("| test |") || line.starts_with("|-");
+    let rows: Vec<&str> =
+        attackers.lines().filter(|line| line.starts_with('|') && !is_header(line)).collect();
+    assert!(!rows.is_empty(), "the section has no tables");
+    let is_backed = |row: &str| {
+        let cell = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap_or_default();
+        cell.split(',').all(|name| tests.contains(name.trim_matches([' ', '`'])))
+    };
+    let unbacked: Vec<&str> = rows.into_iter().filter(|row| !is_backed(row)).collect();
+    assert!(unbacked.is_empty(), "the last cell must name tests that exist:\n{}", unbacked.join("\n"));
 }

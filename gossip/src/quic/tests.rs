@@ -241,6 +241,27 @@ async fn s38_forged_heartbeats_do_not_silence_a_host_however_often_they_come() {
     assert!(generations.len() <= 3, "{} generations would fill the region's digests", generations.len());
 }
 
+/// A limit that docs/security.md states: heartbeats are not signed.
+#[tokio::test]
+async fn forged_heartbeats_keep_a_dead_host_alive() {
+    let ca = authority();
+    let [a, b, forger] = ["a", "b", "m"].map(|name| identity(&ca, name));
+    let forger = bind(&forger).await;
+    let (a, at) = joined(a, &[]).await;
+    let (b, address) = joined(b, &[at]).await;
+    let is_up = || a.view().borrow().hosts_up().any(|(host, _)| host.as_str() == "b");
+    until("they know each other", is_up).await;
+    let generation = b.generation();
+    drop(b);
+    // Five times as long as the detection of a failure takes.
+    for heartbeat in 1..=120 {
+        forger.shared.peer(at).envelopes.push(forged_heartbeat("b", generation, address, 10 + heartbeat));
+        time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(is_up());
+    until("it is dead without them", || !is_up()).await;
+}
+
 #[tokio::test]
 async fn s36_a_flood_of_frames_does_not_displace_those_of_others() {
     let ca = authority();
