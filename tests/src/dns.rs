@@ -1,5 +1,6 @@
 //! A stub resolver: one query, one answer, over UDP.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::str::FromStr as _;
@@ -104,12 +105,17 @@ impl Poll {
             lookup(&name, RecordType::A, Duration::from_secs(10)).map_err(|e| e.to_string())
         };
         let thread = std::thread::spawn(move || {
-            let mut asking = Vec::new();
+            let (mut asking, mut answers) = (VecDeque::new(), Vec::new());
+            let join = |query: JoinHandle<_>| query.join().expect("lookups do not panic");
             wait::paced(Duration::from_millis(20), || {
-                asking.push(std::thread::spawn(ask.clone()));
+                asking.push_back(std::thread::spawn(ask.clone()));
+                // A thread keeps its stack until it is joined.
+                while let Some(query) = asking.pop_front_if(|query| query.is_finished()) {
+                    answers.push(join(query));
+                }
                 !stopped.load(Ordering::Relaxed)
             });
-            asking.into_iter().map(|query| query.join().expect("lookups do not panic")).collect()
+            answers.into_iter().chain(asking.into_iter().map(join)).collect()
         });
         Poll { stop, thread }
     }
