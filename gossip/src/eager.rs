@@ -6,7 +6,7 @@
 //!
 //! Repairs: chitchat compares what two hosts have, and each sends the other the records that it lacks.
 
-mod frame;
+pub(crate) mod frame;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

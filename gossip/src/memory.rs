@@ -8,6 +8,7 @@ mod identity;
 mod link;
 mod meter;
 mod shard;
+mod tampering;
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -37,6 +38,7 @@ use link::{Arrivals, Links, Transfer};
 pub use link::{Delay, Link};
 use meter::Meter;
 use shard::{Shard, relay};
+pub use tampering::{Tampering, TamperingWire};
 
 /// Envelopes or requests that may wait for an agent; a full queue drops the oldest.
 const WAITING_MAX: usize = 1024;

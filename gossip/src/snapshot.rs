@@ -3,7 +3,7 @@
 //! The joining host fetches pages. It sends the last node id that it has, and gets the hosts after it. A host's
 //! records are never split, so a page is a set of whole [`Delta`](crate::delta::Delta)s.
 
-mod page;
+pub(crate) mod page;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;

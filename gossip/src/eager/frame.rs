@@ -15,29 +15,29 @@ const FORMAT: u8 = 1;
 
 /// The part of a frame before its keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Header<'a> {
-    pub(super) node_id: &'a str,
-    pub(super) generation: u64,
-    pub(super) address: SocketAddr,
-    pub(super) range: VersionRange,
+pub(crate) struct Header<'a> {
+    pub(crate) node_id: &'a str,
+    pub(crate) generation: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) range: VersionRange,
     /// Whether receivers forward it: it is a new change, not a repair for one host.
-    pub(super) is_news: bool,
+    pub(crate) is_news: bool,
 }
 
 /// A frame with a parsed header.
 #[derive(Debug)]
-pub(super) struct Frame<'a> {
-    pub(super) header: Header<'a>,
+pub(crate) struct Frame<'a> {
+    pub(crate) header: Header<'a>,
     rest: &'a [u8],
 }
 
 /// The bytes are not a frame of this format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a frame of format {FORMAT}")]
-pub(super) struct MalformedFrame;
+pub(crate) struct MalformedFrame;
 
 /// Encodes a delta.
-pub(super) fn encode(delta: &Delta<'_>, is_news: bool) -> Bytes {
+pub(crate) fn encode(delta: &Delta<'_>, is_news: bool) -> Bytes {
     let header = Header {
         node_id: &delta.owner.node_id,
         generation: delta.owner.generation_id,
@@ -53,20 +53,20 @@ pub(super) fn encode(delta: &Delta<'_>, is_news: bool) -> Bytes {
 
 impl<'a> Frame<'a> {
     /// Parses the header.
-    pub(super) fn of(bytes: &'a [u8]) -> Result<Self, MalformedFrame> {
+    pub(crate) fn of(bytes: &'a [u8]) -> Result<Self, MalformedFrame> {
         let bytes = bytes.strip_prefix(&[FORMAT]).ok_or(MalformedFrame)?;
         let (header, rest) = postcard::take_from_bytes(bytes).map_err(|_| MalformedFrame)?;
         Ok(Self { header, rest })
     }
 
     /// Decompresses the keys, for [`key_values`].
-    pub(super) fn body(&self, seen: &Interner) -> Result<Unpacked<'a>, MalformedFrame> {
+    pub(crate) fn body(&self, seen: &Interner) -> Result<Unpacked<'a>, MalformedFrame> {
         seen.unpacked(self.rest, || unpack(self.rest, STATE_BYTES_MAX)).ok_or(MalformedFrame)
     }
 }
 
 /// Parses the keys in a frame's body.
-pub(super) fn key_values(body: &[u8]) -> Result<Vec<KeyValue<'_>>, MalformedFrame> {
+pub(crate) fn key_values(body: &[u8]) -> Result<Vec<KeyValue<'_>>, MalformedFrame> {
     match postcard::take_from_bytes(body) {
         Ok((key_values, [])) => Ok(key_values),
         _ => Err(MalformedFrame),

@@ -24,7 +24,7 @@ const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The response to a request for a page.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Answer<'a> {
+pub(crate) enum Answer<'a> {
     #[serde(borrow)]
     Page(Page<'a>),
     /// This host is busy. Try these hosts instead.
@@ -35,10 +35,10 @@ pub(super) enum Answer<'a> {
 
 /// Some hosts, ordered by node id.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Page<'a> {
+pub(crate) struct Page<'a> {
     /// Hosts in chitchat's state.
     #[serde(borrow)]
-    pub(super) deltas: Vec<HostDelta<'a>>,
+    pub(crate) deltas: Vec<HostDelta<'a>>,
     /// Hosts that chitchat has dropped, with their last records.
     pub(super) retained: Vec<RetainedHost>,
     /// Vanished members, on the last page only.
@@ -49,13 +49,13 @@ pub(super) struct Page<'a> {
 
 /// One generation of a host in chitchat's state.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct HostDelta<'a> {
+pub(crate) struct HostDelta<'a> {
     pub(super) node_id: &'a str,
     pub(super) generation: u64,
     pub(super) address: SocketAddr,
-    pub(super) range: VersionRange,
+    pub(crate) range: VersionRange,
     /// For how many milliseconds it has been down.
-    pub(super) down_ms: Option<u64>,
+    pub(crate) down_ms: Option<u64>,
     #[serde(borrow)]
     key_values: Vec<KeyValue<'a>>,
 }
@@ -81,7 +81,7 @@ pub(super) struct VanishedMembers {
 }
 
 impl Answer<'_> {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let body = postcard::to_allocvec(self).expect("text and numbers have a plain form");
         let mut bytes = vec![FORMAT];
         pack(&body, &mut bytes);
@@ -91,7 +91,7 @@ impl Answer<'_> {
 
 impl<'a> Answer<'a> {
     /// Parses a response after [`unpacked`].
-    pub(super) fn decode(bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         match postcard::take_from_bytes(bytes) {
             Ok((answer, [])) => Some(answer),
             _ => None,
@@ -100,7 +100,7 @@ impl<'a> Answer<'a> {
 }
 
 /// Decompresses a response, if it has the right format.
-pub(super) fn unpacked(bytes: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn unpacked(bytes: &[u8]) -> Option<Vec<u8>> {
     unpack(bytes.strip_prefix(&[FORMAT])?, PAGE_BYTES_MAX).map(|bytes| bytes.into_owned())
 }
 
