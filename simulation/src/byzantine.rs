@@ -1,206 +1,138 @@
-//! A Byzantine host: chitchat without an agent, but with a valid certificate.
+//! A Byzantine host: a member of the region with a valid certificate, which seals its records like any other.
 //!
-//! It publishes invalid records, responds with random bytes, sends corrupt frames, and overwrites its copies of other
-//! hosts' records, which chitchat then spreads.
+//! It runs real gossip over a transport that tampers with messages. It has no agent: it makes up its records and its
+//! responses as a coordinator.
+
+mod coordinator;
+mod records;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use async_trait::async_trait;
-use bytes::Bytes;
-use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport};
-use chitchat::{
-    ChitchatConfig, ChitchatEnvelope, ChitchatHandle, ChitchatId, DeletionStatus, FailureDetectorConfig,
-    ProtocolVersion, VersionedValue,
-};
-use gossip::Wire as _;
-use gossip::memory::MemoryWire;
-use gossip::record::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use rand::RngExt as _;
+use gossip::id::{HostId, NetworkId};
+use gossip::memory::{MemoryWire, TamperingWire};
+use gossip::record::{HostRecord, MemberRecord, MemberState, Record};
+use gossip::{Change, Config, Gossip, JoinAttempt, View};
 use tokio::task::JoinSet;
 
-use crate::cluster::CHITCHAT_GRACE;
+use crate::operation::Loot;
 
-/// Pause between two frames.
-const FRAME_PAUSE: Duration = Duration::from_millis(50);
-/// How far the version of forged records is ahead of the real one.
-const FORGED_AHEAD: u64 = 1_000;
+/// Pause between two rounds of attacks.
+const PAUSE: Duration = Duration::from_millis(200);
+/// The host changes its own record once in this number of rounds.
+const ROUNDS_PER_CHANGE: usize = 4;
 
 /// A Byzantine host. Stops when dropped.
 pub struct ByzantineHost {
-    chitchat: ChitchatHandle,
-    wire: Arc<MemoryWire>,
+    /// Its transport.
+    pub wire: TamperingWire,
+    /// Whether it has been out of all views, which it must stay.
+    pub is_expelled: bool,
+    config: Config,
+    /// The region as the host first saw it. It steals only from these members, whose claims are the oldest.
+    first_view: Arc<View>,
+    /// Its networks, and the member that it has by right.
+    rightful: Vec<Record>,
+    stolen: Vec<Record>,
+    gossip: Option<Gossip>,
     tasks: JoinSet<()>,
-    hosts: Vec<SocketAddr>,
 }
-
-impl Drop for ByzantineHost {
-    fn drop(&mut self) {
-        self.chitchat.abort();
-    }
-}
-
-/// The gossip interval.
-const INTERVAL: Duration = Duration::from_millis(500);
 
 impl ByzantineHost {
-    /// Joins the region as `name`.
-    pub async fn join(
-        wire: MemoryWire,
-        region: &str,
-        name: &str,
-        hosts: Vec<SocketAddr>,
-    ) -> anyhow::Result<ByzantineHost> {
-        let wire = Arc::new(wire);
-        let config = ChitchatConfig {
-            chitchat_id: ChitchatId::new(name, 1, wire.advertise()),
-            cluster_id: region.to_owned(),
-            gossip_interval: INTERVAL,
-            listen_addr: wire.advertise(),
-            seed_nodes: hosts.iter().map(SocketAddr::to_string).collect(),
-            failure_detector_config: FailureDetectorConfig {
-                dead_node_grace_period: CHITCHAT_GRACE,
-                ..FailureDetectorConfig::default()
-            },
-            marked_for_deletion_grace_period: CHITCHAT_GRACE,
-            catchup_callback: None,
-            extra_liveness_predicate: None,
-            protocol_version: ProtocolVersion::V1,
-        };
-        let chitchat = chitchat::spawn_chitchat(config, Vec::new(), &WireTransport(wire.clone())).await?;
-        let mut tasks = JoinSet::new();
-        tasks.spawn(respond_with_noise(wire.clone()));
-        Ok(ByzantineHost { chitchat, wire, tasks, hosts })
-    }
-
-    /// Publishes malformed and oversized records, and sends random bytes as frames.
-    pub async fn publish_malformed_records(&mut self) {
-        let network = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
-        let host = r#"{"v":1,"name":"NAME","c":1,"vtep":"10.99.0.1","port":4789,"mtu":1500,"speaks":1}"#;
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
-        let name = chitchat.self_chitchat_id().node_id.clone();
-        let state = chitchat.self_node_state();
-        state.set("host", host.replace("NAME", &name));
-        state.set("host/more", "{}");
-        state.set("", "{}");
-        state
-            .set(format!("net/{network}"), r#"{"v":1,"c":281474976710656,"vni":7,"subnet":"10.240.0.0/22"}"#);
-        state.set(format!("mem/{network}/00000000000000aa"), r#"{"v":99,"c":1}"#);
-        state.set(format!("mem/{network}/00000000000000ab"), "x".repeat(VALUE_BYTES_MAX * 4));
-        state.set("k".repeat(KEY_BYTES_MAX * 4), "{}");
-        for number in 0..600 {
-            state.set(format!("mem/{network}/{number:016x}"), "[]");
-        }
-        drop(chitchat);
-        self.tasks.spawn(push(self.wire.clone(), self.hosts.clone(), |_| noise(300).into()));
-    }
-
-    /// Sends the frames of others with a changed byte.
-    pub fn corrupt_frames(&mut self) {
-        self.tasks.spawn(push(self.wire.clone(), self.hosts.clone(), corrupt));
-    }
-
-    /// Replaces its copies of other hosts' records by an invalid one with a much higher version.
-    pub async fn forge_records(&self) {
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
-        let own = chitchat.self_chitchat_id().clone();
-        let others: Vec<(ChitchatId, u64, u64)> = chitchat
-            .node_states()
-            .iter()
-            .filter(|(id, _)| **id != own)
-            .map(|(id, state)| (id.clone(), state.max_version(), state.last_gc_version()))
-            .collect();
-        for (id, version, gc) in others {
-            let version = version + FORGED_AHEAD;
-            let value = VersionedValue { value: "{}".into(), version, status: DeletionStatus::Set };
-            let key_values = std::iter::once(("host".to_owned(), value));
-            chitchat.reset_node_state_if_update(&id, key_values, version, gc + 1);
+    /// A host that has not joined yet.
+    pub fn new(config: Config, wire: MemoryWire) -> ByzantineHost {
+        ByzantineHost {
+            wire: TamperingWire::new(wire, config.identity.clone()),
+            is_expelled: false,
+            config,
+            first_view: Arc::default(),
+            rightful: Vec::new(),
+            stolen: Vec::new(),
+            gossip: None,
+            tasks: JoinSet::new(),
         }
     }
 
-    /// Adds this number of hosts that do not exist.
-    pub async fn invent_hosts(&self, count: u64) {
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
-        for number in 0..count {
-            let address = SocketAddr::from(([10, 200, (number / 250) as u8, (number % 250) as u8], 7946));
-            let id = ChitchatId::new(format!("invented-{number:06}"), 1, address);
-            let value = VersionedValue { value: "{}".into(), version: 1, status: DeletionStatus::Set };
-            chitchat.reset_node_state_if_update(&id, std::iter::once(("k".to_owned(), value)), 1, 0);
+    /// The host's name.
+    pub fn id(&self) -> &HostId {
+        &self.config.identity.host
+    }
+
+    /// Joins the region in a new generation, with one member in a network of the other hosts.
+    pub async fn join(&mut self) -> anyhow::Result<()> {
+        self.tasks.shutdown().await;
+        if let Some(gossip) = self.gossip.take() {
+            self.config.known_hosts =
+                gossip.view().borrow().known_hosts(self.id(), tokio::time::Instant::now());
         }
+        let attempt = JoinAttempt::probe(self.config.clone(), self.wire.clone()).await?;
+        if self.first_view.hosts.is_empty() {
+            self.first_view = attempt.view();
+            self.rightful = records::initial(&self.first_view)?;
+        }
+        let host =
+            HostRecord::new(self.id().clone(), SocketAddr::new(self.config.advertise.ip(), 4789), 1500);
+        let records = [&self.rightful[..], &self.stolen, &[Record::Host(host.clone())]].concat();
+        let (gossip, requests) = attempt.join(records, |_| Ok(())).await?;
+        self.tasks.spawn(coordinator::lie(requests, gossip.view()));
+        self.tasks.spawn(attack(self.wire.clone(), gossip.clone(), host));
+        self.gossip = Some(gossip);
+        Ok(())
     }
-}
 
-/// Responds to all requests with random bytes.
-async fn respond_with_noise(wire: Arc<MemoryWire>) {
-    while let Some(question) = wire.recv_request().await {
-        // The requester may be gone.
-        _ = question.reply.send(noise(64));
+    /// Publishes a member with the counter 0 that has something of another host's member.
+    pub async fn steal(&mut self, loot: Loot) -> anyhow::Result<()> {
+        let record = records::thief(&self.first_view, &*self.view()?, loot)?;
+        self.stolen.push(record.clone());
+        Ok(self.gossip()?.publish(vec![Change::Put(record)]).await?)
     }
-}
 
-/// Sends frames to random hosts. `make` creates them from the last frame that was received.
-async fn push(wire: Arc<MemoryWire>, hosts: Vec<SocketAddr>, make: fn(&Bytes) -> Bytes) {
-    let mut received = Bytes::new();
-    loop {
-        tokio::select! {
-            pushed = wire.recv_frame() => match pushed {
-                Some(pushed) => received = pushed.frame,
-                None => return,
-            },
-            () = tokio::time::sleep(FRAME_PAUSE) => {
-                let Some(to) = hosts.get(rand::rng().random_range(0..hosts.len().max(1))) else { return };
-                wire.push(*to, make(&received));
+    /// Ends all thefts. Some of the records are released first, and the others just vanish.
+    pub async fn withdraw_thefts(&mut self) -> anyhow::Result<()> {
+        for mut record in std::mem::take(&mut self.stolen) {
+            let key = record.key();
+            if let (Record::Member(_, _, member), true) = (&mut record, rand::random()) {
+                member.state = MemberState::Released;
+                self.gossip()?.publish(vec![Change::Put(record)]).await?;
+                tokio::time::sleep(PAUSE).await;
             }
+            self.gossip()?.publish(vec![Change::Delete(key)]).await?;
         }
+        Ok(())
+    }
+
+    /// The member that it has by right, until it is expelled.
+    pub fn own_member(&self) -> Option<(NetworkId, &MemberRecord)> {
+        self.rightful.iter().find_map(|record| match record {
+            Record::Member(network, _, member) if !self.is_expelled => Some((*network, member)),
+            _ => None,
+        })
+    }
+
+    /// The version of its own records.
+    pub fn version(&self) -> anyhow::Result<u64> {
+        Ok(self.view()?.hosts.get(self.id()).context("the Byzantine host does not know itself")?.version)
+    }
+
+    fn view(&self) -> anyhow::Result<Arc<View>> {
+        Ok(self.gossip()?.view().borrow().clone())
+    }
+
+    fn gossip(&self) -> anyhow::Result<&Gossip> {
+        self.gossip.as_ref().context("the Byzantine host has not joined")
     }
 }
 
-/// Changes a byte of a frame or truncates it.
-fn corrupt(frame: &Bytes) -> Bytes {
-    let mut rng = rand::rng();
-    let at = rng.random_range(0..frame.len().max(1));
-    if rng.random_bool(0.3) {
-        return frame.slice(..at.min(frame.len()));
-    }
-    let mut bytes = frame.to_vec();
-    if let Some(byte) = bytes.get_mut(at) {
-        *byte = rng.random();
-    }
-    bytes.into()
-}
-
-fn noise(length: usize) -> Vec<u8> {
-    (0..length).map(|_| rand::rng().random()).collect()
-}
-
-/// Connects chitchat to the simulated network.
-struct WireTransport(Arc<MemoryWire>);
-
-#[async_trait]
-impl Transport for WireTransport {
-    async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(WireTransport(self.0.clone())))
-    }
-}
-
-#[async_trait]
-impl Socket for WireTransport {
-    fn local_addr(&self) -> anyhow::Result<SocketAddr> {
-        Ok(self.0.advertise())
-    }
-
-    async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
-        self.0.send(to, envelope);
-        Ok(SendOutcome { num_bytes_sent: 0 })
-    }
-
-    async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
-        let received = self.0.recv().await.context("the network connection is closed")?;
-        Ok(RecvOutcome { from_addr: received.from, envelope: received.envelope, num_bytes_received: 0 })
+/// Attacks again and again. Also changes the host's own record, so that there are own frames to tamper with.
+async fn attack(wire: TamperingWire, gossip: Gossip, mut host: HostRecord) {
+    while gossip.publish(vec![Change::Put(Record::Host(host.clone()))]).await.is_ok() {
+        for _ in 0..ROUNDS_PER_CHANGE {
+            tokio::time::sleep(PAUSE).await;
+            let view = gossip.view().borrow().clone();
+            wire.attack(&view).await;
+        }
+        host.counter += 1;
     }
 }

@@ -1,5 +1,6 @@
 //! A region of simulated hosts: real agents on an in-memory network, kernel, disk and wall clock.
 
+mod byzantine_host;
 mod host;
 mod network_conditions;
 mod observer;
@@ -7,13 +8,12 @@ mod reference_model;
 mod revoked_host;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
-use gossip::memory::{self, MemoryWire};
+use gossip::memory;
 use gossip::{Timings, Wire as _};
 use node::agent::{self, Environment};
 use node::config::Thresholds;
@@ -27,6 +27,7 @@ pub use network_conditions::NetworkConditions;
 pub use reference_model::lock;
 pub use reference_model::{AttachCall, AttachResult, EndReason, ExpectedMember, ReferenceModel};
 
+use crate::byzantine::ByzantineHost;
 use crate::runtime::{SHARDS, Shards};
 use crate::trace::Trace;
 use host::RunningAgent;
@@ -78,8 +79,8 @@ pub struct Cluster {
     pub model: ReferenceModel,
     /// The network and its faults.
     pub conditions: NetworkConditions,
-    /// Whether a Byzantine host is in the region.
-    pub has_byzantine_host: bool,
+    /// The Byzantine host, which is not one of `hosts`.
+    pub(crate) byzantine_host: Option<ByzantineHost>,
     /// When the first host last had to see the second one as up.
     pub last_contact: BTreeMap<(usize, usize), Instant>,
     /// The state of each agent at the last check of its zones.
@@ -108,7 +109,7 @@ impl Cluster {
             hosts: Vec::new(),
             model: ReferenceModel::new(),
             conditions: NetworkConditions::new(shards.network.clone()),
-            has_byzantine_host: false,
+            byzantine_host: None,
             last_contact: BTreeMap::new(),
             checked_zones: BTreeMap::new(),
             region: "simulated".parse()?,
@@ -129,14 +130,6 @@ impl Cluster {
         let config = host::config(u16::try_from(number)?, id, &self.region, thresholds, self.interval);
         self.hosts.push(Host::new(u16::try_from(number)?, config, self.epoch_ns));
         Ok(number)
-    }
-
-    /// Compresses gossip digests, as in production. Without that a region can have at most a thousand hosts.
-    pub fn compress_digests(&mut self) {
-        self.thresholds.plain_digests = false;
-        for host in &mut self.hosts {
-            host.config.thresholds.plain_digests = false;
-        }
     }
 
     /// Starts a host's agent with the current content of its disk and kernel.
@@ -255,17 +248,6 @@ impl Cluster {
             .any(|other| matches!(other.state, HostState::Crashed(at) | HostState::Destroyed(at) if may_be_up(at)));
         let rejected = if is_name_in_use { self.timings.detection + JOIN_RETRY } else { Duration::ZERO };
         host.start_delay_max() + rejected
-    }
-
-    /// Connects a host without an agent, such as a Byzantine one, to the network.
-    pub fn connect_without_agent(&self, name: &str) -> anyhow::Result<MemoryWire> {
-        let address = SocketAddr::from(([10, 99, 0, 1], 7946));
-        Ok(self.conditions.network.wire(&self.region, &name.parse()?, address))
-    }
-
-    /// The region's name.
-    pub fn region(&self) -> &str {
-        self.region.as_str()
     }
 
     /// Drops all messages from one host to another.

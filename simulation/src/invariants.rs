@@ -7,6 +7,7 @@ mod calls;
 mod catalogue;
 mod claims;
 mod dns;
+mod forgeries;
 mod kernels;
 mod liveness;
 mod members;
@@ -36,6 +37,8 @@ pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.collect_results();
     dns::check_observed_zones(cluster).context(Invariant::ZonesFollowView)?;
     claims::check_ids(cluster).context(Invariant::NoWrongContainer)?;
+    forgeries::check_views(cluster).context(Invariant::NoForgedRecords)?;
+    revocations::check_expelled_host(cluster).context(Invariant::RevokedHostsUnknown)?;
     liveness::update_hosts(cluster);
     claims::check_new_members(cluster).context(Invariant::NoConflictWithoutFaults)?;
     claims::check_conflicts(cluster).context(Invariant::OneHolder)?;

@@ -98,10 +98,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let epoch_ns = (1_700_000_000 + seed % 100_000_000) * 1_000_000_000;
     let size = Size { hosts: hosts.into(), members: arguments.members };
     let operations = scenario.map(|scenario| (scenario.operations)(size));
-    let mut cluster = Cluster::new(hosts, epoch_ns, Trace::begin(KEPT_EVENTS))?;
-    if operations.iter().flatten().any(Operation::needs_compressed_digests) {
-        cluster.compress_digests();
-    }
+    let cluster = Cluster::new(hosts, epoch_ns, Trace::begin(KEPT_EVENTS))?;
     let mut runner = Runner::new(cluster);
     let report = arguments.report.as_deref();
     runner.run_log = report.map(|_| RunLog::begin());

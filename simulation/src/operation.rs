@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use gossip::memory::Tampering;
+
 /// One step of a scenario. Hosts, networks and apps are given by number.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Operation {
@@ -90,10 +92,8 @@ pub enum Operation {
     FailKernelOps(usize, usize),
     /// Changes kernel objects behind the agent's back.
     ChangeKernel(usize, KernelFault),
-    /// Makes a Byzantine host misbehave. The host joins the region first if necessary.
-    Byzantine(ByzantineFault),
-    /// Removes the Byzantine host.
-    RemoveByzantine,
+    /// Directs the Byzantine host, or checks what it has achieved.
+    Byzantine(ByzantineStep),
 
     /// Checks the number of members of a network.
     ExpectMembers(usize, usize),
@@ -107,17 +107,40 @@ pub enum Operation {
     ExpectKeyChanges(usize),
 }
 
-/// The misbehaviour of a Byzantine host.
+/// A step of the Byzantine host. As a coordinator it always lies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ByzantineFault {
-    /// Publishes malformed and oversized records, and sends random bytes as frames and responses.
-    MalformedRecords,
-    /// Forwards the frames of others with a changed byte.
-    CorruptFrames,
-    /// Overwrites other hosts' records with much higher versions.
-    ForgedRecords,
-    /// Publishes this number of hosts that do not exist.
-    InventedHosts(u64),
+pub enum ByzantineStep {
+    /// It joins the region, or tries to join again in a new generation.
+    Join,
+    /// It starts to tamper with its messages for this host.
+    Tamper(usize, Tampering),
+    /// It ends all tampering.
+    StopTampering,
+    /// It claims what a member of another host holds.
+    Steal(Loot),
+    /// It withdraws these claims.
+    WithdrawThefts,
+    /// It is revoked through this host, and keeps running.
+    Revoke(usize),
+    /// Waits until all hosts see it as up and have its current records.
+    ExpectInViews,
+    /// Waits until this host names it as a forger.
+    ExpectNamedAsForger(usize),
+    /// Waits until some host has counted something in this gossip metric.
+    ExpectCounted(&'static str),
+    /// Checks from now on that it is in no view.
+    ExpectExpelled,
+}
+
+/// What the Byzantine host copies from a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Loot {
+    /// The address.
+    Address,
+    /// The ordinal.
+    Ordinal,
+    /// The WireGuard key.
+    Key,
 }
 
 /// What a container runs: an app in a network, as `web` or `worker`.
@@ -212,10 +235,5 @@ impl Operation {
                 | Operation::ExpectMoves(_)
                 | Operation::ExpectKeyChanges(_)
         )
-    }
-
-    /// Whether gossip digests become so long that they have to be compressed.
-    pub fn needs_compressed_digests(&self) -> bool {
-        matches!(self, Operation::Byzantine(ByzantineFault::InventedHosts(_)))
     }
 }

@@ -1,5 +1,6 @@
 //! Runs operations on a region and checks the invariants.
 
+mod byzantine_steps;
 mod kernel_faults;
 mod operations;
 
@@ -9,7 +10,6 @@ use anyhow::Context as _;
 use gossip::id::{AppId, NetworkId};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::byzantine::ByzantineHost;
 use crate::cluster::{COOL_DOWN, Cluster};
 use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant};
 use crate::operation::Operation;
@@ -38,7 +38,6 @@ pub struct Runner {
     /// Until when kernels may be repaired.
     repaired_by: Option<Instant>,
     suspended: Vec<usize>,
-    byzantine_host: Option<ByzantineHost>,
     /// How long the region took to settle, each time.
     pub settled_after: Vec<Duration>,
     /// Reports the progress.
@@ -62,7 +61,6 @@ impl Runner {
             disturbed_at: now,
             repaired_by: None,
             suspended: Vec::new(),
-            byzantine_host: None,
             settled_after: Vec::new(),
             progress: Progress::begin("scenario"),
             planned: Duration::ZERO,

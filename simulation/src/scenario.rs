@@ -1,5 +1,6 @@
 //! Scenarios: some by name, others drawn from the seed.
 
+mod byzantine_host;
 pub mod random;
 mod scripts;
 
@@ -27,39 +28,36 @@ pub struct Size {
 }
 
 macro_rules! scenarios {
-    ($($name:literal, $hosts:literal, $script:ident, $about:literal;)*) => {
-        &[$(Scenario { name: $name, about: $about, hosts: $hosts, operations: scripts::$script },)*]
+    ($($name:literal, $hosts:literal, $script:path, $about:literal;)*) => {
+        &[$(Scenario { name: $name, about: $about, hosts: $hosts, operations: $script },)*]
     };
 }
 
 /// All named scenarios.
 pub const SCENARIOS: &[Scenario] = scenarios![
-    "lifecycle", 5, lifecycle, "hosts start, containers come and go, and a host crashes and returns";
-    "cold-start", 50, cold_start, "all hosts start and attach at once";
-    "large-region", 1000, large_region, "the first minute of a region with --members members on each host";
-    "partition", 6, partition, "two halves are separated for half a minute, and both allocate the same address";
-    "rolling-restart", 6, rolling_restart, "all agents are restarted, then killed, without a missing name";
-    "drained-host", 4, drained_host, "a drained host rejects containers, also after restarts, until the drain ends";
-    "mass-redeploy", 5, mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
-    "large-redeploy", 6, large_redeploy, "600 members are replaced while their addresses are in cool-down";
-    "full-network", 2, full_network, "all 1,022 addresses of a network are taken";
-    "flapping-host", 5, flapping_host, "a host crashes and returns again and again";
-    "lost-seeds", 6, lost_seeds, "both seeds are lost, and the others crash and are partitioned";
-    "replaced-machine", 5, replaced_machine, "a new machine gets the name of a lost one";
-    "kernel-faults", 4, kernel_faults, "kernel objects are changed behind the agents' backs, and kernel operations fail";
-    "key-rotation", 5, key_rotation, "members get new keys, unless a host of their network is down";
-    "scale-out", 5, scale_out, "a new host attaches 50 containers during a redeploy";
-    "long-partition", 6, long_partition, "a partition outlasts all claims of the other side, without seeds";
-    "outdated-claims", 5, outdated_claims, "a host returns with old claims that other hosts hold by now";
-    "replaced-members", 5, replaced_members, "a dead host's containers are replaced elsewhere, it returns, and is removed in the end";
-    "revoked-host", 6, revoked_host, "a host is revoked during a partition, and all others restart";
-    "suspended-vm", 5, suspended_vm, "a virtual machine is suspended for five minutes";
-    "cloned-host", 5, cloned_host, "two machines have the same name and disk";
-    "crash-loop", 8, crash_loop, "four hosts restart every second";
-    "forged-records", 5, forged_records, "a Byzantine host overwrites all records with higher versions";
-    "malformed-records", 5, malformed_records, "a Byzantine host publishes malformed records and sends random bytes";
-    "corrupt-frames", 5, corrupt_frames, "a Byzantine host changes bytes in the frames of others";
-    "digest-limit", 5, digest_limit, "the gossip digest is near its size limit, so no new host can join";
+    "lifecycle", 5, scripts::lifecycle, "hosts start, containers come and go, and a host crashes and returns";
+    "cold-start", 50, scripts::cold_start, "all hosts start and attach at once";
+    "large-region", 1000, scripts::large_region, "the first minute of a region with --members members on each host";
+    "partition", 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
+    "rolling-restart", 6, scripts::rolling_restart, "all agents are restarted, then killed, without a missing name";
+    "drained-host", 4, scripts::drained_host, "a drained host rejects containers, also after restarts, until the drain ends";
+    "mass-redeploy", 5, scripts::mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
+    "large-redeploy", 6, scripts::large_redeploy, "600 members are replaced while their addresses are in cool-down";
+    "full-network", 2, scripts::full_network, "all 1,022 addresses of a network are taken";
+    "flapping-host", 5, scripts::flapping_host, "a host crashes and returns again and again";
+    "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
+    "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
+    "kernel-faults", 4, scripts::kernel_faults, "kernel objects are changed behind the agents' backs, and kernel operations fail";
+    "key-rotation", 5, scripts::key_rotation, "members get new keys, unless a host of their network is down";
+    "scale-out", 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";
+    "long-partition", 6, scripts::long_partition, "a partition outlasts all claims of the other side, without seeds";
+    "outdated-claims", 5, scripts::outdated_claims, "a host returns with old claims that other hosts hold by now";
+    "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere, it returns, and is removed in the end";
+    "revoked-host", 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
+    "suspended-vm", 5, scripts::suspended_vm, "a virtual machine is suspended for five minutes";
+    "cloned-host", 5, scripts::cloned_host, "two machines have the same name and disk";
+    "crash-loop", 8, scripts::crash_loop, "four hosts restart every second";
+    "byzantine-host", 5, byzantine_host::operations, "a host forges, replays, withholds, floods, lies and steals until it is revoked";
 ];
 
 /// Returns the scenario with this name.

@@ -36,9 +36,9 @@ scenarios! {
     suspended_vm: "suspended-vm" "5";
     cloned_host: "cloned-host" "5";
     crash_loop: "crash-loop" "8";
-    forged_records: "forged-records" "5";
-    malformed_records: "malformed-records" "5";
-    digest_limit: "digest-limit" "5";
+    replaced_members: "replaced-members" "5";
+    revoked_host: "revoked-host" "6";
+    byzantine_host: "byzantine-host" "5";
 }
 
 /// A change of the code changes the run of a seed, but these may find errors again.

@@ -186,6 +186,15 @@ impl Host {
         self.agent.as_ref().map_or(0, |agent| sent_bytes(&agent.counters))
     }
 
+    /// The sum of a gossip metric over all labels, since the agent's start.
+    pub fn counted(&self, metric: &str) -> u64 {
+        let mut sum = 0;
+        if let Some(agent) = &self.agent {
+            agent.counters.each(&mut |name, _, count| sum += if name == metric { count } else { 0 });
+        }
+        sum
+    }
+
     pub(super) fn new(number: u16, config: Config, epoch_ns: u64) -> Host {
         let address = config.gossip.advertise;
         Host {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use gossip::id::HostId;
 use gossip::memory;
 use tokio::time::Instant;
 
@@ -11,21 +12,26 @@ use super::{Cluster, EndReason, HostState, running_agent};
 impl Cluster {
     /// Revokes a host with the region's CA, through the agent of another one.
     pub async fn revoke(&mut self, by: usize, host: usize) -> anyhow::Result<()> {
-        let (id, now_ns) = (self.hosts[host].id.clone(), (self.hosts[by].clock.wall())());
-        let revoking = running_agent(&mut self.hosts, by)?;
-        let view = revoking.agent.state.borrow().view.clone();
-        let key = view.hosts.get(&id).and_then(|host| host.records.seal.as_ref()?.key());
-        let (trust, key) = (revoking.identity.trust.clone(), key.context("the host is unknown")?);
-        let now = Duration::from_nanos(now_ns).as_secs().cast_signed();
-        let authority = memory::authority(&self.region);
-        let statements = node::region::revoke(&trust.current(), &authority, &id, key, now)?;
-        self.trace.add(format_args!("{} is revoked", self.hosts[host].label()));
         let revoked = self.hosts[host].agent.take();
         self.model.agent_ended(host);
         self.hosts[host].agent_ended(HostState::Destroyed(Instant::now()));
         (self.hosts[host].revoked_agent, self.hosts[host].revoked_at) = (revoked, Some(Instant::now()));
         self.model.end_all(host, EndReason::MachineDestroyed);
         self.conditions.disturb();
+        self.publish_revocation(by, &self.hosts[host].id.clone()).await
+    }
+
+    /// Gives an agent the revocation of the host with this name.
+    pub(crate) async fn publish_revocation(&mut self, by: usize, id: &HostId) -> anyhow::Result<()> {
+        let now_ns = (self.hosts[by].clock.wall())();
+        let revoking = running_agent(&mut self.hosts, by)?;
+        let view = revoking.agent.state.borrow().view.clone();
+        let key = view.hosts.get(id).and_then(|host| host.records.seal.as_ref()?.key());
+        let (trust, key) = (revoking.identity.trust.clone(), key.context("the host is unknown")?);
+        let now = Duration::from_nanos(now_ns).as_secs().cast_signed();
+        let authority = memory::authority(&self.region);
+        let statements = node::region::revoke(&trust.current(), &authority, id, key, now)?;
+        self.trace.add(format_args!("{id} is revoked"));
         // Its gossip task, which is notified, may run on another thread.
         self.shards.of(by).within(async { trust.merge(&statements) }).await.context("a valid statement")?;
         Ok(())

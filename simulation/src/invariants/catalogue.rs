@@ -26,6 +26,7 @@ pub enum Invariant {
     NothingLeft = 18,
     AllMembersReachable = 19,
     RevokedHostsUnknown = 20,
+    NoForgedRecords = 21,
 }
 
 impl Invariant {
@@ -57,6 +58,9 @@ impl Invariant {
             Invariant::NothingLeft => "In a quiet region, no kernel object is left of a former member.",
             Invariant::AllMembersReachable => "In a quiet region, all members of a network reach each other.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
+            Invariant::NoForgedRecords => {
+                "No view has a record that its owner did not publish, and no honest host is named as a forger."
+            }
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::oracle::{address_holders, are_equal, live_members, ordinal_holders, o
 /// Time of the last event that could replace a coordinator or hide a claim. `None` while a fault lasts.
 pub fn undisturbed_since(cluster: &Cluster) -> Option<Instant> {
     let last = cluster.model.last_liveness_change().max(Some(cluster.conditions.last_disturbance()));
-    last.filter(|_| cluster.conditions.are_normal() && !cluster.has_byzantine_host)
+    last.filter(|_| cluster.conditions.are_normal())
 }
 
 /// Whether no such event happened in the two stabilization periods before `at`.

@@ -60,6 +60,9 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
         let names = expected.entry(entry.network).or_default();
         add_names(names, entry.network, &entry.record(), entry.ordinal.filter(|_| is_holder));
     }
+    if let Some((network, record)) = cluster.byzantine_host.as_ref().and_then(|host| host.own_member()) {
+        add_names(expected.entry(network).or_default(), network, record, None);
+    }
     check_each_agent(cluster, |(), _, _, state| {
         for (network, zone) in &*state.zones {
             let (served, none) = (served_names(zone), Names::new());

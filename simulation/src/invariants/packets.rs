@@ -137,15 +137,12 @@ fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     !member.leaving && member.moves == 0 && host.state_lost_at.is_none() && !may_be_faulty
 }
 
-/// Whether the other host may have expired for this one, or a clone or a Byzantine host may have published wrong
-/// records.
+/// Whether the other host may have expired for this one, or a clone may have published wrong records.
 fn may_have_expired(cluster: &Cluster, host: usize, other: usize) -> bool {
     let names = [&cluster.hosts[host].id, &cluster.hosts[other].id];
     let is_cloned = cluster.hosts.iter().any(|clone| clone.is_clone && names.contains(&&clone.id));
     let contact = cluster.last_contact.get(&(host, other));
-    is_cloned
-        || cluster.has_byzantine_host
-        || host != other && contact.is_none_or(|at| at.elapsed() >= EXPIRY)
+    is_cloned || host != other && contact.is_none_or(|at| at.elapsed() >= EXPIRY)
 }
 
 /// Every member reaches every other member of its network.

@@ -28,3 +28,14 @@ pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+/// Once the Byzantine host is out of all views, it never returns to one.
+pub fn check_expelled_host(cluster: &Cluster) -> anyhow::Result<()> {
+    let Some(expelled) = cluster.byzantine_host.as_ref().filter(|host| host.is_expelled) else {
+        return Ok(());
+    };
+    for (_, host, state) in cluster.agents() {
+        ensure!(!state.view.hosts.contains_key(expelled.id()), "{} knows {}", host.label(), expelled.id());
+    }
+    Ok(())
+}

@@ -8,9 +8,8 @@ use gossip::memory::{Delay, Link};
 use tokio::time::Instant;
 
 use super::{KERNEL_REPAIR, Runner};
-use crate::byzantine::ByzantineHost;
 use crate::cluster::{Choice, HostState};
-use crate::operation::{ByzantineFault, Disk, LinkQuality, Operation, Workload};
+use crate::operation::{Disk, LinkQuality, Operation, Workload};
 
 impl Runner {
     pub(super) async fn perform(&mut self, operation: &Operation) -> anyhow::Result<()> {
@@ -126,8 +125,7 @@ impl Runner {
                 self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
                 self.change_kernel(*host, *fault)?;
             }
-            Operation::Byzantine(fault) => self.misbehave(*fault).await?,
-            Operation::RemoveByzantine => self.remove_byzantine_host(),
+            Operation::Byzantine(step) => self.direct_attacker(*step).await?,
             _ => {}
         }
         Ok(())
@@ -215,31 +213,6 @@ impl Runner {
         Ok(())
     }
 
-    async fn misbehave(&mut self, fault: ByzantineFault) -> anyhow::Result<()> {
-        if self.byzantine_host.is_none() {
-            let hosts = self.cluster.hosts.iter().map(|host| host.address).collect();
-            let wire = self.cluster.connect_without_agent("byzantine")?;
-            let region = self.cluster.region();
-            self.byzantine_host = Some(ByzantineHost::join(wire, region, "byzantine", hosts).await?);
-        }
-        self.cluster.has_byzantine_host = true;
-        let Some(host) = &mut self.byzantine_host else { return Ok(()) };
-        match fault {
-            ByzantineFault::MalformedRecords => host.publish_malformed_records().await,
-            ByzantineFault::CorruptFrames => host.corrupt_frames(),
-            ByzantineFault::ForgedRecords => host.forge_records().await,
-            ByzantineFault::InventedHosts(count) => host.invent_hosts(count).await,
-        }
-        Ok(())
-    }
-
-    fn remove_byzantine_host(&mut self) {
-        self.byzantine_host = None;
-        if std::mem::take(&mut self.cluster.has_byzantine_host) {
-            self.cluster.conditions.disturb();
-        }
-    }
-
     fn partition(&mut self, groups: &[Vec<usize>]) {
         for (number, group) in groups.iter().enumerate() {
             for other in groups.iter().skip(number + 1) {
@@ -308,7 +281,6 @@ impl Runner {
     /// Ends all faults. Removes clones, and starts all agents that are down.
     async fn heal(&mut self) -> anyhow::Result<()> {
         self.suspended.clear();
-        self.remove_byzantine_host();
         self.cluster.conditions.reconnect();
         self.set_links(LinkQuality::Good);
         for host in 0..self.cluster.hosts.len() {

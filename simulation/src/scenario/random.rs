@@ -7,7 +7,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use crate::cluster::{EXPIRY, HostState, SEEDS};
-use crate::operation::{ByzantineFault, Disk, KernelFault, LinkQuality, Operation, Workload};
+use crate::operation::{Disk, KernelFault, LinkQuality, Operation, Workload};
 use crate::runner::Runner;
 
 /// Number of hosts.
@@ -196,8 +196,6 @@ const RULES: &[Rule] = &[
     (2, |runner, rng| Some(Operation::Suspend(up(runner, rng)?))),
     (5, |runner, rng| Some(Operation::SetDisk(any(runner, rng)?, disk(rng)))),
     (4, |runner, rng| Some(Operation::FailKernelOps(any(runner, rng)?, *[0, 2, 5, 20].choose(rng)?))),
-    (1, |_, _| Some(Operation::Byzantine(ByzantineFault::MalformedRecords))),
-    (2, |_, _| Some(Operation::RemoveByzantine)),
     (4, |runner, rng| Some(Operation::ChangeKernel(up(runner, rng)?, kernel_fault(rng)))),
 ];
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Size;
 use crate::cluster::{CHITCHAT_GRACE, COOL_DOWN, EXPIRY, RESTART_WINDOW, RETENTION};
 use crate::operation::Operation::{self, *};
-use crate::operation::{ByzantineFault, KernelFault, Workload};
+use crate::operation::{KernelFault, Workload};
 
 const WEB: Workload = Workload { network: 0, app: 0, worker: false };
 const WORKER: Workload = Workload { network: 0, app: 0, worker: true };
@@ -14,7 +14,7 @@ const API: Workload = Workload { network: 1, app: 1, worker: false };
 /// Addresses in a network's subnet.
 const ADDRESSES: usize = 1022;
 
-fn seconds(seconds: u64) -> Operation {
+pub(super) fn seconds(seconds: u64) -> Operation {
     Wait(Duration::from_secs(seconds))
 }
 
@@ -32,7 +32,7 @@ fn attach(hosts: Range<usize>, workload: Workload) -> Vec<Operation> {
 }
 
 /// Starts hosts with a member of each workload and waits until the region is quiet.
-fn region(hosts: usize) -> Vec<Operation> {
+pub(super) fn region(hosts: usize) -> Vec<Operation> {
     let members = [WEB, WORKER, API].into_iter().flat_map(|workload| attach(0..hosts, workload));
     start(0..hosts).into_iter().chain(members).chain([Settle]).collect()
 }
@@ -386,67 +386,6 @@ pub(super) fn crash_loop(Size { hosts, .. }: Size) -> Vec<Operation> {
         region(hosts),
         looping,
         vec![Attach(hosts - 1, WEB), Settle, seconds(60), Settle, CoolDown, ExpectNoMoves],
-    ]
-    .concat()
-}
-
-pub(super) fn forged_records(Size { hosts, .. }: Size) -> Vec<Operation> {
-    [
-        region(hosts),
-        vec![
-            Byzantine(ByzantineFault::ForgedRecords),
-            seconds(2),
-            Attach(0, WEB),
-            seconds(10),
-            RemoveByzantine,
-            Settle,
-            CoolDown,
-            ExpectNoMoves,
-        ],
-    ]
-    .concat()
-}
-
-pub(super) fn malformed_records(Size { hosts, .. }: Size) -> Vec<Operation> {
-    [
-        region(hosts),
-        vec![Byzantine(ByzantineFault::MalformedRecords), seconds(5), Settle],
-        attach(0..hosts, WEB),
-        vec![Detach(0, 0), seconds(10), Restart(1), Settle, RemoveByzantine, seconds(10), Settle, CoolDown],
-    ]
-    .concat()
-}
-
-pub(super) fn corrupt_frames(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let churn = (0..10).flat_map(|n| [Attach(n % hosts, WEB), seconds(1)]).collect();
-    [
-        region(hosts),
-        vec![Byzantine(ByzantineFault::CorruptFrames)],
-        churn,
-        vec![RemoveByzantine, Wait(CHITCHAT_GRACE), Settle, CoolDown],
-    ]
-    .concat()
-}
-
-/// With this number of hosts, the digest is too long for new hosts to join.
-const INVENTED_HOSTS: u64 = 1_450;
-
-pub(super) fn digest_limit(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let last = hosts - 1;
-    [
-        start(0..last),
-        attach(0..last, WEB),
-        vec![
-            Settle,
-            Byzantine(ByzantineFault::InventedHosts(INVENTED_HOSTS)),
-            seconds(10),
-            Start(last),
-            seconds(5),
-            Attach(0, WEB),
-            seconds(5),
-        ],
-        // The invented hosts expire, and the new host can join.
-        vec![RemoveByzantine, Wait(2 * CHITCHAT_GRACE), Settle, Attach(last, WEB), Settle, CoolDown],
     ]
     .concat()
 }

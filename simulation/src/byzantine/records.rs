@@ -1,0 +1,55 @@
+//! The records that a Byzantine host publishes in its own name.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use gossip::View;
+use gossip::id::{AppId, NetworkId};
+use gossip::record::{MemberRecord, MemberState, PublicKey, Record};
+use node::allocation::DEFAULT_SUBNET;
+use rand::seq::IteratorRandom as _;
+
+use crate::operation::Loot;
+
+/// All networks of the view, and a member in one of them that takes nothing from others.
+pub(super) fn initial(view: &View) -> anyhow::Result<Vec<Record>> {
+    let networks: BTreeMap<_, _> =
+        view.hosts.values().flat_map(|host| host.records.networks.clone()).collect();
+    let (_, _, network, _, other) = view.members().next().context("the region has no member")?;
+    let own = member(*network, MemberRecord { app: AppId::random(), ..harmless(view, other)? })?;
+    Ok(networks.into_iter().map(|(network, record)| Record::Network(network, record)).chain([own]).collect())
+}
+
+/// A member with the counter 0 that copies from a member of both views.
+pub(super) fn thief(first_view: &View, view: &View, loot: Loot) -> anyhow::Result<Record> {
+    let established = view.members().filter(|(.., id, record)| {
+        record.state == MemberState::Ready && first_view.members().any(|(.., old, _)| old == *id)
+    });
+    let (_, _, network, _, victim) =
+        established.choose(&mut rand::rng()).context("no member to steal from")?;
+    let mut record = MemberRecord { counter: 0, ..harmless(view, victim)? };
+    match loot {
+        Loot::Address => record.address = victim.address,
+        Loot::Ordinal => (record.ordinal, record.ordinal_chosen) = (victim.ordinal, rand::random()),
+        Loot::Key => record.key = victim.key,
+    }
+    member(*network, record)
+}
+
+/// A member like another one, but with a free address, its own key, and no ordinal.
+fn harmless(view: &View, like: &MemberRecord) -> anyhow::Result<MemberRecord> {
+    let mut free =
+        DEFAULT_SUBNET.hosts().filter(|free| view.members().all(|(.., held)| held.address != *free));
+    let address = free.next().context("no address is free")?;
+    Ok(MemberRecord {
+        address,
+        address6: None,
+        ordinal: None,
+        key: PublicKey(rand::random()),
+        ..like.clone()
+    })
+}
+
+fn member(network: NetworkId, record: MemberRecord) -> anyhow::Result<Record> {
+    Ok(Record::Member(network, format!("{:016x}", rand::random::<u64>()).parse()?, record))
+}

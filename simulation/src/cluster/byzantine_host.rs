@@ -1,0 +1,40 @@
+//! Connects the Byzantine host to a region.
+
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use gossip::{Config, Interner, memory};
+
+use super::Cluster;
+use crate::byzantine::ByzantineHost;
+
+impl Cluster {
+    /// Lets the Byzantine host join, or join again. No partition affects it.
+    pub(crate) async fn join_byzantine_host(&mut self) -> anyhow::Result<()> {
+        if self.byzantine_host.is_none() {
+            let (id, address) = ("byzantine".parse()?, SocketAddr::from(([10, 99, 0, 1], 7946)));
+            let config = Config {
+                identity: memory::identity(&self.region, &id),
+                listen: address,
+                advertise: address,
+                seeds: self.hosts.iter().map(|host| host.address.to_string()).collect(),
+                interval: self.interval,
+                known_hosts: Vec::new(),
+                generation_floor: 0,
+                timings: self.timings,
+                eager_push: true,
+                uncompressed_digests: self.thresholds.plain_digests,
+                interner: Interner::default(),
+                now_ns: self.hosts[0].clock.wall(),
+            };
+            let wire = self.conditions.network.wire(&self.region, &id, address);
+            self.byzantine_host = Some(ByzantineHost::new(config, wire));
+        }
+        self.attacker()?.join().await
+    }
+
+    /// The Byzantine host.
+    pub(crate) fn attacker(&mut self) -> anyhow::Result<&mut ByzantineHost> {
+        self.byzantine_host.as_mut().context("the region has no Byzantine host")
+    }
+}

@@ -1,0 +1,27 @@
+//! Forgeries have no effect, and only the Byzantine host is blamed for them.
+
+use anyhow::{Context as _, ensure};
+
+use crate::cluster::Cluster;
+
+/// No view has an invented host, or other records of a host than that host has itself in the same version. No honest
+/// host is named as a forger.
+pub fn check_views(cluster: &Cluster) -> anyhow::Result<()> {
+    let Some(attacker) = cluster.byzantine_host.as_ref().map(|host| host.id()) else { return Ok(()) };
+    for (_, host, state) in cluster.agents() {
+        let label = host.label();
+        let blamed = state.view.forgers.iter().find(|forger| *forger != attacker);
+        ensure!(blamed.is_none(), "{label} names {blamed:?} as a forger");
+        for (id, seen) in state.view.hosts.iter().filter(|(id, _)| *id != attacker) {
+            let owner = cluster.hosts.iter().find(|owner| owner.id == *id);
+            let owner = owner.with_context(|| format!("{label} knows {id}, which does not exist"))?;
+            let joined = owner.agent_state().filter(|state| state.not_joined.is_none());
+            let Some(own) = joined.as_ref().and_then(|state| state.view.hosts.get(id)) else { continue };
+            let (found, published) = ((seen.generation, seen.version), (own.generation, own.version));
+            let is_true =
+                found < published || found == published && seen.records.members == own.records.members;
+            ensure!(is_true, "{label} has {seen:#?}\nbut {id} has published {own:#?}");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! Directs the Byzantine host, and checks that its attacks arrive.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use gossip::View;
+
+use super::Runner;
+use crate::cluster::Host;
+use crate::operation::ByzantineStep;
+
+/// How long an attack may take to show.
+const ARRIVAL: Duration = Duration::from_secs(10);
+
+impl Runner {
+    pub(super) async fn direct_attacker(&mut self, step: ByzantineStep) -> anyhow::Result<()> {
+        let cluster = &mut self.cluster;
+        if step == ByzantineStep::Join {
+            return cluster.join_byzantine_host().await;
+        }
+        let id = cluster.attacker()?.id().clone();
+        match step {
+            ByzantineStep::Join => {}
+            ByzantineStep::Tamper(victim, tampering) => {
+                let victim = cluster.hosts[victim].address;
+                cluster.attacker()?.wire.start(victim, tampering);
+            }
+            ByzantineStep::StopTampering => cluster.attacker()?.wire.stop(),
+            ByzantineStep::Steal(loot) => cluster.attacker()?.steal(loot).await?,
+            ByzantineStep::WithdrawThefts => cluster.attacker()?.withdraw_thefts().await?,
+            ByzantineStep::Revoke(by) => cluster.publish_revocation(by, &id).await?,
+            ByzantineStep::ExpectExpelled => cluster.attacker()?.is_expelled = true,
+            ByzantineStep::ExpectInViews => {
+                let version = cluster.attacker()?.version()?;
+                let has_records =
+                    |view: &View| view.hosts_up().any(|(up, host)| *up == id && host.version >= version);
+                self.wait_for(|hosts| hosts.iter().all(|host| sees(host, has_records))).await?;
+            }
+            ByzantineStep::ExpectNamedAsForger(by) => {
+                self.wait_for(|hosts| sees(&hosts[by], |view| view.forgers.contains(&id))).await?;
+            }
+            ByzantineStep::ExpectCounted(metric) => {
+                self.wait_for(|hosts| hosts.iter().any(|host| host.counted(metric) > 0)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_for(&mut self, has_arrived: impl Fn(&[Host]) -> bool) -> anyhow::Result<()> {
+        let began = tokio::time::Instant::now();
+        while !has_arrived(&self.cluster.hosts) {
+            ensure!(began.elapsed() < ARRIVAL, "the attack has not arrived after {ARRIVAL:?}");
+            self.wait(super::SETTLE_STEP).await?;
+        }
+        Ok(())
+    }
+}
+
+fn sees(host: &Host, check: impl Fn(&View) -> bool) -> bool {
+    host.agent_state().is_some_and(|state| check(&state.view))
+}
