@@ -11,7 +11,7 @@ use gossip::config::WallClock;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, Region};
 use gossip::memory::{Link, MemoryNetwork};
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
-use gossip::{Change, Config, Gossip, Interner, JoinAttempt, Timings, View};
+use gossip::{Change, Config, Gossip, Identity, Interner, JoinAttempt, Timings, View};
 use simulation::cluster::{SEEDS, address_of, sent_bytes};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -43,6 +43,7 @@ pub struct GossipCluster {
 pub struct GossipInstance {
     /// The host's name.
     pub id: HostId,
+    identity: Arc<Identity>,
     gossip: Gossip,
     views: watch::Receiver<Arc<View>>,
 }
@@ -99,8 +100,9 @@ impl GossipCluster {
     ) -> anyhow::Result<impl Future<Output = anyhow::Result<GossipInstance>> + Send + 'static> {
         let id = name(number)?;
         let address = address_of(number as u16);
+        let identity = gossip::memory::identity(&self.region, &id);
         let config = Config {
-            identity: gossip::memory::identity(&self.region, &id),
+            identity: identity.clone(),
             listen: address,
             advertise: address,
             seeds: (0..SEEDS).map(|seed| address_of(seed).to_string()).collect(),
@@ -113,14 +115,24 @@ impl GossipCluster {
             interner: self.parsed.clone(),
             now_ns: self.clock.clone(),
         };
-        let wire = self.network.wire(&self.region, &id, address);
+        let wire = self.network.wire(&self.region, &id, address).with_identity(identity.clone());
         let records = records(number, members)?;
         Ok(async move {
             let arrival = JoinAttempt::probe(config, wire).await.with_context(|| id.to_string())?;
             let (gossip, _) = arrival.join(records, |_| Ok(())).await.with_context(|| id.to_string())?;
             let views = gossip.view();
-            Ok(GossipInstance { id, gossip, views })
+            Ok(GossipInstance { id, identity, gossip, views })
         })
+    }
+
+    /// Revokes a host with the region's CA, through another one.
+    pub fn revoke(&self, by: &GossipInstance, host: &HostId) -> anyhow::Result<()> {
+        let key = by.view().hosts.get(host).and_then(|host| host.records.seal.as_ref()?.key());
+        let key = key.with_context(|| format!("{} does not know {host}", by.id))?;
+        let (trust, authority) = (&by.identity.trust, gossip::memory::authority(&self.region));
+        let now = Duration::from_nanos((self.clock)()).as_secs().cast_signed();
+        trust.merge(&node::region::revoke(&trust.current(), &authority, host, key, now)?)?;
+        Ok(())
     }
 
     /// All running instances with their host numbers.

@@ -1,5 +1,5 @@
-//! Measures a large region with the links of a metropolitan area: cold start, changes, idle traffic, dead hosts and a
-//! new host. Also measures what this costs this machine.
+//! Measures a large region with the links of a metropolitan area: cold start, changes, idle traffic, dead hosts, a
+//! new host and revocations. Also measures what this costs this machine.
 
 use std::process;
 use std::time::Duration;
@@ -41,6 +41,8 @@ const COMPARE_STEP: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of hosts that crash, one after another.
 const CRASHES: usize = 3;
+/// Number of hosts that are revoked, one after another.
+const REVOCATIONS: usize = 3;
 /// Share of lost messages.
 const LOSS: f64 = 0.1;
 /// QUIC's probe timeout: round trip, variance, and 25 ms for a delayed acknowledgement (RFC 9002, section 6.2.1).
@@ -152,7 +154,8 @@ impl RegionMeasurement {
         cpu.restart()?;
         churn(&cluster, members + 3 * WRITES).await?.iter().try_for_each(&mut report)?;
         report(&cpu.metric("CPU time of 800 writes in two seconds")?)?;
-        received_pushes(&cluster).iter().try_for_each(&mut report)
+        received_pushes(&cluster).iter().try_for_each(&mut report)?;
+        report(&revocations(&mut cluster).await?)
     }
 }
 
@@ -333,4 +336,26 @@ async fn crashes(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
         }
     }
     Ok(Metric::new("dead host removed from DNS", "ms", times))
+}
+
+/// Random hosts are revoked while they run. Measures the time until they are out of each other host's view.
+async fn revocations(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
+    let mut times = Vec::new();
+    for _ in 0..REVOCATIONS.min(cluster.running().count() - 1) {
+        sleep(PAUSE + rand::rng().random_range(Duration::ZERO..PAUSE)).await;
+        let number = cluster.running().map(|(number, _)| number).choose(&mut rand::rng());
+        let revoked = number.and_then(|number| cluster.instances[number].take()).expect("a region has hosts");
+        let (_, by) = cluster.running().choose(&mut rand::rng()).expect("a region has hosts");
+        let began = Instant::now();
+        cluster.revoke(by, &revoked.id)?;
+        let mut unaware: Vec<_> = cluster.running().map(|(_, instance)| instance).collect();
+        while !unaware.is_empty() {
+            let before = unaware.len();
+            unaware.retain(|instance| instance.view().hosts.contains_key(&revoked.id));
+            times.extend(std::iter::repeat_n(ms(began.elapsed()), before - unaware.len()));
+            ensure!(began.elapsed() < TIMEOUT, "{} hosts still know {}", unaware.len(), revoked.id);
+            sleep(STEP).await;
+        }
+    }
+    Ok(Metric::new("revoked host removed from view", "ms", times))
 }

@@ -145,7 +145,8 @@ fn region_rows(region: &RegionResult) -> Vec<Value> {
     let plain_1000 = |value| (hosts == 1000).then_some(("plain chitchat", value));
     let repeated = "write, 10 % loss repaired after 30 ms";
     let lost = "write, 10 % loss";
-    let targets: [Target; 19] = [
+    let revoked = "revoked host removed from view";
+    let targets: [Target; 22] = [
         ("write", "p50", None, None),
         ("write", "p99", target_if(large, 30.0), plain_1000(1900.0)),
         ("write", "max", target_if(large, 1000.0), None),
@@ -157,6 +158,9 @@ fn region_rows(region: &RegionResult) -> Vec<Value> {
         ("cold start of all hosts", "max", target_if(large, 30_000.0), None),
         ("dead host removed from DNS", "p50", Some(detected), memberlist(7_000.0, 10_000.0)),
         ("dead host removed from DNS", "max", Some(detected_max), memberlist(9_000.0, 13_000.0)),
+        (revoked, "p50", None, None),
+        (revoked, "p99", target_if(large, 1000.0), None),
+        (revoked, "max", None, None),
         ("live hosts missing in DNS", "max", Some(0.0), None),
         ("live hosts missing in DNS, 10 % loss", "max", Some(0.0), None),
         ("traffic of an idle host", "p50", traffic, plain(24_200.0, 122_000.0)),
