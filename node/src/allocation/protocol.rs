@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
-use gossip::record::{NetworkRecord, check_subnet};
+use gossip::record::{COUNTER_MAX, NetworkRecord, check_subnet};
 use ipnet::Ipv4Net;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
@@ -88,6 +88,9 @@ fn subnet<'de, D: Deserializer<'de>>(from: D) -> Result<Ipv4Net, D::Error> {
 fn network<'de, D: Deserializer<'de>>(from: D) -> Result<NetworkRecord, D::Error> {
     let record = NetworkRecord::deserialize(from)?;
     record.check().map_err(D::Error::custom)?;
+    if record.counter_max() >= COUNTER_MAX {
+        return Err(D::Error::custom("the counter is too high to be published"));
+    }
     Ok(record)
 }
 

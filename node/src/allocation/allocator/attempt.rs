@@ -1,6 +1,6 @@
 //! The state of one allocation, kept from round to round. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -37,10 +37,14 @@ pub struct Attempt {
     pub(super) declined: BTreeSet<HostId>,
     /// When the first host that declined can be asked again.
     retry_declined_at: Option<Instant>,
-    /// Whether the coordinator of the ordinals did not respond.
+    /// Whether the coordinator of the ordinals did not respond, or granted no free one in time.
     pub(super) ordinal_timed_out: bool,
     /// Which of the network's VNI candidates to request.
     pub(super) vni_candidate: u32,
+    /// Hosts that are not asked for a VNI again.
+    pub(super) vni_timed_out: BTreeSet<HostId>,
+    /// When each coordinator was first asked.
+    first_asked: BTreeMap<HostId, Instant>,
     /// No request is sent before then.
     pub(super) not_before: Option<Instant>,
     /// The pause after a response that names another coordinator. All pauses together last for the stabilization period:
@@ -81,6 +85,23 @@ impl Attempt {
         self.silent_rounds >= ROUNDS_MAX || self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
+    /// When a coordinator of an ordinal or a VNI is asked for the last time. If it grants nothing then, it counts as
+    /// silent: otherwise it could fail the attach by stalling.
+    fn last_call(&self) -> Option<Instant> {
+        self.deadline.map(|deadline| deadline - 2 * Self::RESPONSE_TIMEOUT)
+    }
+
+    fn is_last_call(&self, now: Instant) -> bool {
+        self.last_call().is_some_and(|last_call| now >= last_call)
+    }
+
+    /// Delays the next round, but does not skip the last call.
+    fn pause(&mut self, from: Instant, pause: Duration) {
+        let last_call = self.last_call().filter(|last_call| from < *last_call);
+        let until = last_call.map_or(from + pause, |last_call| last_call.min(from + pause));
+        self.not_before = self.not_before.max(Some(until));
+    }
+
     /// Whether the next round has to wait.
     pub(super) fn is_waiting(&self, now: Instant) -> bool {
         !self.is_over(now) && self.not_before.is_some_and(|then| then > now)
@@ -97,6 +118,10 @@ impl Attempt {
         use AllocationResponse as Response;
         self.timeouts += usize::from(response.is_none());
         self.is_silent |= response.is_none();
+        // A coordinator that has just started is ready after a stabilization period.
+        let first_asked = *self.first_asked.entry(coordinator.clone()).or_insert(requested);
+        let must_be_ready = requested > first_asked + self.retry_interval * ROUNDS_MAX;
+        let gives_up = response.is_none() || (must_be_ready && self.is_last_call(requested));
         match (request, response) {
             (
                 AllocationRequest::Address { subnet, preferred, chosen, .. },
@@ -112,7 +137,7 @@ impl Attempt {
                 self.error = Some(AllocationError::AddressHeld { address: *preferred, holder });
             }
             (AllocationRequest::Ordinal { chosen, .. }, Some(Response::Ordinal(ordinal)))
-                if chosen.is_none_or(|chosen| chosen == ordinal) =>
+                if ordinal > 0 && chosen.is_none_or(|chosen| chosen == ordinal) =>
             {
                 self.ordinal = Granted::new(ordinal, requested);
             }
@@ -123,12 +148,14 @@ impl Attempt {
                 let (ordinal, process, holder) = (*ordinal, process.clone(), ResourceHolder { host, member });
                 self.error = Some(AllocationError::OrdinalHeld { ordinal, process, holder });
             }
-            (AllocationRequest::Ordinal { .. }, None) => self.ordinal_timed_out = true,
+            (AllocationRequest::Ordinal { .. }, _) if gives_up => self.ordinal_timed_out = true,
             (AllocationRequest::Network { .. }, Some(Response::Network(record))) => {
                 self.network = Granted::new(record, requested);
             }
-            (AllocationRequest::Network { .. }, None | Some(Response::VniTaken(_))) => {
-                self.vni_candidate += 1
+            (AllocationRequest::Network { .. }, Some(Response::VniTaken(_))) => self.vni_candidate += 1,
+            (AllocationRequest::Network { .. }, _) if gives_up => {
+                self.vni_timed_out.insert(coordinator.clone());
+                self.vni_candidate += 1;
             }
             (_, response) => self.wait_for_coordinator(response, requested),
         }
@@ -153,7 +180,7 @@ impl Attempt {
             Some(_) => self.retry_interval,
             None => return,
         };
-        self.not_before = self.not_before.max(Some(requested + pause));
+        self.pause(requested, pause);
     }
 
     /// Schedules another request to the hosts that declined for now. Returns whether there are any, and time for it.
@@ -177,18 +204,30 @@ impl Attempt {
             |n: u32| ordinal.is_some_and(|of| is_held(claims.ordinal_claims(of.app, &of.process, n)));
 
         self.network.take_if(|it| is_old(it.requested));
+        let vni_holder = |record: &NetworkRecord| allocator.ledger.networks.vni_holder(record.vni);
+        let is_vni_held =
+            |record: &NetworkRecord| vni_holder(record).is_some_and(|holder| holder != requirements.network);
+        self.vni_candidate += u32::from(self.network.take_if(|it| is_vni_held(&it.resource)).is_some());
+        if self.address.as_ref().is_some_and(|it| is_old(it.requested)) {
+            // The rounds since this grant were for other resources.
+            self.rounds_since_wait = 0;
+        }
         let lost_address = self
             .address
             .take_if(|it| is_old(it.requested) || is_held(claims.address_claims(it.resource)))
             .is_some();
-        let lost_ordinal =
-            self.ordinal.take_if(|it| is_old(it.requested) || is_ordinal_held(it.resource)).is_some();
+        let got_held_ordinal = self.ordinal.as_ref().is_some_and(|it| is_ordinal_held(it.resource));
+        let lost_ordinal = self.ordinal.take_if(|it| is_old(it.requested) || got_held_ordinal).is_some();
 
         let chose_address = matches!(requirements.address, AddressRequirement::Chosen(_));
         let chose_ordinal = ordinal.is_some_and(|ordinal| ordinal.chosen.is_some());
         if (lost_address && chose_address) || (lost_ordinal && chose_ordinal) {
             // The coordinator knows that the holder's host is dead. This host does not know it yet.
             self.not_before = self.not_before.max(Some(allocator.now + self.retry_interval));
+        } else if got_held_ordinal && self.is_last_call(allocator.now) {
+            self.ordinal_timed_out = true;
+        } else if got_held_ordinal && self.rounds >= ROUNDS_MAX {
+            self.pause(allocator.now, self.retry_interval);
         }
     }
 }
@@ -216,6 +255,30 @@ mod tests {
             let response = Some(AllocationResponse::Address(granted));
             attempt.record_response(&"b".parse().unwrap(), &request, response, Instant::now());
             assert_eq!(attempt.address.is_some(), expected, "{granted} chosen: {chosen}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_coordinator_that_grants_no_ordinal_counts_as_silent_before_the_deadline() {
+        let (coordinator, process): (HostId, _) = ("b".parse().unwrap(), "web".parse().unwrap());
+        let request = AllocationRequest::Ordinal {
+            network: pn(),
+            app: gossip::id::AppId::random(),
+            process,
+            chosen: None,
+        };
+        for lie in [
+            AllocationResponse::RetryAfter(u64::MAX),
+            AllocationResponse::NotCoordinator(coordinator.clone()),
+            AllocationResponse::Ordinal(0),
+        ] {
+            let (mut attempt, mut now) = (Attempt::default(), Instant::now());
+            attempt.begin_round(Duration::from_secs(5), now);
+            while !attempt.ordinal_timed_out {
+                attempt.record_response(&coordinator, &request, Some(lie.clone()), now);
+                now = attempt.not_before.unwrap();
+                assert!(!attempt.is_over(now), "{lie:?}");
+            }
         }
     }
 }

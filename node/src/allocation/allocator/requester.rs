@@ -16,6 +16,9 @@ use super::{
 use crate::allocation::protocol::AllocationRequest;
 use crate::allocation::resource::{Resource, vni_candidate};
 
+/// How many VNIs are searched for one whose coordinator has not timed out.
+const VNI_CANDIDATES_MAX: usize = 16;
+
 /// A request with its coordinator.
 type Addressed = (HostId, AllocationRequest);
 
@@ -123,9 +126,15 @@ impl Allocator<'_> {
     fn network_request(
         &self,
         needed: &Requirements,
-        attempt: &Attempt,
+        attempt: &mut Attempt,
     ) -> Result<Addressed, AllocationError> {
         let Requirements { network, subnet, .. } = *needed;
+        let can_ask = |candidate: &u32| {
+            let resource = Resource::Vni(vni_candidate(network, *candidate));
+            !attempt.vni_timed_out.contains(self.coordinators.coordinator_of(&resource))
+        };
+        let next = (attempt.vni_candidate..).take(VNI_CANDIDATES_MAX).find(can_ask);
+        attempt.vni_candidate = next.unwrap_or(attempt.vni_candidate);
         let vni = vni_candidate(network, attempt.vni_candidate);
         let request = AllocationRequest::Network { network, vni, subnet };
         self.to_coordinator(request, attempt, || "a VNI".to_owned())
