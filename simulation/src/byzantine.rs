@@ -103,12 +103,10 @@ impl ByzantineHost {
         Ok(())
     }
 
-    /// The member that it has by right, until it is expelled.
-    pub fn own_member(&self) -> Option<(NetworkId, &MemberRecord)> {
-        self.rightful.iter().find_map(|record| match record {
-            Record::Member(network, _, member) if !self.is_expelled => Some((*network, member)),
-            _ => None,
-        })
+    /// Its members that DNS lists until it is expelled. One with a stolen ordinal loses only the ordinal.
+    pub fn listed_members(&self) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
+        let thieves = members(&self.stolen).filter(|(_, member)| member.ordinal.is_some());
+        members(&self.rightful).chain(thieves).filter(|_| !self.is_expelled)
     }
 
     /// The version of its own records.
@@ -123,6 +121,13 @@ impl ByzantineHost {
     fn gossip(&self) -> anyhow::Result<&Gossip> {
         self.gossip.as_ref().context("the Byzantine host has not joined")
     }
+}
+
+fn members(records: &[Record]) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
+    records.iter().filter_map(|record| match record {
+        Record::Member(network, _, member) => Some((*network, member)),
+        _ => None,
+    })
 }
 
 /// Attacks again and again. Also changes the host's own record, so that there are own frames to tamper with.

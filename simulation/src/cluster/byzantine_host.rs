@@ -1,8 +1,10 @@
 //! Connects the Byzantine host to a region.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::Context as _;
+use gossip::memory::{Delay, Link};
 use gossip::{Config, Interner, memory};
 
 use super::Cluster;
@@ -27,6 +29,11 @@ impl Cluster {
                 interner: Interner::default(),
                 now_ns: self.hosts[0].clock.wall(),
             };
+            // It wins races: hosts that start fetch their snapshot from the first host that responds.
+            let fast = Link { delay: Delay::Uniform(Duration::ZERO..=Duration::ZERO), ..Link::default() };
+            for host in &self.hosts {
+                self.conditions.network.set_link(address, host.address, fast.clone());
+            }
             let wire = self.conditions.network.wire(&self.region, &id, address);
             self.byzantine_host = Some(ByzantineHost::new(config, wire));
         }

@@ -13,7 +13,7 @@ use gossip::view::Host;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, ExpectedMember, SMALL_REGION};
-use crate::oracle::{address_holders, are_equal, live_members, ordinal_holders, ordinal_of};
+use crate::oracle::{LiveMember, address_holders, are_equal, live_members, ordinal_holders, ordinal_of};
 
 /// Time of the last event that could replace a coordinator or hide a claim. `None` while a fault lasts.
 pub fn undisturbed_since(cluster: &Cluster) -> Option<Instant> {
@@ -109,6 +109,7 @@ pub fn check_conflicts(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// No view has two live members with the same resource. Members of dead hosts may have been replaced.
 pub fn check_one_holder(cluster: &Cluster) -> anyhow::Result<()> {
+    let attacker = cluster.byzantine_host.as_ref().map(|host| host.id());
     let mut last: Option<Arc<View>> = None;
     for (_, host, state) in cluster.agents() {
         if last.replace(state.view.clone()).is_some_and(|last| are_equal(&last, &state.view)) {
@@ -116,16 +117,20 @@ pub fn check_one_holder(cluster: &Cluster) -> anyhow::Result<()> {
         }
         let (view, all) = (&state.view, |_: &NetworkId| true);
         let (addresses, ordinals) = (address_holders(view, all), ordinal_holders(view, all));
-        for member in live_members(view).filter(|member| member.liveness.is_up()) {
+        // An agent rejects stolen claims only in the networks that it has members in.
+        let is_ignored = |member: &LiveMember<'_>| {
+            Some(member.host) == attacker && !state.zones.contains_key(&member.network)
+        };
+        for member in live_members(view).filter(|member| member.liveness.is_up() && !is_ignored(member)) {
             let address = member.record.address;
             let holder = &addresses[&(member.network, address)];
-            if holder.id != member.id {
+            if holder.id != member.id && !is_ignored(holder) {
                 bail!("{}: {} and {} claim {address}", host.label(), holder.id, member.id);
             }
             let Some(ordinal) = ordinal_of(member) else { continue };
             let holder = &ordinals[&ordinal];
             // A member keeps a chosen ordinal and waits until it is free.
-            if holder.id != member.id && !member.record.ordinal_chosen {
+            if holder.id != member.id && !member.record.ordinal_chosen && !is_ignored(holder) {
                 bail!("{}: {} and {} claim ordinal {}", host.label(), holder.id, member.id, ordinal.3);
             }
         }

@@ -60,7 +60,7 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
         let names = expected.entry(entry.network).or_default();
         add_names(names, entry.network, &entry.record(), entry.ordinal.filter(|_| is_holder));
     }
-    if let Some((network, record)) = cluster.byzantine_host.as_ref().and_then(|host| host.own_member()) {
+    for (network, record) in cluster.byzantine_host.iter().flat_map(|host| host.listed_members()) {
         add_names(expected.entry(network).or_default(), network, record, None);
     }
     check_each_agent(cluster, |(), _, _, state| {

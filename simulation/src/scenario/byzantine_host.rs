@@ -5,7 +5,7 @@ use rand::seq::SliceRandom as _;
 use rand::{random, random_bool, random_range};
 
 use super::Size;
-use super::scripts::{region, seconds};
+use super::scripts::{seconds, start};
 use crate::operation::ByzantineStep::{
     self, ExpectCounted, ExpectExpelled, ExpectInViews, ExpectNamedAsForger, Join, Steal, StopTampering,
     Tamper, WithdrawThefts,
@@ -25,7 +25,9 @@ pub(super) fn operations(Size { hosts, .. }: Size) -> Vec<Operation> {
     // One host never gets forgeries before the end, so that the attacker's own records keep reaching the region.
     let victims = &shuffled((0..hosts).collect())[1..];
     let before_theft = random_range(0..=ROUGH_ROUNDS);
-    let mut operations = region(hosts);
+    let mut operations = start(0..hosts);
+    operations.extend([seconds(3), Settle]);
+    operations.extend([AttachEverywhere(1, 0), AttachEverywhere(2, 0), AttachEverywhere(2, 1), Settle]);
     operations.extend([Join, ExpectInViews].map(Byzantine));
     operations.extend((0..before_theft).flat_map(|_| rough_round(hosts, victims)));
     for tampering in shuffled(vec![Tampering::Forge, Tampering::Flood, Tampering::Equivocate]) {

@@ -23,7 +23,7 @@ fn wait_until_forgotten() -> Operation {
     Wait(EXPIRY + RETENTION + CHITCHAT_GRACE)
 }
 
-fn start(hosts: Range<usize>) -> Vec<Operation> {
+pub(super) fn start(hosts: Range<usize>) -> Vec<Operation> {
     hosts.flat_map(|host| [Start(host), Wait(Duration::from_millis(100))]).collect()
 }
 
@@ -32,7 +32,7 @@ fn attach(hosts: Range<usize>, workload: Workload) -> Vec<Operation> {
 }
 
 /// Starts hosts with a member of each workload and waits until the region is quiet.
-pub(super) fn region(hosts: usize) -> Vec<Operation> {
+fn region(hosts: usize) -> Vec<Operation> {
     let members = [WEB, WORKER, API].into_iter().flat_map(|workload| attach(0..hosts, workload));
     start(0..hosts).into_iter().chain(members).chain([Settle]).collect()
 }
