@@ -65,8 +65,11 @@ impl JoinAttempt {
                 spread::compare(&*wire, first, &trust).await;
             }
         };
-        let (snapshot, ()) =
+        let (mut snapshot, ()) =
             tokio::join!(snapshot::fetch(&*wire, responders, config.generation_max()), compared);
+        if let Some(snapshot) = &mut snapshot {
+            snapshot.check_down_hosts(&*wire, &config.known_hosts).await;
+        }
         let now = Instant::now();
         let mut builder = ViewBuilder::new(&config, wire.counters(), now);
         builder.set_has_seeds(seeds.borrow().any());

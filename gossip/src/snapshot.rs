@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use chitchat::Chitchat;
+use futures::future::join_all;
 use tokio::time::{self, Instant};
 
 use crate::apply::apply;
@@ -17,7 +18,7 @@ use crate::interner::Interner;
 use crate::merge::ViewBuilder;
 use crate::request::RequestKind;
 use crate::seal::{InvalidSeal, SealVerifier, SealedRecords};
-use crate::view::ago;
+use crate::view::{KnownHost, ago};
 use crate::wire::Wire;
 use page::{Answer, Page};
 
@@ -29,6 +30,8 @@ const ASKER_TIMEOUT: Duration = Duration::from_secs(2);
 const OTHERS_MAX: usize = 4;
 /// Timeout for one page.
 const PAGE_BOUND: Duration = Duration::from_secs(2);
+/// How long a host that a snapshot calls down has to respond.
+const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Hosts to try, one after the other.
 const PEERS_MAX: usize = 8;
 /// Upper limits: a thousand hosts with a hundred members each have 30 MB.
@@ -43,6 +46,8 @@ pub(crate) struct Snapshot {
     at: Instant,
     /// The host that served it.
     pub(crate) from: SocketAddr,
+    /// Node ids of the hosts that it calls down, but that have responded.
+    alive: BTreeSet<String>,
 }
 
 /// Serves snapshots to other hosts.
@@ -121,7 +126,7 @@ async fn fetch_from(
         wire.counters().malformed(peer, "snapshot", error);
         Err(Vec::new())
     };
-    let mut snapshot = Snapshot { pages: Vec::new(), at: Instant::now(), from: peer };
+    let mut snapshot = Snapshot { pages: Vec::new(), at: Instant::now(), from: peer, alive: BTreeSet::new() };
     let (mut after, mut length) = (String::new(), 0);
     while snapshot.pages.len() < PAGES_MAX {
         let question = RequestKind::Snapshot.wrap(after.clone().into_bytes());
@@ -154,9 +159,34 @@ async fn fetch_from(
 impl Snapshot {
     fn pages(&self) -> impl Iterator<Item = Page<'_>> {
         self.pages.iter().filter_map(|bytes| match Answer::decode(bytes) {
-            Some(Answer::Page(page)) => Some(page),
+            Some(Answer::Page(mut page)) => {
+                let alive = page.down_times().filter(|(node_id, _)| self.alive.contains(*node_id));
+                alive.for_each(|(_, down_ms)| *down_ms = None);
+                Some(page)
+            }
             _ => None,
         })
+    }
+
+    /// Probes the hosts that it calls down although they were up in the stored view. Liveness is not sealed, so its
+    /// sender could otherwise make this host remove the tunnels to live hosts.
+    pub(crate) async fn check_down_hosts(&mut self, wire: &dyn Wire, stored: &[KnownHost]) {
+        if stored.is_empty() {
+            return;
+        }
+        let mut down = BTreeSet::new();
+        for mut page in self.pages() {
+            down.extend(
+                page.down_times().filter(|(_, ms)| ms.is_some()).map(|(node_id, _)| node_id.to_owned()),
+            );
+        }
+        let doubtful =
+            stored.iter().filter(|known| known.down_ms.is_none() && down.contains(&known.host.node_id()));
+        let probes = doubtful.map(|known| async move {
+            let probe = wire.request(known.address, RequestKind::Probe.wrap(Vec::new()));
+            matches!(time::timeout(ALIVE_TIMEOUT, probe).await, Ok(Ok(_))).then(|| known.host.node_id())
+        });
+        self.alive = join_all(probes).await.into_iter().flatten().collect();
     }
 
     /// Restores the view from it. The builder then has all records of the region. Leaves out records whose seal is

@@ -1,10 +1,12 @@
 //! A host with a valid certificate that sends what no agent would, in memory and under a paused clock.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use gossip::memory::{MemoryNetwork, MemoryWire};
+use gossip::memory::{MemoryNetwork, MemoryWire, Tampering, TamperingWire};
 use gossip::{JoinAttempt, Wire as _};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::common::{REGION, config, host_id, host_record};
 use crate::eager::{address, name};
@@ -36,4 +38,25 @@ async fn s32_a_single_host_cannot_keep_others_from_joining() {
     let _first = join(&network, 0, &[]).await;
     let _second = join(&network, 1, &[address(99), address(0)]).await;
     answering.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_cannot_make_a_restarting_host_take_live_hosts_for_dead() {
+    let network = MemoryNetwork::new();
+    let honest = join(&network, 0, &[]).await;
+    let lying = config("attacker", address(99), &[address(0)]);
+    let wire = TamperingWire::new(attacker(&network), lying.identity.clone());
+    wire.start(address(1), Tampering::Distort);
+    let attempt = JoinAttempt::probe(lying, wire).await.unwrap();
+    let _attacker = attempt.join(vec![host_record("attacker")], |_| Ok(())).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    // The attacker responds first, so it serves the snapshots.
+    network.set_slow(address(0), Some(Duration::from_millis(10)));
+    let (host, mut restarting) = (host_id(&name(1)), config(&name(1), address(1), &[]));
+    restarting.known_hosts = honest.view().borrow().known_hosts(&host, Instant::now());
+    for _ in 0..20 {
+        let wire = network.wire(&REGION.parse().unwrap(), &host, address(1));
+        let view = JoinAttempt::probe(restarting.clone(), wire).await.unwrap().view();
+        assert_eq!(view.hosts_up().count(), 2);
+    }
 }

@@ -105,6 +105,12 @@ pub(crate) fn unpacked(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl<'a> Page<'a> {
+    /// The node id of each host, and for how many milliseconds it has been down.
+    pub(super) fn down_times(&mut self) -> impl Iterator<Item = (&str, &mut Option<u64>)> {
+        let held = self.deltas.iter_mut().map(|host| (host.node_id, &mut host.down_ms));
+        held.chain(self.retained.iter_mut().map(|host| (&*host.node_id, &mut host.down_ms)))
+    }
+
     /// Checks the hosts and generations.
     pub(super) fn check(&self, generation_max: u64) -> Result<(), MalformedDelta> {
         let held = self.deltas.iter().map(|host| (host.node_id, host.generation));
