@@ -1,7 +1,7 @@
 //! New WireGuard keys for long-lived members.
 //!
 //! 1. All hosts of the network confirm that they have the member's current key. So none is left with an older one,
-//! whatever happens next.
+//!    whatever happens next.
 //! 2. The interface gets the new key. It still answers to the current one.
 //! 3. The new key is published. Each host moves to it when it learns it.
 

@@ -239,12 +239,16 @@ impl Disputes {
         let others = hosts.iter().filter(|(other, _)| *other != host);
         let others =
             others.flat_map(|(other, ids)| ids.iter().map(|id| (other.clone(), *network, id.clone())));
-        let is_old = |member| resource.counter(before, member).is_some();
         for other in &others.collect::<Vec<_>>() {
+            // Whether the other host must have seen the claim, and whether this agent had it before.
+            let age = |of: &MemberKey, against: &MemberKey| {
+                let views = [self.seen_by.get(&against.0).map(Arc::as_ref), Some(before)];
+                views.map(|view| view.and_then(|view| resource.counter(view, of)).is_some())
+            };
             let both = [(member, other), (other, member)].map(|(holder, rival)| {
                 let dispute =
                     Dispute { resource: resource.clone(), holder: holder.clone(), rival: rival.clone() };
-                (dispute, holder.0 == self.local || is_old(holder) || !is_old(rival))
+                (dispute, holder.0 == self.local || age(holder, rival) >= age(rival, holder))
             });
             if both.iter().all(|(dispute, _)| !self.late_claims.contains(dispute)) {
                 both.into_iter()

@@ -159,3 +159,13 @@ fn s39_one_rejected_claim_does_not_hide_another() {
     observer.receive(region(victim(), &[thief()]));
     assert_eq!(observer.holder(), Some("v"));
 }
+
+#[test]
+fn an_agent_outside_the_network_keeps_the_holder_too() {
+    let mut observer = Observer::established("w");
+    observer.ledger = Ledger::new();
+    observer.receive(region(victim(), &[thief()]));
+    observer.receive(region(Entry { counter: 0, ..victim() }, &[thief()]));
+    observer.ledger.track(pn(), &observer.view);
+    assert_eq!(observer.holder(), Some("v"));
+}
