@@ -7,6 +7,7 @@
 //!
 //! All functions work in the calling thread's network namespace.
 
+pub mod redirect;
 mod rule;
 mod socket;
 
@@ -93,7 +94,7 @@ pub fn remove_table() -> Result<(), NftError> {
             return Ok(());
         }
         socket
-            .batch(vec![delete_table()], BatchEnd::Commit)
+            .batch(delete_tables(), BatchEnd::Commit)
             .map_err(|error| nft_error("remove the nft table", error))
     }) {
         Err(NftError::Unsupported(_)) => Ok(()),
@@ -227,9 +228,7 @@ impl Table {
 
 /// The batch that changes `table` to contain `rules`.
 fn installation(chain: &str, rules: &GuardRules, table: &Table) -> Vec<NfTablesMessage> {
-    let name = TableAttribute::Name(TABLE.to_owned());
-    let awake = TableAttribute::Flags(TableFlags::empty());
-    let mut requests = vec![NfTablesMessage::NewTable(TableMessage { attributes: vec![name, awake] })];
+    let mut requests = vec![create_table(TABLE)];
     requests.extend(replacement(chain, MEMBER_HOOK, rule::guard(rules), table));
     requests.extend(replacement(DNS, DNS_HOOK, rule::dns(rules.listener), table));
     requests
@@ -238,11 +237,11 @@ fn installation(chain: &str, rules: &GuardRules, table: &Table) -> Vec<NfTablesM
 fn replacement(chain: &str, hook: InetHookNumber, rules: Vec<Rule>, table: &Table) -> Vec<NfTablesMessage> {
     let mut requests = Vec::new();
     match table.chains.get(chain) {
-        Some(found) if rule::is_base_chain(&found.attributes, hook) => requests.push(flush(chain)),
-        Some(_) => requests.extend([flush(chain), delete(chain), create(chain, hook)]),
-        None => requests.push(create(chain, hook)),
+        Some(found) if rule::is_base_chain(&found.attributes, hook) => requests.push(flush(TABLE, chain)),
+        Some(_) => requests.extend([flush(TABLE, chain), delete(TABLE, chain), create(TABLE, chain, hook)]),
+        None => requests.push(create(TABLE, chain, hook)),
     }
-    requests.extend(rules.into_iter().map(|rule| append(chain, rule)));
+    requests.extend(rules.into_iter().map(|rule| append(TABLE, chain, rule)));
     requests
 }
 
@@ -252,38 +251,50 @@ fn removal(chain: &str, table: &Table) -> Vec<NfTablesMessage> {
     if !table.exists {
         Vec::new()
     } else if !others {
-        vec![delete_table()]
+        delete_tables()
     } else if table.chains.contains_key(chain) {
-        vec![flush(chain), delete(chain)]
+        vec![flush(TABLE, chain), delete(TABLE, chain)]
     } else {
         Vec::new()
     }
 }
 
-fn delete_table() -> NfTablesMessage {
-    NfTablesMessage::DeleteTable(TableMessage { attributes: vec![TableAttribute::Name(TABLE.to_owned())] })
+/// Also deletes the redirect, which an agent that has ended may have left.
+fn delete_tables() -> Vec<NfTablesMessage> {
+    [vec![delete_table(TABLE)], redirect::removal()].concat()
 }
 
-fn create(chain: &str, hook: InetHookNumber) -> NfTablesMessage {
+fn create_table(table: &str) -> NfTablesMessage {
+    let awake = TableAttribute::Flags(TableFlags::empty());
+    NfTablesMessage::NewTable(TableMessage {
+        attributes: vec![TableAttribute::Name(table.to_owned()), awake],
+    })
+}
+
+fn delete_table(table: &str) -> NfTablesMessage {
+    NfTablesMessage::DeleteTable(TableMessage { attributes: vec![TableAttribute::Name(table.to_owned())] })
+}
+
+fn create(table: &str, chain: &str, hook: InetHookNumber) -> NfTablesMessage {
     let mut attributes =
-        vec![ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(chain.to_owned())];
+        vec![ChainAttribute::Table(table.to_owned()), ChainAttribute::Name(chain.to_owned())];
     attributes.extend(rule::base_chain(hook));
     NfTablesMessage::NewChain(ChainMessage { attributes })
 }
 
-fn delete(chain: &str) -> NfTablesMessage {
-    let attributes = vec![ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(chain.to_owned())];
+fn delete(table: &str, chain: &str) -> NfTablesMessage {
+    let attributes = vec![ChainAttribute::Table(table.to_owned()), ChainAttribute::Name(chain.to_owned())];
     NfTablesMessage::DeleteChain(ChainMessage { attributes })
 }
 
-fn flush(chain: &str) -> NfTablesMessage {
-    let attributes = vec![RuleAttribute::Table(TABLE.to_owned()), RuleAttribute::Chain(chain.to_owned())];
+fn flush(table: &str, chain: &str) -> NfTablesMessage {
+    let attributes = vec![RuleAttribute::Table(table.to_owned()), RuleAttribute::Chain(chain.to_owned())];
     NfTablesMessage::DeleteRule(RuleMessage { attributes })
 }
 
-fn append(chain: &str, rule: Rule) -> NfTablesMessage {
+fn append(table: &str, chain: &str, rule: Rule) -> NfTablesMessage {
     let attributes = vec![
-        RuleAttribute::Table(TABLE.to_owned()),
+        RuleAttribute::Table(table.to_owned()),
         RuleAttribute::Chain(chain.to_owned()),
         RuleAttribute::Expressions(rule.into_iter().map(ListAttribute::Element).collect()),
     ];

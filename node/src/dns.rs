@@ -1,6 +1,7 @@
 //! The name service: a zone for each network with members on this host, and a listener for each container.
 
 mod fd_store;
+mod redirect;
 #[cfg(test)]
 mod tests;
 mod zone_builder;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::View;
-use gossip::id::NetworkId;
+use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::state::NetnsRef;
 use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::fd_store::FdStore;
+use self::redirect::Redirect;
 use self::zones::Zones;
 use crate::allocation::{ChangedNetworks, Ledger};
 use crate::config::Dns;
@@ -38,6 +40,19 @@ pub trait DnsSockets: Send + Sync + 'static {
     /// # Errors
     /// See [`Sockets::open`].
     fn open(&self, netns: &NetnsRef, listener: SocketAddrV4) -> io::Result<Option<Sockets>>;
+
+    /// Whether Docker's resolver listens in a container's namespace.
+    fn has_docker_resolver(&self, _netns: &NetnsRef) -> bool {
+        false
+    }
+
+    /// Redirects the queries for Docker's resolver to sockets at `port`. None if there are no real containers.
+    ///
+    /// # Errors
+    /// The sockets cannot be opened, or the kernel refuses the rules.
+    fn redirect(&self, _netns: &NetnsRef, _port: u16, _forward: bool) -> io::Result<Option<Redirect>> {
+        Ok(None)
+    }
 
     /// Closes the sockets of all namespaces but these, given by cookie. An open socket keeps its namespace alive.
     fn retain(&self, cookies: &BTreeSet<u64>);
@@ -62,6 +77,10 @@ pub struct DnsService {
     zones: Zones,
     /// By the cookie of the container's namespace.
     containers: BTreeMap<u64, ServedContainer>,
+    /// Of Docker's containers, by cookie. Includes those that are not served yet.
+    redirects: BTreeMap<u64, Redirect>,
+    /// Members that Docker is adding to a container, with the cookie of its namespace.
+    expected: BTreeMap<MemberId, u64>,
     /// Whether a view has arrived. Containers get SERVFAIL before.
     is_synced: bool,
     /// Until when queries wait for the region's records.
@@ -83,6 +102,17 @@ struct Visible {
     forward: bool,
 }
 
+impl Visible {
+    fn of(entry: &Entry) -> Visible {
+        Visible { networks: BTreeSet::from([entry.network]), forward: entry.claim.forwards() }
+    }
+
+    fn add(&mut self, entry: &Entry) {
+        self.networks.insert(entry.network);
+        self.forward &= entry.claim.forwards();
+    }
+}
+
 impl DnsService {
     /// Starts to follow the upstreams. Needs a tokio runtime.
     pub fn new(dns: &Dns, sockets: Arc<dyn DnsSockets>) -> DnsService {
@@ -101,6 +131,8 @@ impl DnsService {
             context: ListenerContext { forwarder, counters: Arc::default(), limits: Limits::default() },
             zones: Zones::new(dns),
             containers: BTreeMap::new(),
+            redirects: BTreeMap::new(),
+            expected: BTreeMap::new(),
             is_synced: false,
             waiting_until: Some(Instant::now() + SYNC_TIMEOUT),
         }
@@ -116,16 +148,47 @@ impl DnsService {
         self.context.counters.clone()
     }
 
+    /// Docker is about to move a member's interface into `netns`, and will not wait for us before it starts the container.
+    /// From now on the container's queries wait until it is served, so that Docker does not answer them with NXDOMAIN.
+    pub fn prepare(&mut self, entry: &Entry, netns: &NetnsRef) {
+        if self.expected.insert(entry.member.clone(), netns.cookie).is_none() {
+            self.redirect(entry, netns, entry.claim.forwards());
+        }
+    }
+
+    /// Redirects the queries for Docker's resolver, and answers them if the container is served.
+    fn redirect(&mut self, entry: &Entry, netns: &NetnsRef, forward: bool) {
+        if let Err(error) = self.try_redirect(netns, forward) {
+            let (container, listen) = (&entry.container, self.dns.listen);
+            tracing::warn!(%container, "cannot answer for Docker's resolver: {error}; start the container with `--dns {listen}`");
+            self.redirects.remove(&netns.cookie).into_iter().for_each(Redirect::remove);
+        }
+    }
+
+    fn try_redirect(&mut self, netns: &NetnsRef, forward: bool) -> io::Result<()> {
+        // Only an `unguarded` host listens on port 53 itself. It uses no nft rules.
+        if self.dns.port != 53 && !self.redirects.contains_key(&netns.cookie) {
+            let redirect = self.sockets.redirect(netns, self.dns.port, self.dns.forward && forward)?;
+            self.redirects.extend(redirect.map(|redirect| (netns.cookie, redirect)));
+        }
+        match (self.redirects.get_mut(&netns.cookie), self.containers.get(&netns.cookie)) {
+            (Some(redirect), Some(container)) => redirect.serve(container.scope.subscribe(), &self.context),
+            _ => Ok(()),
+        }
+    }
+
     /// Starts to serve a member's container, unless it is served already.
     ///
     /// # Errors
     /// The sockets cannot be opened in the container.
-    pub fn listen(&mut self, entry: &Entry) -> Result<(), Error> {
+    pub fn listen(&mut self, entry: &Entry, journal: &Journal) -> Result<(), Error> {
         if self.containers.contains_key(&entry.netns.cookie) {
             return Ok(());
         }
-        let networks = BTreeSet::from([entry.network]);
-        self.serve(entry, Visible { networks, forward: entry.claim.forwards() })
+        let mut visible = Visible::of(entry);
+        let is_expected = |e: &&Entry| self.expected.get(&e.member) == Some(&entry.netns.cookie);
+        journal.live().filter(is_expected).for_each(|other| visible.add(other));
+        self.serve(entry, visible)
     }
 
     fn serve(&mut self, entry: &Entry, visible: Visible) -> Result<(), Error> {
@@ -139,7 +202,11 @@ impl DnsService {
         let listener = sockets.map(serve).transpose().map_err(|error| {
             Error::new(ErrorKind::Failed, format!("cannot serve DNS in the container: {error}"))
         })?;
+        let forward = visible.forward;
         self.containers.insert(entry.netns.cookie, ServedContainer { visible, scope, _listener: listener });
+        if entry.endpoint.is_some() || self.sockets.has_docker_resolver(&entry.netns) {
+            self.redirect(entry, &entry.netns, forward);
+        }
         Ok(())
     }
 
@@ -165,21 +232,32 @@ impl DnsService {
 
     /// Serves the containers of active members, and no others.
     fn update_containers(&mut self, journal: &Journal, changed: &BTreeSet<NetworkId>, is_first_view: bool) {
+        self.expected
+            .retain(|member, _| journal.get(member).is_some_and(|e| e.state == MemberState::Joining));
+        // A container can resolve names before its runtime has said who it is.
+        let inside = journal.active().filter(|e| e.state == MemberState::Ready || e.is_unfinished());
+        let expected =
+            self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));
         let mut wanted: BTreeMap<u64, (Visible, &Entry)> = BTreeMap::new();
-        for entry in journal.active().filter(|e| e.state == MemberState::Ready) {
-            let none = || (Visible { networks: BTreeSet::new(), forward: true }, entry);
-            let (visible, _) = wanted.entry(entry.netns.cookie).or_insert_with(none);
-            visible.networks.insert(entry.network);
-            visible.forward &= entry.claim.forwards();
+        for (cookie, entry) in inside.map(|e| (e.netns.cookie, e)).chain(expected) {
+            wanted.entry(cookie).or_insert_with(|| (Visible::of(entry), entry)).0.add(entry);
         }
-        let before = self.containers.len();
+        let before = self.containers.len() + self.redirects.len();
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
-        if self.containers.len() < before {
-            self.sockets.retain(&self.containers.keys().copied().collect());
+        self.redirects
+            .extract_if(.., |cookie, _| !wanted.contains_key(cookie))
+            .for_each(|(_, ended)| ended.remove());
+        if self.containers.len() + self.redirects.len() < before {
+            self.sockets.retain(&wanted.keys().copied().collect());
         }
         for (cookie, (visible, entry)) in wanted {
+            if let Some(redirect) = self.redirects.get(&cookie) {
+                redirect.set_forwarding(self.dns.forward && visible.forward);
+            }
             if !self.containers.contains_key(&cookie) {
-                if let Err(error) = self.serve(entry, visible) {
+                if entry.state == MemberState::Ready
+                    && let Err(error) = self.serve(entry, visible)
+                {
                     tracing::warn!(container = %entry.container, "{error}");
                 }
                 continue;

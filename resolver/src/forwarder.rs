@@ -4,12 +4,15 @@
 
 use crate::message::question::Question;
 use crate::message::{HEADER_BYTES, Transport};
+use crate::netns;
+use socket2::{Domain, Socket, Type};
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -19,22 +22,67 @@ use tokio::time::timeout;
 const NEXT_UPSTREAM_AFTER: Duration = Duration::from_millis(1500);
 /// Time limit for a query. Stub resolvers give up after 5 s.
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// Time limit for a query to a name server in the container. Docker's asks its next upstream only after 4 s.
+const CONTAINER_TIMEOUT: Duration = Duration::from_secs(9);
 /// Attempts for each upstream, in case a datagram is lost.
 const ATTEMPTS: usize = 2;
 /// Limit on forwarded queries in flight for the whole host. Each one uses up to three sockets.
 const IN_FLIGHT_MAX: usize = 4096;
 
-/// Forwards queries to upstream name servers, from the agent's own network namespace. Clones share one limit.
+/// Forwards queries to upstream name servers. Clones share one limit.
 #[derive(Clone, Debug)]
 pub struct Forwarder {
     upstreams: watch::Receiver<Vec<SocketAddr>>,
     in_flight: Arc<Semaphore>,
+    origin: QueryOrigin,
+}
+
+/// Where queries are sent from.
+#[derive(Clone, Debug, Default)]
+enum QueryOrigin {
+    /// The agent's own network namespace.
+    #[default]
+    Host,
+    /// An address in a container's namespace.
+    Container(Arc<OwnedFd>, Ipv4Addr),
+}
+
+impl QueryOrigin {
+    async fn socket(&self, upstream: SocketAddr, kind: Type) -> io::Result<Socket> {
+        let open = move || Socket::new(Domain::for_address(upstream), kind.nonblocking(), None);
+        let QueryOrigin::Container(netns, source) = self else { return open() };
+        let socket = netns::enter(netns, open).await?;
+        socket.bind(&SocketAddr::from((*source, 0)).into())?;
+        Ok(socket)
+    }
+
+    fn timeout(&self) -> Duration {
+        match self {
+            QueryOrigin::Host => TIMEOUT,
+            QueryOrigin::Container(..) => CONTAINER_TIMEOUT,
+        }
+    }
 }
 
 impl Forwarder {
     /// Creates a forwarder that asks the current `upstreams`, in their order.
     pub fn new(upstreams: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
-        Forwarder { upstreams, in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
+        Forwarder { upstreams, in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), origin: QueryOrigin::Host }
+    }
+
+    /// A forwarder that asks `server` from the address `source` in a container, and shares this one's limit.
+    pub(crate) fn in_container(
+        &self,
+        netns: Arc<OwnedFd>,
+        source: Ipv4Addr,
+        server: SocketAddr,
+    ) -> Forwarder {
+        let origin = QueryOrigin::Container(netns, source);
+        Forwarder {
+            upstreams: watch::channel(vec![server]).1,
+            in_flight: Arc::clone(&self.in_flight),
+            origin,
+        }
     }
 
     /// Creates a forwarder without upstreams. Forwarded queries get SERVFAIL.
@@ -57,8 +105,8 @@ impl Forwarder {
     /// Forwards `query` and returns the reply, which has another id. `None` if no upstream replies in time.
     pub(crate) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let upstreams = self.upstreams.borrow().clone();
-        let mut queries = UpstreamQueries::default();
-        let reply = timeout(TIMEOUT, queries.run(&upstreams, query, transport)).await;
+        let mut queries = UpstreamQueries { origin: self.origin.clone(), ..UpstreamQueries::default() };
+        let reply = timeout(self.origin.timeout(), queries.run(&upstreams, query, transport)).await;
         reply.ok().flatten().or(queries.failure)
     }
 }
@@ -66,6 +114,7 @@ impl Forwarder {
 /// The same query, sent to several upstreams.
 #[derive(Default)]
 struct UpstreamQueries {
+    origin: QueryOrigin,
     pending: JoinSet<(SocketAddr, io::Result<Vec<u8>>)>,
     /// The last error reply, used if there is no better one.
     failure: Option<Vec<u8>>,
@@ -79,9 +128,10 @@ impl UpstreamQueries {
                 break;
             }
             for upstream in upstreams {
-                let (upstream, query) = (*upstream, query.to_vec());
-                self.pending
-                    .spawn(async move { (upstream, query_upstream(upstream, &query, transport).await) });
+                let (origin, upstream, query) = (self.origin.clone(), *upstream, query.to_vec());
+                self.pending.spawn(async move {
+                    (upstream, query_upstream(&origin, upstream, &query, transport).await)
+                });
                 match timeout(NEXT_UPSTREAM_AFTER, self.next_reply()).await {
                     Ok(Some(reply)) => return Some(reply),
                     Ok(None) => {}
@@ -90,7 +140,7 @@ impl UpstreamQueries {
             }
         }
         // A slow upstream may succeed where another one failed, but an unresolvable name should not take 4 s.
-        let rest = if self.failure.is_some() { NEXT_UPSTREAM_AFTER } else { TIMEOUT };
+        let rest = if self.failure.is_some() { NEXT_UPSTREAM_AFTER } else { self.origin.timeout() };
         timeout(rest, self.last_reply()).await.ok().flatten()
     }
 
@@ -115,23 +165,24 @@ impl UpstreamQueries {
     }
 }
 
-async fn query_upstream(upstream: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+async fn query_upstream(
+    origin: &QueryOrigin,
+    upstream: SocketAddr,
+    query: &[u8],
+    transport: Transport,
+) -> io::Result<Vec<u8>> {
     let mut sent = query.to_vec();
     // Together with the socket's random port, this id protects from forged replies (RFC 5452 §4).
     let id: [u8; 2] = rand::random();
     sent.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id);
     match transport {
-        Transport::Udp => query_by_udp(upstream, &sent).await,
-        Transport::Tcp => query_by_tcp(upstream, &sent).await,
+        Transport::Udp => query_by_udp(origin, upstream, &sent).await,
+        Transport::Tcp => query_by_tcp(origin, upstream, &sent).await,
     }
 }
 
-async fn query_by_udp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any: SocketAddr = match upstream {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any).await?;
+async fn query_by_udp(origin: &QueryOrigin, upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::from_std(origin.socket(upstream, Type::DGRAM).await?.into())?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
     let mut reply = Vec::with_capacity(usize::from(u16::MAX));
@@ -145,8 +196,9 @@ async fn query_by_udp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>>
     }
 }
 
-async fn query_by_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(upstream).await?;
+async fn query_by_tcp(origin: &QueryOrigin, upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let socket = TcpSocket::from_std_stream(origin.socket(upstream, Type::STREAM).await?.into());
+    let mut stream = socket.connect(upstream).await?;
     let length = u16::try_from(query.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let mut reply = vec![0; usize::from(stream.read_u16().await?)];

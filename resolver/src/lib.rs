@@ -7,12 +7,14 @@
 //!
 //! The *socket* identifies the container, never the source address: a container cannot ask for another's networks.
 //!
-//! This crate does not read gossip, use netlink, cache upstream replies or log queried names.
+//! This crate does not read gossip, change the kernel, cache upstream replies or log queried names.
 
 mod answer;
 mod counters;
+mod docker;
 mod forwarder;
 mod message;
+mod netns;
 mod scope;
 mod server;
 #[cfg(test)]
@@ -22,6 +24,7 @@ mod zone;
 
 pub use answer::{DropReason, Outcome, answer};
 pub use counters::{Counters, Histogram, MetricLabel};
+pub use docker::DockerResolver;
 pub use forwarder::Forwarder;
 pub use message::Transport;
 pub use scope::{Scope, ScopeZones};

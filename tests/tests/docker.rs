@@ -34,7 +34,7 @@ impl Machine {
     #[track_caller]
     fn run(&self, container: &str, network: &str, app: &str, more: &[&str]) {
         let app = format!("warren.app={app}");
-        let args = ["run", "-d", "--name", container, "--network", network, "--dns", "127.240.0.53"];
+        let args = ["run", "-d", "--name", container, "--network", network];
         let command = [IMAGE, "sleep", "1000000"];
         self.docker.run(&[&args[..], &["--label", &app], more, &command].concat()).ok();
     }

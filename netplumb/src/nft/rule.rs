@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use ipnet::{Ipv4Net, Ipv6Net};
 use netlink_packet_netfilter::nftables::{
     Bitwise, ChainAttribute, ChecksumType, Cmp, DataAttribute, ExpressionAttribute, Expressions, Hook,
-    Immediate, InetHookNumber, Meta, MetaKey, Operator, Payload, Register, Verdict, VerdictAttribute,
+    Immediate, InetHookNumber, Lookup, Meta, MetaKey, Operator, Payload, Register, Verdict, VerdictAttribute,
 };
 
 use crate::state::GuardRules;
@@ -90,6 +90,37 @@ pub(super) fn dns(listener: SocketAddrV4) -> Vec<Rule> {
         rewrite(UDP, SOURCE4, address, SOURCE_PORT, port, DNS_PORT),
         rewrite(TCP, SOURCE4, address, SOURCE_PORT, port, DNS_PORT),
     ]
+}
+
+/// Like [`dns`], while the listener's address is in `set`, and except for queries from `source`.
+pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) -> Vec<Rule> {
+    let lookup = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(Register::Reg1)];
+    let condition = [
+        expression("lookup", Expressions::Lookup(lookup)),
+        load(NETWORK_HEADER, SOURCE4, 4),
+        compare(Operator::NotEqual, source.octets().to_vec()),
+    ];
+    let mut rules = dns(listener);
+    for query in rules.iter_mut().filter(|rule| loaded_from(rule) == Some(DESTINATION4)) {
+        // Replaces the comparison of the destination address.
+        query.splice(3..4, condition.clone());
+    }
+    rules
+}
+
+/// Like [`dns`], and drops packets for other ports of the listener's address.
+pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
+    let mut rules = dns(listener);
+    rules.push(vec![
+        meta(MetaKey::Nfproto),
+        compare(Operator::Equal, vec![NFPROTO_IPV4]),
+        load(NETWORK_HEADER, DESTINATION4, 4),
+        compare(Operator::Equal, listener.ip().octets().to_vec()),
+        load(TRANSPORT_HEADER, DESTINATION_PORT, 2),
+        compare(Operator::NotEqual, listener.port().to_be_bytes().to_vec()),
+        drop_packet(),
+    ]);
+    rules
 }
 
 /// The [`GuardRules`] of both chains. None unless the chains are complete and unchanged.

@@ -94,7 +94,10 @@ impl NftSocket {
         for request in requests {
             let flags = match request {
                 NfTablesMessage::NewRule(_) => NLM_F_CREATE | NLM_F_APPEND,
-                NfTablesMessage::NewTable(_) | NfTablesMessage::NewChain(_) => NLM_F_CREATE,
+                NfTablesMessage::NewTable(_)
+                | NfTablesMessage::NewChain(_)
+                | NfTablesMessage::NewSet(_)
+                | NfTablesMessage::NewSetElement(_) => NLM_F_CREATE,
                 _ => 0,
             };
             bytes.extend(self.message(NLM_F_REQUEST | NLM_F_ACK | flags, 0, request.into()));

@@ -10,6 +10,7 @@ use gossip::trust::certificate::CertificateDer;
 use gossip::trust::key::VerifyingKey;
 use ipnet::Ipv4Net;
 use netplumb::kernel::{Container, Kernel};
+use netplumb::state::NetnsRef;
 use netplumb::state::PrivateKey;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -49,6 +50,8 @@ pub(super) enum Command {
     BindEndpoint(Box<EndpointBinding>, Box<Attempt>, oneshot::Sender<Round<(Entry, Vec<HostId>)>>),
     /// Identify a member that was bound without its app and name.
     IdentifyMember(Box<(MemberId, MemberSpec)>, Box<Attempt>, oneshot::Sender<Round<Entry>>),
+    /// The namespace that the runtime will move a member's interface into exists.
+    SandboxFound(MemberId, NetnsRef, oneshot::Sender<()>),
     /// The runtime has moved the interface into the container. The flag says whether the container has IPv6.
     InterfaceMoved(Box<Entry>, bool, oneshot::Sender<()>),
 
@@ -167,6 +170,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 let _ = reply.send(self.replace_key(&member, current, key).await);
             }
             Command::DetachUnknown(member, reply) => drop(reply.send(self.detach_unknown(&member))),
+            Command::SandboxFound(member, netns, reply) => {
+                self.sandbox_found(&member, &netns);
+                let _ = reply.send(());
+            }
             Command::InterfaceMoved(entry, ipv6, reply) => {
                 self.interface_moved(*entry, ipv6);
                 let _ = reply.send(());

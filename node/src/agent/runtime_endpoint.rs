@@ -10,6 +10,7 @@ use gossip::id::{HostId, IdOrName, MemberId, NetworkId};
 use gossip::record::{MemberState, PublicKey};
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel, NetnsSource};
+use netplumb::state::NetnsRef;
 use tokio::time::Instant;
 
 use super::add_member::with_name;
@@ -73,6 +74,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         };
         let (entry, hosts) = bound?;
         let propagation = self.build_and_confirm(&entry, hosts, CONFIRMATION_TIMEOUT, deadline).await?;
+        // A running container has its namespace already, and so has a new one since Docker 28.
+        self.check_sandbox(&entry).await;
         Ok((entry, propagation))
     }
 
@@ -121,6 +124,10 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let Ok(container) = self.kernel.inspect_container(&NetnsSource::Path(sandbox.clone())).await else {
             return false;
         };
+        let found = |reply| Command::SandboxFound(entry.member.clone(), container.netns.clone(), reply);
+        if self.send(found).await.is_err() {
+            return true;
+        }
         let Some(ifname) = moved_interface(&container, entry) else { return false };
         let joined = Entry {
             address6: None,
@@ -295,6 +302,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             ports: spec.ports,
             ..entry.clone()
         })
+    }
+
+    /// The container's namespace exists, so its first process may start at any moment.
+    pub(super) fn sandbox_found(&mut self, member: &MemberId, netns: &NetnsRef) {
+        if let Some(entry) = self.journal.get(member).filter(|e| e.state == MemberState::Joining) {
+            self.dns.prepare(entry, netns);
+        }
     }
 
     /// The runtime has moved the interface into the container, as `joined` says.

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use netplumb::engine::EngineClient;
 use netplumb::state::NetnsRef;
-use resolver::Sockets;
+use resolver::{DockerResolver, Sockets};
 
 use super::DnsSockets;
+use super::redirect::{self, Redirect};
 
 /// Opens sockets in containers' namespaces, and stores copies in the engine process.
 pub struct FdStore(Arc<EngineClient>);
@@ -32,7 +33,13 @@ impl FdStore {
         Ok((addresses == [SocketAddr::V4(listener); 2]).then_some(sockets))
     }
 
-    fn store(&self, name: &str, sockets: &Sockets) -> anyhow::Result<()> {
+    fn store(&self, name: &str, sockets: &Sockets) {
+        if let Err(error) = self.try_store(name, sockets) {
+            tracing::warn!(%error, "failed to store DNS sockets: the container's queries will fail while the agent restarts");
+        }
+    }
+
+    fn try_store(&self, name: &str, sockets: &Sockets) -> anyhow::Result<()> {
         let copies = vec![sockets.udp.try_clone()?.into(), sockets.tcp.try_clone()?.into()];
         Ok(self.0.store_fds(name, copies)?)
     }
@@ -46,16 +53,30 @@ impl DnsSockets for FdStore {
         }
         // Closes sockets on another address.
         self.0.remove_fds(&name);
-        let namespace = netns.open().map_err(io::Error::other)?;
-        let sockets = Sockets::open(namespace.as_fd(), listener)?;
-        if let Err(error) = self.store(&name, &sockets) {
-            tracing::warn!(%error, "failed to store DNS sockets: the container's queries will fail while the agent restarts");
-        }
+        let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), listener)?;
+        self.store(&name, &sockets);
         Ok(Some(sockets))
     }
 
+    fn has_docker_resolver(&self, netns: &NetnsRef) -> bool {
+        redirect::has_docker_resolver(netns)
+    }
+
+    fn redirect(&self, netns: &NetnsRef, port: u16, forward: bool) -> io::Result<Option<Redirect>> {
+        let (name, address) = (docker_name(netns.cookie), SocketAddrV4::new(DockerResolver::ADDRESS, port));
+        if let Some(sockets) = self.restore(&name, address)? {
+            return Ok(Some(Redirect::start(netns, sockets, address, forward)));
+        }
+        let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), address)?;
+        // At once, and before the call to the engine: the container's first process is about to start.
+        redirect::install(netns, address, forward).map_err(io::Error::other)?;
+        self.store(&name, &sockets);
+        Ok(Some(Redirect::start(netns, sockets, address, forward)))
+    }
+
     fn retain(&self, cookies: &BTreeSet<u64>) {
-        let keep: BTreeSet<String> = cookies.iter().map(|cookie| name(*cookie)).collect();
+        let keep: BTreeSet<String> =
+            cookies.iter().flat_map(|cookie| [name(*cookie), docker_name(*cookie)]).collect();
         for name in self.0.stored_names().into_iter().filter(|name| !keep.contains(name)) {
             self.0.remove_fds(&name);
         }
@@ -65,4 +86,8 @@ impl DnsSockets for FdStore {
 /// The kernel does not reuse a namespace's cookie before the next boot, which ends the engine.
 fn name(cookie: u64) -> String {
     format!("dns-{cookie}")
+}
+
+fn docker_name(cookie: u64) -> String {
+    format!("dns-docker-{cookie}")
 }

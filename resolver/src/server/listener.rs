@@ -1,8 +1,10 @@
 //! Serves the sockets of one container.
 
+use super::limits::Limits;
 use super::query_handler::{ListenerContext, QueryHandler};
 use super::socket::{Sockets, TrackedSocket};
 use super::{tcp, udp};
+use crate::docker::DockerResolver;
 use crate::scope::Scope;
 use std::convert::Infallible;
 use std::io;
@@ -29,13 +31,33 @@ impl Listener {
         scope: watch::Receiver<Arc<Scope>>,
         context: ListenerContext,
     ) -> io::Result<Listener> {
+        Listener::start(sockets, context.limits.clone(), QueryHandler::new(scope, context))
+    }
+
+    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. That answers for all other names,
+    /// and for short names that it knows in the container's other networks.
+    ///
+    /// # Errors
+    /// A socket cannot be registered with the runtime.
+    pub fn serve_for_docker(
+        sockets: Sockets,
+        scope: watch::Receiver<Arc<Scope>>,
+        context: ListenerContext,
+        docker: DockerResolver,
+    ) -> io::Result<Listener> {
+        Listener::start(
+            sockets,
+            context.limits.clone(),
+            QueryHandler::new(scope, context).relaying_to(docker),
+        )
+    }
+
+    fn start(sockets: Sockets, limits: Limits, handler: QueryHandler) -> io::Result<Listener> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;
         let (sender, open) = mpsc::channel(1);
         let tcp_listener = TrackedSocket::new(TcpListener::from_std(sockets.tcp)?, sender);
         let udp_socket = tcp_listener.track(UdpSocket::from_std(sockets.udp)?);
-        let limits = context.limits.clone();
-        let handler = QueryHandler::new(scope, context);
         let tasks = [
             tokio::spawn(udp::serve(Arc::new(udp_socket), handler.clone())),
             tokio::spawn(tcp::accept(tcp_listener, handler, limits)),

@@ -4,6 +4,7 @@ use super::limits::{Limits, RateLimiter};
 use super::panics::contain_panic;
 use crate::answer::{DropReason, Outcome, answer, servfail};
 use crate::counters::{Counters, ForwardOutcome, NetworkCounters};
+use crate::docker::DockerResolver;
 use crate::forwarder::Forwarder;
 use crate::message::Transport;
 use crate::scope::Scope;
@@ -41,6 +42,8 @@ pub(super) struct QueryHandler {
     default_counters: Arc<NetworkCounters>,
     counters: Arc<Counters>,
     forwarder: Forwarder,
+    /// Set if the queries were sent to Docker's resolver.
+    docker: Option<Arc<DockerResolver>>,
     in_flight: Arc<Semaphore>,
     /// By query, without its id. A client that repeats a query gets the same reply; some (Go) would ignore a reply to
     /// their first query.
@@ -67,6 +70,7 @@ impl QueryHandler {
             default_counters: counters.network(""),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             pending: BTreeMap::new(),
+            docker: None,
             scopes,
             scope,
             counters,
@@ -75,6 +79,11 @@ impl QueryHandler {
         };
         handler.select_counters();
         handler
+    }
+
+    /// Forwards to Docker's resolver instead of the host's upstreams.
+    pub(super) fn relaying_to(self, docker: DockerResolver) -> QueryHandler {
+        QueryHandler { forwarder: docker.forwarder.clone(), docker: Some(Arc::new(docker)), ..self }
     }
 
     pub(super) fn counters(&self) -> &Arc<Counters> {
@@ -117,10 +126,22 @@ impl QueryHandler {
             Outcome::Reply { rcode, zone } => {
                 let counters =
                     zone.and_then(|zone| self.zone_counters.get(zone)).unwrap_or(&self.default_counters);
+                if let Some(docker) = &self.docker
+                    && zone.is_some()
+                    && self.scope.forwards()
+                    && docker.may_have_name(query)
+                {
+                    let short_name = ShortNameReply {
+                        docker: Arc::clone(docker),
+                        reply: out.clone(),
+                        counters: Arc::clone(counters),
+                    };
+                    return self.forward(query, transport, Some(short_name), out);
+                }
                 counters.count(transport, rcode);
                 Action::Send
             }
-            Outcome::Forward => self.forward(query, transport, out),
+            Outcome::Forward => self.forward(query, transport, None, out),
             Outcome::Drop(reason) => {
                 self.counters.count_dropped(reason);
                 Action::Ignore
@@ -128,7 +149,13 @@ impl QueryHandler {
         }
     }
 
-    fn forward(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
+    fn forward(
+        &mut self,
+        query: &[u8],
+        transport: Transport,
+        short_name: Option<ShortNameReply>,
+        out: &mut Vec<u8>,
+    ) -> Action {
         let permits = Arc::clone(&self.in_flight).try_acquire_owned().ok().zip(self.forwarder.permit());
         let Some(permits) = permits else {
             servfail(query, transport, out);
@@ -138,6 +165,7 @@ impl QueryHandler {
         };
         Action::Forward(ForwardedQuery {
             query: query.to_vec(),
+            short_name,
             reply: self.pending_reply(query),
             transport,
             started: Instant::now(),
@@ -161,9 +189,17 @@ impl QueryHandler {
     }
 }
 
+/// Our reply for a short name. It is sent unless Docker has the name in another network of the container.
+struct ShortNameReply {
+    docker: Arc<DockerResolver>,
+    reply: Vec<u8>,
+    counters: Arc<NetworkCounters>,
+}
+
 /// A query that waits for an upstream.
 pub(super) struct ForwardedQuery {
     query: Vec<u8>,
+    short_name: Option<ShortNameReply>,
     reply: Arc<PendingReply>,
     transport: Transport,
     started: Instant,
@@ -183,6 +219,13 @@ pub(super) struct ForwardedReply {
 impl ForwardedQuery {
     /// Waits for the upstream's reply. Returns SERVFAIL if there is none.
     pub(super) async fn run(self) -> ForwardedReply {
+        if let Some(ShortNameReply { docker, reply, counters }) = self.short_name
+            && !docker.has_name(&self.query).await
+        {
+            counters.count(self.transport, rcode(&reply));
+            self.counters.count_durations(self.started.elapsed(), 1);
+            return ForwardedReply { reply, counters: self.counters, _permits: self.permits };
+        }
         let forward = || self.forwarder.forward(&self.query, self.transport);
         let (outcome, reply) = match self.reply.get_or_init(forward).await.clone() {
             Some(mut reply) => {

@@ -129,7 +129,8 @@ impl io::Write for Log {
 async fn break_name_server() {
     let dns = Dns { forward: false, ..Dns::default() };
     let mut service = DnsService::new(&dns, Arc::new(NotAccepting));
-    service.listen(&entry(1, MemberState::Ready)).unwrap();
+    let journal = crate::model::Journal::restore(Vec::new(), Default::default(), tokio::time::Instant::now());
+    service.listen(&entry(1, MemberState::Ready), &journal).unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
 }
 

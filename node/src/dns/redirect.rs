@@ -1,0 +1,97 @@
+//! Takes over the queries that a container sends to Docker's resolver, for as long as an agent answers them.
+
+use std::io;
+use std::net::SocketAddrV4;
+use std::sync::Arc;
+use std::time::Duration;
+
+use netplumb::nft::redirect::{self, Bypass};
+use netplumb::state::NetnsRef;
+use resolver::{DockerResolver, Listener, ListenerContext, Scope, Sockets};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// Without an agent, Docker answers alone after at most this time. Until then queries wait, so that a restart does not
+/// turn private names into NXDOMAIN.
+const LEASE: Duration = Duration::from_secs(20);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The redirect in one container, with its sockets. Dropping it leaves the rules for the next agent.
+pub struct Redirect {
+    netns: NetnsRef,
+    /// Queries wait here until they are served.
+    sockets: Option<Sockets>,
+    listener: Option<Listener>,
+    /// Whether the container may resolve other names. None removes the rules.
+    forward: watch::Sender<Option<bool>>,
+}
+
+impl Redirect {
+    /// Keeps queries redirected to `sockets`, which listen at `address`.
+    pub(super) fn start(
+        netns: &NetnsRef,
+        sockets: Sockets,
+        address: SocketAddrV4,
+        forward: bool,
+    ) -> Redirect {
+        let (forward, changes) = watch::channel(Some(forward));
+        tokio::spawn(renew(netns.clone(), address, changes));
+        Redirect { netns: netns.clone(), sockets: Some(sockets), listener: None, forward }
+    }
+
+    /// Starts to answer, unless it does already.
+    pub(super) fn serve(
+        &mut self,
+        scope: watch::Receiver<Arc<Scope>>,
+        context: &ListenerContext,
+    ) -> io::Result<()> {
+        if let Some(sockets) = self.sockets.take() {
+            let docker =
+                DockerResolver::new(self.netns.open().map_err(io::Error::other)?, &context.forwarder);
+            self.listener = Some(Listener::serve_for_docker(sockets, scope, context.clone(), docker)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_forwarding(&self, forward: bool) {
+        self.forward.send_if_modified(|current| current.replace(forward) != Some(forward));
+    }
+
+    /// Leaves the container's queries to Docker.
+    pub(super) fn remove(self) {
+        self.forward.send_replace(None);
+    }
+}
+
+/// Whether Docker's resolver listens in a namespace.
+pub(super) fn has_docker_resolver(netns: &NetnsRef) -> bool {
+    let local_address = format!(": {:08X}:", u32::from_ne_bytes(DockerResolver::ADDRESS.octets()));
+    let sockets = netns.enter(|| std::fs::read_to_string("/proc/thread-self/net/udp"));
+    matches!(sockets, Ok(Ok(sockets)) if sockets.contains(&local_address))
+}
+
+/// Installs the rules. With forwarding off they never expire: Docker would forward.
+pub(super) fn install(netns: &NetnsRef, address: SocketAddrV4, forward: bool) -> Result<(), netplumb::Error> {
+    let open = Bypass::Open { source: DockerResolver::RELAY_SOURCE, lease: LEASE };
+    Ok(netns.enter(|| redirect::install(address, if forward { open } else { Bypass::Closed }))??)
+}
+
+/// Installs the rules again and again, which also repairs them. Ends with the [`Redirect`].
+async fn renew(netns: NetnsRef, address: SocketAddrV4, mut changes: watch::Receiver<Option<bool>>) {
+    loop {
+        let (forward, target) = (*changes.borrow_and_update(), netns.clone());
+        let applied = spawn_blocking(move || match forward {
+            Some(forward) => install(&target, address, forward),
+            None => Ok(target.enter(redirect::remove)??),
+        });
+        if let Ok(Err(error)) = applied.await
+            && !matches!(error, netplumb::Error::NetnsGone(_) | netplumb::Error::NetnsRecycled(_))
+        {
+            tracing::warn!(netns = %netns.path.display(), "{error}");
+        }
+        if let Ok(Err(_)) = timeout(RENEWAL_INTERVAL, changes.changed()).await {
+            return;
+        }
+    }
+}
