@@ -184,6 +184,11 @@ pub(crate) fn has_ipv6() -> bool {
     sysctl("ipv6/conf/all/disable_ipv6").exists()
 }
 
+/// Whether IPv6 is available in the calling thread's namespace, and its owner has not disabled it.
+pub(crate) fn allows_ipv6() -> bool {
+    read_sysctl("ipv6/conf/all/disable_ipv6").is_ok_and(|disabled| disabled == "0")
+}
+
 fn sysctl(name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(name)
 }

@@ -101,8 +101,12 @@ fn everybody_reaches_everybody(hosts: &[Host]) {
         for to in &members {
             reaches(from, to);
             let aaaa = from.container.lookup(&to.attached.names[0], RecordType::AAAA).unwrap();
-            let expected: Vec<IpAddr> = to.attached.address6.into_iter().map(IpAddr::from).collect();
-            assert_eq!(aaaa.addresses, expected, "AAAA of {}", to.attached.names[0]);
+            assert_eq!(
+                (aaaa.code, aaaa.addresses),
+                (ResponseCode::NoError, vec![]),
+                "AAAA of {}",
+                to.attached.names[0]
+            );
             let reverse = from.container.lookup(&reverse(to.attached.address), RecordType::PTR).unwrap();
             assert_eq!(reverse.names, [to.attached.names[0].clone()], "PTR of {}", to.attached.address);
         }
@@ -178,13 +182,14 @@ fn the_smallest_underlay_mtu_applies_to_the_whole_region() {
 }
 
 #[test]
-fn a_host_without_ipv6_publishes_no_aaaa_records() {
+fn an_ipv6_network_has_aaaa_records_for_containers_that_allow_ipv6() {
     let lab = Lab::new("ipv4");
     let hosts = lab.region(&["a", "b"]);
     let (off, on) = (hosts[0].container_without_ipv6("off"), hosts[1].container("on"));
     let _echoes = [off.echo(PORT), on.echo(PORT)];
     let (off_member, on_member) = (off.join(PN, AP, "web"), on.join(PN, AP, "web"));
-    // The agent may enable IPv6 on its own interface. DNS must list the address only if it exists.
+    hosts[0].warren(&["network", "create", PN, "--ipv6"]).ok();
+    assert_eq!(off_member.address6, None, "the container has disabled IPv6");
     assert!(on_member.address6.is_some(), "IPv6 is on there");
     for member in [&off_member, &on_member] {
         let expected: Vec<IpAddr> = member.address6.into_iter().map(IpAddr::from).collect();

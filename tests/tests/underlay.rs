@@ -18,8 +18,9 @@ const HEADERS: usize = 28;
 /// IPv6 and UDP headers.
 const HEADERS6: usize = 48;
 
-/// A member on each host.
+/// A member on each host, with AAAA records.
 fn join(hosts: &[Host]) -> Vec<(Container, Attached)> {
+    hosts[0].warren(&["network", "create", PN, "--ipv6"]).ok();
     hosts.iter().map(Host::web).collect()
 }
 

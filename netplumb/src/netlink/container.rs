@@ -275,7 +275,7 @@ pub(crate) fn inspect(netns: NetnsRef, inode: u64, is_host: bool, nf_tables: boo
         is_host,
         routes: routes.into_iter().collect(),
         addresses,
-        ipv6: netns::has_ipv6(),
+        ipv6: netns::allows_ipv6(),
         nf_tables,
         has_leftovers: !owned.is_empty() || nft::exists(),
         links: links.into_keys().collect(),
@@ -288,6 +288,10 @@ const NO_LINK_LOCAL: &str = "1";
 /// Enables IPv6 on the interface, without a link-local address. When the MTU grows large enough for IPv6, the
 /// kernel resets these settings.
 fn enable_ipv6(ifname: &str, up: bool) -> io::Result<()> {
+    // Runtimes may apply `--sysctl` after the attach.
+    if !netns::allows_ipv6() {
+        return Err(io::Error::from_raw_os_error(libc::EACCES));
+    }
     let [disable, generate] =
         ["disable_ipv6", "addr_gen_mode"].map(|key| format!("ipv6/conf/{ifname}/{key}"));
     if up && netns::read_sysctl(&generate)? != NO_LINK_LOCAL {

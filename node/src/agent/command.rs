@@ -62,8 +62,14 @@ pub(super) enum Command {
     /// Recover these members, using another host's copy of this host's records.
     RecoverMembers(Vec<PublishedMember>),
 
-    /// Create a network.
-    CreateNetwork(IdOrName<NetworkId>, Option<Ipv4Net>, Box<Attempt>, oneshot::Sender<Round<NetworkRecord>>),
+    /// Create a network. The flag says whether its names have AAAA records.
+    CreateNetwork(
+        IdOrName<NetworkId>,
+        Option<Ipv4Net>,
+        bool,
+        Box<Attempt>,
+        oneshot::Sender<Round<NetworkRecord>>,
+    ),
     /// Remove a network that was created here.
     RemoveNetwork(IdOrName<NetworkId>, oneshot::Sender<Result<(), Error>>),
     /// Turn forwarding of other DNS names on or off for a network.
@@ -206,8 +212,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Command::ResolveConflict(member, attempt, reply) => {
                 self.change(reply, |agent| agent.reallocate(&member, attempt)).await;
             }
-            Command::CreateNetwork(network, subnet, attempt, reply) => {
-                self.change(reply, |agent| agent.create_network(network, subnet, attempt)).await;
+            Command::CreateNetwork(network, subnet, ipv6, attempt, reply) => {
+                self.change(reply, |agent| agent.create_network(network, subnet, ipv6, attempt)).await;
             }
             Command::RemoveNetwork(network, reply) => {
                 self.change(reply, |agent| agent.remove_network(&network)).await;

@@ -85,9 +85,10 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self,
         network: IdOrName<NetworkId>,
         subnet: Option<Ipv4Net>,
+        ipv6: bool,
     ) -> Result<(), Error> {
         let deadline = Some(Instant::now() + ATTACH_TIMEOUT);
-        let command = |attempt, reply| Command::CreateNetwork(network.clone(), subnet, attempt, reply);
+        let command = |attempt, reply| Command::CreateNetwork(network.clone(), subnet, ipv6, attempt, reply);
         self.allocate(deadline, command).await?;
         let saved = self.wait_for_disk(ItemId::Network(network.id(&self.region))).await;
         if saved.is_err() {

@@ -24,11 +24,12 @@ use crate::text::count;
 const CREATED_MAX: usize = 512;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// One round of creating a network. A network that exists with the same subnet is returned as it is.
+    /// One round of creating a network. A network that exists with the same subnet is kept, and can gain AAAA records.
     pub(super) fn create_network(
         &mut self,
         written: IdOrName<NetworkId>,
         subnet: Option<Ipv4Net>,
+        ipv6: bool,
         attempt: Box<Attempt>,
     ) -> Round<NetworkRecord> {
         let network = written.id(&self.here.region);
@@ -49,7 +50,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             address: AddressRequirement::None,
             ordinal: None,
         };
-        let record = with_name(self.allocate(&requirements, attempt)?.network, &written);
+        let mut record = with_name(self.allocate(&requirements, attempt)?.network, &written);
+        record.ipv6 |= ipv6;
         if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
             let message = format!("{written} already has the subnet {}, not {subnet}", record.subnet);
             return Err(Error::conflict(message)

@@ -133,6 +133,11 @@ impl Networks {
         Some(NetworkRecord { vni, ..record.clone() })
     }
 
+    /// Whether the names of a network have AAAA records.
+    pub fn publishes_ipv6(&self, network: NetworkId) -> bool {
+        self.winners.get(&network).is_some_and(|winner| winner.record.ipv6)
+    }
+
     /// The network by its name, if that is known.
     pub fn written(&self, network: NetworkId) -> IdOrName<NetworkId> {
         let name = self.winners.get(&network).and_then(|winner| winner.record.name.clone());

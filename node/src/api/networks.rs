@@ -42,6 +42,8 @@ pub struct NetworkRow {
     pub hosts: usize,
     /// Whether its containers can resolve public names.
     pub forward: bool,
+    /// Whether its names have AAAA records.
+    pub ipv6: bool,
 }
 
 /// The details of a network.
@@ -73,6 +75,9 @@ pub struct NetworkRequest {
     /// Whether the network's containers can resolve public names. Default: unchanged, or true for a new network.
     #[serde(default)]
     pub forward: Option<bool>,
+    /// Give the network's names AAAA records too. A network that has them keeps them.
+    #[serde(default)]
+    pub ipv6: bool,
 }
 
 /// The settings of a network to update.
@@ -111,6 +116,7 @@ fn rows<K, S: Clone>(api: &ApiState<K, S>) -> Vec<NetworkRow> {
             local_members: state.view.hosts.get(&api.config.host).map_or(0, members),
             hosts: state.view.hosts.values().filter(|host| members(host) > 0).count(),
             forward: record.forwards(),
+            ipv6: record.ipv6,
         }
     });
     rows.collect()
@@ -130,7 +136,7 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
 ) -> Result<Json<NetworkDetail>, Error> {
     let subnet =
         request.subnet.as_deref().map(allocation::parse_subnet).transpose().map_err(Error::invalid)?;
-    api.agent.clone().create_network(network.clone(), subnet).await?;
+    api.agent.clone().create_network(network.clone(), subnet, request.ipv6).await?;
     if let Some(forward) = request.forward {
         api.agent.clone().set_forwarding(network.clone(), forward).await?;
     }

@@ -38,6 +38,9 @@ enum NetworkCommand {
         /// Whether its containers can resolve public names [default: unchanged, or on for a new network]
         #[arg(long)]
         forward: Option<Switch>,
+        /// Publish IPv6 addresses in DNS too; the network's apps must then listen on IPv6
+        #[arg(long)]
+        ipv6: bool,
     },
     /// Show the details of a network
     Inspect {
@@ -69,9 +72,9 @@ pub enum Switch {
 pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode, Error> {
     match &args.command {
         None | Some(NetworkCommand::Ls) => table(&client.get::<Vec<NetworkRow>>("/v1/networks")?, out),
-        Some(NetworkCommand::Create { network, subnet, forward }) => {
+        Some(NetworkCommand::Create { network, subnet, forward, ipv6 }) => {
             let subnet = subnet.map(|subnet| subnet.to_string());
-            let request = NetworkRequest { subnet, forward: forward.map(|on| on == Switch::On) };
+            let request = NetworkRequest { subnet, forward: forward.map(|on| on == Switch::On), ipv6: *ipv6 };
             show(&client.put(&path(network), &request)?, out);
         }
         Some(NetworkCommand::Inspect { network }) => show(&client.get(&path(network))?, out),
@@ -130,6 +133,7 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
         format!("ula        {ula}"),
         format!("created    {created}"),
         format!("forward    {}", switch(row.forward)),
+        format!("ipv6       {}", switch(row.ipv6)),
         format!("members    {}", if by_host.is_empty() { "none".to_owned() } else { by_host.join(", ") }),
         format!("addresses  {}", addresses(claims)),
     ]

@@ -59,9 +59,10 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
     for (i, (name, standing, entries)) in hosts.iter().enumerate() {
         let vtep = SocketAddr::from(([192, 0, 2, i as u8 + 1], 4789));
         let mtu = if *name == "c" { 1400 } else { 1500 };
+        let ipv6 = entries.iter().any(|e| e.claim.ipv6);
         let records = HostRecords {
             host: HostRecord::new(name.parse().unwrap(), vtep, mtu),
-            networks: BTreeMap::from([(pn(), network_record())]),
+            networks: BTreeMap::from([(pn(), NetworkRecord { ipv6, ..network_record() })]),
             members: entries.iter().map(|e| ((e.network, e.member.clone()), e.record())).collect(),
             seal: None,
         };

@@ -205,7 +205,9 @@ fn s31_a_member_has_no_ipv6_address_but_its_own() {
     let own = [entry(1, MemberState::Ready)];
     let with_ipv6 = |last, of| {
         let address6 = Some(address6(pn(), Ipv4Addr::new(10, 240, 0, of)));
-        Entry { address6, ..entry(last, MemberState::Ready) }
+        let mut member = Entry { address6, ..entry(last, MemberState::Ready) };
+        member.claim.ipv6 = true;
+        member
     };
     let view =
         view(&[("a", Liveness::Alive, &own), ("b", Liveness::Alive, &[with_ipv6(3, 3), with_ipv6(9, 3)])]);

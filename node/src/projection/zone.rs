@@ -40,7 +40,7 @@ pub fn zone_member(
         process_type: record.process_type.to_string(),
         ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
         address: record.address,
-        address6: address6_of(network, record),
+        address6: address6_of(network, record).filter(|_| ledger.networks.publishes_ipv6(network)),
         ports: ports.collect(),
         txt: txt_record(&key, record),
         suspect: matches!(liveness, Liveness::Suspect | Liveness::Dead),
