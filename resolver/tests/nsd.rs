@@ -142,7 +142,7 @@ impl Nsd {
         let mut config = format!(
             "server:\n server-count: 1\n ip-address: 127.0.0.1@{port}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{at}\"\n \
              database: \"\"\n pidfile: \"{at}/pid\"\n xfrdfile: \"{at}/xfrd\"\n zonelistfile: \"{at}/list\"\n \
-             rrl-ratelimit: 0\n minimal-responses: yes\n ipv4-edns-size: 1232\n\
+             rrl-ratelimit: 0\n minimal-responses: yes\n ipv4-edns-size: 4096\n\
              remote-control:\n control-enable: no\n"
         );
         for (name, file) in zones {
@@ -232,7 +232,7 @@ impl Ask {
             name = mutated(&name, rng);
         }
         let fits = name.len() < 254 && name.split('.').all(|label| label.len() < 64);
-        let sizes = [0, 511, 512, 513, 700, 1231, 1232, 1233, 4096, 65_535];
+        let sizes = [0, 511, 512, 513, 700, 1231, 1232, 1233, 4096];
         let size = *sizes.choose(rng).unwrap_or(&1232);
         Ask {
             name: if fits { name } else { SUFFIX.into() },

@@ -52,8 +52,8 @@ fn limit(query: &[u8], transport: Transport) -> usize {
     match (transport, edns) {
         (Transport::Tcp, _) => 65_535,
         (Transport::Udp, Some(None)) => 512,
-        (Transport::Udp, Some(Some(edns))) => usize::from(edns.payload_bytes.clamp(512, 1232)),
-        (Transport::Udp, None) => 1232,
+        (Transport::Udp, Some(Some(edns))) => usize::from(edns.payload_bytes.clamp(512, 65_507)),
+        (Transport::Udp, None) => 65_507,
     }
 }
 

@@ -16,8 +16,10 @@ const SOA_TIMERS_S: [u32; 4] = [3600, 600, 86_400, NEGATIVE_TTL_S];
 /// First label of the SOA record's mailbox. The scope's suffix follows.
 const MAILBOX_LABEL: &[u8] = b"\x0ahostmaster";
 
-/// Largest UDP payload: fits every path without fragmentation (RFC 9715).
-const UDP_BYTES_MAX: u16 = 1232;
+/// Largest UDP payload in IPv4. Replies only cross loopback, which does not fragment them.
+const UDP_BYTES_MAX: u16 = 65_507;
+/// The size of queries that replies invite. A query may be forwarded, so it has to fit every path (RFC 9715).
+const ADVERTISED_BYTES: u16 = 1232;
 /// UDP payload without EDNS (RFC 1035 §4.2.1). Smaller EDNS sizes count as this one (RFC 6891 §6.2.3).
 const UDP_BYTES_MIN: u16 = 512;
 
@@ -131,7 +133,7 @@ impl<'o> Reply<'o> {
             let ttl = u32::from(rcode >> 4) << 24 | u32::from(edns.dnssec_ok) << 15;
             self.out.push(0);
             self.out.extend_from_slice(&rtype::OPT.to_be_bytes());
-            self.out.extend_from_slice(&UDP_BYTES_MAX.to_be_bytes());
+            self.out.extend_from_slice(&ADVERTISED_BYTES.to_be_bytes());
             self.out.extend_from_slice(&ttl.to_be_bytes());
             self.out.extend_from_slice(&[0, 0]);
         }

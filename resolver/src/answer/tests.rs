@@ -282,7 +282,8 @@ fn large_replies_are_truncated_between_records() {
         ("worker", 24, Some(100), 23, true),
         ("worker", 68, Some(1232), 68, false),
         ("worker", 69, Some(1232), 68, true),
-        ("worker", 69, Some(u16::MAX), 68, true),
+        ("worker", 1022, Some(8192), 503, true),
+        ("worker", 1022, Some(u16::MAX), 1022, false),
         ("worker", 69, None, 23, true),
         ("worker", 1022, Some(1232), 68, true),
         ("web", 24, None, 24, false),
@@ -295,7 +296,7 @@ fn large_replies_are_truncated_between_records() {
         let ask = TestQuery { edns: size.map(|size| (size, 0, false)), ..TestQuery::new(&name, rtype::A) };
         assert_eq!(ask.bytes().len(), 12 + 107 + process.len() + 4 + size.map_or(0, |_| 11));
         let (bytes, message) = ask.reply(&scope, &mut rng());
-        let limit = usize::from(size.unwrap_or(512).clamp(512, 1232));
+        let limit = usize::from(size.unwrap_or(512).max(512));
         assert!(bytes.len() <= limit, "{} of {limit} bytes", bytes.len());
         let kept = (message.answers.len(), message.metadata.truncation, message.edns.is_some());
         assert_eq!(kept, (expected, truncated, size.is_some()), "{count} {process}, size {size:?}");

@@ -101,12 +101,12 @@ const PROBES: &[(&str, &str, &str)] = &[
     ),
     (
         "truncated at 1232",
-        "+nocookie +noad +norec +bufsize=4096 +ignore A worker.APP.ZONE",
+        "+nocookie +noad +norec +bufsize=1232 +ignore A worker.APP.ZONE",
         "NOERROR qr aa tc ra, 68+0, EDNS 0",
     ),
     (
         "truncated, then TCP",
-        "+nocookie +noad +norec +bufsize=4096 A worker.APP.ZONE",
+        "+nocookie +noad +norec +bufsize=1232 A worker.APP.ZONE",
         "NOERROR qr aa ra, 250+0, EDNS 0",
     ),
     ("no such name", "+nocookie +noad +norec A gone.APP.ZONE", "NXDOMAIN qr aa ra, 0+1, EDNS 0"),

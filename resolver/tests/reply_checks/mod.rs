@@ -50,7 +50,7 @@ fn check_reply(query: &[u8], reply: &[u8], rcode: u16, transport: Transport) {
     assert!(decoder.is_empty(), "bytes left over: {reply:x?}");
     assert_eq!(u16::from(message.metadata.response_code), rcode);
     assert_eq!((&reply[..2], reply[2] & 0xf8), (&query[..2], 0x80 | query[2] & 0x78), "id, QR and opcode");
-    let most = if matches!(transport, Transport::Udp) { 1232 } else { 65_535 };
+    let most = if matches!(transport, Transport::Udp) { 65_507 } else { 65_535 };
     assert!(
         reply.len() <= most && (message.edns.is_some() || transport != Transport::Udp || reply.len() <= 512)
     );
