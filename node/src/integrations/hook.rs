@@ -2,6 +2,7 @@
 //! specification, "POSIX-platform Hooks"). If the attach fails, the container does not start.
 
 mod image;
+mod resolv_conf;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -68,7 +69,11 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         netns: Netns::Pid { id: state.pid, inode: None },
         wait_ms: None,
     };
-    let _: AttachResponse = client.put(&member_path(&network, &state.id), &request)?;
+    let attached: AttachResponse = client.put(&member_path(&network, &state.id), &request)?;
+    resolv_conf::set_name_server(&state.bundle, &state.id, attached.dns.nameserver).map_err(|e| {
+        Error::failed(format!("cannot set the container's name server: {e}"))
+            .hint(format!("start it with --dns {}", attached.dns.nameserver))
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
