@@ -30,6 +30,8 @@ pub const KEY_BYTES_MAX: usize = 64;
 pub const VALUE_BYTES_MAX: usize = 1024;
 /// Most removed hosts in one host's record: no more would fit.
 pub const REMOVED_HOSTS_MAX: usize = 16;
+/// Most removed networks in one host's record. Each removed host takes the room of one.
+pub const REMOVED_NETWORKS_MAX: usize = 14;
 /// Most members one host may publish.
 pub const MEMBERS_MAX: usize = 512;
 /// Higher counters are malformed: they would exhaust the region's Lamport clock.
@@ -107,6 +109,9 @@ pub struct HostRecord {
     /// Dead hosts that were removed through this one: node ids with the newest generation to remove.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_hosts: BTreeMap<String, u64>,
+    /// The networks that were last removed through this host. Agents remove them from Docker and Podman.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_networks: Vec<NetworkId>,
     /// Fields of newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -238,6 +243,7 @@ impl HostRecord {
             draining: false,
             issues: false,
             removed_hosts: BTreeMap::new(),
+            removed_networks: Vec::new(),
             unknown: BTreeMap::new(),
         }
     }

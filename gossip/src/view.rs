@@ -178,6 +178,14 @@ pub struct HostChange<'v> {
 }
 
 impl View {
+    /// Whether a host publishes this network for another reason than addresses that cool down.
+    pub fn is_in_use(&self, network: NetworkId) -> bool {
+        self.hosts.values().filter(|host| host.records.networks.contains_key(&network)).any(|host| {
+            let mut members = host.records.members.iter().filter(|((of, _), _)| *of == network).peekable();
+            members.peek().is_none() || members.any(|(_, member)| member.state != MemberState::Released)
+        })
+    }
+
     /// The hosts that changed since an older view, in order. Parts that both views share are skipped.
     pub fn host_changes_since<'v>(&'v self, old: &'v View) -> impl Iterator<Item = HostChange<'v>> {
         old.hosts.diff(&self.hosts).map(|item| match item {

@@ -268,7 +268,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.release_unused_endpoints();
         self.rotate_old_keys();
         self.release_names();
-        if self.expire_removed_hosts() | self.resources.disputes.tick(Instant::now()) {
+        if self.expire_removed_hosts()
+            | self.expire_removed_networks()
+            | self.resources.disputes.tick(Instant::now())
+        {
             self.update().await;
         }
         self.expire_cool_downs().await;

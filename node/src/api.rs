@@ -57,7 +57,7 @@ pub use traffic::{MemberTraffic, TrafficCounters};
 use crate::agent::Handle;
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::state::AgentState;
+use crate::state::{AgentState, RuntimeNetworks};
 use crate::store::Store;
 use connections::{Limit, limit_puts};
 use problem::{method_not_allowed, path_not_found};
@@ -85,6 +85,8 @@ pub struct ApiState<K, S> {
     pub metrics: Arc<Metrics>,
     /// This host's certificate, and who else belongs to the region.
     pub identity: Arc<Identity>,
+    /// The networks in Docker and Podman.
+    pub runtime_networks: RuntimeNetworks,
     /// The WireGuard implementation: `kernel` or `userspace`.
     pub wireguard: &'static str,
 }
@@ -97,6 +99,7 @@ impl<K, S: Clone> Clone for ApiState<K, S> {
             state: self.state.clone(),
             metrics: self.metrics.clone(),
             identity: self.identity.clone(),
+            runtime_networks: self.runtime_networks.clone(),
             wireguard: self.wireguard,
         }
     }

@@ -119,9 +119,6 @@ enum RootCommand {
     /// List and resolve private names
     #[command(subcommand)]
     Dns(dns::DnsCommand),
-    /// Connect Docker to private networks
-    #[command(subcommand)]
-    Docker(docker::DockerCommand),
     /// Attach or detach a container as an OCI hook (`createRuntime` and `poststop`)
     Hook(hook::HookArgs),
     /// Run as a CNI plugin; the default if CNI_COMMAND is set and there are no arguments
@@ -199,7 +196,6 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Events(args) => show::events(&client, &args, &out),
         RootCommand::Env(args) => members::env(&client, args, &out),
         RootCommand::Dns(command) => dns::run(&client, command, &out),
-        RootCommand::Docker(command) => docker::run(&client, command, &out),
         RootCommand::Hook(args) => hook::run(&client, &args),
         RootCommand::Cni => Ok(cni::run(|line| out.line(line))),
         RootCommand::Completions { shell } => {

@@ -5,5 +5,6 @@ pub mod cni;
 pub mod docker;
 pub mod hook;
 pub mod netavark;
+pub mod networks;
 pub mod podman;
 pub mod watch;

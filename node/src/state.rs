@@ -2,6 +2,7 @@
 
 mod event;
 mod host_facts;
+mod runtime_networks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 pub(crate) use event::rfc3339;
 pub use event::{Event, EventKind};
 pub use host_facts::HostFacts;
+pub use runtime_networks::RuntimeNetworks;
 
 use crate::allocation::Ledger;
 use crate::error::Error;

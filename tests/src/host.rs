@@ -189,6 +189,7 @@ impl Host {
              [gossip]\n{listen}seeds = [{seeds}]\ninterval_ms = {interval}\n\
              [tls]\nca = \"{region}/ca.pem\"\ncert = \"{region}/{name}.pem\"\nkey = \"{region}/{name}.key\"\n\
              [http]\nlisten = \"{HTTP}\"\n[docker]\nplugin = \"{dir}/run/docker.sock\"\n\
+             socket = \"{dir}/docker/docker.sock\"\n\
              [watch]\nsockets = []\n[cdi]\nfile = \"{dir}/cdi/warren.json\"\n",
             interval = patience(INTERVAL).as_millis(),
             name = self.name,

@@ -385,31 +385,3 @@ fn a_running_docker_container_is_attached_by_name() {
     docker.run(&["rm", "-f", "one", "beside", "naked", "asleep"]).ok();
     lab.assert_clean();
 }
-
-#[test]
-fn docker_networks_appear_for_private_networks() {
-    let lab = Lab::new("docker-sync");
-    let machines = machines(&lab, &["a"]);
-    let [a] = &machines[..] else { unreachable!() };
-    let socket = format!("unix://{}", a.docker.socket().display());
-    let of = ["--docker-host", &socket, "--driver", a.docker.driver()];
-    let what = ["--network", PN, "--app", AP, "--type", "worker"];
-    let args = || a.host.warren(&[&["docker", "args"], &what[..], &of].concat()).ok().stdout.clone();
-    let args = [args(), args()];
-    assert_eq!(args[0], args[1], "a network that exists is left alone");
-    let sync = a.host.warren(&[&["docker", "sync", PN, PN2, "-o", "name"], &of[..]].concat());
-    assert_eq!(sync.ok().stdout.trim(), PN2);
-    a.docker.run(&["network", "rm", PN2]).ok();
-
-    let args = &args[0];
-    let words: Vec<&str> = args.split_whitespace().collect();
-    let run = ["run", "-d", "--name", "it"];
-    a.docker.run(&[&run[..], &words, &[IMAGE, "sleep", "1000"]].concat()).ok();
-    let address = a.address("it");
-    a.resolves("it", &name(&format!("1.worker.{AP}"), PN), &[address]);
-    let env =
-        a.docker.run(&["exec", "it", "sh", "-c", "echo $WARREN_NETWORK_ID $WARREN_APP_ID $WARREN_DOMAIN"]);
-    assert_eq!(env.stdout.trim(), format!("{PN} {AP} {AP}.{PN}.private-network.internal"));
-    a.docker.run(&["rm", "-f", "it"]).ok();
-    lab.assert_clean();
-}

@@ -74,6 +74,9 @@ fn as_many_hosts_as_may_be_forgotten_fit_into_a_record() {
         removed_hosts: forgotten,
         ..HostRecord::new(name, vtep, u32::MAX)
     };
+    let removed_networks = vec![NetworkId::random(); REMOVED_NETWORKS_MAX];
+    let with_networks = HostRecord { removed_hosts: BTreeMap::new(), removed_networks, ..record.clone() };
+    assert!(Record::Host(with_networks).encode().len() <= VALUE_BYTES_MAX);
     assert!(Record::Host(record).encode().len() <= VALUE_BYTES_MAX);
 }
 

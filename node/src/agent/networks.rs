@@ -86,10 +86,21 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
         // The network disappears by itself when its last addresses have cooled down.
         if self.view.hosts.values().any(|h| h.records.networks.contains_key(&network)) {
+            self.journal_mut().remove_network(network);
             return Ok(());
         }
         Err(Error::not_found(format!("network {written} not found"))
             .hint("`warren networks` lists all networks"))
+    }
+
+    /// Stops publishing removals of networks that are in use again. Returns whether there were any.
+    pub(super) fn expire_removed_networks(&mut self) -> bool {
+        let in_use: Vec<NetworkId> =
+            self.journal.removed_networks().filter(|network| self.view.is_in_use(*network)).collect();
+        for network in &in_use {
+            self.journal_mut().drop_removed_network(*network);
+        }
+        !in_use.is_empty()
     }
 
     /// The other hosts that publish a network without having members of it.

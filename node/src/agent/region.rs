@@ -141,6 +141,7 @@ pub(super) fn host_record(here: &LocalHost, issues: bool, journal: &Journal, cou
         counter,
         draining: journal.draining(),
         issues,
+        removed_networks: journal.removed_networks().collect(),
         removed_hosts: journal.removed_hosts().clone(),
         ..HostRecord::new(here.host.clone(), vtep, here.underlay_mtu)
     }

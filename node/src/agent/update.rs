@@ -240,5 +240,6 @@ fn is_published(published: &Host, own: &HostRecords) -> bool {
     let of_host = |host: &HostRecord| (host.draining, host.mtu, host.issues);
     published.networks == own.networks
         && published.members == own.members
+        && published.host.removed_networks == own.host.removed_networks
         && of_host(&published.host) == of_host(&own.host)
 }

@@ -115,6 +115,8 @@ pub struct RemoteHost {
 pub(super) async fn doctor<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
 ) -> Json<HostDiagnosis> {
+    // `warren up` ends with this request, and `docker run` may follow at once.
+    api.runtime_networks.update().await;
     let here = &api.config.host;
     let drift = ask(&api, here.clone(), DiagnosticRequest::Drift, PROBE_TIMEOUT).await;
     let drift = drift.unwrap_or_else(|why| vec![why]);

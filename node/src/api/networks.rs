@@ -140,6 +140,7 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
     if let Some(forward) = request.forward {
         api.agent.clone().set_forwarding(network.clone(), forward).await?;
     }
+    api.runtime_networks.update().await;
     Ok(Json(detail(&api, &network)?))
 }
 
@@ -157,6 +158,7 @@ pub(super) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<NoContent, Error> {
     api.agent.clone().remove_network(network).await?;
+    api.runtime_networks.update().await;
     Ok(NoContent)
 }
 

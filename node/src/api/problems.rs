@@ -50,6 +50,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     problems.extend(unsaved.or_else(|| full_disk(&api.config.state_dir)));
     problems.extend(other_address_family(state, &api.config));
     problems.extend(overlapping_networks(state));
+    problems.extend(api.runtime_networks.problems.borrow().iter().cloned());
     if api.metrics.engine().is_some_and(|engine| engine.process.is_none()) {
         problems.push("the engine does not respond; see the agent's log".to_owned());
     }

@@ -48,6 +48,7 @@ pub(super) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
     ended.unwrap_or_else(|e| Err(Error::failed(format!("reset panicked: {e}"))))?;
     if request.leave {
         api.agent.leave().await?;
+        api.runtime_networks.update().await;
     }
     Ok(Json(reset))
 }

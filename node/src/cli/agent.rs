@@ -23,7 +23,7 @@ use crate::config::Config;
 use crate::dns::FdStore;
 use crate::error::Error;
 use crate::integrations::docker::Plugin;
-use crate::integrations::{cdi, watch};
+use crate::integrations::{cdi, networks, watch};
 use crate::store::{DirStore, Store};
 
 #[derive(Debug, clap::Args)]
@@ -140,7 +140,9 @@ async fn serve(
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
     let agent = agent::start((*config).clone(), seams).await?;
     agent.metrics.set_engine(engine);
+    let (runtime_networks, follow_networks) = networks::follow(config.clone(), agent.state.clone());
     let api = ApiState {
+        runtime_networks,
         config: config.clone(),
         agent: agent.handle.clone(),
         state: agent.state.clone(),
@@ -149,6 +151,7 @@ async fn serve(
         wireguard,
     };
     let mut integrations = start_integrations(&api, &mut inherited);
+    integrations.1.spawn(follow_networks);
     integrations.1.spawn(agent::answer_joining_hosts(wire, agent.handle.clone()));
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();

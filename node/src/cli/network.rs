@@ -24,8 +24,8 @@ enum NetworkCommand {
     Ls,
     /// Create a network with its own subnet
     #[command(
-        long_about = "Create a network with its own subnet. This is optional: attaching the first container creates the \
-                      network too. The network exists until `warren network rm` on this host. Succeeds if the network \
+        long_about = "Create a network with its own subnet. A network with a name appears in Docker and Podman on \
+                      every host. The network exists until `warren network rm` on this host. Succeeds if the network \
                       exists with the same subnet.\n\nA network with a name gets a free /22 of private addresses, so that \
                       containers can join several of them. A network that is made by id gets 10.240.0.0/22."
     )]

@@ -22,7 +22,7 @@ use super::doctor::{port_owners, ports::PortOwner};
 use super::log::LogArgs;
 use super::output::{self, Output};
 use super::{address, agent, certificate, invite, pause};
-use crate::api::{HostDiagnosis, Invitation, InvitationRequest, Status};
+use crate::api::{HostDiagnosis, Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use crate::certificates;
 use crate::client::Client;
 use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls};
@@ -41,7 +41,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Make this machine a host of a region: create the region and its certificates, write \
+    long_about = "Make this machine a host of a region: create the region, its certificates and the network \
+                  `private`, write \
                   /etc/warren/agent.toml, install the systemd services and start them. Without systemd, the agent runs \
                   in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
                   `warren down` undoes it."
@@ -88,13 +89,15 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     if !is_agent_running(&config) {
         check_ports(&config)?;
     }
+    let is_new_region = token.is_none() && !config.tls.ca.exists();
     let is_certified = match &token {
         Some(token) => join::join(token, &mut config, &mut settings, &mut progress)?,
         None => ensure_certificate(&config, &settings)?,
     };
     let running = Membership::read(&config)?;
     let has_changed = settings.save()? || is_certified || running.has_old_program();
-    let report = Report { config: config.clone(), has_joined: is_certified && token.is_some(), out };
+    let report =
+        Report { config: config.clone(), has_joined: is_certified && token.is_some(), is_new_region, out };
     if systemd::is_running() {
         let is_installed = systemd::install(&InstalledFiles::new(&config.state_dir), &mut progress)?;
         systemd::start(has_changed || is_installed, &mut progress)?;
@@ -230,6 +233,7 @@ fn has_operators_certificate(settings: &ConfigDocument) -> bool {
 struct Report {
     config: Config,
     has_joined: bool,
+    is_new_region: bool,
     out: Output,
 }
 
@@ -238,6 +242,9 @@ impl Report {
     fn print(&self, progress: &mut Progress) -> Result<(), Error> {
         let client = Client::new(self.config.socket());
         let status = wait_until_ready(&client, progress)?;
+        if self.is_new_region {
+            client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
+        }
         let hosts = status.hosts.values().sum();
         let address = self.config.gossip.advertise;
         let (nearest, invitation) =

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::{MemberId, NetworkId};
-use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
+use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record};
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
@@ -21,6 +21,8 @@ pub struct Journal {
     former_keys: BTreeMap<MemberId, PublicKey>,
     /// Networks that were created on this host. They exist without a member.
     created: BTreeMap<NetworkId, NetworkRecord>,
+    /// Networks that were removed through this host, the latest first. They are not stored.
+    removed_networks: Vec<NetworkId>,
     draining: bool,
     /// The hosts that were removed from the region through this host: the newest removed generation by node id.
     removed_hosts: BTreeMap<String, u64>,
@@ -215,6 +217,7 @@ impl Journal {
     /// Adds a network that was created on this host, or replaces its record.
     pub fn create_network(&mut self, network: NetworkId, record: NetworkRecord) {
         self.changed.insert(network);
+        self.drop_removed_network(network);
         self.created.insert(network, record);
     }
 
@@ -222,7 +225,23 @@ impl Journal {
     /// members.
     pub fn remove_network(&mut self, network: NetworkId) -> bool {
         self.changed.insert(network);
+        self.drop_removed_network(network);
+        self.removed_networks.insert(0, network);
+        self.removed_networks.truncate(REMOVED_NETWORKS_MAX);
         self.created.remove(&network).is_some()
+    }
+
+    /// The networks that were last removed through this host, as many as fit into its record.
+    pub fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {
+        self.removed_networks
+            .iter()
+            .copied()
+            .take(REMOVED_NETWORKS_MAX.saturating_sub(self.removed_hosts.len()))
+    }
+
+    /// Stops publishing that a network was removed.
+    pub fn drop_removed_network(&mut self, network: NetworkId) {
+        self.removed_networks.retain(|removed| *removed != network);
     }
 
     /// Whether this host is draining.

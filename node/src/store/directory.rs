@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 use serde::de::DeserializeOwned;
@@ -126,11 +127,17 @@ pub fn known_hosts(dir: &Path) -> io::Result<Vec<KnownHost>> {
     }
 }
 
-/// Forgets the region that the agent with this state directory was in. Networks stay.
+/// Forgets the region that the agent with this state directory was in. Only networks without a name stay: in another
+/// region, a name stands for another id.
 ///
 /// # Errors
 /// A file cannot be removed.
 pub fn forget_region(dir: &Path) -> io::Result<()> {
+    for file in files_in(&dir.join("networks"))? {
+        if read_json::<NetworkRecord>(&file, &mut Vec::new())?.is_some_and(|record| record.name.is_some()) {
+            remove(&file)?;
+        }
+    }
     [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS].iter().try_for_each(|file| remove(&dir.join(file)))
 }
 

@@ -31,7 +31,8 @@ fn requested_network(asked: &wire::CreateNetwork) -> Result<IdOrName<NetworkId>,
     let pools = asked.ipv4.iter().flatten();
     if !pools.clone().any(|pool| pool.address_space == ipam::ADDRESS_SPACE) {
         return Err(Error::invalid("the network does not use the IPAM driver of the private network")
-            .hint("add --ipam-driver warren --ipam-opt network=NAME"));
+            .hint("run `warren network create NAME` instead, and in a Compose file write `{ name: NAME, external: true }`; \
+                 or add --ipam-driver warren --ipam-opt network=NAME"));
     }
     let generic = asked.options.as_ref().and_then(|options| options.get(wire::GENERIC));
     let named = generic.and_then(|options| options.get(engine::NETWORK)).and_then(Value::as_str);

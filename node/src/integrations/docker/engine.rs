@@ -38,6 +38,8 @@ pub struct Network {
     pub driver: String,
     #[serde(default)]
     options: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    labels: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM", default)]
     ipam: Option<Ipam>,
     /// Its endpoints by container; in lists it is empty.
@@ -48,6 +50,8 @@ pub struct Network {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Ipam {
+    #[serde(default)]
+    config: serde_json::Value,
     #[serde(default)]
     options: Option<BTreeMap<String, String>>,
 }
@@ -156,6 +160,16 @@ pub struct HostConfig {
 }
 
 impl Network {
+    /// The value of a label.
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    /// Its subnet, if the engine knows it.
+    pub fn subnet(&self) -> Option<ipnet::Ipv4Net> {
+        self.ipam.as_ref()?.config[0]["Subnet"].as_str()?.parse().ok()
+    }
+
     /// What was given with `--opt`.
     pub fn option(&self, key: &str) -> Option<&str> {
         self.options.as_ref()?.get(key).map(String::as_str)
@@ -188,29 +202,30 @@ impl Engine {
         self.get(&format!("/networks/{}", segment(id)), &format!("network {id}")).await
     }
 
-    /// The networks of one driver.
+    /// All networks, without their endpoints.
     ///
     /// # Errors
     /// The engine does not respond.
-    pub async fn networks(&self, driver: &str) -> Result<Vec<Network>, Error> {
-        let filters = json!({ "driver": [driver] }).to_string();
-        let path = format!("/networks?filters={}", segment(&filters));
-        let networks: Vec<Network> = self.get(&path, "its networks").await?;
-        // Some engines ignore the filter.
-        Ok(networks.into_iter().filter(|network| network.driver == driver).collect())
+    pub async fn networks(&self) -> Result<Vec<Network>, Error> {
+        self.get("/networks", "its networks").await
     }
 
-    /// Creates a Docker network for the private network `id`. `driver` is also its IPAM driver.
+    /// Creates a network.
     ///
     /// # Errors
     /// The network exists, the driver rejects it, or the engine does not respond.
-    pub async fn create_network(&self, name: &str, driver: &str, id: &str) -> Result<(), Error> {
-        let options = json!({ NETWORK: id });
-        let body = json!({
-            "Name": name, "Driver": driver, "CheckDuplicate": true, "Options": options,
-            "IPAM": { "Driver": driver, "Options": options },
-        });
-        self.send(Method::POST, "/networks/create", &body, name).await.map(|_| ())
+    pub async fn create_network(&self, network: &serde_json::Value) -> Result<(), Error> {
+        self.send(Method::POST, "/networks/create", network, "the network").await.map(|_| ())
+    }
+
+    /// Removes a network.
+    ///
+    /// # Errors
+    /// Containers use it, or the engine does not respond.
+    pub async fn remove_network(&self, name: &str) -> Result<(), Error> {
+        self.send(Method::DELETE, &format!("/networks/{}", segment(name)), &(), "the network")
+            .await
+            .map(|_| ())
     }
 
     /// A container as it is listed. Listing works while Docker holds the container's lock.
@@ -331,7 +346,7 @@ impl Engine {
         what: &str,
     ) -> Result<Bytes, Error> {
         let body =
-            if method == Method::GET { Vec::new() } else { serde_json::to_vec(body).unwrap_or_default() };
+            if method != Method::POST { Vec::new() } else { serde_json::to_vec(body).unwrap_or_default() };
         let asked = http::request(&self.socket, method, path, body.into());
         let Ok(answer) = tokio::time::timeout(TIMEOUT, asked).await else {
             let detail = format!("Docker did not respond within {} s ({what})", TIMEOUT.as_secs());

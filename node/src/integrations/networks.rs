@@ -1,0 +1,173 @@
+//! Creates a network in Docker and Podman for each named network of the region.
+//!
+//! A stopped container cannot start again once its network was removed. So a missing record removes nothing: only
+//! `warren network rm` and `warren down` do. Networks that the user has made are never changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::id::{Name, NetworkId};
+use ipnet::Ipv4Net;
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use super::docker::engine::{Engine, NETWORK, Network};
+use crate::config::Config;
+use crate::error::Error;
+use crate::state::{AgentState, RuntimeNetworks};
+
+/// The label of networks that an agent has created. Its value is the private network's id.
+const OWN_LABEL: &str = "warren.id";
+/// How often the runtimes are checked without a change in the region: they may have started, or pruned a network.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between two looks at the region's records.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
+/// How many callers can wait for an update.
+const REQUESTS_MAX: usize = 64;
+
+/// What the runtimes should have.
+#[derive(Default, PartialEq)]
+struct WantedNetworks {
+    /// With the subnet, if all hosts agree on it.
+    named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
+    removed: BTreeSet<NetworkId>,
+    is_leaving: bool,
+}
+
+/// Docker or Podman.
+struct ContainerRuntime {
+    engine: Engine,
+    /// The name of this agent's network driver.
+    driver: String,
+    is_docker: bool,
+}
+
+/// Returns the task that updates the runtimes until the agent stops, and a handle to it.
+pub fn follow(
+    config: Arc<Config>,
+    mut state: watch::Receiver<AgentState>,
+) -> (RuntimeNetworks, impl Future<Output = ()>) {
+    let (requests, mut requested) = mpsc::channel::<oneshot::Sender<()>>(REQUESTS_MAX);
+    let (report, problems) = watch::channel(Vec::new());
+    let task = async move {
+        let runtimes = ContainerRuntime::all(&config);
+        let (mut applied, mut next_check) = (WantedNetworks::default(), Instant::now());
+        loop {
+            let changed = async {
+                tokio::time::sleep(CHANGE_INTERVAL).await;
+                state.changed().await
+            };
+            let reply = tokio::select! {
+                Some(reply) = requested.recv() => Some(reply),
+                changed = changed => if changed.is_ok() { None } else { return },
+                () = tokio::time::sleep_until(next_check) => None,
+            };
+            let now = state.borrow_and_update().clone();
+            let wanted = WantedNetworks::of(&now, &config);
+            if reply.is_some() || wanted != applied || Instant::now() >= next_check {
+                let updates = runtimes.iter().map(|runtime| runtime.update(&wanted));
+                report.send_replace(futures::future::join_all(updates).await.concat());
+                (applied, next_check) = (wanted, Instant::now() + CHECK_INTERVAL);
+            }
+            if let Some(reply) = reply {
+                let _ = reply.send(());
+            }
+        }
+    };
+    (RuntimeNetworks { requests, problems }, task)
+}
+
+impl WantedNetworks {
+    fn of(AgentState { view, journal, generation, .. }: &AgentState, config: &Config) -> WantedNetworks {
+        let is_leaving = journal.removed_hosts().get(&config.host.node_id()) == Some(generation);
+        if is_leaving || !view.complete {
+            return WantedNetworks { is_leaving, ..WantedNetworks::default() };
+        }
+        let hosts = || view.remaining_hosts().map(|(_, host)| &host.records);
+        let mut removed: BTreeSet<NetworkId> =
+            hosts().flat_map(|of| &of.host.removed_networks).copied().collect();
+        removed.retain(|id| !view.is_in_use(*id) && !journal.created_networks().contains_key(id));
+        let mut named = BTreeMap::new();
+        for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
+            let Some(name) = record.name.clone() else { continue };
+            let (_, subnet) = named.entry(name).or_insert((*id, Some(record.subnet)));
+            *subnet = subnet.filter(|subnet| *subnet == record.subnet);
+        }
+        WantedNetworks { named, removed, is_leaving }
+    }
+
+    /// Whether an agent has created this network for one that was removed, or replaced by one with another subnet.
+    fn is_obsolete(&self, network: &Network) -> bool {
+        let Some(id) = network.label(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
+        let wanted = network.name.parse::<Name>().ok().and_then(|name| self.named.get(&name)?.1);
+        let is_replaced = wanted.zip(network.subnet()).is_some_and(|(wanted, subnet)| wanted != subnet);
+        self.is_leaving || self.removed.contains(&id) || is_replaced
+    }
+}
+
+impl ContainerRuntime {
+    fn all(config: &Config) -> Vec<ContainerRuntime> {
+        let docker = config.docker.plugin.as_ref().and_then(|plugin| {
+            let driver = plugin.file_stem()?.to_str()?.to_owned();
+            Some(ContainerRuntime { engine: Engine::new(&config.docker.socket), driver, is_docker: true })
+        });
+        let podman = |socket| ContainerRuntime {
+            engine: Engine::new(socket),
+            driver: "warren".to_owned(),
+            is_docker: false,
+        };
+        let others = config.watch.iter().filter(|socket| **socket != config.docker.socket);
+        docker.into_iter().chain(others.map(podman)).collect()
+    }
+
+    /// Creates and removes networks. Returns the problems; a runtime that does not run has none.
+    async fn update(&self, wanted: &WantedNetworks) -> Vec<String> {
+        let mut problems = Vec::new();
+        if *wanted == WantedNetworks::default() {
+            return problems;
+        }
+        let Ok(networks) = self.engine.networks().await else { return problems };
+        let tool = if self.is_docker { "docker" } else { "podman" };
+        let mut drivers = BTreeMap::new();
+        for network in &networks {
+            let name = network.name.as_str();
+            if network.driver == self.driver && wanted.is_obsolete(network) {
+                let Err(error) = self.engine.remove_network(name).await else { continue };
+                problems.push(format!(
+                    "cannot remove the old {tool} network {name}: {error}; stop its containers"
+                ));
+            }
+            drivers.insert(name, &network.driver);
+        }
+        for (name, (id, subnet)) in &wanted.named {
+            match (drivers.get(name.as_str()), subnet) {
+                (Some(driver), _) if **driver != self.driver => problems.push(format!(
+                    "the {tool} network {name} on this host has the driver {driver}, so its containers are not in the \
+                     private network {name}: remove it with `{tool} network rm {name}`"
+                )),
+                (None, Some(subnet)) => match self.create(name, *id, *subnet).await {
+                    Ok(()) => tracing::info!(network = %name, "created the {tool} network"),
+                    // Podman has no network plugins before netavark 1.6.
+                    Err(error) if error.message.contains("unsupported driver") => break,
+                    Err(error) => problems.push(format!("cannot create the {tool} network {name}, will retry: {error}")),
+                },
+                _ => {}
+            }
+        }
+        problems
+    }
+
+    async fn create(&self, name: &Name, id: NetworkId, subnet: Ipv4Net) -> Result<(), Error> {
+        let mut network: Value = json!({ "Name": name, "Driver": self.driver, "CheckDuplicate": true, "Labels": { OWN_LABEL: id } });
+        // Unlike Podman, Docker does not tell a driver the network's name.
+        if self.is_docker {
+            let options = json!({ NETWORK: name });
+            network["IPAM"] =
+                json!({ "Driver": self.driver, "Options": options, "Config": [{ "Subnet": subnet }] });
+            network["Options"] = options;
+        }
+        self.engine.create_network(&network).await
+    }
+}

@@ -1,0 +1,28 @@
+//! Connects the API to the task that creates the region's networks in Docker and Podman.
+
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// How long a caller waits for a runtime that is slow.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A handle to that task.
+#[derive(Clone)]
+pub struct RuntimeNetworks {
+    /// Requests an update. The task replies when it is done.
+    pub requests: mpsc::Sender<oneshot::Sender<()>>,
+    /// Why networks are missing, each with what to do about it.
+    pub problems: watch::Receiver<Vec<String>>,
+}
+
+impl RuntimeNetworks {
+    /// Waits until this host's runtimes have the current networks, so that the caller's next command can use them.
+    pub async fn update(&self) {
+        let (reply, done) = oneshot::channel();
+        // After a failure, the task catches up by itself.
+        if self.requests.try_send(reply).is_ok() {
+            let _ = tokio::time::timeout(TIMEOUT, done).await;
+        }
+    }
+}
