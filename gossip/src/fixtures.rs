@@ -33,6 +33,7 @@ pub(crate) fn member(number: u32) -> Record {
         state: MemberState::Ready,
         app: APP.parse().unwrap(),
         app_name: None,
+        discovery: Default::default(),
         process_type: "web".parse().unwrap(),
         ordinal: Some(number),
         ordinal_chosen: false,

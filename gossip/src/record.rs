@@ -3,6 +3,7 @@
 //! A host writes only its own keys. A value is a JSON object with the format version `v` and the owner's Lamport
 //! counter `c`. Unknown fields are kept, so that reading and writing a record loses nothing.
 
+mod discovery;
 mod malformed;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType, Region};
 use crate::port::Port;
 
+pub use discovery::Discovery;
 pub use malformed::MalformedRecord;
 
 /// The record format written, and the newest one read.
@@ -224,6 +226,9 @@ pub struct MemberRecord {
     /// the member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
+    /// Its other names, and its health.
+    #[serde(flatten)]
+    pub discovery: Discovery,
     /// Fields of newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

@@ -125,6 +125,7 @@ pub fn member(number: u32) -> Record {
         state: MemberState::Ready,
         app: "ap-0f2bd1c4-5a4e-4a43-9d7e-6f6a3b2c1d0e".parse().unwrap(),
         app_name: None,
+        discovery: Default::default(),
         process_type: "web".parse().unwrap(),
         ordinal: None,
         ordinal_chosen: false,

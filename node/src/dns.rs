@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::View;
-use gossip::id::{MemberId, NetworkId};
+use gossip::id::{MemberId, Name, NetworkId};
 use gossip::record::MemberState;
 use netplumb::state::NetnsRef;
 use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
@@ -100,15 +100,21 @@ struct Visible {
     networks: BTreeSet<NetworkId>,
     /// Whether other names are forwarded. Each network of the container has to allow it.
     forward: bool,
+    project: Option<Name>,
 }
 
 impl Visible {
     fn of(entry: &Entry) -> Visible {
-        Visible { networks: BTreeSet::from([entry.network]), forward: entry.claim.forwards() }
+        Visible {
+            networks: BTreeSet::from([entry.network]),
+            forward: entry.claim.forwards(),
+            project: entry.discovery.project.clone(),
+        }
     }
 
     fn add(&mut self, entry: &Entry) {
         self.networks.insert(entry.network);
+        self.project = self.project.take().or_else(|| entry.discovery.project.clone());
         self.forward &= entry.claim.forwards();
     }
 }
@@ -291,6 +297,7 @@ impl DnsService {
         let all = self.zones.current();
         let zones = visible.networks.iter().filter_map(|network| all.get(network)).cloned().collect();
         scope(&self.dns, zones, self.is_synced, visible.forward)
+            .in_project(visible.project.as_ref().map(Name::as_str))
     }
 }
 

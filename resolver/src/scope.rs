@@ -3,7 +3,7 @@
 use crate::message::HEADER_BYTES;
 use crate::message::name::{QuestionName, Suffix};
 use crate::zone::reverse::ReverseLookup;
-use crate::zone::{NameRecords, Zone, ZoneError, parse_suffix};
+use crate::zone::{NameRecords, Zone, ZoneError, parse_suffix, project_prefix};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -29,6 +29,7 @@ pub struct Scope {
     name_server: Ipv4Addr,
     zones: ScopeZones,
     forward: bool,
+    project_prefix: Option<Vec<u8>>,
 }
 
 impl Scope {
@@ -45,7 +46,8 @@ impl Scope {
         zones: ScopeZones,
         forward: bool,
     ) -> Result<Scope, ZoneError> {
-        let scope = Scope { suffix: parse_suffix(suffix)?, name_server, zones, forward };
+        let scope =
+            Scope { suffix: parse_suffix(suffix)?, name_server, zones, forward, project_prefix: None };
         for zone in scope.zones() {
             let inside = QuestionName::parse(zone.suffix().wire())
                 .and_then(|name| name.strip(&scope.suffix).map(|before| !before.is_empty()));
@@ -55,6 +57,12 @@ impl Scope {
             }
         }
         Ok(scope)
+    }
+
+    /// Sets the container's Compose project. A short name that members of this project have resolves only to them.
+    #[must_use]
+    pub fn in_project(self, project: Option<&str>) -> Scope {
+        Scope { project_prefix: project.map(project_prefix), ..self }
     }
 
     /// The zones in their original order. Empty while they are not ready.
@@ -116,8 +124,17 @@ impl Scope {
     /// the alphabet wins, and those without a name come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
+        let in_project = self.project_prefix.as_ref().and_then(|prefix| self.app_lookup(prefix, label));
+        in_project.or_else(|| self.app_lookup(&[], label))
+    }
+
+    fn app_lookup(&self, prefix: &[u8], label: &[u8]) -> Option<Lookup<'_>> {
         let found = self.zones().iter().enumerate().filter_map(|(index, zone)| {
-            Some((index, zone, zone.records_by_app_name(label).filter(|records| !records.a.is_empty())?))
+            Some((
+                index,
+                zone,
+                zone.records_below_app(prefix, label).filter(|records| !records.a.is_empty())?,
+            ))
         });
         let (index, zone, records) =
             found.min_by_key(|&(_, zone, _)| (zone.name().is_none(), zone.name().map(|name| &name.text)))?;

@@ -21,6 +21,9 @@ pub(crate) fn member(app: &str, process_type: &str, ordinal: u32, address: [u8; 
     ZoneMember {
         app: app.into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: process_type.into(),
         ordinal,
         address: address.into(),

@@ -26,6 +26,12 @@ pub struct ZoneMember {
     pub app: String,
     /// The app's name, such as `api`. In one network, a name always stands for the same app.
     pub app_name: Option<String>,
+    /// More names, each with the app that it stands for. The member is among the addresses of these apps.
+    pub aliases: Vec<(String, String)>,
+    /// The Compose project. See [`Scope::in_project`](crate::Scope::in_project).
+    pub project: Option<String>,
+    /// Its health check fails, so it is left out of every name that has a healthy member.
+    pub unhealthy: bool,
     /// The process type, such as `web`.
     pub process_type: String,
     /// The ordinal, starting from 1. A member without one has no name of its own.
@@ -113,6 +119,8 @@ impl NetworkName {
 /// The records of one name.
 #[derive(Debug, Default)]
 pub(crate) struct NameRecords {
+    /// Whether the name exists only for an alias or a project.
+    is_unlisted: bool,
     pub(crate) a: RecordSet,
     pub(crate) aaaa: RecordSet,
     pub(crate) txt: TxtRecord,
@@ -161,7 +169,8 @@ impl Zone {
 
     /// All names with an address, sorted by app, process type and ordinal.
     pub fn names(&self) -> Vec<NamedAddresses> {
-        let mut names: Vec<_> = self.names.iter().filter(|(_, records)| !records.a.is_empty()).collect();
+        let mut names: Vec<_> =
+            self.names.iter().filter(|(_, records)| !records.a.is_empty() && !records.is_unlisted).collect();
         names.sort_by_cached_key(|(wire, _)| sort_key(&name::labels(wire)));
         names.into_iter().map(|(wire, records)| self.named(wire, records)).collect()
     }
@@ -206,6 +215,11 @@ impl Zone {
     /// As [`Self::records`], where the last label is the name of an app. Needs no allocation.
     pub(crate) fn records_by_app_name(&self, labels: &[u8]) -> Option<&NameRecords> {
         let (before, app) = name::split_last(labels);
+        self.records_below_app(before, app)
+    }
+
+    /// The records of `before` followed by the id of the app with this name.
+    pub(crate) fn records_below_app(&self, before: &[u8], app: &[u8]) -> Option<&NameRecords> {
         let id = self.app_names.id(app)?;
         let mut buffer = [0; NAME_BYTES_MAX];
         let with_id = buffer.get_mut(..before.len() + id.len())?;
@@ -213,6 +227,11 @@ impl Zone {
         with_id[before.len()..].copy_from_slice(id);
         self.records(with_id)
     }
+}
+
+/// What precedes an app's id in the key for its members of one project. No query contains it: it starts with the root.
+pub(crate) fn project_prefix(project: &str) -> Vec<u8> {
+    [b"\0", project.as_bytes(), b"\0"].concat()
 }
 
 /// Longest suffix. Leaves room for the labels of members and the name server.
@@ -240,6 +259,9 @@ mod tests {
         ZoneMember {
             app: app.into(),
             app_name: None,
+            aliases: Vec::new(),
+            project: None,
+            unhealthy: false,
             process_type: process_type.into(),
             ordinal,
             address: Ipv4Addr::new(10, 240, 0, last),

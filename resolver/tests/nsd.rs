@@ -42,6 +42,9 @@ fn members() -> Vec<ZoneMember> {
         ZoneMember {
             app: app.into(),
             app_name: None,
+            aliases: Vec::new(),
+            project: None,
+            unhealthy: false,
             process_type: process.into(),
             ordinal: (!n.is_multiple_of(7)).then_some(u32::from(n)),
             address: Ipv4Addr::new(10, 240, (n >> 8) as u8, n as u8),

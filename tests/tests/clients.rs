@@ -103,6 +103,9 @@ fn serve(netns: &Netns) -> Listener {
     let member = |count: usize, n: u32| ZoneMember {
         app: AP.into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: format!("n{count}"),
         ordinal: Some(n),
         address: address(count, n),

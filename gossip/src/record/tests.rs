@@ -153,8 +153,14 @@ fn the_longest_member_fits() {
     record.process_type = "p".repeat(63).parse().unwrap();
     record.app_name = Some("a".repeat(63).parse().unwrap());
     record.address6 = Some("fdff:ffff:ffff:ffff:ffff:ffff:ffff:ffff".parse().unwrap());
-    let bytes = Record::Member(network, id, record).encode().len();
-    assert!(bytes <= VALUE_BYTES_MAX, "{bytes}");
+    let (aliases, project) = (vec!["alias".parse().unwrap(); 100], record.app_name.clone());
+    let discovery = Discovery { aliases, project, unhealthy: true };
+    for ports in (0..=record.ports.len()).rev() {
+        record.ports.truncate(ports);
+        record.discovery = discovery.clone().fit(&record.ports().collect::<Vec<_>>());
+        let record = Record::Member(network, id.clone(), record.clone());
+        assert_eq!(Record::decode("a", &record.key().to_string(), &record.encode()).unwrap(), record);
+    }
 }
 
 #[test]

@@ -89,6 +89,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             key_since_ms: self.events.now_ms(),
             private_key,
             ports: options.ports,
+            discovery: Default::default(),
             state: MemberState::Joining,
             counter,
             endpoint: None,

@@ -48,7 +48,7 @@ pub(super) enum Command {
     ReserveAddress(Box<Reservation>, Box<Attempt>, oneshot::Sender<Round<Entry>>),
     /// Assign a reserved address to a container.
     BindEndpoint(Box<EndpointBinding>, Box<Attempt>, oneshot::Sender<Round<(Entry, Vec<HostId>)>>),
-    /// Identify a member that was bound without its app and name.
+    /// Set a member's app, names and health.
     IdentifyMember(Box<(MemberId, MemberSpec)>, Box<Attempt>, oneshot::Sender<Round<Entry>>),
     /// The namespace that the runtime will move a member's interface into exists.
     SandboxFound(MemberId, NetnsRef, oneshot::Sender<()>),

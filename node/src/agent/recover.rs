@@ -128,6 +128,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             claim,
             app: record.app,
             app_name: record.app_name.clone(),
+            discovery: record.discovery.clone(),
             process: record.process_type.clone(),
             ordinal: record.ordinal,
             ordinal_chosen: record.ordinal_chosen,

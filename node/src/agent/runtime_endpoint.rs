@@ -85,7 +85,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.allocate(Some(Instant::now() + ATTACH_TIMEOUT), command).await
     }
 
-    /// Identifies a member that was bound without its app and name. It is in DNS as soon as it is in its container.
+    /// Updates a member from what its runtime reports. One that was bound without its app and name is in DNS as soon as
+    /// it is in its container.
     ///
     /// # Errors
     /// The member has ended, or another one has its ordinal.
@@ -198,6 +199,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             claim: with_name(allocation.network, &asked.network),
             app: Entry::unidentified_app(),
             app_name: None,
+            discovery: Default::default(),
             process: web(),
             ordinal: None,
             ordinal_chosen: false,
@@ -254,7 +256,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok((entry, self.hosts_in(network)))
     }
 
-    /// One round of identifying a bound member. A member that is identified already does not change.
+    /// One round of identifying a member. It keeps its ordinal unless its app changes.
     pub(super) fn identify_member(
         &mut self,
         member: &MemberId,
@@ -263,10 +265,11 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     ) -> Round<Entry> {
         let entry = self.journal.live().find(|e| e.member == *member).cloned();
         let entry = entry.ok_or_else(|| Error::not_found("the member has ended"))?;
-        if entry.is_identified() {
-            return Ok(entry);
-        }
-        let entry = self.identified(&entry, spec, attempt)?;
+        let entry = if entry.app == spec.app.id(entry.network) {
+            Entry { container: spec.container, discovery: spec.discovery, ..entry }
+        } else {
+            self.identified(&entry, spec, attempt)?
+        };
         self.change_entry(entry.clone());
         Ok(entry)
     }
@@ -300,6 +303,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             ordinal: allocation.ordinal,
             ordinal_chosen: spec.ordinal_required && spec.ordinal.is_some(),
             ports: spec.ports,
+            discovery: spec.discovery,
             ..entry.clone()
         })
     }

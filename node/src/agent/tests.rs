@@ -50,6 +50,7 @@ async fn whatever_names_a_member_is_held_to_the_same_bounds() {
         ordinal: None,
         ordinal_required: false,
         ports: many,
+        discovery: Default::default(),
     };
     let binding = EndpointBinding {
         network: private.into(),

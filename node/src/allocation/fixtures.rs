@@ -40,6 +40,7 @@ pub fn record(counter: u64, last: u16, ordinal: Option<u32>, state: MemberState)
         state,
         app: AP.parse().unwrap(),
         app_name: None,
+        discovery: Default::default(),
         process_type: "web".parse().unwrap(),
         ordinal,
         ordinal_chosen: false,

@@ -65,7 +65,9 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let zones = networks.keys().filter_map(|network| state.zones.get(network).cloned()).collect();
     let forward = networks.values().all(|forward| *forward);
     let synced = state.view.complete || state.view.hosts.len() > 1;
-    let scope = crate::dns::scope(dns, zones, synced, forward);
+    let project =
+        asker.and_then(|_| state.journal.live().filter(is_asker).find_map(|e| e.discovery.project.as_ref()));
+    let scope = crate::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
     let mut lookup = Lookup { name: name.to_string(), ..Lookup::default() };
     for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT] {
         let mut reply = Vec::new();

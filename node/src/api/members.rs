@@ -68,6 +68,13 @@ pub struct MemberRow {
     pub state: MemberState,
     /// Whether its address or ordinal belongs to another member.
     pub conflict: bool,
+    /// Whether the container's health check fails.
+    #[serde(default)]
+    pub unhealthy: bool,
+    /// Its other names in DNS: the container's name, and its network aliases.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::Name>")]
+    pub aliases: Vec<Name>,
     /// The container's name; null for members of other hosts.
     pub container: Option<String>,
     /// The interface in the container; null for members of other hosts.
@@ -106,6 +113,8 @@ pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json
             state: record.state,
             conflict: record.state != MemberState::Released
                 && (ledger.has_lost_address(&key, record) || ledger.has_lost_ordinal(&key, record)),
+            unhealthy: record.discovery.unhealthy,
+            aliases: record.discovery.aliases.clone(),
             container: own.map(|e| e.container.clone()),
             ifname: own.map(|e| e.ifname.clone()),
         }

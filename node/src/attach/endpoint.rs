@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use gossip::port::Port;
+use gossip::record::Discovery;
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
 
@@ -54,6 +55,8 @@ pub struct MemberSpec {
     pub ordinal_required: bool,
     /// The ports that it publishes.
     pub ports: Vec<Port>,
+    /// Its other names, and its health.
+    pub discovery: Discovery,
 }
 
 impl MemberSpec {

@@ -179,7 +179,7 @@ async fn serve(
     Ok(())
 }
 
-/// Starts the Docker plugin, the watchers of labelled containers and the CDI file. They stop when the result is
+/// Starts the Docker plugin, the watchers of containers and the CDI file. They stop when the result is
 /// dropped.
 fn start_integrations(
     api: &ApiState<NetlinkKernel, DirStore>,
@@ -192,7 +192,8 @@ fn start_integrations(
         plugin.inspect_err(|error| tracing::error!("cannot start the Docker plugin: {error:#}")).ok()
     });
     let mut tasks = JoinSet::new();
-    for socket in &config.watch {
+    let docker = plugin.as_ref().map(|_| &config.docker.socket);
+    for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {
         tasks.spawn(watch::follow(api.clone(), socket.clone()));
     }
     if let Some((file, warren)) = config.cdi.clone().zip(std::env::current_exe().ok()) {

@@ -96,6 +96,7 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
             (MemberState::Joining | MemberState::Ready, _) if m.liveness == "dead" => "unreachable",
             (MemberState::Joining, _) => "joining",
             (MemberState::Ready, _) if m.draining => "draining",
+            (MemberState::Ready, _) if m.unhealthy => "unhealthy",
             (MemberState::Ready, _) => "ready",
             (MemberState::Released, _) => "released",
         };

@@ -39,14 +39,14 @@ const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// The plugin's server. It stops when dropped.
 pub struct Plugin {
-    tasks: [JoinHandle<()>; 2],
+    serving: JoinHandle<()>,
     /// The socket's file, if this process created it.
     file: Option<PathBuf>,
 }
 
 impl Drop for Plugin {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
+        self.serving.abort();
         if let Some(file) = &self.file {
             let _ = std::fs::remove_file(file);
         }
@@ -89,11 +89,11 @@ impl Plugin {
             None => Plugin::bind(socket)?,
         };
         let driver = Driver { api, engine: Engine::new(engine), created: watch::Sender::default() };
-        let routes = Router::new().route("/{method}", post(call::<K, S>)).with_state(driver.clone());
+        let routes = Router::new().route("/{method}", post(call::<K, S>)).with_state(driver);
         let serving = tokio::spawn(async move {
             _ = connections::serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)).await
         });
-        Ok(Plugin { tasks: [serving, tokio::spawn(driver.identify_members())], file })
+        Ok(Plugin { serving, file })
     }
 
     fn bind(socket: &Path) -> anyhow::Result<tokio::net::UnixListener> {

@@ -1,5 +1,6 @@
-//! Attaches containers with the label `warren.network`: those that already run when the agent or the engine starts, and
-//! those that start later, which the engine's events announce. They are detached when their network namespace ends.
+//! Follows the containers of Docker or Podman: those that already run when the agent or the engine starts, and then the
+//! engine's events. Updates the names and the health of members, and attaches containers with the label
+//! `warren.network`. These are detached when their network namespace ends.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,11 +11,12 @@ use gossip::id::{IdOrName, NetworkId};
 use netplumb::Kernel;
 use tokio::time::Instant;
 
-use super::docker::engine::{Container, Engine, Starts};
+use super::docker::engine::{Container, ContainerEvents, Engine};
 use super::docker::labels;
 use crate::api::ApiState;
-use crate::attach::{AttachOptions, AttachRequest, Netns};
+use crate::attach::{AttachOptions, AttachRequest, MemberSpec, Netns};
 use crate::error::{Error, ErrorKind};
+use crate::model::Entry;
 use crate::store::Store;
 
 /// The label that names the private network.
@@ -26,11 +28,13 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 
 /// Watches the engine at a socket (Docker or Podman). Waits for it if it does not run. Never returns.
 pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: PathBuf) {
-    Watcher { api, engine: Engine::new(&socket), failed: BTreeMap::new() }.run().await;
+    let joins_by_label = api.config.watch.contains(&socket);
+    Watcher { api, joins_by_label, engine: Engine::new(&socket), failed: BTreeMap::new() }.run().await;
 }
 
-/// A container that could not be attached.
+/// A container that could not be attached or updated.
 struct Failed {
+    is_new: bool,
     why: String,
     pause: Duration,
     next: Instant,
@@ -39,6 +43,7 @@ struct Failed {
 struct Watcher<K, S> {
     api: ApiState<K, S>,
     engine: Engine,
+    joins_by_label: bool,
     /// By the container's id.
     failed: BTreeMap<String, Failed>,
 }
@@ -53,22 +58,22 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         }
     }
 
-    /// Attaches running containers, then new ones, until the engine stops.
+    /// Handles running containers, then new ones, until the engine stops.
     async fn follow(&mut self) -> Result<(), Error> {
         // Events since now cover containers that start while the list is read. Attaching twice is harmless.
         let since = gossip::unix_ns() / 1_000_000_000;
-        for id in self.engine.running_with(NETWORK).await? {
-            self.adopt(&id).await;
+        for id in self.engine.running().await? {
+            self.adopt(&id, true).await;
         }
-        let mut starts = self.engine.starts(since).await?;
-        while let Some(id) = self.next(&mut starts).await {
-            self.adopt(&id).await;
+        let mut events = self.engine.changes(since).await?;
+        while let Some((id, is_new)) = self.next(&mut events).await {
+            self.adopt(&id, is_new).await;
         }
         Ok(())
     }
 
-    /// The next container to attach: a new one, or a failed one to retry. None if the engine stopped.
-    async fn next(&self, starts: &mut Starts) -> Option<String> {
+    /// The next container that has changed or is due for a retry, and whether it is new. None if the engine stopped.
+    async fn next(&self, events: &mut ContainerEvents) -> Option<(String, bool)> {
         let due = self.failed.iter().min_by_key(|(_, failed)| failed.next);
         let wait = async {
             match due {
@@ -80,22 +85,23 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
             }
         };
         tokio::select! {
-            started = starts.next() => started,
-            id = wait => Some(id),
+            event = events.next() => event,
+            id = wait => Some((id, false)),
         }
     }
 
-    async fn adopt(&mut self, id: &str) {
-        match self.attach(id).await {
+    async fn adopt(&mut self, id: &str, is_new: bool) {
+        let is_new = is_new || self.failed.get(id).is_some_and(|failed| failed.is_new);
+        match self.update(id, is_new).await {
             Ok(()) => {
                 self.failed.remove(id);
             }
-            Err(error) => self.note(id, &error),
+            Err(error) => self.note(id, is_new, &error),
         }
     }
 
     /// Schedules a retry unless the error is permanent, and logs each error once.
-    fn note(&mut self, id: &str, error: &Error) {
+    fn note(&mut self, id: &str, is_new: bool, error: &Error) {
         let before = self.failed.remove(id);
         if error.kind == ErrorKind::NotFound {
             return;
@@ -103,19 +109,47 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         let why = error.to_string();
         if before.as_ref().is_none_or(|failed| failed.why != why) {
             let hint = error.hint.as_deref().unwrap_or_default();
-            tracing::warn!(container = id, hint, "cannot attach a labelled container: {why}");
+            tracing::warn!(container = id, hint, "cannot attach or update a container: {why}");
         }
         if error.kind == ErrorKind::Invalid {
             return;
         }
         let pause = before.map_or(RETRY_DELAYS[0], |failed| (failed.pause * 2).min(RETRY_DELAYS[1]));
-        self.failed.insert(id.to_owned(), Failed { why, pause, next: Instant::now() + pause });
+        self.failed.insert(id.to_owned(), Failed { is_new, why, pause, next: Instant::now() + pause });
     }
 
-    async fn attach(&self, id: &str) -> Result<(), Error> {
+    /// Only a new container is attached: one that was detached by hand stays detached.
+    async fn update(&self, id: &str, is_new: bool) -> Result<(), Error> {
         let container = self.engine.container(id).await?;
+        let has_label = container.config.labels.as_ref().is_some_and(|all| all.contains_key(NETWORK));
+        let joins = is_new && has_label && self.joins_by_label;
+        if !joins && self.members(&container).is_empty() {
+            return Ok(());
+        }
         let labels = self.engine.own_labels(container.config.labels.as_ref(), &container.image).await?;
-        let Some(call) = request(&container, &labels)? else { return Ok(()) };
+        let attached = if joins { self.attach(&container, &labels).await } else { Ok(()) };
+        for entry in self.members(&container) {
+            let spec = current_spec(&entry, &container, &labels)?;
+            if (&spec.container, &spec.discovery) != (&entry.container, &entry.discovery) {
+                self.api.agent.identify_member(&entry.member, spec).await?;
+            }
+        }
+        attached
+    }
+
+    /// The members of a container. One that shares the namespace of another container has none of its own.
+    fn members(&self, container: &Container) -> Vec<Entry> {
+        let netns = std::fs::metadata(format!("/proc/{}/ns/net", container.state.pid)).ok();
+        let netns = netns.filter(|_| !container.host_config.network_mode.starts_with("container:"));
+        let is_its = |entry: &&Entry| match &entry.endpoint {
+            Some(_) => entry.endpoint_id().is_some_and(|id| container.aliases(id).is_some()),
+            None => netns.as_ref().is_some_and(|netns| netns.ino() == entry.inode),
+        };
+        self.api.state.borrow().journal.live().filter(is_its).cloned().collect()
+    }
+
+    async fn attach(&self, container: &Container, labels: &BTreeMap<String, String>) -> Result<(), Error> {
+        let Some(call) = request(container, labels)? else { return Ok(()) };
         if self.is_member(call.network.id(&self.api.config.region), container.state.pid) {
             return Ok(());
         }
@@ -131,6 +165,33 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         let state = self.api.state.borrow();
         state.journal.durable().any(|e| (e.network, e.inode) == (network, netns.ino()))
     }
+}
+
+/// What a member should be, as its container is now.
+fn current_spec(
+    entry: &Entry,
+    container: &Container,
+    labels: &BTreeMap<String, String>,
+) -> Result<MemberSpec, Error> {
+    let (name, network) = (container.name.trim_start_matches('/'), entry.network().to_string());
+    let aliases = container.aliases(entry.endpoint_id().unwrap_or(&network)).unwrap_or_default();
+    let mut discovery = labels::discovery(name, aliases, labels);
+    discovery.unhealthy = container.is_unhealthy();
+    let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
+    if entry.container != name && (entry.endpoint.is_some() || has_label) {
+        return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
+    }
+    // Whoever has attached any other member has also chosen its app, and detaches it by its first name.
+    let Entry { container, process, ordinal, ordinal_chosen, ports, .. } = entry.clone();
+    Ok(MemberSpec {
+        container,
+        app: entry.app(),
+        process,
+        ordinal,
+        ordinal_required: ordinal_chosen,
+        ports,
+        discovery,
+    })
 }
 
 /// The attach request in a container's labels; none if it has no such labels or has stopped.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use gossip::id::{AppId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::port::Port;
-use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey};
+use gossip::record::{Discovery, MemberRecord, MemberState, NetworkRecord, PublicKey};
 use netplumb::state::{NetnsRef, PrivateKey};
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,9 @@ pub struct Entry {
     /// The ports that the member publishes.
     #[serde(default)]
     pub ports: Vec<Port>,
+    /// The member's other names, and its health.
+    #[serde(default)]
+    pub discovery: Discovery,
     /// The state that is published.
     pub state: MemberState,
     /// The counter of the claim.
@@ -103,6 +106,7 @@ impl Entry {
             address6: self.address6,
             key: self.public_key,
             ports: self.ports.iter().map(Port::to_string).collect(),
+            discovery: self.discovery.clone().fit(&self.ports),
             unknown: BTreeMap::new(),
         }
     }

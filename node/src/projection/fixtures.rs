@@ -33,6 +33,7 @@ pub fn entry(last: u8, state: MemberState) -> Entry {
         claim: network_record(),
         app: "ap-a71da13f-7c70-4c00-a644-eee8558d8053".parse().unwrap(),
         app_name: None,
+        discovery: Default::default(),
         process: "web".parse().unwrap(),
         ordinal: Some(u32::from(last)),
         ordinal_chosen: false,

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
 use gossip::View;
-use gossip::id::NetworkId;
+use gossip::id::{AppId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
 use resolver::{TxtRecord, ZoneMember};
@@ -34,9 +34,15 @@ pub fn zone_member(
         protocol: port.protocol.as_str(),
         number: port.number.get(),
     });
+    // Only the process type decides who answers to the name of the member's own app.
+    let aliases = record.discovery.aliases.iter().map(|name| (name, AppId::of_name(network, name)));
+    let aliases = aliases.filter(|(_, app)| *app != record.app);
     Some(ZoneMember {
         app: record.app.to_string(),
         app_name: record.app_name.as_ref().map(ToString::to_string),
+        aliases: aliases.map(|(name, app)| (name.to_string(), app.to_string())).collect(),
+        project: record.discovery.project.as_ref().map(ToString::to_string),
+        unhealthy: record.discovery.unhealthy,
         process_type: record.process_type.to_string(),
         ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
         address: record.address,
@@ -66,10 +72,12 @@ pub fn serial(prints: u64) -> u32 {
 /// A hash of everything in a member that its zone contains.
 pub fn fingerprint(member: &ZoneMember) -> u64 {
     let mut hash = Blake2b::<U8>::new();
-    for label in [&member.app, &member.process_type].into_iter().chain(&member.app_name) {
+    let names = member.aliases.iter().map(|(name, _)| name).chain(&member.app_name).chain(&member.project);
+    for label in [&member.app, &member.process_type].into_iter().chain(names) {
         hash.update((label.len() as u64).to_le_bytes());
         hash.update(label);
     }
+    hash.update([u8::from(member.unhealthy)]);
     hash.update(member.ordinal.unwrap_or_default().to_le_bytes());
     hash.update(member.address.octets());
     hash.update(member.address6.unwrap_or(Ipv6Addr::UNSPECIFIED).octets());

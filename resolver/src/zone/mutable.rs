@@ -4,7 +4,7 @@ use super::app_names::AppNames;
 use super::records::{RecordSet, TxtRecord};
 use super::reverse::ReverseZone;
 use super::srv::{SrvRecordSet, SrvTarget};
-use super::{NameRecords, NetworkName, Zone, ZoneError, ZoneMember, parse_suffix};
+use super::{NameRecords, NetworkName, Zone, ZoneError, ZoneMember, parse_suffix, project_prefix};
 use crate::message::name::{self, Labels, Suffix};
 use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,8 +43,8 @@ struct MemberNames {
     /// The most specific name: PTR and SRV records point to it.
     primary: Labels,
     has_ordinal: bool,
-    /// The app's name and id, if it has a name.
-    named_app: Option<(Labels, Labels)>,
+    /// Name and id of its app, if that has a name, and of its aliases.
+    named_apps: Vec<(Labels, Labels)>,
     names: Box<[(Labels, NameUse)]>,
 }
 
@@ -55,6 +55,8 @@ enum NameUse {
     Parent,
     /// It resolves to the member's addresses. The name with the ordinal also has the TXT record.
     Address,
+    /// It resolves to the member's addresses, as an alias or within a project.
+    Alias,
     /// It is the name of a service that the member publishes on this port.
     Service(u16),
 }
@@ -137,7 +139,7 @@ impl MutableZone {
             uses.insert(uses.partition_point(|other| *other < name_use), name_use);
             self.changed.insert(labels.clone());
         }
-        if let Some((name, id)) = member.named_app.clone() {
+        for (name, id) in member.named_apps.iter().cloned() {
             self.app_names.add(name, id);
         }
         self.members.insert(address, Box::new(member));
@@ -148,7 +150,7 @@ impl MutableZone {
     pub fn remove(&mut self, address: Ipv4Addr) {
         let Some(member) = self.members.remove(&address) else { return };
         self.reverse.set(address, None);
-        if let Some((name, _)) = &member.named_app {
+        for (name, _) in &member.named_apps {
             self.app_names.remove(name);
         }
         for (labels, name_use) in member.names {
@@ -205,6 +207,19 @@ impl MutableZone {
                 names.push((service, NameUse::Service(port.number)));
             }
         }
+        let mut named_apps: Vec<(Labels, Labels)> = Vec::new();
+        for (name, app) in &member.aliases {
+            let app = prepend_label(&member, app, &[])?;
+            named_apps.push((prepend_label(&member, name, &[])?.into(), self.intern(&app)));
+            names.push((app, NameUse::Alias));
+        }
+        if let Some(prefix) = member.project.as_deref().map(project_prefix) {
+            let apps = named_apps
+                .iter()
+                .map(|(_, app)| &**app)
+                .chain(labels.is_default_type.then_some(&*labels.app));
+            names.extend(apps.map(|app| ([&prefix, app].concat(), NameUse::Alias)));
+        }
         names.sort();
         names.dedup();
         let by_name = names.chunk_by(|(one, _), (other, _)| one == other);
@@ -217,8 +232,8 @@ impl MutableZone {
         let primary =
             names.iter().find(is_primary).map_or_else(|| labels.primary().into(), |(name, _)| name.clone());
         let app_name = member.app_name.as_ref().map(|name| prepend_label(&member, name, &[])).transpose()?;
-        let named_app = app_name.map(|name| (name.into(), self.intern(&labels.app)));
-        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), named_app, member, primary, names })
+        named_apps.extend(app_name.map(|name| (name.into(), self.intern(&labels.app))));
+        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), named_apps, member, primary, names })
     }
 
     /// Returns the existing copy of these labels, or a new one.
@@ -234,11 +249,13 @@ impl MutableZone {
 
     /// Encodes the records of a name.
     fn encode(&self, labels: &[u8], uses: &[(Ipv4Addr, NameUse)]) -> NameRecords {
-        let mut content = NameContent::default();
-        for (address, name_use) in uses {
-            if let Some(member) = self.members.get(address) {
-                content.add(labels, member, *name_use);
-            }
+        let is_unlisted = uses.iter().all(|(_, name_use)| *name_use == NameUse::Alias);
+        let mut content = NameContent { is_unlisted, ..NameContent::default() };
+        let uses = uses.iter().filter(|(_, name_use)| *name_use != NameUse::Parent);
+        let uses = uses.filter_map(|(address, name_use)| Some((self.members.get(address)?, *name_use)));
+        let all_unhealthy = uses.clone().all(|(names, _)| names.member.unhealthy);
+        for (names, name_use) in uses.filter(|(names, _)| all_unhealthy || !names.member.unhealthy) {
+            content.add(labels, names, name_use);
         }
         content.encode(self.ttl_s, &self.suffix)
     }
@@ -250,6 +267,7 @@ type Target<'m> = (&'m [u8], u16);
 /// The content of a name. The booleans tell whether all members behind an address or target are on suspect hosts.
 #[derive(Default)]
 struct NameContent<'m> {
+    is_unlisted: bool,
     a: BTreeMap<Ipv4Addr, bool>,
     aaaa: BTreeMap<Ipv6Addr, bool>,
     targets: BTreeMap<Target<'m>, (bool, Option<Ipv4Addr>)>,
@@ -262,7 +280,7 @@ impl<'m> NameContent<'m> {
         let member = &names.member;
         match name_use {
             NameUse::Parent => {}
-            NameUse::Address => {
+            NameUse::Address | NameUse::Alias => {
                 self.a.insert(member.address, member.suspect);
                 if let Some(address6) = member.address6 {
                     *self.aaaa.entry(address6).or_insert(true) &= member.suspect;
@@ -286,6 +304,7 @@ impl<'m> NameContent<'m> {
             address,
         });
         NameRecords {
+            is_unlisted: self.is_unlisted,
             a: RecordSet::a(ttl_s, &self.a),
             aaaa: RecordSet::aaaa(ttl_s, &self.aaaa),
             txt: self.txt.cloned().unwrap_or_default(),

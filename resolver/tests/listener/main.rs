@@ -58,6 +58,9 @@ fn member(process_type: &str, third: u8, last: u8) -> ZoneMember {
     ZoneMember {
         app: APP.into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: process_type.into(),
         ordinal: Some(u32::from(third) << 8 | u32::from(last)),
         address: Ipv4Addr::new(10, 240, third, last),

@@ -67,6 +67,9 @@ fn zone(members: u16) -> Arc<Zone> {
     let member = |n: u16| ZoneMember {
         app: APP.into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: if n.is_multiple_of(3) { "worker" } else { "web" }.into(),
         ordinal: (!n.is_multiple_of(5)).then_some(u32::from(n)),
         address: Ipv4Addr::from(0x0af0_0000 + u32::from(n)),

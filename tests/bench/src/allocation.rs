@@ -153,6 +153,7 @@ fn member_record(number: u64, app: AppId) -> MemberRecord {
         state: MemberState::Ready,
         app,
         app_name: None,
+        discovery: Default::default(),
         process_type: "web".parse().expect("a process type"),
         ordinal: Some(in_network),
         ordinal_chosen: false,

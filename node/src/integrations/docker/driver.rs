@@ -13,14 +13,10 @@ use super::wire::{self, CONNECTED, InterfaceName, JoinResponse, StaticRoute};
 use super::{Driver, ipam, labels, value};
 use crate::attach::{EndpointBinding, MemberSpec};
 use crate::error::{Error, ErrorKind};
-use crate::model::{Entry, Journal};
 use crate::store::Store;
 
 /// The prefix of the interface's name in the container.
 const PREFIX: &str = "wg";
-/// How often to ask Docker for the names of members: at first, and at most.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// How long a call waits for Docker's own API, which is not available while Docker starts.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,7 +94,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(joined)
     }
 
-    /// The member to create. While Docker starts, its container is not known yet; `identify_members` adds it later.
+    /// The member to create. While Docker starts, its container is not known yet; the watcher adds it later.
     async fn binding(&self, asked: &wire::JoinRequest) -> Result<EndpointBinding, Error> {
         let created = self.created.borrow().get(&asked.endpoint).copied();
         self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
@@ -139,46 +135,6 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok((id, address, labels::naming(&endpoint.name, &labels)?))
     }
 
-    /// Adds the container to members that were created while Docker's API was unavailable. Ends with the agent.
-    pub(super) async fn identify_members(self) {
-        let mut state = self.api.state.clone();
-        let mut pace = RETRY_DELAY;
-        while state.wait_for(|now| unidentified(&now.journal).next().is_some()).await.is_ok() {
-            let waiting: Vec<Entry> = unidentified(&state.borrow().journal).cloned().collect();
-            pace = match self.name_all(&waiting).await {
-                Ok(()) => RETRY_DELAY,
-                Err(error) => {
-                    tracing::info!(
-                        members = waiting.len(),
-                        "cannot match some members to their Docker containers yet, will retry: {error}"
-                    );
-                    RETRY_DELAY_MAX.min(pace * 2)
-                }
-            };
-            tokio::time::sleep(pace).await;
-        }
-    }
-
-    async fn name_all(&self, waiting: &[Entry]) -> Result<(), Error> {
-        let listed = self.engine.all().await?;
-        let mut refused = None;
-        for entry in waiting {
-            let container = listed.iter().find(|c| entry.endpoint_id().is_some_and(|id| c.has_endpoint(id)));
-            let named = match container {
-                Some(container) => self.name(entry, container).await,
-                None => Err(Error::not_found(format!("no {} in Docker", entry.container))),
-            };
-            refused = named.err().or(refused);
-        }
-        refused.map_or(Ok(()), Err)
-    }
-
-    async fn name(&self, entry: &Entry, container: &engine::Listed) -> Result<(), Error> {
-        let labels = self.engine.own_labels(container.labels.as_ref(), &container.image).await?;
-        let naming = labels::naming(container.name(), &labels)?;
-        self.api.agent.identify_member(&entry.member, naming).await
-    }
-
     /// Detaches the member. Docker calls Leave and then DeleteEndpoint, which finds nothing left to do.
     pub(super) async fn leave(&self, asked: wire::Leave) -> Result<Value, Error> {
         self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
@@ -196,11 +152,6 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
 /// Whether Docker did not respond, as opposed to an error response.
 fn is_no_response(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Timeout | ErrorKind::Failed)
-}
-
-/// Members whose container is not known yet.
-fn unidentified(journal: &Journal) -> impl Iterator<Item = &Entry> {
-    journal.live().filter(|entry| entry.endpoint_id().is_some() && !entry.is_identified())
 }
 
 /// The private network of a Docker network.

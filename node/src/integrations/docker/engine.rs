@@ -81,11 +81,9 @@ pub struct Listed {
     /// Its image's id.
     #[serde(rename = "ImageID", default)]
     pub image: String,
-    #[serde(default)]
-    network_settings: ContainerNetworks,
 }
 
-/// The networks of a listed container.
+/// The networks of a container.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerNetworks {
@@ -97,18 +95,24 @@ struct ContainerNetworks {
 struct End {
     #[serde(rename = "EndpointID", default)]
     endpoint: String,
+    #[serde(rename = "Aliases", default)]
+    aliases: Option<Vec<String>>,
+    /// Since Docker 25: the aliases, and the names that Docker adds.
+    #[serde(rename = "DNSNames", default)]
+    names: Option<Vec<String>>,
 }
 
-impl Listed {
-    /// Whether it has that endpoint in one of its networks.
-    pub fn has_endpoint(&self, id: &str) -> bool {
-        self.network_settings.networks.iter().flatten().any(|(_, end)| end.endpoint == id)
+impl Container {
+    /// Its aliases in a network, which is given by its name or by the endpoint's id. None if it is not in that network.
+    pub fn aliases(&self, network: &str) -> Option<&[String]> {
+        let mut ends = self.network_settings.networks.iter().flatten();
+        let (_, end) = ends.find(|(name, end)| *name == network || end.endpoint == network)?;
+        Some(end.names.as_deref().or(end.aliases.as_deref()).unwrap_or_default())
     }
 
-    /// Its name; names of container links have a second slash.
-    pub fn name(&self) -> &str {
-        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
-        names.find(|name| !name.contains('/')).unwrap_or_default()
+    /// Whether it has a health check that fails.
+    pub fn is_unhealthy(&self) -> bool {
+        self.state.health["Status"] == "unhealthy"
     }
 }
 
@@ -131,6 +135,8 @@ pub struct Container {
     /// Its configuration.
     #[serde(default)]
     pub config: ContainerConfig,
+    #[serde(default)]
+    network_settings: ContainerNetworks,
 }
 
 /// A container's configuration.
@@ -148,6 +154,8 @@ pub struct ContainerConfig {
 pub struct ContainerState {
     /// Its first process; 0 when it does not run.
     pub pid: u32,
+    #[serde(default)]
+    health: serde_json::Value,
 }
 
 /// How a container was started.
@@ -242,14 +250,6 @@ impl Engine {
         found.ok_or_else(|| Error::not_found(format!("Docker has no container {name}")))
     }
 
-    /// All containers as they are listed.
-    ///
-    /// # Errors
-    /// The engine does not respond.
-    pub async fn all(&self) -> Result<Vec<Listed>, Error> {
-        self.get("/containers/json?all=1", "its containers").await
-    }
-
     /// A container by name or ID. Not during a Join call: Docker holds the container's lock until Join returns.
     ///
     /// # Errors
@@ -292,28 +292,29 @@ impl Engine {
         Ok(own.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
-    /// The ids of the running containers that have a label.
+    /// The ids of the running containers.
     ///
     /// # Errors
     /// The engine does not respond.
-    pub async fn running_with(&self, label: &str) -> Result<Vec<String>, Error> {
+    pub async fn running(&self) -> Result<Vec<String>, Error> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Row {
             id: String,
         }
-        let filters = json!({ "label": [label], "status": ["running"] }).to_string();
+        let filters = json!({ "status": ["running"] }).to_string();
         let path = format!("/containers/json?filters={}", segment(&filters));
         let rows: Vec<Row> = self.get(&path, "its containers").await?;
         Ok(rows.into_iter().map(|row| row.id).collect())
     }
 
-    /// The containers that start after `since`, in seconds since 1970.
+    /// The containers that start or change after `since`, in seconds since 1970.
     ///
     /// # Errors
     /// The engine does not respond.
-    pub async fn starts(&self, since: u64) -> Result<Starts, Error> {
-        let filters = json!({ "type": ["container"], "event": ["start"] }).to_string();
+    pub async fn changes(&self, since: u64) -> Result<ContainerEvents, Error> {
+        let events = ["start", "rename", "health_status", "connect"];
+        let filters = json!({ "type": ["container", "network"], "event": events }).to_string();
         let path = format!("/events?since={since}&filters={}", segment(&filters));
         let asked = http::stream(&self.socket, Method::GET, &path, Bytes::new());
         // No timeout: an engine may respond only with its first event.
@@ -322,7 +323,7 @@ impl Engine {
             let detail = format!("Docker returned {} for its events", response.status());
             return Err(Error::failed(detail));
         }
-        Ok(Starts { body: response.into_body(), read: Vec::new() })
+        Ok(ContainerEvents { body: response.into_body(), read: Vec::new() })
     }
 
     fn absent(&self, error: &http::RequestError) -> Error {
@@ -366,25 +367,26 @@ impl Engine {
     }
 }
 
-/// The engine's events about started containers.
-pub struct Starts {
+/// The engine's events about containers.
+pub struct ContainerEvents {
     body: Incoming,
     /// The beginning of the next line.
     read: Vec<u8>,
 }
 
-impl Starts {
-    /// The ID of the next started container; none if the engine stopped. Cancel safe.
-    pub async fn next(&mut self) -> Option<String> {
-        #[derive(Deserialize)]
-        struct Event {
-            id: String,
-        }
+impl ContainerEvents {
+    /// The ID of the next container, and whether it has just started; none if the engine stopped. Cancel safe.
+    pub async fn next(&mut self) -> Option<(String, bool)> {
         loop {
             while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.read.drain(..=end).collect();
-                if let Ok(event) = serde_json::from_slice::<Event>(&line) {
-                    return Some(event.id);
+                let event: serde_json::Value = serde_json::from_slice(&line).unwrap_or_default();
+                let actor = &event["Actor"];
+                // The attributes of a container's event are its labels.
+                let connected =
+                    actor["Attributes"]["container"].as_str().filter(|_| event["Type"] == "network");
+                if let Some(id) = connected.or(actor["ID"].as_str()) {
+                    return Some((id.to_owned(), event["Action"] == "start"));
                 }
             }
             let frame = self.body.frame().await?.ok()?;

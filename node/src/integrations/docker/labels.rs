@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use gossip::record::Discovery;
+
 use crate::attach::{MemberSpec, app_of_container};
 use crate::error::Error;
 
@@ -10,6 +12,36 @@ const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
 
 /// The label with the service that Compose runs a container for.
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+
+/// The label with a container's Compose project.
+const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+
+/// The label that is `True` for containers of `docker compose run`.
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+
+/// The names of a healthy container. Those that are not valid in DNS are left out.
+pub(in crate::integrations) fn discovery(
+    name: &str,
+    aliases: &[String],
+    labels: &BTreeMap<String, String>,
+) -> Discovery {
+    let mut discovery = Discovery {
+        project: labels.get(COMPOSE_PROJECT).and_then(|project| project_name(project)),
+        ..Discovery::default()
+    };
+    let names = std::iter::once(name).chain(aliases.iter().map(String::as_str));
+    for name in names.filter_map(|name| name.to_ascii_lowercase().parse().ok()) {
+        if !discovery.aliases.contains(&name) {
+            discovery.aliases.push(name);
+        }
+    }
+    discovery
+}
+
+/// Compose accepts projects that are not valid names, such as `2024`.
+fn project_name(project: &str) -> Option<gossip::id::Name> {
+    project.parse().or_else(|_| format!("x{project:.61}x").parse()).ok()
+}
 
 /// Reads the labels of the container `name`. The caller has removed those of the image. Without a label, the app has the
 /// name of the Compose service, or else that of the container.
@@ -28,13 +60,20 @@ pub(in crate::integrations) fn naming(
         (Some(app), _) => app.parse().map_err(|e| unread("app", &e))?,
         (None, service) => app_of_container(service.map_or(name, String::as_str))?,
     };
-    let ordinal = label("ordinal").map(|n| n.parse().map_err(|e| unread("ordinal", &e))).transpose()?;
+    // A one-off container has the labels of its service, but must not get its requests.
+    let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
+    let process = if is_one_off { "run" } else { label("type").unwrap_or("web") };
+    let ordinal = label("ordinal")
+        .filter(|_| !is_one_off)
+        .map(|n| n.parse().map_err(|e| unread("ordinal", &e)))
+        .transpose()?;
     let of_compose = || labels.get(COMPOSE_NUMBER).and_then(|n| n.parse().ok()).filter(|n| *n > 0);
     let ports = label("publish").unwrap_or_default().split(',').map(str::trim).filter(|p| !p.is_empty());
     Ok(MemberSpec {
         container: name.to_owned(),
         app,
-        process: label("type").unwrap_or("web").parse().map_err(|e| unread("type", &e))?,
+        discovery: discovery(name, &[], labels),
+        process: process.parse().map_err(|e| unread("type", &e))?,
         ordinal: ordinal.or_else(of_compose),
         ordinal_required: ordinal.is_some(),
         ports: ports.map(|p| p.parse().map_err(|e| unread("publish", &e))).collect::<Result<_, _>>()?,

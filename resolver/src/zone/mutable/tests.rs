@@ -23,6 +23,9 @@ fn member() -> impl Strategy<Value = ZoneMember> {
         ZoneMember {
             app: format!("ap-{app}"),
             app_name: None,
+            aliases: Vec::new(),
+            project: None,
+            unhealthy: false,
             process_type: ["web", "Web", "worker"][process_type].into(),
             ordinal,
             address,
@@ -66,6 +69,9 @@ fn replacing_a_member_keeps_its_interned_labels() {
     let member = |suspect| ZoneMember {
         app: "ap-1".into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: "web".into(),
         ordinal: Some(1),
         address: Ipv4Addr::new(10, 240, 0, 1),
@@ -91,6 +97,9 @@ fn a_rejected_member_does_not_affect_the_names_of_others() {
     let member = |process_type: &str, last| ZoneMember {
         app: "ap-1".into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: process_type.into(),
         ordinal: None,
         address: Ipv4Addr::new(10, 240, 0, last),

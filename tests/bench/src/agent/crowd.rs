@@ -203,6 +203,7 @@ fn member(network: usize, place: usize) -> io::Result<MemberRecord> {
         state: MemberState::Ready,
         app: self::app(network).parse().map_err(io::Error::other)?,
         app_name: None,
+        discovery: Default::default(),
         process_type: "web".parse().map_err(io::Error::other)?,
         ordinal: Some(place as u32 + 1),
         ordinal_chosen: false,

@@ -125,6 +125,9 @@ fn zone(members: u16) -> Zone {
     let member = |number: u16| ZoneMember {
         app: APP.into(),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: "web".into(),
         ordinal: Some(number.into()),
         address: Ipv4Addr::from(0x0af0_0000 + u32::from(number)),

@@ -91,6 +91,9 @@ pub fn zone() -> Zone {
     let member = |n: u32| ZoneMember {
         app: app(n / MEMBERS),
         app_name: None,
+        aliases: Vec::new(),
+        project: None,
+        unhealthy: false,
         process_type: "web".into(),
         ordinal: Some(n % MEMBERS + 1),
         address: Ipv4Addr::from(0x0a00_0001 + n),

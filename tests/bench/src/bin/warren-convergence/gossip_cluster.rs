@@ -182,6 +182,7 @@ pub fn member(host: usize, number: usize, counter: u64, state: MemberState) -> R
         state,
         app,
         app_name: None,
+        discovery: Default::default(),
         process_type: "web".parse().expect("a process type"),
         ordinal: Some(number as u32 + 1),
         ordinal_chosen: false,

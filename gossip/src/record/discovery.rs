@@ -1,0 +1,40 @@
+//! How clients find a member, apart from its app.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::Name;
+use crate::port::{PORTS_MAX, Port};
+
+/// The room in a record that ports, project and aliases share, in bytes: that of the longest list of ports.
+const SHARED_BYTES: usize = PORTS_MAX * r#""udp/65535:abcdefghijklmno","#.len();
+
+/// What a container's runtime reports for DNS. It can change while the container runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discovery {
+    /// More names of the member: the container's name, and its network aliases.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<Name>,
+    /// Its Compose project. For short names, containers prefer members of their own project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
+    /// Whether its health check fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
+}
+
+impl Discovery {
+    /// Leaves out the names that do not fit into a record with these ports.
+    #[must_use]
+    pub fn fit(mut self, ports: &[Port]) -> Discovery {
+        let quoted = |text: &str| text.len() + r#""","#.len();
+        let mut bytes = r#""project":"aliases":[],"#.len();
+        bytes += ports.iter().map(|port| quoted(&port.to_string())).sum::<usize>();
+        let mut fits = |name: &Name| {
+            bytes += quoted(name.as_str());
+            bytes <= SHARED_BYTES
+        };
+        self.project = self.project.filter(&mut fits);
+        self.aliases.retain(fits);
+        self
+    }
+}
