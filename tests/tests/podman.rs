@@ -129,8 +129,10 @@ fn s04_an_image_cannot_join_its_containers_by_annotations() {
     assert!(hosts[0].members().is_empty(), "{:?}", hosts[0].members());
     // The user's annotations apply, and the image cannot add to them.
     let other = format!("warren.network={PN2}");
-    let refused = run(&["--annotation", &other]);
-    assert!(refused.code != 0 && refused.stderr.contains("which app"), "{}", refused.stderr);
+    run(&["--annotation", &other, "--name", "mine"]).ok();
+    let member = &hosts[0].members()[0];
+    assert_eq!(member["app_name"], "mine");
+    assert!(member["container"].as_str().unwrap().starts_with("mine-"), "{member}");
     let app = format!("warren.app={AP2}");
     let said = run(&["--annotation", &other, "--annotation", &app]).ok().stdout.clone();
     assert!(said.contains("wg0"), "{said}");

@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use gossip::id::{IdOrName, MemberId, NetworkId};
+use gossip::port::Port;
 use gossip::record::{MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel};
@@ -226,12 +227,22 @@ fn check_same(entry: &Entry, name: &str, options: &AttachOptions) -> Result<(), 
     // A recovered member has lost the container's name.
     let name = (entry.container != entry.member.as_str()).then(|| name.to_owned());
     let ordinal = entry.ordinal.map_or_else(|| "none".to_owned(), |ordinal| ordinal.to_string());
+    let ports = |ports: &[Port]| {
+        let mut ports: Vec<String> = ports.iter().map(Port::to_string).collect();
+        ports.sort();
+        (!ports.is_empty()).then(|| ports.join(","))
+    };
     let differences: Vec<String> = [
         difference("id", entry.container.clone(), name),
         app.and_then(|app| difference("app", entry.app().to_string(), Some(app.to_string()))),
         difference("type", entry.process.to_string(), Some(options.process.to_string())),
         difference("ordinal", ordinal, options.ordinal.map(|ordinal| ordinal.to_string())),
         difference("address", entry.address.to_string(), options.address.map(|address| address.to_string())),
+        difference(
+            "list of ports",
+            ports(&entry.ports).unwrap_or_else(|| "empty".to_owned()),
+            ports(&options.ports),
+        ),
         difference("interface", entry.ifname.clone(), options.ifname.clone()),
     ]
     .into_iter()

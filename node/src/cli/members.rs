@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -13,7 +13,7 @@ use gossip::port::Port;
 use super::docker::{DockerHost, podman_netns};
 use super::network::Switch;
 use super::output::{Output, note};
-use crate::attach::{AttachOptions, AttachResponse, Netns};
+use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
 use crate::client::{Client, member_path};
 use crate::error::Error;
 
@@ -23,7 +23,7 @@ pub struct AttachArgs {
     pub what: What,
     #[command(flatten)]
     netns: NetnsArgs,
-    /// Name of the container, to refer to it later [default: its name in Docker or Podman, or one from its namespace]
+    /// Name of the container, to refer to it later [default: its name in Docker, Podman or /run/netns]
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
 }
@@ -140,7 +140,8 @@ impl NetnsArgs {
                 let inode = inode(&path).map_err(|e| {
                     Error::not_found(format!("no network namespace at {}: {e}", path.display()))
                 })?;
-                Ok((Netns::Path(path), format!("netns-{inode}")))
+                let name = netns_name(&path).unwrap_or_else(|| format!("netns-{inode}"));
+                Ok((Netns::Path(path), name))
             }
             Which { pid: Some(id), .. } => {
                 let inode = inode(&format!("/proc/{id}/ns/net").into())
@@ -152,6 +153,12 @@ impl NetnsArgs {
             _ => Err(Error::invalid("pass one of --netns, --pid, --docker and --podman")),
         }
     }
+}
+
+/// The name of a namespace such as `/run/netns/c1`, if an app can have that name.
+fn netns_name(path: &Path) -> Option<String> {
+    let name = path.file_name()?.to_str()?;
+    (path.parent()?.ends_with("netns") && app_of_container(name).is_ok()).then(|| name.to_owned())
 }
 
 fn text(attached: &AttachResponse) -> Vec<String> {

@@ -23,6 +23,8 @@ use crate::client::{Client, member_path};
 use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
+// A one-off command must not get the requests for its app.
+#[command(mut_arg("process", |process| process.default_value("run")))]
 pub struct RunArgs {
     #[command(flatten)]
     what: What,

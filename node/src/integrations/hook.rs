@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use serde::Deserialize;
 
-use crate::attach::{AttachOptions, AttachResponse, Netns};
+use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
 use crate::client::{Client, member_path};
 use crate::error::Error;
 
@@ -37,6 +37,17 @@ struct State {
     annotations: BTreeMap<String, String>,
 }
 
+impl State {
+    fn name(&self) -> Option<String> {
+        image::container_name(&self.bundle, &self.id)
+    }
+
+    /// The name for the agent. It includes part of the id: after a rename, another container may get the same name.
+    fn unique_name(&self) -> String {
+        self.name().map_or_else(|| self.id.clone(), |name| format!("{name}-{:.6}", self.id))
+    }
+}
+
 /// Attaches or detaches the container. The state tells which hook this is.
 pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
     let mut text = String::new();
@@ -59,7 +70,7 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         },
     };
     let request = AttachOptions {
-        app: Some(own.app()?),
+        app: Some(own.app(state.name().as_deref())?),
         process: own.get("type")?.unwrap_or_else(crate::attach::web),
         ordinal: own.get("ordinal")?,
         ifname: None,
@@ -69,7 +80,7 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         netns: Netns::Pid { id: state.pid, inode: None },
         wait_ms: None,
     };
-    let attached: AttachResponse = client.put(&member_path(&network, &state.id), &request)?;
+    let attached: AttachResponse = client.put(&member_path(&network, &state.unique_name()), &request)?;
     resolv_conf::set_name_server(&state.bundle, &state.id, attached.dns.nameserver).map_err(|e| {
         Error::failed(format!("cannot set the container's name server: {e}"))
             .hint(format!("start it with --dns {}", attached.dns.nameserver))
@@ -81,7 +92,7 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
 fn detach(client: &Client, args: &HookArgs, state: &State) -> Result<ExitCode, Error> {
     let named = || state.annotations.get("warren.network")?.parse().ok();
     if let Some(network) = args.network.clone().or_else(named) {
-        client.delete_if_exists(&member_path(&network, &state.id))?;
+        client.delete_if_exists(&member_path(&network, &state.unique_name()))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -102,8 +113,8 @@ impl OwnAnnotations<'_> {
         read.transpose().map_err(|e| Error::invalid(format!("annotation {key} of the container: {e}")))
     }
 
-    fn app(&self) -> Result<IdOrName<AppId>, Error> {
-        self.get("app")?.ok_or_else(|| {
+    fn app(&self, container: Option<&str>) -> Result<IdOrName<AppId>, Error> {
+        self.get("app")?.or_else(|| app_of_container(container?).ok()).ok_or_else(|| {
             Error::invalid("the container has no annotation warren.app, which says which app it runs").hint(
                 "add --annotation warren.app=NAME; an annotation that the image sets to the same value is ignored",
             )
@@ -125,6 +136,6 @@ mod tests {
         assert_eq!(own.get::<String>("network").unwrap(), None, "the image's");
         assert_eq!(own.get::<u32>("ordinal").unwrap(), Some(3), "the user's, over the image's");
         assert_eq!(own.get::<String>("type").unwrap().as_deref(), Some("web"), "the user's");
-        assert!(own.app().is_err());
+        assert!(own.app(None).is_err());
     }
 }

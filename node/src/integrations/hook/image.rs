@@ -1,4 +1,5 @@
-//! Finds the annotations that come from a container's image. Podman copies them to the container; Docker, containerd and
+//! Finds a container's name, and the annotations that come from its image.
+//! Podman copies them to the container; Docker, containerd and
 //! CRI-O do not. While a hook runs, Podman holds a lock on the container, so this module reads its storage instead
 //! (containers/storage, `docs/containers-storage.conf.5.md`).
 
@@ -23,6 +24,8 @@ struct StoredContainer {
     id: String,
     #[serde(default)]
     image: String,
+    #[serde(default)]
+    names: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -43,6 +46,13 @@ pub(super) fn annotations(bundle: &Path, id: &str) -> Result<Pairs, Error> {
         Error::failed(format!("cannot tell the container's annotations from those of its image: {error}"))
             .hint("attach the running container instead: `warren attach --podman NAME`")
     })
+}
+
+/// The container's name, if it is Podman's.
+pub(super) fn container_name(bundle: &Path, id: &str) -> Option<String> {
+    let containers = bundle.ancestors().nth(2)?;
+    let lists = LISTS.iter().filter_map(|list| read::<Vec<StoredContainer>>(&containers.join(list)).ok());
+    lists.flatten().find(|container| container.id == id)?.names.into_iter().next()
 }
 
 /// The bundle is `<root>/<driver>-containers/<id>/userdata`, the image is in `<root>/<driver>-images/<image>`.
