@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use gossip::View;
-use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
+use gossip::id::{AppId, HostId, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
 
 use crate::error::Error;
@@ -16,15 +16,17 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     let text = text.trim_end_matches('.');
     let name = PrivateName::parse(text, zone);
     let address: Option<IpAddr> = text.parse().ok();
-    let means = |network: &NetworkId, member: &MemberId, record: &MemberRecord| {
+    let means = |host: &HostId, network: &NetworkId, member: &MemberId, record: &MemberRecord| {
         let container = state.journal.get(member).is_some_and(|entry| entry.container == text);
         let is_address =
             address.is_some_and(|a| a == record.address || Some(a) == record.address6.map(IpAddr::V6));
         let named = name.as_ref().is_some_and(|name| name.means(*network, record));
-        member.as_str() == text || container || is_address || named
+        let network_name =
+            state.view.hosts.get(host).and_then(|host| host.records.networks.get(network)?.name.as_ref());
+        member.as_str() == text || container || is_address || named || has_name(record, network_name, text)
     };
     let mut ends: Vec<(bool, PathEnd)> = live(&state.view)
-        .filter(|(_, network, member, record)| means(network, member, record))
+        .filter(|(host, network, member, record)| means(host, network, member, record))
         .map(|(host, network, member, record)| {
             let asked = name.as_ref().map(|_| text.to_owned());
             let end = end(state, zone, (host, *network, member, record), asked);
@@ -33,6 +35,19 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
         .collect();
     ends.sort_by_key(|(unready, _)| *unready);
     ends.into_iter().map(|(_, end)| end).collect()
+}
+
+/// Whether `text` is a name of the member without ids, such as `api` or `2.worker.api.shop.internal`.
+fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
+    let in_network = network.and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
+    let mut labels = in_network.unwrap_or(text).rsplitn(3, '.');
+    let (name, process, ordinal) = (labels.next(), labels.next(), labels.next());
+    if record.app_name.as_ref().map(Name::as_str) != name {
+        return process.is_none()
+            && record.discovery.aliases.iter().any(|alias| Some(alias.as_str()) == name);
+    }
+    record.process_type.as_str() == process.unwrap_or("web")
+        && ordinal.is_none_or(|text| text.parse().is_ok_and(|ordinal| record.ordinal == Some(ordinal)))
 }
 
 /// Two different members of one network.
