@@ -1,4 +1,5 @@
 //! The README's quick start, run verbatim: from two machines with nothing to two containers that talk by name.
+//! The guides for Docker and Compose continue from there.
 
 #![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
 
@@ -7,9 +8,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use tests::docker::image_of;
-use tests::guide::{Step, steps};
+use tests::guide::{self, Step, steps};
 use tests::machine::{Foreground, Init, Machine};
-use tests::{Lab, process, wait};
+use tests::{Lab, eventually, process, seconds, wait, want};
 
 /// The name in the README that stands for a random one.
 const REGION: &str = "blue-otter";
@@ -22,12 +23,20 @@ until docker version >/dev/null 2>&1; do sleep 0.1; done
 docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' /root/nginx/image.tar nginx
 docker import -c 'ENTRYPOINT [\"/usr/bin/curl\"]' /root/curl/image.tar curlimages/curl";
 
+/// The other images of the guides. Each listens on the port of the real one.
+const GUIDE_IMAGES: &str = r#"
+for image in nginx:alpine=80 postgres=5432 redis=6379; do
+  docker import -c 'ENV PATH=/bin' -c 'STOPSIGNAL SIGKILL' -c "CMD httpd -f -h /www -p ${image#*=}" \
+    /root/nginx/image.tar ${image%=*}
+done"#;
+
 /// A machine with Docker and the binary, and nothing else of the product.
 fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     let prepare = |upper: &Path| {
         let [nginx, curl] = ["root/nginx", "root/curl"].map(|dir| upper.join(dir));
         image_of(&nginx, &[], |root| {
             symlink("busybox", root.join("bin/httpd"))?;
+            symlink("busybox", root.join("bin/true"))?;
             fs::create_dir(root.join("www"))?;
             fs::write(root.join("www/index.html"), "<html>\n<h1>Welcome to nginx!</h1>\n</html>\n")
         });
@@ -94,4 +103,39 @@ fn the_guide_has_the_commands_of_the_readme() {
     for step in steps(include_str!("../../README.md")) {
         assert!(guide.contains(&step), "docs/quickstart.md lacks {step:?}");
     }
+}
+
+#[test]
+fn the_guides_for_docker_and_compose_work_as_written() {
+    process::need(&["dockerd", "docker", "docker-compose", "busybox", "iptables"]);
+    let pages = [include_str!("../../docs/guides/docker.md"), include_str!("../../docs/guides/compose.md")];
+    let lab = Lab::new("guides");
+    let [a, b] = [("host-a", 1), ("host-b", 2)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
+    let file = guide::file(pages[1], "compose.yaml");
+    for machine in [&a, &b] {
+        machine.run(GUIDE_IMAGES).ok();
+        machine.run(&format!("mkdir /root/shop; cat >/root/shop/compose.yaml <<END\n{file}\nEND")).ok();
+    }
+    // Host b gives up a region of its own, with another network `private`.
+    b.run("warren up").ok();
+    let said = a.run("warren up").ok().stdout.clone();
+    b.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
+    assert!(pages.iter().all(|page| !page.contains("```sh")), "commands without a prompt are not run");
+    for Step { host, command, output } in pages.into_iter().flat_map(steps) {
+        let machine = if host == "host-a" { &a } else { &b };
+        let line = format!("cd /root/shop; {}", command.replace("docker compose", "docker-compose"));
+        if output.is_empty() {
+            machine.run(&line).ok();
+            continue;
+        }
+        // A reader types more slowly than servers start and records spread.
+        eventually(seconds(20), &command, || {
+            let said = machine.run(&line);
+            let is_shown = output.iter().all(|shown| said.stdout.lines().any(|line| line == shown));
+            want(said.code == 0 && is_shown, (&said.stdout, &said.stderr))
+        });
+    }
+    assert_eq!(b.status()["problems"], serde_json::json!([]));
+    b.run("warren down --yes").ok();
+    assert_eq!(b.run("docker network ls -q --filter driver=warren").ok().stdout, "");
 }
