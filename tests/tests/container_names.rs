@@ -226,14 +226,15 @@ fn podman_reports_health_and_gets_networks() {
 fn run_and_attach_have_defaults_that_people_expect() {
     let lab = Lab::new("defaults");
     let a = &lab.region(&["a"])[0];
-    a.warren(&words("run --network shop --app api -- true")).ok();
-    assert_eq!(a.members()[0]["type"], "run");
-    let (container, path) = (a.container("c"), a.dir().join("netns/c1"));
+    let ps = format!("{} --socket {} ps -o json", process::warren().display(), a.socket().display());
+    let members = a.warren(&words(&format!("run --network shop --app api -- {ps}"))).json();
+    assert_eq!(members[0]["type"], "run");
+    let (container, path) = (a.container("c"), a.dir().join("netns/box"));
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink(container.netns().path(), &path).unwrap();
     let attach =
         |more: &str| a.warren(&words(&format!("attach --network shop --netns {} {more}", path.display())));
     attach("").ok();
-    resolves(container.netns(), "c1", a, &["c1"]);
+    resolves(container.netns(), "box", a, &["box"]);
     attach("--publish tcp/80").refused(6, &["ports is empty, not tcp/80"]);
 }

@@ -129,7 +129,19 @@ fn s04_an_image_cannot_join_its_containers_by_annotations() {
     assert!(hosts[0].members().is_empty(), "{:?}", hosts[0].members());
     // The user's annotations apply, and the image cannot add to them.
     let other = format!("warren.network={PN2}");
-    run(&["--annotation", &other, "--name", "mine"]).ok();
+    podman
+        .run(&[
+            "run",
+            "-d",
+            "--network=none",
+            "--name=mine",
+            "--annotation",
+            &other,
+            "greedy",
+            "sleep",
+            "1000",
+        ])
+        .ok();
     let member = &hosts[0].members()[0];
     assert_eq!(member["app_name"], "mine");
     assert!(member["container"].as_str().unwrap().starts_with("mine-"), "{member}");

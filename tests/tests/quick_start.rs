@@ -26,7 +26,7 @@ docker import -c 'ENTRYPOINT [\"/usr/bin/curl\"]' /root/curl/image.tar curlimage
 /// The other images of the guides. Each listens on the port of the real one.
 const GUIDE_IMAGES: &str = r#"
 for image in nginx:alpine=80 postgres=5432 redis=6379; do
-  docker import -c 'ENV PATH=/bin' -c 'STOPSIGNAL SIGKILL' -c "CMD httpd -f -h /www -p ${image#*=}" \
+  docker import -c 'ENV PATH=/bin' -c "CMD trap exit TERM; httpd -f -h /www -p ${image#*=} & wait" \
     /root/nginx/image.tar ${image%=*}
 done"#;
 

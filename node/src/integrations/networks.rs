@@ -149,6 +149,8 @@ impl ContainerRuntime {
                 )),
                 (None, Some(subnet)) => match self.create(name, *id, *subnet).await {
                     Ok(()) => tracing::info!(network = %name, "created the {tool} network"),
+                    // Podman reserves some names, among them `private`.
+                    Err(error) if error.message.contains("conflicts with a valid network mode") => {}
                     // Podman has no network plugins before netavark 1.6.
                     Err(error) if error.message.contains("unsupported driver") => break,
                     Err(error) => problems.push(format!("cannot create the {tool} network {name}, will retry: {error}")),
