@@ -93,8 +93,7 @@ impl Docker {
             .arg(format!("--data-root={dir}/data"))
             .arg(format!("--exec-root={dir}/exec"))
             .arg(format!("--pidfile={dir}/dockerd.pid"))
-            // Its default needs a privilege that some machines deny.
-            .args(["--oom-score-adjust=0", "--debug"])
+            .arg("--debug")
             .args(self.live_restore.get().then_some("--live-restore"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())

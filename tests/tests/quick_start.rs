@@ -18,7 +18,7 @@ const REGION: &str = "blue-otter";
 /// Starts Docker, with images that have the names of those in the README.
 const START_DOCKER: &str = "
 for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done
-dockerd --oom-score-adjust=0 >/tmp/dockerd.log 2>&1 </dev/null &
+dockerd >/tmp/dockerd.log 2>&1 </dev/null &
 until docker version >/dev/null 2>&1; do sleep 0.1; done
 docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' /root/nginx/image.tar nginx
 docker import -c 'ENTRYPOINT [\"/usr/bin/curl\"]' /root/curl/image.tar curlimages/curl";
