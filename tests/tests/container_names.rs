@@ -177,7 +177,8 @@ fn compose_projects_have_their_own_services_and_one_offs_get_no_requests() {
     compose("-p blue down");
     resolves(client.netns(), "db", &b, &["red-db-1", "red-db-2"]);
     compose("-p blue up -d");
-    compose("-p red up -d --force-recreate --scale db=1");
+    compose("-p red up -d --scale db=1");
+    compose("-p red up -d --force-recreate");
     resolves(client.netns(), "db", &b, &["red-db-1", "blue-db-1"]);
     resolves(&docker.container("job"), "db", &b, &["red-db-1"]);
 }
@@ -229,7 +230,7 @@ fn run_and_attach_have_defaults_that_people_expect() {
     let ps = format!("{} --socket {} ps -o json", process::warren().display(), a.socket().display());
     let members = a.warren(&words(&format!("run --network shop --app api -- {ps}"))).json();
     assert_eq!(members[0]["type"], "run");
-    let (container, path) = (a.container("c"), a.dir().join("netns/box"));
+    let (container, path) = (a.container("c"), a.dir().join("ip/netns/box"));
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink(container.netns().path(), &path).unwrap();
     let attach =
