@@ -12,7 +12,7 @@ use crate::record::MalformedRecord;
 
 /// Pause between two log lines about the same fault of the same host.
 const LOG_PAUSE: Duration = Duration::from_secs(60);
-/// Most such lines in that time. Hosts choose their names and ports, and could fill the disk otherwise.
+/// Maximum number of such lines per interval. Hosts choose their names and ports, and could fill the disk otherwise.
 const LOG_LINES_MAX: usize = 100;
 
 /// A metric's name without the `warren_` prefix, and its labels.

@@ -11,7 +11,7 @@ use crate::seal::InvalidSeal;
 
 /// Higher versions are malformed: no host writes so often, and nothing could follow the highest number.
 const VERSION_MAX: u64 = 1 << 48;
-/// Longest records of one host, deleted ones included. The records of as many members as possible take half of it.
+/// Maximum size of one host's records, including deleted ones. A host at its member limit uses half of it.
 pub(crate) const STATE_BYTES_MAX: usize = 1024 * 1024;
 /// Longest gossip node id; see [`HostId::node_id`](crate::id::HostId::node_id).
 const NODE_ID_BYTES_MAX: usize = 16;

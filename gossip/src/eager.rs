@@ -1,8 +1,8 @@
 //! Frames carry the records between hosts.
 //!
 //! Eager push: a host pushes a [`Delta`] of its own records to a few random hosts. Each host that could apply it forwards
-//! the same bytes once, to as many. Later copies are duplicates and are not forwarded, so a change costs each host a
-//! handful of copies.
+//! the same bytes once, with the same fan-out. Later copies are duplicates and are not forwarded, so a change costs
+//! each host a handful of copies.
 //!
 //! Repairs: chitchat compares what two hosts have, and each sends the other the records that it lacks.
 
@@ -25,7 +25,7 @@ use frame::{Frame, Header, encode, key_values};
 
 /// How long a change waits for others, to share a frame with them.
 pub(crate) const COALESCE: Duration = Duration::from_millis(5);
-/// A frame repeats the changes of this time, for hosts that missed the frames before.
+/// A frame repeats the changes within this window, for hosts that missed earlier frames.
 const WINDOW: Duration = Duration::from_secs(2);
 /// It repeats at least this many versions.
 const WINDOW_VERSIONS: u64 = 8;
@@ -39,7 +39,7 @@ const FRAME_BYTES_MAX: usize = 32 * 1024;
 const FORWARD_BYTES: f64 = 1e6;
 /// Limit for pulls after a gap, per second and per burst.
 const PULLS: f64 = 5.0;
-/// Most generations of one host at a time. chitchat removes them when they are dead.
+/// Maximum number of concurrent generations per host. chitchat removes them when they are dead.
 const GENERATIONS_MAX: usize = 64;
 
 /// A token bucket. It starts full.
@@ -183,7 +183,7 @@ impl EagerPush {
         (delta.range.to > 0).then(|| encode(&delta.or_announcement(), true))
     }
 
-    /// Accounts for an own frame. These are always sent; the frames of others are delayed instead.
+    /// Accounts for a frame from this host. These are always sent; the frames of others are delayed instead.
     pub(crate) fn spend(&mut self, bytes: usize, now: Instant) {
         self.forwards.force(bytes as f64, now);
     }

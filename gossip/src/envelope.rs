@@ -22,7 +22,7 @@ const UNPACKED_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BLOCK_BYTES_MAX: usize = u16::MAX as usize;
 /// Uncompressed length of the blocks that are written.
 const BLOCK_BYTES: usize = 16 * 1024;
-/// Most hosts in a digest.
+/// Maximum number of hosts in a digest.
 const HOSTS_MAX: usize = 4096;
 
 /// Why a message is rejected.

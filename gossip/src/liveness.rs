@@ -118,8 +118,8 @@ pub(crate) struct LivenessTracker {
     /// The last heartbeat, with its generation before it.
     heartbeat: Option<(u64, u64)>,
     heartbeat_at: Instant,
-    /// When the host itself last sent something. That counts as a heartbeat: others can forge those, and then the host's
-    /// own do not count any more.
+    /// When the host itself last sent something. That counts as a heartbeat, because a forged heartbeat can mask the
+    /// real ones.
     heard_at: Option<Instant>,
     /// Since when heartbeats arrive: chitchat finds the host live without interruption, and they have not paused for
     /// half a stabilization period.

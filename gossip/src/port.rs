@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Most published ports of a member; its record has to fit.
+/// Maximum number of published ports per member; its record has to fit.
 pub const PORTS_MAX: usize = 16;
 /// Longest service name (RFC 6335, section 5.1).
 const NAME_BYTES_MAX: usize = 15;

@@ -34,7 +34,7 @@ impl<'a> Missing<'a> {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("text and numbers have a plain form")
+        postcard::to_allocvec(self).expect("text and numbers are serializable")
     }
 }
 

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_patient_queue_drops_the_new_item() {
+    async fn a_full_queue_can_drop_the_new_item() {
         let queue = Queue::patient(2);
         assert_eq!((queue.push(1), queue.push(2), queue.push(3)), (None, None, Some(3)));
         assert_eq!((queue.pop().await, queue.pop().await), (Some(1), Some(2)));

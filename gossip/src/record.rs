@@ -30,11 +30,11 @@ pub const FORMAT: u32 = 1;
 pub const KEY_BYTES_MAX: usize = 64;
 /// Longest value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024;
-/// Most removed hosts in one host's record: no more would fit.
+/// Maximum number of removed hosts in one host's record: no more would fit.
 pub const REMOVED_HOSTS_MAX: usize = 16;
-/// Most removed networks in one host's record. Each removed host takes the room of one.
+/// Maximum number of removed networks in one host's record. Each removed host takes the room of one.
 pub const REMOVED_NETWORKS_MAX: usize = 14;
-/// Most members one host may publish.
+/// Maximum number of members that one host may publish.
 pub const MEMBERS_MAX: usize = 512;
 /// Higher counters are malformed: they would exhaust the region's Lamport clock.
 pub const COUNTER_MAX: u64 = 1 << 48;

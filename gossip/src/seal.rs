@@ -102,7 +102,7 @@ impl<'a> SealedRecords<'a> {
         let hash = hash.finish();
         let head =
             (region.as_str(), self.node_id, self.generation, self.address, self.version, hash.as_ref());
-        postcard::to_allocvec(&head).expect("text and numbers have a plain form")
+        postcard::to_allocvec(&head).expect("text and numbers are serializable")
     }
 }
 
@@ -190,7 +190,7 @@ fn verified<'h>(
         if host.node_id() != node_id {
             return Err(InvalidSeal::OtherHost(host));
         }
-        // No host accepts a connection with an expired certificate. What its owner published before stays true.
+        // No host accepts a connection with an expired certificate. Records published earlier stay valid.
         let now = i64::try_from((now_ns)() / 1_000_000_000).unwrap_or(i64::MAX);
         let certificate = trust.verify(&der, &[], now.max(validity.from).min(validity.to))?;
         let host = VerifiedHost { text: text.to_owned(), certificate, authorities, last: Default::default() };

@@ -76,7 +76,7 @@ pub enum Untrusted {
     Time {
         /// When it is valid.
         validity: certificate::Validity,
-        /// The time here.
+        /// The current time on this host.
         now: i64,
     },
     /// No current authority of the region has signed it.
@@ -179,12 +179,12 @@ impl Trust {
         self.statements_with(|_| true)
     }
 
-    /// The statements that another trust lacks. They always include the authorities, which verify the rest.
+    /// The statements that another `Trust` lacks. They always include the authorities, which verify the rest.
     pub fn statements_since(&self, before: &Trust) -> Statements {
         self.statements_with(|key| !before.has_valid_revocation(key))
     }
 
-    /// What proves to a host that its key was revoked.
+    /// The statements that prove to a host that its key was revoked.
     pub fn proof(&self, revocation: &Revocation) -> Statements {
         self.statements_with(|key| *key == revocation.key)
     }
@@ -295,17 +295,17 @@ impl Trust {
         self.verify(certificate, presented, issued)
     }
 
-    /// This trust with the new statements added; `None` if there are none.
+    /// Returns a copy with the new statements added; `None` if there are none.
     ///
     /// # Errors
-    /// One of them is forged. Then none counts.
+    /// A statement is forged. In that case, none are added.
     pub fn merged(&self, news: &Statements) -> Result<Option<Self>, InvalidStatement> {
         let mut next = self.clone();
         let mut is_changed = match &news.authorities {
             Some(signed) => next.replace_authorities(signed)?,
             None => false,
         };
-        // A host with older authorities may pass on what they have signed.
+        // A host with older authorities may forward revocations that those authorities signed.
         let is_current = news.authorities == next.signed_authorities;
         for signed in &news.revocations {
             is_changed |= next.add_revocation(signed, is_current)?;
@@ -330,7 +330,7 @@ impl Trust {
         signed.verify::<Authorities>()?;
         let mut next = Self::of(authorities)?;
         next.signed_authorities = Some(signed.clone());
-        // A new list brings no revoked key back.
+        // Revocations survive a new list.
         next.revoked = std::mem::take(&mut self.revoked);
         next.signed_revocations = std::mem::take(&mut self.signed_revocations);
         *self = next;
@@ -341,7 +341,7 @@ impl Trust {
     fn add_revocation(&mut self, signed: &Signed, is_current: bool) -> Result<bool, InvalidStatement> {
         let revocation: Revocation = signed.read()?;
         self.check_region(&revocation.region)?;
-        // What a CA has signed outlives an issuer's signature.
+        // Prefer a CA's signature: it stays valid when an issuer is removed.
         let is_better = self.is_ca(&signed.signer()) && !self.is_revoked_by_ca(&revocation.key);
         if self.is_obsolete(&revocation) || self.has_valid_revocation(&revocation.key) && !is_better {
             return Ok(false);
@@ -366,8 +366,8 @@ impl Trust {
         self.revoked.insert(revocation.key, revocation);
     }
 
-    /// This trust with the statements that this host has stored. They were verified when they arrived, and may since
-    /// have replaced the CAs that this trust begins with.
+    /// Returns a copy with this host's stored statements. They were verified when they arrived, and may since
+    /// have replaced the initial CAs.
     ///
     /// # Errors
     /// They cannot be read, or are of another region.

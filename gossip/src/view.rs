@@ -134,7 +134,7 @@ pub struct RetainedClaim<'a> {
     pub member: &'a MemberId,
     /// Its last record.
     pub record: &'a MemberRecord,
-    /// Since when there is no sign of it.
+    /// When it went missing.
     pub since: Instant,
 }
 
@@ -178,7 +178,7 @@ pub struct HostChange<'v> {
 }
 
 impl View {
-    /// Whether a host publishes this network for another reason than addresses that cool down.
+    /// Whether a host publishes this network for any reason other than addresses in cool-down.
     pub fn is_in_use(&self, network: NetworkId) -> bool {
         self.hosts.values().filter(|host| host.records.networks.contains_key(&network)).any(|host| {
             let mut members = host.records.members.iter().filter(|((of, _), _)| *of == network).peekable();

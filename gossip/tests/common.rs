@@ -204,7 +204,7 @@ impl Node {
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(15), "not within 15 s: {what}");
+        assert!(started.elapsed() < Duration::from_secs(15), "timed out after 15 s: {what}");
         sleep(Duration::from_millis(10)).await;
     }
 }

@@ -51,7 +51,9 @@ impl Region {
             let host = region.arrive(number, vec![host_record(&name(number))]).await.unwrap();
             region.hosts.push(host);
         }
-        region.until("all see all", |view| view.hosts_up().count() == hosts && view.complete).await;
+        region
+            .until("all hosts see each other", |view| view.hosts_up().count() == hosts && view.complete)
+            .await;
         // Wait until no host counts as new.
         sleep(3 * INTERVAL).await;
         region
@@ -72,7 +74,7 @@ impl Region {
         for host in &self.hosts {
             let mut views = host.view();
             let waited = timeout(Duration::from_secs(60), views.wait_for(|view| condition(view))).await;
-            assert!(waited.is_ok(), "not within 60 s: {what}");
+            assert!(waited.is_ok(), "timed out after 60 s: {what}");
         }
         started.elapsed()
     }
@@ -138,7 +140,7 @@ async fn lost_frames_are_repaired() {
     assert!(longest < 6 * INTERVAL, "{longest:?}");
     region.network.set_links(Link::default());
     let expected = region.hosts[0].view().borrow().members().count();
-    region.until("all have all", |view| view.members().count() == expected.max(50)).await;
+    region.until("all views converge", |view| view.members().count() == expected.max(50)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,7 +154,7 @@ async fn a_host_that_missed_frames_pulls_the_records() {
             view.hosts[&host_id("h1")].records.iter().any(|record| record.key() == member_key(number))
         }
     };
-    region.until("all have the many", has(59)).await;
+    region.until("all have the members", has(59)).await;
     for other in (0..8).filter(|other| *other != 7) {
         region.network.cut(address(other), address(7));
     }
@@ -280,7 +282,7 @@ async fn a_joining_host_has_the_whole_region_at_once() {
         let members = (0..20).map(|n| Change::Put(member(100 * number + n))).collect();
         region.hosts[number as usize].publish(members).await.unwrap();
     }
-    region.until("all have all", |view| view.members().count() == 180).await;
+    region.until("all views converge", |view| view.members().count() == 180).await;
     let started = Instant::now();
     let arrival = JoinAttempt::probe(config(10, true), region.wire(10)).await.unwrap();
     assert!(started.elapsed() < Duration::from_millis(400), "{:?}", started.elapsed());
@@ -315,7 +317,7 @@ async fn a_returning_host_sees_its_old_members_and_the_lost_ones_are_retained() 
         ghosts.map(|ghost| (ghost.host.clone(), Key::Member(*ghost.network, ghost.member.clone()))).collect()
     };
     let expected = vec![(own.clone(), member_key(0)), (own.clone(), member_key(2))];
-    region.until("two are ghosts", |view| vanished(view) == expected).await;
+    region.until("two members vanished", |view| vanished(view) == expected).await;
     // A joiner hears of them, and how old they are.
     sleep(Duration::from_secs(100)).await;
     let late = region.arrive(6, vec![host_record("h6")]).await.unwrap();
@@ -335,7 +337,8 @@ async fn hosts_that_all_start_at_once_get_the_whole_region() {
     let hosts: Result<Vec<Gossip>, JoinError> =
         futures::future::join_all(starting).await.into_iter().collect();
     let region = Region { network: region.network.clone(), hosts: hosts.unwrap(), eager: true };
-    let took = region.until("all are whole", |view| view.complete && view.members().count() == 40).await;
+    let took =
+        region.until("all views are complete", |view| view.complete && view.members().count() == 40).await;
     assert!(took < 10 * INTERVAL, "{took:?}");
 }
 

@@ -22,7 +22,7 @@ async fn region(authority: &Authority, count: usize) -> Vec<Node> {
         let seeds: Vec<SocketAddr> = nodes.first().map(|first| first.address).into_iter().collect();
         nodes.push(Node::start(&authority.identity(name), &seeds).await);
     }
-    eventually("all answer and are whole", || {
+    eventually("all are up with complete views", || {
         nodes.iter().all(|node| node.answering() == count && node.view().complete)
     })
     .await;
@@ -133,7 +133,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
         sleep(20 * INTERVAL).await;
         stop.store(true, Ordering::Relaxed);
         sampler.await.unwrap();
-        assert!(!failed.load(Ordering::Relaxed), "x left the answers during its restart");
+        assert!(!failed.load(Ordering::Relaxed), "x left DNS during its restart");
     });
 
     runtime.shutdown_timeout(Duration::from_secs(1));
@@ -169,7 +169,7 @@ fn a_host_that_was_suspended_does_not_suspect_the_others() {
             loop {
                 let view = seen.borrow().clone();
                 let silent = view.hosts.iter().find(|(_, host)| !host.liveness.is_up());
-                assert!(silent.is_none() && !view.isolated, "to x {silent:?} is out of answers");
+                assert!(silent.is_none() && !view.isolated, "x considers {silent:?} down");
                 sleep(Duration::from_millis(1)).await;
             }
         };
@@ -189,7 +189,7 @@ async fn a_host_that_leaves_is_restarting_or_dead_at_once() {
         assert!(started.elapsed() < Duration::from_millis(1200), "{:?}", started.elapsed());
         let told = Instant::now();
         eventually(name, || nodes.iter().all(|node| node.liveness(name) == Some(expected))).await;
-        assert!(told.elapsed() < Duration::from_secs(1), "it was told, not detected: {:?}", told.elapsed());
+        assert!(told.elapsed() < Duration::from_secs(1), "announced, not detected: {:?}", told.elapsed());
     }
     assert!(nodes.iter().all(|node| !node.view().isolated));
 }
@@ -204,7 +204,7 @@ async fn another_ca_is_rejected_by_both_sides() {
     let before = stranger.rejected("tls");
     let caller = Node::start(&authority.identity("c"), &[stranger.address, nodes[0].address]).await;
     eventually("both count", || caller.rejected("tls") > 0 && stranger.rejected("tls") > before).await;
-    eventually("the region goes on", || nodes.iter().all(|node| node.answering() == 3)).await;
+    eventually("the region is unaffected", || nodes.iter().all(|node| node.answering() == 3)).await;
     assert_eq!(stranger.answering(), 1);
 }
 
@@ -246,7 +246,7 @@ async fn a_duplicate_host_cannot_join_and_the_first_one_continues() {
         }
     }
     nodes[0].gossip.publish(vec![Change::Put(member(1))]).await.unwrap();
-    eventually("the first goes on", || nodes.iter().all(|node| members(&node.view()) == 1)).await;
+    eventually("the first is unaffected", || nodes.iter().all(|node| members(&node.view()) == 1)).await;
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none() && node.answering() == 3));
 }
 
@@ -296,10 +296,10 @@ async fn a_seed_may_start_later() {
     let node = Node::start(&authority.identity("a"), &[later]).await;
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
     assert!(node.view().complete && node.answering() == 1, "alone, and so whole");
-    assert!(node.view().seeds_unreachable, "it has not seen the region that its seed may be of");
+    assert!(node.view().seeds_unreachable, "it has not reached its seed's region");
     let seed = Node::join(&authority.identity("b"), later, &[], Vec::new()).await.unwrap();
     eventually("both meet", || node.answering() == 2 && seed.answering() == 2).await;
-    eventually("both are whole", || node.view().complete && seed.view().complete).await;
+    eventually("both views are complete", || node.view().complete && seed.view().complete).await;
     eventually("both have reached the region", || {
         !node.view().seeds_unreachable && !seed.view().seeds_unreachable
     })
@@ -329,7 +329,7 @@ async fn a_host_rejoins_through_known_hosts_if_the_seeds_are_gone() {
     };
     let floor = config.generation_floor;
     let arrival = JoinAttempt::probe(config, wire).await.unwrap();
-    assert_eq!(members(&arrival.view()), 1, "the persisted view is known before the first word");
+    assert_eq!(members(&arrival.view()), 1, "the persisted view is available before joining");
     let (b, _asks) = arrival.join(vec![host_record("b")], |_| Ok(())).await.unwrap();
     assert_eq!(b.generation(), floor, "above the clock");
     let view = b.view().borrow().clone();

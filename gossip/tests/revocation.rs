@@ -48,7 +48,7 @@ impl Host {
     async fn until(&self, what: &str, condition: impl FnMut(&Arc<View>) -> bool) {
         let mut views = self.gossip.view();
         let waited = timeout(Duration::from_secs(60), views.wait_for(condition)).await;
-        assert!(waited.is_ok(), "not within 60 s: {what}");
+        assert!(waited.is_ok(), "timed out after 60 s: {what}");
     }
 }
 
@@ -58,7 +58,8 @@ async fn region(network: &MemoryNetwork, hosts: usize) -> Vec<Host> {
         region.push(Host::join(network, number).await);
     }
     for host in &region {
-        host.until("all see all", |view| view.hosts_up().count() == hosts && view.complete).await;
+        host.until("all hosts see each other", |view| view.hosts_up().count() == hosts && view.complete)
+            .await;
     }
     region
 }
@@ -136,7 +137,7 @@ async fn a_host_that_missed_the_revocation_of_a_dead_host_learns_of_it_from_a_li
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_host_that_starts_again_leaves_out_who_was_revoked_meanwhile() {
+async fn a_restarted_host_drops_hosts_revoked_while_it_was_down() {
     let network = MemoryNetwork::new();
     let mut hosts = region(&network, 4).await;
     let known_hosts = hosts[2].gossip.view().borrow().known_hosts(&host_id("h2"), Instant::now());
@@ -160,7 +161,7 @@ async fn a_host_that_starts_again_leaves_out_who_was_revoked_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_sends_a_forged_statement_is_named_and_nobody_believes_it() {
+async fn a_forged_statement_is_rejected_and_its_sender_reported() {
     let network = MemoryNetwork::new();
     let hosts = region(&network, 3).await;
     let mut forged = revocation(&hosts, 1);

@@ -380,7 +380,7 @@ async fn a_frame_may_arrive_twice() {
 /// A request is delivered even if its sender gives up or the response is lost. A receiver that crashes sends no
 /// response.
 #[tokio::test(start_paused = true)]
-async fn a_question_outlives_its_asker() {
+async fn a_request_is_delivered_after_its_sender_gives_up() {
     let network = MemoryNetwork::new();
     let mut simulated = Simulated(network.clone(), 0);
     let (a, b) = (simulated.wire(REGION, "a").await, simulated.wire(REGION, "b").await);

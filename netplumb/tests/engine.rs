@@ -130,7 +130,7 @@ fn icmp_port_unreachable_does_not_disable_a_peer() {
     assert_eq!((state.counters.dropped, state.peers[&b.key()].endpoint), (0, b.endpoint()));
     b.serve(&mut engine, Framing::VnetHeader);
     b.knows(&engine, &a, false);
-    assert!(a.app.try_sh("ping -n -c 3 -i 0.5 -W 2 10.240.0.2").0, "it is asked on, and answers again");
+    assert!(a.app.try_sh("ping -n -c 3 -i 0.5 -W 2 10.240.0.2").0, "the peer responds again");
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_removed_namespace_does_not_stop_other_interfaces() {
     let Member { app, bind, .. } = c;
     drop(app);
     assert!(engine.observe(id).is_some());
-    eventually("the others go on", || a.pings("10.240.0.2", ""));
+    eventually("the others still work", || a.pings("10.240.0.2", ""));
     engine.set_peers(id, vec![b.as_peer(b.endpoint(), true)]).unwrap();
     engine.remove(id);
     drop(bind);

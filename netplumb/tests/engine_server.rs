@@ -180,7 +180,7 @@ fn the_number_of_threads_is_kept_across_engine_restarts() {
     drop(agent);
     let agent = dir.agent();
     agent.set_threads(1);
-    assert_eq!((agent.status().threads, threads()), (1, 2), "a thread that serves somebody stays");
+    assert_eq!((agent.status().threads, threads()), (1, 2), "a thread with interfaces stays");
     assert!(pings(&a, &b, 2).0);
     dir.kill_engine();
     assert!(pings(&a, &b, 20).0);
@@ -348,7 +348,7 @@ fn an_engine_disconnects_an_agent_with_another_protocol_version() {
     assert!(!answered(b"warren-engine\0\x07\x00\x01\0\0\0"));
     assert!(!answered(b"GET / HTTP/1.1\r\n\r\n\r\n"));
     assert!(answered(b"warren-engine\0\x04\x00\x01\0\0\0"));
-    assert!(agent.observe("nobody").unwrap().is_none(), "the agent that it understands was not left");
+    assert!(agent.observe("nobody").unwrap().is_none(), "the compatible agent stays connected");
 }
 
 #[test]

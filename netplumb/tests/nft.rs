@@ -78,7 +78,7 @@ fn nft_lists_the_expected_rules() {
 fn removing_the_last_member_removes_the_table() {
     let netns = Netns::new();
     assert!(netns.run(nft::is_supported));
-    assert_eq!(netns.sh("nft list tables"), "", "trying leaves nothing");
+    assert_eq!(netns.sh("nft list tables"), "", "the probe leaves no rules");
     assert_eq!(observe(&netns), BTreeMap::new());
     netns.run(|| nft::remove("m1")).unwrap();
 

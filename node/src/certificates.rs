@@ -94,7 +94,7 @@ pub fn load_valid(config: &Config) -> Result<Identity, Error> {
     }
 }
 
-/// What is wrong with a certificate's time, and what to do.
+/// What is wrong with a certificate's validity period, and what to do.
 pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
     let span = |seconds: i64| duration(seconds.unsigned_abs());
     if now > validity.to {

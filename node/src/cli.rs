@@ -225,10 +225,7 @@ fn man(dir: Option<&Path>) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a command has no runtime, and the agent does not call it back"
-)]
+#[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]
 fn pause(duration: std::time::Duration) {
     std::thread::sleep(duration);
 }

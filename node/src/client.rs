@@ -123,7 +123,7 @@ pub fn member_path(network: &IdOrName<NetworkId>, id: &str) -> String {
     format!("/v1/networks/{network}/members/{}", segment(id))
 }
 
-/// Runs `work` to its end on a runtime of its own.
+/// Runs `work` to completion on a new runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|e| Error::failed(format!("cannot start a runtime: {e}")))?.block_on(work))

@@ -240,7 +240,7 @@ impl DnsService {
     fn update_containers(&mut self, journal: &Journal, changed: &BTreeSet<NetworkId>, is_first_view: bool) {
         self.expected
             .retain(|member, _| journal.get(member).is_some_and(|e| e.state == MemberState::Joining));
-        // A container can resolve names before its runtime has said who it is.
+        // A container can resolve names before its runtime has identified it.
         let inside = journal.active().filter(|e| e.state == MemberState::Ready || e.is_unfinished());
         let expected =
             self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));

@@ -98,7 +98,7 @@ pub fn ula(network: NetworkId) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::from(octets), 64)
 }
 
-/// A member's IPv6 address. It contains the IPv4 address, so it is as unique.
+/// A member's IPv6 address. It embeds the IPv4 address, so it is unique too.
 pub fn address6(network: NetworkId, address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(ula(network).network()) | u128::from(u32::from(address)))
 }

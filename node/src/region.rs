@@ -12,7 +12,8 @@ use gossip::trust::{REVOCATIONS_MAX, Statements, Trust};
 
 use crate::error::Error;
 
-/// Most issuers. During a rotation the signed list has two certificates for each, and it must fit into a frame.
+/// Maximum number of issuers. During a rotation the signed list has two certificates for each, and it must fit into a
+/// frame.
 const ISSUERS_MAX: usize = 8;
 /// Most revocations that the CA takes over from a revoked issuer.
 const ADOPTED_MAX: usize = REVOCATIONS_MAX / 2;

@@ -113,7 +113,7 @@ impl<'a> Chaos<'a> {
         *self.told.entry(what).or_default() += 1;
     }
 
-    /// The agent of a host, which ends now, is started again after a while.
+    /// Schedules a restart for an agent that is being stopped.
     fn miss(&mut self, host: usize) {
         let start = clock();
         let end = start + self.within(50..2_000);

@@ -118,13 +118,13 @@ impl Container {
         Echo::serve(&self.netns, &self.name, port)
     }
 
-    /// Connects to an echo server by TCP: the server's name.
+    /// Connects to an echo server over TCP and returns the server's name.
     pub fn ask_tcp(&self, to: impl Into<IpAddr>, port: u16) -> io::Result<String> {
         let to = SocketAddr::new(to.into(), port);
         self.netns.try_enter(|| traffic::ask_tcp(to, b"ping"))?
     }
 
-    /// Sends a datagram of `bytes` of payload, never fragmented, to an echo server: its name.
+    /// Sends a datagram of `bytes` of payload, never fragmented, to an echo server. Returns the server's name.
     pub fn ask_udp(&self, to: impl Into<IpAddr>, port: u16, bytes: usize) -> io::Result<String> {
         let to = SocketAddr::new(to.into(), port);
         self.netns.try_enter(|| traffic::ask_udp(to, bytes))?
@@ -142,7 +142,7 @@ impl Container {
         addresses
     }
 
-    /// Runs the real `dig` in it: what it prints.
+    /// Runs the real `dig` in the container and returns its output.
     #[track_caller]
     pub fn dig(&self, args: &str) -> String {
         process::need(&["dig"]);
@@ -158,7 +158,7 @@ impl Container {
         self.netns.try_run(&line).status.success()
     }
 
-    /// Ends the container as a runtime does: its mount goes, or its process.
+    /// Stops the container as a runtime does: removes its mount or kills its process.
     pub fn destroy(&self) {
         match self.process.lock().unwrap_or_else(PoisonError::into_inner).take() {
             Some(mut child) => {

@@ -1,9 +1,9 @@
-//! What a process has cost so far (proc(5)).
+//! CPU and memory usage of a process (proc(5)).
 
 use std::fs;
 use std::io;
 
-/// Clock ticks a second of proc(5), the same on all machines of today.
+/// Clock ticks per second in proc(5), the same on all current machines.
 const TICKS: f64 = 100.0;
 
 /// User and system time in seconds (`/proc/pid/stat`).
@@ -19,7 +19,7 @@ pub fn resident_mb(pid: i32) -> io::Result<f64> {
     status_mb(pid, "VmRSS:")
 }
 
-/// The most resident memory it has had, in megabytes.
+/// Peak resident memory, in megabytes.
 pub fn peak_mb(pid: i32) -> io::Result<f64> {
     status_mb(pid, "VmHWM:")
 }

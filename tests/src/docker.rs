@@ -116,7 +116,7 @@ impl Docker {
         let mut child = self.daemon.take().expect("the engine runs");
         process::signal(&child, Signal::KILL);
         child.wait().expect("a child can be waited for");
-        // It goes with the engine. If nothing reaps orphans, the next engine would consider it alive.
+        // containerd exits with the engine. If nothing reaps orphans, the next engine would consider it alive.
         let file = self.dir.join("exec/containerd/containerd.pid");
         let pid = fs::read_to_string(&file).unwrap_or_default();
         eventually(seconds(20), "containerd ends with its engine", || {
@@ -126,7 +126,7 @@ impl Docker {
         let _ = fs::remove_file(file);
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop_daemon(&self) {
         if let Some(mut child) = self.daemon.take() {
             process::signal(&child, Signal::TERM);

@@ -17,7 +17,7 @@ const PATIENCE: Duration = seconds(900);
 /// The longest backoff (TCP_RTO_MAX), plus a margin.
 pub const PAUSE: Duration = seconds(130);
 
-/// Blocks to an [`crate::traffic::Echo`] over one connection until it is stopped.
+/// Sends blocks to an [`crate::traffic::Echo`] over one connection until it is stopped.
 pub struct Flow {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicUsize>,
@@ -46,7 +46,7 @@ impl Flow {
         self.thread.is_finished()
     }
 
-    /// Ends it: the longest time that a block took.
+    /// Stops the flow and returns the longest round-trip time of a block.
     ///
     /// # Errors
     /// The connection broke, before or now, or returned different data.

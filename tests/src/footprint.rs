@@ -20,7 +20,7 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// What is there now. Every agent runs, and its engine.
+    /// Records the current footprint. All agents and engines must be running.
     pub fn of(hosts: &[Host], containers: &[&Container]) -> Footprint {
         let things = hosts.iter().flat_map(of_host).chain(containers.iter().flat_map(|c| of_container(c)));
         Footprint { things: things.collect(), descriptors: hosts.iter().flat_map(descriptors).collect() }

@@ -141,7 +141,7 @@ impl Host {
     /// Starts the agent and does not wait for anything.
     pub fn start_agent(&self) {
         let mut agent = lock(&self.agent);
-        assert!(agent.is_none(), "the agent of {} runs already", self.name);
+        assert!(agent.is_none(), "the agent of {} is already running", self.name);
         *agent = Some(self.spawn_agent(self.netns.command(&self.binary().display().to_string())));
     }
 
@@ -153,7 +153,7 @@ impl Host {
         self.wait_ready();
     }
 
-    /// Runs an agent that is expected to end by itself within 20 s: its outcome.
+    /// Runs an agent that is expected to exit within 20 s, and returns its outcome.
     pub fn try_agent(&self) -> Outcome {
         let started = fs::metadata(self.log_path()).map_or(0, |m| m.len()) as usize;
         self.start_agent();
@@ -162,7 +162,7 @@ impl Host {
         let Some(status) = ended else {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("the agent of {} was to refuse, but runs:\n{}", self.name, &self.log()[started..]);
+            panic!("the agent of {} should not have started:\n{}", self.name, &self.log()[started..]);
         };
         let stderr = self.log()[started..].to_owned();
         Outcome { command: "warren agent".into(), code: status, stdout: String::new(), stderr }
@@ -175,7 +175,8 @@ impl Host {
         Outcome::of(format!("{program} {}", args.join(" ")), &output)
     }
 
-    /// Writes `agent.toml` as the next start would use it: its path. A host with a default route has no `gossip.listen`.
+    /// Writes `agent.toml` as the next start would use it, and returns its path. A host with a default route has no
+    /// `gossip.listen`.
     pub fn write_config(&self) -> PathBuf {
         let path = self.dir.join("agent.toml");
         let hosts = lock(&self.site.hosts).len().min(2) as u8;
@@ -226,7 +227,7 @@ impl Host {
         Some(credentials.pid.as_raw_nonzero().get())
     }
 
-    /// SIGKILL for the engine, and waits until it has ended: its pid.
+    /// Kills the engine, waits for it to exit, and returns its pid.
     #[track_caller]
     pub fn kill_engine(&self) -> i32 {
         let raw = self.engine_pid().unwrap_or_else(|| panic!("no engine on {}", self.name));
@@ -240,16 +241,16 @@ impl Host {
         raw
     }
 
-    /// SIGTERM, and waits for the end: its exit code.
+    /// Sends SIGTERM and returns the exit code.
     pub fn stop_agent(&self) -> i32 {
         self.signal_agent(Signal::TERM);
         self.wait_end()
     }
 
-    /// Waits until the agent has ended: its exit code.
+    /// Waits for the agent to exit and returns its exit code.
     pub fn wait_end(&self) -> i32 {
         let mut child = lock(&self.agent).take().unwrap_or_else(|| panic!("no agent on {}", self.name));
-        eventually_ended(&mut child).unwrap_or_else(|| panic!("the agent of {} does not end", self.name))
+        eventually_ended(&mut child).unwrap_or_else(|| panic!("the agent of {} did not exit", self.name))
     }
 
     /// Sends the running agent a signal, such as SIGSTOP.
@@ -264,7 +265,7 @@ impl Host {
         eventually(seconds(30), &format!("the agent of {} is ready", self.name), || {
             if let Some(status) = self.agent_ended() {
                 let log = self.log();
-                // The last line is the error, and the first of this message is all that the demo has room for.
+                // The log ends with the error. Put it first, because the demo shows only one line.
                 let error = log.lines().last().unwrap_or("it logged nothing");
                 panic!("the agent of {} ended with {status}: {error}\n{log}", self.name);
             }
@@ -334,7 +335,7 @@ impl Host {
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
     }
 
-    /// Since its start, the agent has found its kernel as it should be.
+    /// Asserts that the agent has not changed the kernel since it started.
     #[track_caller]
     pub fn assert_nothing_written(&self) {
         let written = self.metric("warren_reconcile_ops_total", &["outcome=\"done\""]);

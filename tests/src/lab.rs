@@ -91,7 +91,7 @@ impl Lab {
     /// to detach everything clean up within a second.
     #[track_caller]
     pub fn assert_clean(&self) {
-        eventually(seconds(5), "nothing of the product is left", || {
+        eventually(seconds(5), "warren left nothing behind", || {
             let left = self.left();
             if left.is_empty() { Ok(()) } else { Err(left.join("; ")) }
         });

@@ -44,8 +44,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots one with systemd, called `name`. `prepare` changes its files before, given the directory above this
-    /// machine's; `binds` are files of this machine and their mount points in the new one.
+    /// Boots one with systemd, called `name`. `prepare` edits the overlay's upper directory before the boot; `binds`
+    /// are files of this machine and their mount points in the new one.
     #[track_caller]
     pub fn boot(name: &str, prepare: impl FnOnce(&Path), binds: &[(&Path, &str)]) -> Machine {
         Machine::start(Init::Systemd, name, prepare, binds)
@@ -65,7 +65,7 @@ impl Machine {
         // Its own identity; systemd takes the name from the file.
         fs::write(upper.join("etc/hostname"), format!("{name}\n")).expect("the overlay is ours");
         fs::write(upper.join("etc/machine-id"), "").expect("the overlay is ours");
-        // This machine may have an agent of its own: below the overlay its state is not there.
+        // This machine may have an agent of its own: the overlay hides its state.
         fs::create_dir_all(upper.join("var/lib")).expect("the overlay is ours");
         let whiteout = process::command("mknod", Place::Here)
             .arg(upper.join("var/lib/warren"))
@@ -74,7 +74,7 @@ impl Machine {
         assert!(whiteout.is_ok_and(|status| status.success()), "mknod in {}; run as root", upper.display());
         prepare(&upper);
         let options = format!("lowerdir=/,upperdir={},workdir={}", upper.display(), work.display());
-        let options = std::ffi::CString::new(options).expect("paths have no zero");
+        let options = std::ffi::CString::new(options).expect("paths contain no NUL");
         mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
             .unwrap_or_else(|e| panic!("no overlay at {}: {e}", root.display()));
         // Killing systemd-nspawn leaves the machine running, so run it in a PID namespace that ends with it.
@@ -133,12 +133,12 @@ impl Machine {
         &self.dir
     }
 
-    /// Runs a line of shell on it.
+    /// Runs a shell command on the machine.
     pub fn run(&self, line: &str) -> Outcome {
         Outcome::of(line.to_owned(), &self.command(line).output().expect("nsenter runs"))
     }
 
-    /// A line of shell that runs on it.
+    /// Builds a shell command that runs on the machine.
     pub fn command(&self, line: &str) -> Command {
         let mut command = process::command("nsenter", Place::Here);
         command.args(["-t", &self.leader(), "-a", "--", "sh", "-c", line]);

@@ -28,7 +28,8 @@ impl Netns {
             unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
             mount_bind("/proc/thread-self/ns/net", path)
         };
-        let mounted = std::thread::scope(|scope| scope.spawn(mount).join()).expect("no panic in there");
+        let mounted =
+            std::thread::scope(|scope| scope.spawn(mount).join()).expect("the thread does not panic");
         mounted.unwrap_or_else(|e| {
             panic!("cannot make a network namespace at {}: {e}; run as root", path.display())
         });
@@ -91,7 +92,7 @@ impl Netns {
         process::command(program, Place::In(netns))
     }
 
-    /// Runs a program in the namespace to its end; its arguments hold no spaces.
+    /// Runs a program in the namespace to completion. Arguments must not contain spaces.
     #[track_caller]
     pub fn try_run(&self, line: &str) -> Output {
         let mut words = line.split_whitespace();

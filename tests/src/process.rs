@@ -49,7 +49,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Starts a child that lives on: PR_SET_PDEATHSIG counts the death of the thread that forked, so
+/// Starts a long-lived child. PR_SET_PDEATHSIG fires when the forking thread exits, so
 /// such children are forked by one thread that never ends.
 pub fn spawn(mut command: Command) -> io::Result<Child> {
     static FORKER: OnceLock<Sender<Job>> = OnceLock::new();
@@ -89,7 +89,7 @@ pub fn left_out(test: &str, why: &str) {
     let list = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/left-out");
     let list = std::fs::File::options().create(true).append(true).open(list);
     let written = list.and_then(|mut list| std::io::Write::write_all(&mut list, line.as_bytes()));
-    written.expect("the list of what was left out can be written");
+    written.expect("the list of skipped tests is writable");
 }
 
 /// Panics with what to install when one of the programs is missing. Each has a line in `tests/programs`.

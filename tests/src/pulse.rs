@@ -19,7 +19,7 @@ const PATIENCE: Duration = seconds(5);
 /// The echo server writes its name over the beginning; the number follows it.
 const BYTES: usize = 64;
 
-/// Datagrams to an [`crate::Echo`] until stopped.
+/// Sends datagrams to an [`crate::Echo`] until stopped.
 pub struct Pulse {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<io::Result<(Beat, Vec<Range<Instant>>)>>,
@@ -93,8 +93,7 @@ fn beat(
     })
 }
 
-/// How many different numbers came back, the longest pause between two, and all long ones, until nothing more is to
-/// come.
+/// Receives echoes until the end. Returns the number of distinct echoes, the longest gap, and all long gaps.
 fn listen(socket: &UdpSocket, done: &AtomicBool) -> io::Result<(usize, Duration, Vec<Range<Instant>>)> {
     socket.set_read_timeout(Some(PERIOD))?;
     let (mut numbers, mut gap, mut pauses) = (BTreeSet::new(), Duration::ZERO, Vec::new());

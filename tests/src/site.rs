@@ -87,7 +87,7 @@ fn unmount_under(dir: &Path) {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let targets = mounts.lines().rev().filter_map(|line| line.split(' ').nth(4));
     for target in targets.filter(|target| Path::new(target).starts_with(dir)) {
-        // Best effort: a mount that went by itself is fine.
+        // Best effort: the mount may already be gone.
         let _ = unmount(target, UnmountFlags::DETACH);
     }
 }

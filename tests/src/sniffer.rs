@@ -66,7 +66,7 @@ impl Sniffer {
         let thread = std::thread::spawn(move || {
             let mut frames = Vec::new();
             let mut buffer = vec![0; 1 << 17];
-            // The last round after the stop takes what is queued.
+            // One more iteration after the stop drains the queue.
             loop {
                 let last = stopped.load(Ordering::Relaxed);
                 while let Ok(length) = io::Read::read(&mut &socket, &mut buffer) {

@@ -35,7 +35,7 @@ pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, Str
     ended.map_err(|error| error.to_string())
 }
 
-/// Gives this program, inside, a `/run` of its own.
+/// Mounts a private `/run` inside the new namespaces.
 pub fn own_run() -> io::Result<()> {
     mount("warren", "/run", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, None)?;
     Ok(())

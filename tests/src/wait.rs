@@ -20,7 +20,7 @@ pub fn patience(bound: Duration) -> Duration {
     bound * times.unwrap_or(1)
 }
 
-/// Polls until `look` finds what it wants, at the longest for `bound` ([`patience`]); panics with `what` and what
+/// Polls until `look` succeeds, for at most `bound` ([`patience`]); panics with `what` and what
 /// was seen last.
 #[track_caller]
 pub fn eventually<T>(bound: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
@@ -30,7 +30,7 @@ pub fn eventually<T>(bound: Duration, what: &str, mut look: impl FnMut() -> Resu
         match look() {
             Ok(found) => return found,
             Err(seen) if Instant::now() >= deadline => {
-                panic!("not within {bound:?}: {what}; last seen: {seen}")
+                panic!("timed out after {bound:?}: {what}; last seen: {seen}")
             }
             Err(_) => pause(POLL),
         }
@@ -63,7 +63,7 @@ pub fn paced(period: Duration, mut work: impl FnMut() -> bool) {
     }
 }
 
-/// Lets time pass where time itself is the input: pacing traffic, holding a process stopped.
+/// Sleeps when the delay is part of the test: pacing traffic, holding a process stopped.
 /// For conditions there is [`eventually`].
 pub fn pause(duration: Duration) {
     std::thread::sleep(duration);

@@ -1,7 +1,7 @@
 //! The API matches its OpenAPI description. Invalid requests get an RFC 9457 problem with a hint, and never crash the
 //! agent.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -52,7 +52,7 @@ impl Description {
         item.get(method.to_lowercase())
     }
 
-    /// The answer has a status, a kind and a body that are described.
+    /// Checks that the response's status, content type and body are documented.
     fn check(&self, operation: &Value, answer: &Response) -> Result<(), String> {
         let what = || format!("{}: {answer:?}", operation["operationId"]);
         let said = operation["responses"].get(answer.status.to_string());
@@ -67,7 +67,7 @@ impl Description {
         };
         let kind = |kind: &&String| answer.says(&format!("content-type: {}", kind.to_lowercase()));
         let kind =
-            content.keys().find(kind).ok_or_else(|| format!("its kind is not described: {}", what()))?;
+            content.keys().find(kind).ok_or_else(|| format!("undocumented content type: {}", what()))?;
         match content[kind].get("schema") {
             Some(schema) => {
                 self.valid(schema, &answer.json()).map_err(|wrong| format!("{wrong}: {}", what()))
@@ -100,7 +100,7 @@ fn filled(template: &str, operation: &Value, to: &str) -> String {
         "id" | "from" => "c-a".to_owned(),
         "to" => to.to_owned(),
         "name" => format!("{AP}.{PN}.private-network.internal"),
-        other => panic!("{template} has to be asked with {other:?}: say here with what"),
+        other => panic!("{template} requires {other:?}: add a test value here"),
     };
     let (mut path, mut query) = (template.to_owned(), Vec::new());
     let required = operation["parameters"].as_array().into_iter().flatten().filter(|p| p["required"] == true);
@@ -170,7 +170,7 @@ fn responses_match_the_openapi_description() {
         .flat_map(|(_, item)| item.as_object().unwrap().values())
         .filter_map(|o| o["operationId"].as_str());
     let unasked: Vec<&str> = all.filter(|id| !asked.contains(*id)).collect();
-    assert!(unasked.is_empty(), "described, and never asked here: {unasked:?}");
+    assert!(unasked.is_empty(), "documented but not tested: {unasked:?}");
 }
 
 /// Method, path, content type, body, status, expected message.
@@ -315,7 +315,7 @@ fn the_public_listener_is_read_only() {
         assert!(answer.body.contains(words), "{path}: {}", answer.body);
     }
     let metrics = hosts[0].get("/metrics").unwrap();
-    assert!(metrics.body.ends_with("# EOF\n"), "OpenMetrics ends so");
+    assert!(metrics.body.ends_with("# EOF\n"), "missing EOF marker");
     for path in ["/v1/status", "/v1/members", "/nothing"] {
         assert_eq!(hosts[0].get(path).unwrap().status, 404, "{path}");
     }
@@ -323,7 +323,7 @@ fn the_public_listener_is_read_only() {
     s06_held_connections_are_in_nobody_s_way(&hosts[0]);
 }
 
-/// What a browser sends for a page whose name was made to lead to this host.
+/// What a browser sends during a DNS rebinding attack.
 fn s07_names_of_others_are_not_answered(host: &Host) {
     for (name, status) in [("evil.example:9479", "421"), ("localhost:9479", "200"), ("a", "200")] {
         let mut stream = host.netns().enter(|| TcpStream::connect("127.0.0.1:9479").unwrap());

@@ -1,6 +1,6 @@
 //! What the attackers of docs/security.md can and cannot do, where no test of a feature shows it.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
@@ -131,7 +131,7 @@ fn a_local_user_reads_metrics_and_reaches_no_socket_key_or_process() {
     let attacks = [
         format!("curl -sf --unix-socket {dir}/run/warren.sock http://localhost/v1/status"),
         format!("curl -sf --unix-socket {dir}/run/docker.sock -X POST http://localhost/Plugin.Activate"),
-        // Connecting to a socket takes the permission to write it.
+        // Connecting to a socket requires write permission.
         format!("test -w {dir}/run/engine.sock"),
         format!("cat {dir}/state/members/{}.json", member.member),
         format!("cat {}/a.key", region.display()),
@@ -192,7 +192,7 @@ fn a_host_sees_every_network_and_joins_any_app() {
     });
     let (intruder, own) = hosts[1].web();
     reaches(&intruder, member.address);
-    eventually(seconds(5), "the app's name leads to it too", || {
+    eventually(seconds(5), "the app's name resolves to it", || {
         let addresses = victim.addresses(&name(AP, PN));
         want(addresses.contains(&own.address.into()), addresses)
     });
@@ -220,7 +220,7 @@ fn a_host_that_ignores_its_revocation_keeps_its_tables_and_reaches_nobody() {
         let rows = b.warren(&["hosts", "-o", "json"]).rows();
         want(rows.iter().any(|row| row["host"] == "revoked" && row["liveness"] == "dead"), rows)
     });
-    assert!(arrives(), "that alone keeps no packet out");
+    assert!(arrives(), "that alone blocks no packets");
     a.warren(&["region", "revoke", "revoked", "--dir", &lab.dir().join("region").display().to_string()]).ok();
     eventually(seconds(5), "its packets are dropped", || want(!arrives(), "one arrived"));
     let table = revoked.inner(&format!("net-{PN}")).run("bridge fdb show");

@@ -1,6 +1,6 @@
 //! Invitations, renewal, expiry, issuers and the rotation of the CA, with real agents.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};

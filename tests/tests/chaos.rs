@@ -2,7 +2,7 @@
 //!
 //! `make test` runs a short form; `make chaos MINUTES=10 [SEED=7]` the long one.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -96,12 +96,12 @@ fn connections_survive_random_faults() {
     let (told, troubles) = chaos.calm();
     // First check that new connections work.
     for (from, other) in &pairs {
-        eventually(seconds(10), "a new connection comes about", || {
+        eventually(seconds(10), "a new connection succeeds", || {
             let name = containers[*from].ask_tcp(to(*other).ip(), PORT).map_err(|e| e.to_string())?;
             want(name == containers[*other].name(), name)
         });
     }
-    all_move_on(&flows, "all flow after it");
+    all_move_on(&flows, "all flows resume");
     let after = before.is_back(&hosts, &containers);
 
     let beats = pulses.map(|(hosts, pulse)| (hosts, pulse.pauses()));
@@ -115,10 +115,10 @@ fn connections_survive_random_faults() {
     assert!(clear.is_empty(), "seed {seed}: {} frames in clear, the first: {}", clear.len(), clear[0]);
     for (hosts, (beat, pauses)) in beats {
         let idle = pauses.iter().map(|pause| troubles.calm(hosts, pause)).max().unwrap_or_default();
-        eprintln!("chaos: {beat:?}, {idle:?} of a gap without reason");
+        eprintln!("chaos: {beat:?}, unexplained gap of {idle:?}");
         assert!(
             beat.lost < beat.sent && idle < patience(BACK),
-            "seed {seed}: {beat:?}, {idle:?} without reason"
+            "seed {seed}: {beat:?}, {idle:?} unexplained"
         );
     }
 

@@ -245,7 +245,7 @@ fn go_node_and_java_get_all_addresses() {
     check_stub(&place, "Java", &["java", "-cp", ".", "Stub"], all);
 }
 
-/// What zonemaster remarks on a name server that is in the container itself and asked by nobody else.
+/// Expected zonemaster findings for a name server that is private to one container.
 const REMARKS: &[(&str, &str)] = &[
     (
         "NAMESERVER_IP_PRIVATE_NETWORK",
@@ -263,13 +263,10 @@ const REMARKS: &[(&str, &str)] = &[
     ("IS_A_RECURSOR", "other names are passed on, and Go takes a server without RA for a lame one"),
     ("RNAME_MAIL_DOMAIN_INVALID", "nobody gets mail there"),
     ("Z09_MISSING_MAIL_TARGET", "as above"),
-    ("REFRESH_MINIMUM_VALUE_LOWER", "there are no secondaries, to whom the SOA record's timers speak"),
+    ("REFRESH_MINIMUM_VALUE_LOWER", "the SOA timers are for secondaries, and there are none"),
     ("RETRY_MINIMUM_VALUE_LOWER", "as above"),
     ("EXPIRE_MINIMUM_VALUE_LOWER", "as above"),
-    (
-        "SOA_DEFAULT_TTL_MAXIMUM_VALUE_LOWER",
-        "a name is believed missing for 5 s, or a new container is not found",
-    ),
+    ("SOA_DEFAULT_TTL_MAXIMUM_VALUE_LOWER", "the negative TTL is 5 s, so that clients find new containers"),
 ];
 
 #[test]
@@ -284,7 +281,7 @@ fn zonemaster_reports_only_intended_deviations() {
     for zone in [ZONE.to_owned(), format!("{PN}.{ZONE}")] {
         let options = ["--raw", "--level=INFO", "--no-ipv6", "--hints=hints", "--ns", &ns, &zone];
         let found = place.run("zonemaster-cli", &options);
-        assert!(found.contains("CASE_QUERIES_RESULTS_OK"), "it got to the end: {found}");
+        assert!(found.contains("CASE_QUERIES_RESULTS_OK"), "the run finished: {found}");
         let is_remark = |line: &&str| !line.contains(" INFO ") && !line.trim().is_empty();
         let meant = |line: &&str| REMARKS.iter().any(|(tag, _)| line.contains(&format!(" {tag} ")));
         let unmeant: Vec<_> = found.lines().filter(is_remark).filter(|line| !meant(line)).collect();
@@ -306,6 +303,6 @@ fn dnsviz_reports_no_warnings() {
         place.run("dnsviz", &probe);
         let grok = |level: &str| place.run("dnsviz", &["grok", "-l", level, "-r", "probe.json"]);
         assert_eq!(grok("warning").trim(), "", "{name}");
-        assert!(grok("info").contains(&format!("{name}./IN/")), "it was asked about");
+        assert!(grok("info").contains(&format!("{name}./IN/")), "dnsviz queried it");
     }
 }

@@ -1,6 +1,6 @@
 //! CNI: the plugin's protocol as runtimes speak it, and containers of a real containerd.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::io::Write as _;
@@ -19,7 +19,7 @@ use tests::{Container, Host, Lab, Netns, dns, eventually, process, seconds, want
 
 const PORT: u16 = 3000;
 
-/// One call of the plugin, as a runtime makes it: whether it succeeded, and what it said.
+/// One call of the plugin, as a runtime makes it: returns whether it succeeded, and its output.
 fn call(command: &str, config: &Value, environment: &[(&str, &str)]) -> (bool, Value) {
     let output = start(command, config, environment).wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -65,7 +65,7 @@ fn every_command_works_in_every_spec_version() {
         assert!(call("CHECK", &config, &of).0, "{version}");
         assert_eq!(call("DEL", &config, &of), (true, Value::Null), "{version}");
         let gone = [("CNI_CONTAINERID", container.name()), ("CNI_NETNS", ""), ("CNI_IFNAME", "eth1")];
-        assert_eq!(call("DEL", &config, &gone), (true, Value::Null), "what is gone is deleted");
+        assert_eq!(call("DEL", &config, &gone), (true, Value::Null), "DEL is idempotent");
         assert!(!call("CHECK", &config, &of).0, "{version}");
     }
     restarted_under_its_id(host);
@@ -161,7 +161,7 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
         assert_eq!(result["interfaces"], json!([{ "name": "eth0" }, result["interfaces"][1].clone()]));
         assert_eq!(
             result["ips"], before["ips"],
-            "an address here is looked for on the other plugin's interface"
+            "the other plugin would expect the address on its interface"
         );
     }
     assert!(host.members().iter().all(|member| member["type"] == "worker"));
@@ -180,7 +180,7 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
         names
     };
     let (ok, said) = call("GC", &config, &[]);
-    assert!(!ok && said["code"] == 7, "what is valid was not said: {said}");
+    assert!(!ok && said["code"] == 7, "GC needs valid-attachments: {said}");
     assert_eq!(left().len(), 4);
     config["cni.dev/valid-attachments"] = json!([{ "containerID": "kept", "ifname": "eth1" }]);
     assert_eq!(call("GC", &config, &[]), (true, Value::Null));

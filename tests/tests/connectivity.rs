@@ -1,6 +1,6 @@
 //! Members reach each other by every name and address, whatever host they are on.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -79,7 +79,7 @@ fn everybody_reaches_everybody(hosts: &[Host]) {
     // The five forms: app, type.app, n.type.app, for web and for another type.
     let mut names: BTreeMap<String, Vec<&Member>> = BTreeMap::new();
     for (member, (_, app, kind)) in members.iter().zip(&containers) {
-        let ordinal = member.attached.ordinal.expect("a number was free");
+        let ordinal = member.attached.ordinal.expect("an ordinal was free");
         let numbered = name(&format!("{ordinal}.{kind}.{app}"), PN);
         let typed = name(&format!("{kind}.{app}"), PN);
         let bare = (*kind == "web").then(|| name(app, PN));
@@ -91,7 +91,7 @@ fn everybody_reaches_everybody(hosts: &[Host]) {
     let webs = names[&name(&format!("web.{AP}"), PN)].len();
     assert_eq!(webs, hosts.len().div_ceil(2) + 1);
     for number in 1..=webs {
-        assert_eq!(names[&name(&format!("{number}.web.{AP}"), PN)].len(), 1, "numbers are given in order");
+        assert_eq!(names[&name(&format!("{number}.web.{AP}"), PN)].len(), 1, "ordinals are consecutive");
     }
 
     for from in &members {

@@ -1,6 +1,6 @@
 //! Docker and Podman get the region's networks, and DNS follows what they know about their containers.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::fs;

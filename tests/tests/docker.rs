@@ -1,7 +1,7 @@
 //! Containers of real Docker engines join by `docker run --network`, and a crash of one component does not affect the
 //! others.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
@@ -228,7 +228,7 @@ fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
         }
         assert_eq!(answer, expected, "{}", line["call"]);
     }
-    eventually(seconds(10), "the address that nobody joined with is free", || {
+    eventually(seconds(10), "the unused address is released", || {
         let members = host.members();
         want(members.iter().all(|m| m["state"] == "released"), members)
     });

@@ -1,6 +1,6 @@
 //! Docker's containers resolve private names without `--dns`, and keep the names that Docker gives them.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::{Child, Stdio};
 
@@ -165,9 +165,9 @@ fn without_an_agent_docker_answers_alone_unless_forwarding_is_off() {
         let ways = ["", "-b 127.240.0.11", &real_port];
         ways.map(|way| dig(&vault, &format!("+time=1 {way} {PUBLIC_NAME}")) == PUBLIC_ADDRESS)
     };
-    eventually(seconds(20), "every way leads outside", || want(leaks() == [true; 3], leaks()));
+    eventually(seconds(20), "all paths forward queries", || want(leaks() == [true; 3], leaks()));
     host.warren(&["network", "update", "bank", "--forward", "off"]).ok();
-    eventually(seconds(20), "no way leads outside", || want(leaks() == [false; 3], leaks()));
+    eventually(seconds(20), "no path forwards queries", || want(leaks() == [false; 3], leaks()));
     assert_eq!(dig(&vault, "+tcp vault"), shop.address("vault", "second"));
 
     host.stop_agent();

@@ -1,6 +1,6 @@
 //! `warren doctor` on healthy and broken hosts.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::UdpSocket;
 
@@ -58,12 +58,12 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     netns.run("nft add rule inet wall input udp dport 4789 drop");
     finds(&hosts[0], &[], "vxlan", "failed", "to b: no reply | allow UDP 4789");
     // Gossip does not need that port: both answer each other, and their containers do not.
-    eventually(seconds(60), "the agent has found it out by itself", || {
+    eventually(seconds(60), "the agent detects the broken tunnel", || {
         let status = hosts[0].warren(&["status", "--check"]);
         want(status.code == 7 && status.stdout.contains("no packets have passed"), &status)
     });
     netns.run("nft delete table inet wall");
-    eventually(seconds(30), "and that it has ended", || {
+    eventually(seconds(30), "the tunnel recovers", || {
         let status = hosts[0].warren(&["status", "--check"]);
         want(status.code == 0, &status)
     });

@@ -1,6 +1,6 @@
 //! A drained host accepts no new members and leaves DNS. Its containers keep running.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -50,7 +50,7 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
 
     let drained = b.warren(&["drain", "-o", "json"]).json();
     assert_eq!(drained, json!({"draining": true, "members": 1, "ttl_s": 30}));
-    assert_eq!(b.warren(&["drain", "-o", "name"]).ok().stdout, "draining\n", "once more changes nothing");
+    assert_eq!(b.warren(&["drain", "-o", "name"]).ok().stdout, "draining\n", "draining is idempotent");
     for from in [&here, &there] {
         finds(from, name, &[first]);
         finds(from, &two.names[0], &[]);
@@ -93,7 +93,7 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     let told = events.iter().filter(|event| event["kind"] == "draining").count();
     assert_eq!(told, 1, "since its last start: {events:?}");
     let rounds = flow.rounds();
-    eventually(seconds(10), "the connection goes on", || want(flow.rounds() > rounds + 5, flow.rounds()));
+    eventually(seconds(10), "the connection survives", || want(flow.rounds() > rounds + 5, flow.rounds()));
     flow.stop().unwrap();
 
     // A reset ends the drain.

@@ -1,6 +1,6 @@
 //! Another program changes kernel objects of the agent: they are repaired, counted and logged. All others stay.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use tests::ids::{AP, PN};
 use tests::wait::timed;
@@ -125,7 +125,7 @@ fn changes_without_a_notification_are_repaired_by_the_audit() {
     let bindings = [&a, &a2].map(|member| hosts[0].inner(&format!("bind-{}", member.member)));
     let rules = |container: &tests::Container| container.netns().run("nft -s list table inet warren");
     let as_they_were = rules(second);
-    // Gone altogether in one, wrong in the other.
+    // Delete them for one member and corrupt them for the other.
     bindings[0].run(&format!("ip neigh del {} dev eth0", b.address));
     container.netns().run("nft delete table inet warren");
     bindings[1].run(&format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", b.address, a.mac));
@@ -150,5 +150,5 @@ fn changes_without_a_notification_are_repaired_by_the_audit() {
     let before = written();
     container.netns().run("ip link add theirs type bridge");
     tests::wait::pause(seconds(3));
-    assert_eq!(written(), before, "a change of theirs has nothing written");
+    assert_eq!(written(), before, "unrelated changes cause no writes");
 }

@@ -1,6 +1,6 @@
 //! `warren explain` and `ping` on real hosts: the tests break each step and check that it is reported.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use rustix::process::Signal;
 use serde_json::Value;

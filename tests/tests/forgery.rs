@@ -1,6 +1,6 @@
 //! An attacker with access to the underlay or to a host's tables cannot inject packets into a container.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
@@ -92,11 +92,11 @@ fn s08_forged_frames_never_appear_on_a_containers_interface() {
     }
     say(&c1, two.address, HONEST);
     pause(std::time::Duration::from_millis(500));
-    assert!(has(&before_it.stop(), FORGED), "as far as the binding they come: VXLAN asks nobody");
+    assert!(has(&before_it.stop(), FORGED), "forged frames reach the binding namespace");
     let seen = inside.stop();
     assert!(has(&seen, HONEST), "what a member sends is seen: {seen:?}");
     assert!(!has(&seen, FORGED), "{seen:?}");
-    assert!(!has(&seen, ONCE), "what was recorded does not arrive again: {seen:?}");
+    assert!(!has(&seen, ONCE), "replayed packets are dropped: {seen:?}");
     let _echo = c2.echo(PORT);
     assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2");
 }
@@ -109,7 +109,7 @@ fn port(netns: &Netns, member: &Attached) -> String {
 }
 
 #[test]
-fn a_wrong_row_never_delivers_to_a_wrong_container() {
+fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
     let lab = Lab::new("wrong-row");
     let hosts = lab.region(&["a", "b", "c"]);
     let ((c1, one), (c2, two)) = (join(&hosts[0], "c1"), join(&hosts[1], "c2"));
@@ -147,7 +147,7 @@ fn a_wrong_row_never_delivers_to_a_wrong_container() {
         );
         speak();
     }
-    is_itself("its own row is put right");
+    is_itself("its FDB entry is repaired");
     {
         // To another host, and there to another container's port, possibly using that container's MAC.
         let far_port = port(&there, &third);
@@ -174,5 +174,5 @@ fn a_wrong_row_never_delivers_to_a_wrong_container() {
     // The audit would repair the neighbour entry within 30 s.
     let called = format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, two.mac);
     bind(&hosts[0], &one).run(&called);
-    is_itself("the row is put right");
+    is_itself("the entry is repaired");
 }

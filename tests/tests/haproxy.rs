@@ -1,6 +1,6 @@
 //! HAProxy, configured as in the guide, uses all containers of a large app.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 

@@ -1,6 +1,6 @@
 //! Hosts that die: their containers are replaced by name, and an operator removes them from the region.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::IpAddr;
 
@@ -78,7 +78,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     serves("new");
     assert_eq!((events(b, "address-changed").len(), events(b, "ordinal-lost").len()), (0, 0));
     new.detach(PN).ok();
-    eventually(seconds(10), "the number is free again", || {
+    eventually(seconds(10), "the ordinal is free again", || {
         let restored = events(c, "ordinal-restored");
         want(restored.len() == 1, restored)
     });

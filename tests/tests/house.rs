@@ -64,7 +64,7 @@ fn crates_import_only_what_the_architecture_allows() {
     for (name, expected) in allowed {
         let mut found = imports(name);
         found.sort();
-        assert_eq!(found, expected, "{name} imports something ARCHITECTURE.md does not say");
+        assert_eq!(found, expected, "{name} has an import that ARCHITECTURE.md forbids");
     }
 }
 
@@ -135,7 +135,7 @@ fn pure_files_do_no_io() {
             "tokio::spawn",
             "Instant::now",
         ] {
-            assert!(!text.contains(word), "{path} is said to be pure and names {word}");
+            assert!(!text.contains(word), "{path} is marked pure but uses {word}");
         }
     }
 }

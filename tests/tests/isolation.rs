@@ -1,6 +1,6 @@
 //! Isolation from other networks, neighbours, forged packets, eavesdroppers and foreign hosts.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,7 +37,7 @@ fn containers_cannot_see_another_network() {
     let own = addresses.find(|address| ![one.address, two.address].contains(address)).unwrap();
     stranger.attach(PN2, AP2, &["--address", &own.to_string()]).ok();
     let _echoes = [c1.echo(PORT), c2.echo(PORT), stranger.echo(PORT)];
-    eventually(seconds(5), "its own network has both", || {
+    eventually(seconds(5), "both members are in DNS", || {
         want(c1.addresses(&two.names[2]).len() == 2, c1.addresses(&two.names[2]))
     });
     for name in one.names.iter().chain(&two.names) {
@@ -117,7 +117,7 @@ fn a_forged_inner_source_is_dropped() {
     assert_eq!(received(&socket), []);
     drop(socket);
     let _echo = c2.echo(PORT);
-    assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "and the honest ones go on");
+    assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "valid traffic still passes");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_neighbour_on_eth0_cannot_reach_or_forge_members() {
     c1.netns().sysctl("net/ipv4/conf/eth0/rp_filter", "0");
 
     let echo = c1.echo(PORT);
-    assert_eq!(neighbour.ask_tcp(c1.docker_address(), PORT).unwrap(), "c1", "eth0 itself is the app's");
+    assert_eq!(neighbour.ask_tcp(c1.docker_address(), PORT).unwrap(), "c1", "eth0 is still reachable");
     neighbour.ask_tcp(one.address, PORT).unwrap_err();
     neighbour.ask_udp(one.address, PORT, 64).unwrap_err();
     assert!(!neighbour.ping(one.address, 56));
@@ -213,7 +213,7 @@ fn nothing_leaves_without_the_interface_and_the_agent_restores_it() {
     }
     let free = Ipv4Addr::new(10, 240, 3, 200);
     c1.ask_tcp(free, PORT).unwrap_err();
-    eventually(seconds(40), "the interface is made anew within the audit", || {
+    eventually(seconds(40), "the agent recreates the interface", || {
         let answer = c1.ask_tcp(two.address, PORT).map_err(|e| e.to_string())?;
         want(answer == "c2", answer)
     });
@@ -343,7 +343,7 @@ fn a_duplicate_host_is_refused() {
     }
     twin.set("tls.key", &region.join("b.key").display().to_string());
     twin.start_agent();
-    eventually(seconds(20), "the second says that it is not let in", || {
+    eventually(seconds(20), "the duplicate reports its rejection", || {
         let log = twin.log();
         want(log.contains("duplicate") && log.contains(&hosts[1].address().to_string()), log)
     });

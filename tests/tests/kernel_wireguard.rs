@@ -1,6 +1,6 @@
 //! Hosts whose kernel has WireGuard, among themselves and with others. Needs that module: `make e2e-kernel`.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -16,7 +16,7 @@ const PORT: u16 = 8080;
 const HEADERS: usize = 28;
 /// Some key.
 const STRANGER: &str = "YSBzdHJhbmdlciB0byB0aGlzIG5ldHdvcmssIGhlcmU=";
-/// An audit comes round every 30 s.
+/// An audit runs every 30 s.
 const AUDIT: Duration = seconds(45);
 
 /// Two hosts, each with its backend, and a container on each, both serving.
@@ -89,7 +89,7 @@ impl Scene {
     }
 }
 
-/// On an emulated machine echo server and sender stall by turns, and bursts overflow their sockets.
+/// On an emulated machine echo server and sender stall alternately, and bursts overflow their sockets.
 #[track_caller]
 fn carried_on(beat: Beat) {
     assert!(beat.sent >= 30 && beat.lost <= beat.sent / 10, "{beat:?}");
@@ -108,7 +108,7 @@ fn the_kernels_wireguard_is_used_where_it_exists() {
         assert!(!tests::host::wg_socket(&attached.member).exists());
         assert!(!container.netns().run("ss -Hlnu").contains(":51820"));
         let binding = host.inner(&format!("bind-{}", attached.member));
-        assert!(binding.run("ss -Hlnu").contains(":51820"), "its socket stays where it was born");
+        assert!(binding.run("ss -Hlnu").contains(":51820"), "the socket is in the binding");
         assert!(!binding.run("ip -o link").contains("wg0"));
     }
     let own = scene.inside("wg show wg0 dump");
@@ -133,7 +133,7 @@ fn a_host_with_the_module_and_one_without_reach_each_other() {
         let kind = |i: usize| scene.webs[i].0.netns().run("ip -d link show wg0").contains("wireguard");
         assert_eq!([kind(0), kind(1)], backends.map(|backend| backend == "kernel"));
         for (container, _) in &scene.webs {
-            eventually(seconds(5), "both are in the names", || {
+            eventually(seconds(5), "both are in DNS", || {
                 let found = container.addresses(&name(AP, PN));
                 want(found.len() == 2, found)
             });
@@ -171,7 +171,7 @@ fn traffic_survives_the_death_of_agent_and_engine() {
         carried_on(beat);
     }
     assert_eq!(show(), link);
-    // The listeners went with the engine; the agent opened others.
+    // The listeners closed with the engine; the agent opened new ones.
     eventually(seconds(10), "names are served", || {
         let found = scene.webs[0].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
@@ -282,7 +282,7 @@ fn a_reset_removes_kernel_interfaces() {
     let again = scene.webs[0].0.join(PN, AP, "web");
     // The other side sends first: after a lost handshake, this one would wait 5 s for WireGuard's retry.
     let (_, took) = timed(|| {
-        eventually(seconds(10), "who has just joined is reached", || {
+        eventually(seconds(10), "the new member is reachable", || {
             let reached = scene.webs[1].0.ask_tcp(again.address, PORT).map_err(|e| e.to_string())?;
             want(reached == scene.webs[0].0.name(), reached)
         })

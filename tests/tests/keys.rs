@@ -1,6 +1,6 @@
 //! New WireGuard keys under traffic.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Containers that join by a label alone: those that run when the agent starts, those that are started later, and what
 //! has ended meanwhile.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use tests::docker::{Docker, IMAGE, image};
 use tests::ids::{AP, AP2, PN, PN2};
@@ -65,7 +65,7 @@ fn labelled_docker_containers_join_and_leave() {
     });
     has_members(&host, &["early", "late"]);
 
-    // What ends while the agent is away is cleaned up, and what was started is found.
+    // A restarted agent cleans up stopped containers and finds new ones.
     host.kill_agent();
     docker.run(&["rm", "-f", "early"]).ok();
     docker.run(&run_args("meanwhile", &labels)).ok();
@@ -73,7 +73,7 @@ fn labelled_docker_containers_join_and_leave() {
     host.wait_ready();
     has_members(&host, &["late", "meanwhile"]);
 
-    // The engine is away; then its events are followed again.
+    // The agent follows events again after the engine restarts.
     docker.kill_daemon();
     docker.start_daemon();
     let second = format!("warren.network={PN2}");

@@ -22,7 +22,7 @@ fn resolves(from: &Container, member: &Attached) {
     });
 }
 
-/// Nothing names the member any more: rows of its MAC, neighbours of its address, names.
+/// Checks that the member's FDB entries, neighbour entries and DNS names are gone.
 #[track_caller]
 fn forgotten(hosts: &[Host], gone: &Attached, witness: &Container) {
     let address = gone.address.to_string();
@@ -60,19 +60,19 @@ fn resetting_a_running_agent_detaches_its_members() {
         let answer = hosts[0].api("POST", "/v1/reset", "application/json", body.as_bytes());
         answer.unwrap_or_else(|e| panic!("no answer: {e}"))
     };
-    assert_eq!(reset("b").status, 409, "another host is meant");
+    assert_eq!(reset("b").status, 409, "wrong host name");
     gone.iter().for_each(|member| resolves(&there, member));
 
     assert_eq!(reset("a").json(), json!({ "members": 2 }));
     let of_b = |what: &String| what.contains("/b/") || what.starts_with("b ");
     let left: Vec<String> = lab.left().into_iter().filter(|what| !of_b(what)).collect();
-    assert!(left.is_empty(), "answered when nothing is left: {left:?}");
+    assert!(left.is_empty(), "reset returned before cleanup: {left:?}");
     gone.iter().for_each(|member| forgotten(&hosts, member, &there));
     assert_eq!(reset("a").json(), json!({ "members": 0 }));
 
     let back = containers[0].join(PN, AP, "web");
     let _echo = containers[0].echo(PORT);
-    assert_eq!(there.ask_tcp(back.address, PORT).ok().as_deref(), Some("c1"), "the agent goes on");
+    assert_eq!(there.ask_tcp(back.address, PORT).ok().as_deref(), Some("c1"), "the agent still runs");
     containers[0].detach(PN).ok();
     there.detach(PN).ok();
     lab.assert_clean();
@@ -101,8 +101,8 @@ fn attach_is_idempotent_and_detach_removes_the_member() {
     forgotten(&hosts, &first, &c2);
     let back = c1.join(PN, AP, "web");
     assert_ne!(back.member, first.member);
-    assert_ne!(back.address, first.address, "a released address rests");
-    assert_eq!(back.ordinal, first.ordinal, "a number is free at once");
+    assert_ne!(back.address, first.address, "the address cools down");
+    assert_eq!(back.ordinal, first.ordinal, "the ordinal is reused");
     c1.detach(PN).ok();
     c2.detach(PN).ok();
     assert!(second.missing.is_empty(), "{second:?}");
@@ -131,7 +131,7 @@ fn a_dead_container_is_removed_completely() {
         resolves(&witness, &gone);
         container.destroy();
         forgotten(&hosts, &gone, &witness);
-        eventually(seconds(5), "its eth0's other end goes: nobody pins the namespace", || {
+        eventually(seconds(5), "the namespace and its veth peer are removed", || {
             let links = link_names(hosts[0].netns());
             want(!links.contains(&container.port()), links)
         });
@@ -216,7 +216,7 @@ fn commands_agree_in_every_output_format() {
         want(hosts[0].members().iter().filter(|m| m["state"] == "ready").count() == 2, hosts[0].members())
     });
     let domain = name(AP, PN);
-    // Command, a word of its table's head, what its names are.
+    // Command, a word in its table header, and the expected names.
     let cases: &[(&[&str], &str, Vec<&str>)] = &[
         (&["ps"], "MEMBER", vec![&one.member]),
         (&["ps", "--all"], "CONTAINER", vec![&one.member, &two.member]),
@@ -269,7 +269,7 @@ fn the_first_packet_does_not_wait_five_seconds() {
     let server = hosts[0].container("server");
     let _echo = server.echo(PORT);
     let to = server.join(PN, AP, "web");
-    // How long the other agent sleeps: not at all, into the attach, and until that has just waited long enough for it.
+    // Suspend the other agent: not at all, for part of the attach, and until about the confirmation timeout.
     for asleep_ms in [0, 200, 235, 250, 300] {
         let client = hosts[1].container(&format!("client{asleep_ms}"));
         if asleep_ms > 0 {
@@ -310,7 +310,7 @@ fn twenty_containers_attach_at_once() {
     assert_eq!(distinct(&|m| m.address.to_string()), 20);
     assert_eq!(distinct(&|m| format!("{:?}", m.ordinal)), 20);
     assert_eq!(distinct(&|m| m.mac.clone()), 20);
-    eventually(seconds(5), "all are in the names", || {
+    eventually(seconds(5), "all are in DNS", || {
         let found = far.lookup(&name(AP, PN), hickory_proto::rr::RecordType::A).map_err(|e| e.to_string())?;
         // Too many for one datagram without EDNS is fine; dig asks again by TCP.
         let dig = far.dig(&format!("+short {}", name(AP, PN)));

@@ -53,12 +53,12 @@ fn a_network_can_disable_forwarding_of_other_names() {
     }
 
     a.warren(&["network", "update", PN, "--forward", "off"]).ok();
-    assert_eq!(elsewhere(&c1), Ok(ResponseCode::NXDomain), "at once where it was said");
+    assert_eq!(elsewhere(&c1), Ok(ResponseCode::NXDomain), "applies locally at once");
     eventually(seconds(5), "the other host follows", || {
         want(elsewhere(&c2) == Ok(ResponseCode::NXDomain), elsewhere(&c2))
     });
     assert_eq!(c2.addresses(&member.names[0]), [member.address]);
-    assert_eq!(elsewhere(&other), Ok(ResponseCode::NoError), "another network is another's");
+    assert_eq!(elsewhere(&other), Ok(ResponseCode::NoError), "other networks still forward");
     let told = |network: &str| {
         let rows = b.warren(&["networks", "-o", "json"]).rows();
         rows.iter().find(|row| row["network"] == network).expect("it is listed")["forward"].clone()
@@ -80,7 +80,7 @@ fn a_network_can_disable_forwarding_of_other_names() {
     // An attach can change the setting, even the first one in a network.
     b.wait_ready();
     b.container("c3").attach(PN, AP, &["--forward", "on"]).ok();
-    eventually(seconds(5), "it is passed on again", || {
+    eventually(seconds(5), "forwarding resumes", || {
         want(elsewhere(&c1) == Ok(ResponseCode::NoError), elsewhere(&c1))
     });
     let closed = b.container("closed");

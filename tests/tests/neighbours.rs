@@ -1,6 +1,6 @@
 //! What a local user, or somebody on the underlay, can do to an agent. Tests are named after docs/design/security-findings.md.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
@@ -30,7 +30,7 @@ fn loopback_sockets() -> Vec<SocketAddrV4> {
     addresses.map(read).filter(|address| address.ip().is_loopback()).collect()
 }
 
-/// The most memory that the agent ever had, in megabytes.
+/// The agent's peak memory usage, in megabytes.
 fn peak(host: &Host) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", host.agent_pid())).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM")).unwrap();

@@ -1,6 +1,6 @@
 //! netavark's plugin protocol as Podman speaks it, and networks of a Podman that is new enough to have plugins.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::io::Write as _;
@@ -17,7 +17,7 @@ use tests::{Host, Lab, dns, process, seconds};
 
 const PORT: u16 = 3000;
 
-/// One call of the plugin, as netavark and Podman make it: whether it succeeded, and what it said.
+/// One call of the plugin, as netavark and Podman make it: returns whether it succeeded, and its output.
 fn call(host: &Host, arguments: &[&str], input: &Value) -> (bool, Value) {
     let directory = host.dir().join("netavark");
     fs::create_dir_all(&directory).unwrap();
@@ -90,7 +90,11 @@ fn the_netavark_plugin_answers_every_request() {
     assert_eq!(live, 1);
 
     assert_eq!(call(host, &["teardown", &path], &teardown), (true, Value::Null));
-    assert_eq!(call(host, &["teardown", "/nowhere"], &teardown), (true, Value::Null), "what is gone is gone");
+    assert_eq!(
+        call(host, &["teardown", "/nowhere"], &teardown),
+        (true, Value::Null),
+        "teardown is idempotent"
+    );
     host.stop_agent();
     let (ok, said) = call(host, &["setup", &path], &setup);
     assert!(!ok && said["error"].as_str().unwrap().contains("no agent"), "{said}");

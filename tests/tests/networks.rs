@@ -1,6 +1,6 @@
 //! Networks with subnets of their own, and containers in several of them.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -95,12 +95,12 @@ fn a_container_in_two_networks_does_not_connect_them() {
         let back = far.lookup(&reverse(here.address), RecordType::PTR).unwrap();
         assert_eq!(back.names, [here.names[0].clone()]);
     }
-    // The names of the one do not exist in the other.
+    // Names in one network do not resolve in the other.
     for (from, names) in [(&far_one.0, &two.names), (&far_two.0, &one.names)] {
         assert_eq!(from.lookup(&names[0], RecordType::A).unwrap().code, ResponseCode::NXDomain);
     }
 
-    // Whatever the container would do as a router, and whatever its peers send it.
+    // This holds even if the container acts as a router and its peers route through it.
     both.netns().sysctl("net/ipv4/ip_forward", "1");
     both.netns().sysctl("net/ipv6/conf/all/forwarding", "1");
     far_one.0.netns().run("ip route add 10.241.0.0/24 dev wg0");
@@ -113,7 +113,7 @@ fn a_container_in_two_networks_does_not_connect_them() {
             assert!(!from.ping(to, 56), "{} reaches {to}", from.name());
         }
     }
-    assert_eq!(far_one.0.ask_tcp(one.address, PORT).unwrap(), "both", "and it goes on in its own");
+    assert_eq!(far_one.0.ask_tcp(one.address, PORT).unwrap(), "both", "its own network still works");
 }
 
 fn both_env(host: &Host, network: &str) -> String {
@@ -141,16 +141,16 @@ fn leaving_one_network_keeps_the_other() {
     assert_eq!(inside(&both), before);
 
     both.detach(PN).ok();
-    let after = eventually(seconds(5), "the one is gone", || {
+    let after = eventually(seconds(5), "one network is gone", || {
         let after = inside(&both);
         want(!after.contains("wg0") && !after.contains("10.240."), &after).map(|()| after)
     });
     for line in before.lines().filter(|line| line.contains("wg1") || line.contains("10.241.0.0/24")) {
-        assert!(after.contains(line), "{line} went with the other network:\n{after}");
+        assert!(after.contains(line), "{line} was removed by the detach:\n{after}");
     }
     assert_eq!(both.ask_tcp(far_two.1.address, PORT).unwrap(), "far-two");
     assert_eq!(far_two.0.ask_udp(two.address, PORT, 64).unwrap(), "both");
-    eventually(seconds(5), "the names of the one are gone, those of the other stay", || {
+    eventually(seconds(5), "only the detached network's names are gone", || {
         let [gone, stays] = [&far_one.1, &far_two.1].map(|far| both.lookup(&far.names[0], RecordType::A));
         let held = gone.as_ref().is_ok_and(|a| a.code == ResponseCode::NXDomain)
             && stays.as_ref().is_ok_and(|a| a.addresses == [IpAddr::from(far_two.1.address)]);
@@ -161,7 +161,7 @@ fn leaving_one_network_keeps_the_other() {
     // Back at once, with the first free interface.
     let again = both.join(PN, AP, "web");
     assert_eq!(again.ifname, "wg0");
-    eventually(seconds(5), "and it is there", || {
+    eventually(seconds(5), "the peer is reachable", || {
         let reached = both.ask_tcp(far_one.1.address, PORT).map_err(|e| e.to_string())?;
         want(reached == "far-one", reached)
     });
@@ -190,7 +190,7 @@ fn overlapping_networks_are_refused_with_a_hint() {
         6,
         &[PN3, "10.240.0.0/16", "subnet of a network cannot change", "warren network create NAME --subnet"],
     );
-    assert_eq!(hosts[0].members().len(), 1, "nothing is left of what was refused");
+    assert_eq!(hosts[0].members().len(), 1, "refused attaches leave nothing");
 
     // Follow the hint.
     create(&hosts[0], PN2, "10.240.4.0/22");
@@ -251,7 +251,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
 
     // An audit recognizes the container's objects, and repairs only the wrong ones.
     both.netns().run("ip link set wg0 mtu 1300");
-    eventually(seconds(5), "the MTU is put back", || {
+    eventually(seconds(5), "the MTU is restored", || {
         let link = both.netns().run("ip link show wg0");
         want(link.contains(&format!("mtu {}", one.mtu)), link)
     });
@@ -346,7 +346,7 @@ fn the_smallest_and_the_largest_subnet_work() {
     assert_eq!(given, (1..7).map(|i| Ipv4Addr::new(10, 9, 8, i)).collect::<Vec<_>>());
     let echo = containers[5].echo(PORT);
     for member in &members {
-        eventually(seconds(5), "everybody has a PTR record", || {
+        eventually(seconds(5), "each member has a PTR record", || {
             let found =
                 containers[0].lookup(&reverse(member.address), RecordType::PTR).map_err(|e| e.to_string())?;
             want(found.names == [member.names[0].clone()], found)
@@ -395,7 +395,7 @@ fn an_agent_without_state_recovers_its_networks_subnet() {
     hosts[0].start_agent();
     hosts[0].wait_serving();
     hosts[0].heal();
-    eventually(seconds(40), "its members are taken over as they were", || {
+    eventually(seconds(40), "its members are recovered unchanged", || {
         let rows = hosts[0].members();
         let addresses: Vec<_> = rows.iter().filter_map(|row| row["address"].as_str()).collect();
         let held = [one.address, two.address].iter().all(|a| addresses.contains(&a.to_string().as_str()));

@@ -1,7 +1,7 @@
 //! The typical use: nginx published to the outside, its backend on another host with no published port at all. The
 //! configuration is the one in the guide.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,6 @@
 //! What users install: the files of `make install`, and the Debian package under a real systemd and dpkg.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,6 @@
 //! Podman: containers join by an annotation, before their first process runs.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 
@@ -64,7 +64,7 @@ fn podman_containers_join_before_their_first_process_starts() {
     lab.assert_clean();
 }
 
-/// The device of a network is there as long as the network is.
+/// A CDI device exists as long as its network does.
 #[test]
 fn containers_join_by_a_cdi_device() {
     let lab = Lab::new("podman-device");

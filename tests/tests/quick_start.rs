@@ -1,7 +1,7 @@
 //! The README's quick start, run verbatim: from two machines with nothing to two containers that talk by name.
 //! The guides for Docker and Compose continue from there.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::os::unix::fs::symlink;

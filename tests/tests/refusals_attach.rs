@@ -1,7 +1,7 @@
 //! Invalid attaches: each is refused with one sentence and an exit code, and leaves nothing
 //! in the container or on the host.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
@@ -325,7 +325,7 @@ fn a_second_agent_on_the_host_with_a_network_of_the_same_name() {
     {
         let second = Second::start(&lab, &hosts[1], 4789);
         second.attach(&theirs).refused(6, &[&format!("VNI {vni}"), "underlay.vxlan_port"]);
-        assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "the first agent's goes on");
+        assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "the first agent still works");
     }
     {
         // With a port of its own it has namespaces of its own, and shares no members with the first agent.

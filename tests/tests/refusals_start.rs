@@ -1,6 +1,6 @@
 //! Agent startup with invalid settings or on a degraded host: one clear error, an exit code, and no partial state.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -169,7 +169,7 @@ fn an_unwritable_state_directory_is_reported() {
         let bindings = fs::read_dir(host.dir().join("run/netns")).unwrap().count();
         want(members.len() == 1 && bindings == 2, (members, bindings))
     });
-    assert_eq!(before.addresses(&kept.names[0]), [IpAddr::from(kept.address)], "the other goes on");
+    assert_eq!(before.addresses(&kept.names[0]), [IpAddr::from(kept.address)], "the other still works");
     fs::remove_file(state.join("ballast")).unwrap();
     refused.join(PN, AP2, "web");
     for container in [&before, &refused] {
@@ -201,7 +201,7 @@ fn a_full_disk_refuses_only_new_members() {
     });
     fill("ballast");
     dies.destroy();
-    eventually(seconds(5), "the dead one has left the names of the other host", names);
+    eventually(seconds(5), "the other host removes the dead member from DNS", names);
 
     let generation = || {
         let rows = hosts[1].warren(&["hosts", "-o", "json"]).rows();
@@ -213,9 +213,7 @@ fn a_full_disk_refuses_only_new_members() {
     fill("more-ballast");
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "the other host takes up the new generation", || {
-        want(generation() > before, before)
-    });
+    eventually(seconds(10), "the other host sees the new generation", || want(generation() > before, before));
     names().unwrap();
 }
 
@@ -291,12 +289,12 @@ fn a_crash_looping_agent_does_not_disturb_the_region() {
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_serving();
-    eventually(seconds(2), "it says that it joins later", || {
+    eventually(seconds(2), "it logs the delayed join", || {
         let log = hosts[0].log();
         want(log.contains("joining later, containers on this host keep running"), log)
     });
     assert_eq!(hosts[0].get("/readyz").unwrap().status, 503);
-    eventually(seconds(3), "it serves its own meanwhile", || {
+    eventually(seconds(3), "it still serves local members", || {
         let found = container.addresses(&member.names[0]);
         want(found == [IpAddr::from(member.address)], found)
     });
@@ -333,10 +331,10 @@ fn a_host_without_state_finds_its_running_containers_again() {
     fs::remove_dir_all(hosts[0].dir().join("state")).unwrap();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "the others take up the new generation", || want(generation() > before, before));
+    eventually(seconds(10), "the others see the new generation", || want(generation() > before, before));
     let new = hosts[0].container("new");
     let fresh = new.join(PN, AP, "web");
-    assert_ne!(fresh.address, lost.address, "what was given is not given again at once");
+    assert_ne!(fresh.address, lost.address, "the address is not reused at once");
     let _echo = new.echo(8080);
     assert_eq!(far.ask_tcp(fresh.address, 8080).unwrap(), "new");
     // The region remembers its member, and the engine its key: the runtime that attaches its running containers

@@ -1,6 +1,6 @@
 //! Agents stop, die and come back; hosts fail and return. Containers of others do not notice.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn webs(hosts: &[Host]) -> Vec<(Container, Attached)> {
     let webs: Vec<_> = hosts.iter().map(Host::web).collect();
     let all = name(AP, PN);
     for (container, _) in &webs {
-        eventually(seconds(5), "all are in the names", || {
+        eventually(seconds(5), "all are in DNS", || {
             let found = container.addresses(&all);
             want(found.len() == webs.len(), found)
         });
@@ -133,7 +133,7 @@ fn a_suspended_agent_declares_nobody_dead() {
     let webs = webs(&hosts);
     let echo = webs[0].0.echo(PORT);
     hosts[0].signal_agent(Signal::STOP);
-    eventually(seconds(20), "the others find it dead", || {
+    eventually(seconds(20), "the others declare it dead", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
@@ -141,7 +141,7 @@ fn a_suspended_agent_declares_nobody_dead() {
     hosts[0].signal_agent(Signal::CONT);
     // The other hosts are not declared dead: this agent was the one that stalled.
     let poll = Poll::start(webs[0].0.netns(), &webs[1].1.names[0]);
-    eventually(seconds(20), "the others have it again", || {
+    eventually(seconds(20), "the others see it as alive", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found.len() == 3, found)
     });
@@ -163,7 +163,7 @@ fn a_dead_hosts_names_disappear_until_it_returns() {
     hosts[0].cut();
     hosts[0].kill_agent();
     for (container, _) in kept {
-        eventually(seconds(10), "the lost host's names go", || {
+        eventually(seconds(10), "the dead host leaves DNS", || {
             let numbered = container.addresses(&lost.1.names[0]);
             want(numbered.is_empty() && container.addresses(&all).len() == 2, numbered)
         });
@@ -204,13 +204,13 @@ fn is_reported_dead(host: &Host, dead: &str, member: &Attached) {
     let events = host.warren(&["events", "-o", "json"]).rows();
     assert!(events.iter().any(|event| event["kind"] == "host-dead"), "{events:?}");
     assert!(host.log().contains(&format!("host {dead} is dead")));
-    assert_eq!(host.get("/readyz").unwrap().status, 200, "this host is well");
+    assert_eq!(host.get("/readyz").unwrap().status, 200, "this host is healthy");
 }
 
 /// An agent that starts again knows who was dead, from its disk and from the others.
 #[track_caller]
 fn stays_dead_after_a_restart(host: &Host, webs: &[(Container, Attached)], dead: &Attached) {
-    eventually(seconds(5), "it is written down who is dead", || {
+    eventually(seconds(5), "the dead host is saved to disk", || {
         let view = std::fs::read_to_string(host.dir().join("state/view.json")).map_err(|e| e.to_string())?;
         let hosts: Vec<serde_json::Value> = serde_json::from_str(&view).map_err(|e| e.to_string())?;
         want(hosts.iter().any(|host| host["down_ms"].is_u64()), view)
@@ -223,7 +223,7 @@ fn stays_dead_after_a_restart(host: &Host, webs: &[(Container, Attached)], dead:
     let answers = poll.stop();
     let found: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     assert!(found.iter().any(|answer| answer.addresses.contains(&address(&webs[1].1))), "{found:?}");
-    assert!(!found.iter().any(|answer| answer.addresses.contains(&address(dead))), "back from the dead");
+    assert!(!found.iter().any(|answer| answer.addresses.contains(&address(dead))), "a dead host is in DNS");
 }
 
 #[test]
@@ -232,15 +232,15 @@ fn a_healed_partition_leaves_one_region() {
     let hosts = lab.region(&["a", "b", "c"]);
     let webs = webs(&hosts);
     hosts[0].cut();
-    eventually(seconds(10), "the others miss it", || {
+    eventually(seconds(10), "the others see it as down", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
-    eventually(seconds(10), "the one cut off says so", || {
+    eventually(seconds(10), "the host reports its isolation", || {
         let answer = hosts[0].get("/readyz").map_err(|e| e.to_string())?;
         want(answer.status == 503 && answer.body.contains("cut off"), &answer)
     });
-    eventually(seconds(2), "it keeps its answers: it is the one that may be wrong", || {
+    eventually(seconds(2), "an isolated host keeps its DNS records", || {
         let found = webs[0].0.addresses(&name(AP, PN));
         want(found.len() == 3, found)
     });
@@ -281,7 +281,7 @@ fn a_container_that_died_while_the_agent_was_down_is_removed() {
         want(!binding.path().exists(), binding.path())
     });
     let _echo = kept.echo(PORT);
-    eventually(seconds(5), "the other container goes on", || {
+    eventually(seconds(5), "the other one still works", || {
         let reached = webs[1].0.ask_tcp(kept_joined.address, PORT).map_err(|e| e.to_string())?;
         want(reached == "kept", reached)
     });

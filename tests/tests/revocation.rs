@@ -1,6 +1,6 @@
 //! A revoked host is out of the region, whatever it does, even for hosts that were offline.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::SocketAddr;
 use std::time::Duration;

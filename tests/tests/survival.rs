@@ -1,6 +1,6 @@
-//! Agent and engine die, one after the other and together: what containers notice of it.
+//! How containers are affected when the agent, the engine or both are killed.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -29,7 +29,7 @@ impl Scene {
         let hosts = lab.region(&["a", "b"]);
         let webs: Vec<_> = hosts.iter().map(Host::web).collect();
         for (container, _) in &webs {
-            eventually(seconds(5), "all are in the names", || {
+            eventually(seconds(5), "all are in DNS", || {
                 let found = container.addresses(&name(AP, PN));
                 want(found.len() == webs.len(), found)
             });
@@ -124,7 +124,7 @@ fn a_killed_engine_is_replaced_at_once() {
     for round in 1..=3 {
         tests::wait::pause(Duration::from_millis(700));
         let killed = host.kill_engine();
-        eventually(seconds(10), "another one serves", || {
+        eventually(seconds(10), "a new engine is running", || {
             let status = host.warren(&["status", "-o", "json"]).json();
             let engine = &status["engine"];
             want(engine["pid"].is_i64() && engine["pid"] != killed && engine["restarts"] == round, engine)
@@ -160,7 +160,7 @@ fn killing_agent_and_engine_fails_closed_and_recovers() {
     let (container, other) = (&scene.webs[0].0, scene.webs[1].1.address);
     scene.hosts[0].kill_agent();
     scene.hosts[0].kill_engine();
-    eventually(seconds(5), "the interface went with its descriptors", || {
+    eventually(seconds(5), "closing its descriptors removes it", || {
         want(!container.netns().try_run("ip link show wg0").status.success(), "wg0 is there")
     });
     let error = container.ask_tcp(other, PORT).unwrap_err();

@@ -1,6 +1,6 @@
 //! `warren top` beside real traffic.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
@@ -60,7 +60,7 @@ fn top_shows_traffic() {
         assert!(busiest.starts_with(one.member.as_str()) && busiest.ends_with(here.name()), "{busiest}");
     }
     drop(lines);
-    eventually(seconds(10), "it ends with its reader", || {
+    eventually(seconds(10), "top exits when the pipe closes", || {
         let ended = top.try_wait().map_err(|e| e.to_string())?;
         want(ended.is_some_and(|status| status.success()), ended)
     });

@@ -1,6 +1,6 @@
 //! Underlays with IPv6, with large and small MTUs, and with changes under traffic.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -141,7 +141,7 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
     hosts[2].start_agent();
     hosts[2].wait_ready();
     everybody_has(1170);
-    goes_on("it flows with the narrower host");
+    goes_on("traffic flows at the lower MTU");
     // IPv6 is gone from the interfaces, and from the names with it.
     aaaa(&[]);
     assert_eq!(c2.ask_udp(one.address, PORT, 1170 - HEADERS).unwrap(), "c-a");
@@ -151,9 +151,9 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
     lab.underlay().run("ip link set p3 mtu 1500");
     hosts[2].netns().run("ip link set eth0 mtu 1500");
     everybody_has(1390);
-    goes_on("it flows with more room");
+    goes_on("traffic flows at the higher MTU");
     aaaa(&[address6.into()]);
-    flow.stop().expect("the connection lasts");
+    flow.stop().expect("the connection survives");
     eventually(seconds(5), "IPv6 is back", || {
         let reached = c1.ask_udp(address6, PORT, 1390 - HEADERS6).map_err(|e| e.to_string())?;
         want(reached == "c-b", reached)
@@ -255,10 +255,10 @@ fn an_agent_without_a_configured_address_follows_that_of_the_default_route() {
             assert!(log.lines().any(|line| line.starts_with("error") && line.contains(&change)), "{log}");
             hosts[number].restart_agent();
             let before = flow.rounds();
-            eventually(seconds(20), "the connection goes on", || {
+            eventually(seconds(20), "the connection survives", || {
                 want(flow.rounds() > before + 20, flow.rounds())
             });
-            let pause = flow.stop().expect("the connection lasts");
+            let pause = flow.stop().expect("the connection survives");
             println!("{old} changed: connections paused for {} ms", pause.as_millis());
             hosts.iter().for_each(|host| host.wait_hosts(2));
             let other = &hosts[1 - number];
@@ -314,8 +314,8 @@ fn a_replaced_underlay_link_is_followed() {
         let flow = Flow::start(c1.netns(), (two.address, PORT).into(), 2_000, Duration::from_millis(10));
         hosts[1].replace_cable();
         let before = flow.rounds();
-        eventually(seconds(20), "it goes on", || want(flow.rounds() > before + 20, flow.rounds()));
-        flow.stop().expect("the connection lasts");
+        eventually(seconds(20), "traffic resumes", || want(flow.rounds() > before + 20, flow.rounds()));
+        flow.stop().expect("the connection survives");
         hosts.iter().for_each(|host| host.wait_hosts(2));
         assert_eq!(c2.ask_tcp(one.address, PORT).unwrap(), "c-a");
         let third = hosts[1].container("c-again").join(PN, AP, "web");
@@ -334,7 +334,7 @@ fn a_host_with_the_other_address_family_is_refused() {
     check(&[]).ok();
     hosts[1].netns().run("ip address add 2001:db8::2/64 dev eth0 nodad");
     let moved = ["--set", "underlay.address=2001:db8::2"];
-    eventually(seconds(10), "the agent has written down whom it knows", || {
+    eventually(seconds(10), "the agent has saved the known hosts", || {
         let said = check(&moved);
         want(said.code == 1 && said.stderr.contains("one address family"), said)
     });

@@ -1,6 +1,6 @@
 //! The units, under a real systemd.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::path::Path;
@@ -78,7 +78,7 @@ fn agent_and_engine_services_restart_independently() {
     assert_eq!(lost(&machine, &to, "true"), 0);
 
     let (agent, engine) = (machine.main_pid("warren"), machine.main_pid("warren-engine"));
-    assert_eq!(machine.status()["engine"]["pid"], engine, "systemd's engine is the one");
+    assert_eq!(machine.status()["engine"]["pid"], engine, "the agent uses systemd's engine");
     assert_eq!(lost(&machine, &to, &format!("kill -9 {agent}")), 0);
     eventually(seconds(20), "systemd restarts the agent", || {
         let next = machine.main_pid("warren");
@@ -96,7 +96,7 @@ fn agent_and_engine_services_restart_independently() {
 
     let stuck = machine.main_pid("warren");
     machine.run(&format!("kill -STOP {stuck}")).ok();
-    eventually(seconds(30), "the watchdog has a stuck agent replaced", || {
+    eventually(seconds(30), "the watchdog restarts a stuck agent", || {
         let next = machine.main_pid("warren");
         want(next != 0 && next != stuck, next)
     });
@@ -115,7 +115,7 @@ fn agent_and_engine_services_restart_independently() {
     assert_eq!(answer["Implements"], serde_json::json!(["NetworkDriver", "IpamDriver"]));
 
     machine.run("systemctl stop warren.service warren.socket").ok();
-    assert_eq!(lost(&machine, &to, "true"), 0, "the traffic goes on without an agent");
+    assert_eq!(lost(&machine, &to, "true"), 0, "traffic continues without an agent");
     machine.run("warren reset").ok();
     let left = machine.run("ls /run/warren/netns /sys/class/net; pgrep -x warren");
     assert!(!left.stdout.contains("pn-") && !left.stdout.contains("bind-"), "{left:?}");

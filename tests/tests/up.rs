@@ -1,6 +1,6 @@
 //! `warren up` and `warren down` on machines of their own, with systemd and without.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -38,7 +38,7 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     host.run("warren up").ok();
     assert_eq!(host.main_pid("warren"), agent);
 
-    // What is missing comes back, with the same key, and the agent uses it.
+    // `warren up` restores missing files with the same key, and the agent uses it.
     let key = host.run("sha256sum /var/lib/warren/host.key").stdout;
     host.run("systemctl disable --now warren; rm /var/lib/warren/host.pem /etc/systemd/system/warren.socket")
         .ok();
@@ -72,7 +72,7 @@ fn hosts_move_to_another_region_leave_it_and_return() {
     let joined = b.run(&up).ok().stdout.clone();
     assert!(joined.starts_with("Joined lab: 2 hosts, host-a answers in "), "{joined}");
     assert_eq!(b.status()["region"], "lab");
-    // The same again changes nothing.
+    // Repeating the command changes nothing.
     let agent = b.main_pid("warren");
     assert_eq!(b.run(&up).ok().stdout, "host-b is up in region lab (192.0.2.2): 2 hosts.\n");
     assert_eq!(b.main_pid("warren"), agent);

@@ -1,7 +1,7 @@
 //! A rolling upgrade under traffic, from the binary in `WARREN_PREVIOUS_BIN` to this commit's. `make upgrade-check`
 //! builds that of the last release. Without one, a copy of this commit's binary takes its place.
 
-#![allow(clippy::unwrap_used, reason = "a test that is surprised fails")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -175,7 +175,7 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
     }
 
     let lookups = all_answered(polls, &webs);
-    let pause = flows.into_iter().map(|flow| flow.stop().expect("the connection lasts")).max().unwrap();
+    let pause = flows.into_iter().map(|flow| flow.stop().expect("the connection survives")).max().unwrap();
     eprintln!("from {}: {lookups} lookups answered, TCP paused for at most {pause:.0?}", previous.display());
     assert!(pause < tests::wait::patience(seconds(10)), "{pause:?}");
     detach(&hosts, webs);

@@ -9,7 +9,7 @@ use crate::fixtures;
 use crate::record::SEAL_KEY;
 
 #[test]
-fn the_guard() {
+fn deltas_apply_only_without_a_gap() {
     let check = |(from, to, gc): (u64, u64, u64), (version, held_gc): (u64, u64), expected: ApplyOutcome| {
         let verdict = decide(VersionRange { from, to, gc }, StoredVersion { version, gc: held_gc });
         assert_eq!(verdict, expected, "{from}..{to} gc {gc} onto {version} gc {held_gc}");

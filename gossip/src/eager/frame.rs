@@ -45,8 +45,8 @@ pub(crate) fn encode(delta: &Delta<'_>, is_news: bool) -> Bytes {
         range: delta.range,
         is_news,
     };
-    let mut frame = postcard::to_extend(&header, vec![FORMAT]).expect("a vector takes what has a plain form");
-    let body = postcard::to_allocvec(&delta.key_values).expect("text and numbers have a plain form");
+    let mut frame = postcard::to_extend(&header, vec![FORMAT]).expect("serializing to a vector cannot fail");
+    let body = postcard::to_allocvec(&delta.key_values).expect("text and numbers are serializable");
     pack(&body, &mut frame);
     frame.into()
 }

@@ -137,7 +137,7 @@ async fn the_hosts_of_a_delta_are_those_whose_records_are_missing() {
 }
 
 #[test]
-fn s17_what_unpacks_to_much_is_refused_before_it_is_unpacked() {
+fn s17_decompression_bombs_are_rejected() {
     let block = zstd::bulk::compress(&[0; BLOCK_BYTES_MAX], 1).unwrap();
     let block = [vec![1], (block.len() as u16).to_le_bytes().to_vec(), block].concat();
     let blocks = block.repeat(65_000 / block.len());
@@ -162,7 +162,7 @@ fn s18_versions_that_no_agent_writes_are_refused() {
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_panic(bytes: Vec<u8>, version in 0..2_u8, kind in 0..3_u8) {
+    fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, version in 0..2_u8, kind in 0..3_u8) {
         _ = rewritten(&bytes);
         _ = rewritten(&[&[0x53, 0xb0, version, kind], &*bytes].concat());
         _ = rewritten(&syn(&bytes));

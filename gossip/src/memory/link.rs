@@ -210,7 +210,7 @@ mod tests {
             ("no delay at all", fixed(|link| link.delay = Delay::Fixed(Duration::ZERO)), once(0)),
             ("loss", fixed(|link| link.loss = 1.0), lost),
             (
-                "loss that is made good",
+                "retransmitted loss",
                 fixed(|link| (link.loss, link.loss_delay) = (1.0, Some(200 * MS))),
                 once(210),
             ),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_is_what_some_messages_take_longer() {
+    fn tail_latency_delays_some_messages() {
         let mut links =
             fixed(|link| link.delay = Delay::LongTail { base: 3 * MS, tail: 90 * MS, share: 0.1 });
         let taken = arrivals(&mut links, &[(1, 2, 0); 1000]);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_ever_for_a_card() {
+    fn waiting_for_a_network_card_is_bounded() {
         let mut links = fixed(|link| link.bandwidth = Some(1_000));
         let taken = arrivals(&mut links, &[(1, 2, 6_000), (1, 2, 1)]);
         assert_eq!(taken, [(Some(6010), None), (None, None)]);

@@ -2,7 +2,7 @@
 //!
 //! chitchat's codec is private, but its in-memory transport encodes messages and reports their length. That takes half
 //! a millisecond with a thousand hosts, all of it for the digest; the length of a delta is cheap. So only some of a
-//! sender's digests are measured, and the others count as long as the last one.
+//! sender's digests are measured, and the others reuse the last measured length.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_from_lane_to_lane_waits_for_the_exchange() {
+    fn a_message_between_shards_waits_for_the_exchange() {
         let (here, there) = (runtime(), runtime());
         let network = MemoryNetwork::sharded([there.handle().clone()]);
         let (one, other) = (wire(&network, "a", 1), wire(&network.shard(1), "b", 2));

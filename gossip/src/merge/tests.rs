@@ -215,10 +215,7 @@ async fn a_view_is_complete_if_alone_or_after_a_live_host_has_sent_its_records()
 async fn seeds_are_unreachable_until_another_host_responds() {
     let last = known(&Region::of(&[]).read_state(seen("b", 5, 3, &[host("b")])));
     for known in [&[][..], &last] {
-        assert!(
-            !Region::of(known).after(Duration::ZERO).seeds_unreachable,
-            "without seeds nobody is to be reached"
-        );
+        assert!(!Region::of(known).after(Duration::ZERO).seeds_unreachable, "there are no seeds to reach");
         let mut region = Region::of(known);
         region.builder.set_has_seeds(true);
         // This never times out: known hosts expire meanwhile, but the region may still exist.
@@ -386,7 +383,7 @@ async fn records_from_disk_are_stale_until_another_host_confirms_them() {
     check(Some(seen("b", 6, 1, &[member(1)])), true);
     let mut region = Region::of(&written);
     region.builder.set_complete();
-    assert!(!region.after(Duration::ZERO).stale, "a snapshot says it all");
+    assert!(!region.after(Duration::ZERO).stale, "a snapshot is complete");
 }
 
 /// The time since a host died continues across restarts of the agent that observed it.

@@ -10,8 +10,8 @@ use super::{Accepted, KnownRecords, ViewBuilder};
 use crate::record::{Key, MemberState};
 use crate::view::{HostRecords, VanishedMember};
 
-/// Most versions of one host's records that are kept because of vanished members. Members vanish when a host has lost its
-/// journal, which happens once.
+/// Maximum number of versions of one host's records that are kept because of vanished members. Members vanish when a
+/// host has lost its journal, which happens once.
 const VERSIONS_MAX: usize = 8;
 
 /// A vanished member, and the last records of its host that had it. They prove the claim to others.

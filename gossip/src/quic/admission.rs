@@ -12,13 +12,13 @@ use super::HANDSHAKE_BOUND;
 
 /// Number of open handshakes above which senders must validate their address.
 const RETRY_FROM: usize = 16;
-/// Most open handshakes in total.
+/// Maximum number of open handshakes in total.
 const OPEN_MAX: usize = 1024;
-/// Most open handshakes per source.
+/// Maximum number of open handshakes per source.
 const OPEN_MAX_PER_SOURCE: usize = 32;
-/// Most hosts without a certificate at a time; each may make this host keep 1 MB.
+/// Maximum number of concurrent hosts without a certificate. Each can use 1 MB of memory.
 const JOINS_MAX: usize = 32;
-/// Most of them per source.
+/// The same limit per source.
 const JOINS_MAX_PER_SOURCE: usize = 4;
 
 /// What to do with an incoming connection.
@@ -151,7 +151,7 @@ mod tests {
         let AdmissionDecision::Accept(ticket) = admission.decide(host, true, true, now) else {
             panic!("it is known")
         };
-        assert_eq!(admission.decide(host, true, true, now), AdmissionDecision::Ignore, "it has its place");
+        assert_eq!(admission.decide(host, true, true, now), AdmissionDecision::Ignore, "its slot is taken");
         admission.succeeded(ticket);
         assert!(accepted(admission.decide(host, true, true, now)));
     }

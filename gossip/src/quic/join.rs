@@ -117,7 +117,7 @@ pub(crate) async fn ask(
     let answer = time::timeout(ANSWER_BOUND + DELIVERY_BOUND, asking).await;
     let answer = answer.map_err(|error| silent(&error))?.map_err(|error| silent(&error))?;
     connection.close(DONE, b"");
-    // So that the other side learns it at once.
+    // Notifies the other side immediately.
     _ = time::timeout(DELIVERY_BOUND, endpoint.wait_idle()).await;
     Ok((presented(&connection).unwrap_or_default(), answer))
 }

@@ -138,7 +138,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
             time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(time::timeout(Duration::from_secs(10), waiting).await.is_ok(), "not within 10 s: {what}");
+    assert!(time::timeout(Duration::from_secs(10), waiting).await.is_ok(), "timed out after 10 s: {what}");
 }
 
 /// Anybody on the underlay can send packets with forged source addresses. A host must still be able to join meanwhile.
@@ -217,7 +217,7 @@ async fn s15_a_host_whose_heartbeat_is_forged_starts_a_new_generation() {
     let (gossip, address) = joined(host, &[]).await;
     let before = gossip.generation();
     forger.shared.peer(address).envelopes.push(forged_heartbeat("a", before, address, u64::MAX));
-    until("it starts anew", || gossip.generation() > before).await;
+    until("it starts a new generation", || gossip.generation() > before).await;
     gossip.leave(None).await;
 }
 
@@ -296,7 +296,7 @@ async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
 
 /// Without a certificate, only one request is possible, and only with the protocol for it.
 #[tokio::test]
-async fn a_host_without_a_certificate_reaches_nothing_but_the_question_to_join() {
+async fn a_host_without_a_certificate_can_only_request_to_join() {
     let ca = authority();
     let host = bind(&identity(&ca, "a")).await;
     let hash = CertificateHash::of(ca.certificate());

@@ -63,7 +63,7 @@ fn forgetful() -> Record {
 }
 
 #[test]
-fn as_many_hosts_as_may_be_forgotten_fit_into_a_record() {
+fn the_maximum_number_of_removed_hosts_fits_into_a_record() {
     let name: HostId = "x".repeat(63).parse().unwrap();
     let vtep = "[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap();
     let forgotten = (0..REMOVED_HOSTS_MAX).map(|n| (format!("{n:016}"), u64::MAX)).collect();
@@ -123,7 +123,7 @@ fn a_name_has_to_stand_for_the_id_beside_it() {
 }
 
 #[test]
-fn other_names_are_passed_on_until_somebody_says_no() {
+fn forwarding_is_on_until_it_is_disabled() {
     let forwards = |value: &str| match Record::decode("a", &format!("net/{NETWORK}"), value) {
         Ok(Record::Network(_, record)) => record.forwards(),
         other => panic!("{other:?}"),
@@ -171,7 +171,7 @@ fn unknown_fields_survive() {
 }
 
 #[test]
-fn s16_what_is_malformed_is_refused_with_its_reason() {
+fn s16_malformed_records_are_rejected_with_a_reason() {
     let net = format!("net/{NETWORK}");
     let mem = format!("mem/{NETWORK}/0000000000000005");
     let long = format!(r#"{{"v":1,"c":1,"vni":7,"subnet":"10.240.0.0/22","x":"{}"}}"#, "y".repeat(1024));
@@ -220,7 +220,7 @@ fn s16_what_is_malformed_is_refused_with_its_reason() {
 
 proptest::proptest! {
     #[test]
-    fn no_text_panics(key in "\\PC{0,80}", value in "\\PC{0,200}") {
+    fn arbitrary_text_does_not_panic(key in "\\PC{0,80}", value in "\\PC{0,200}") {
         // Checks only that decoding does not panic: random text is almost never a valid record.
         let refused = Record::decode("a", &key, &value).is_err();
         proptest::prop_assert!(refused);

@@ -35,7 +35,7 @@ fn verify(
 }
 
 #[test]
-fn a_seal_covers_every_record_and_whose_they_are() {
+fn a_seal_covers_every_record_and_the_owner() {
     let (records, version) = published();
     let mut seals = verifier();
     assert_eq!(verify(&mut seals, &owner(), version, &records), Ok(()));

@@ -92,10 +92,10 @@ async fn a_region_longer_than_a_page_comes_whole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_enough_to_do_names_another() {
+async fn a_busy_host_redirects_to_another() {
     let network = MemoryNetwork::new();
     let mut tasks = JoinSet::new();
-    // Four have begun and not ended.
+    // Four transfers are in progress.
     let mut busy = Peer::knowing(40, 100, vec![address(2)]);
     for asker in 11..15 {
         busy.answer(address(asker), b"");
@@ -113,7 +113,7 @@ async fn who_has_enough_to_do_names_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_not_whole_or_talks_nonsense_gives_none() {
+async fn an_incomplete_view_or_invalid_response_gives_no_snapshot() {
     let network = MemoryNetwork::new();
     let mut tasks = JoinSet::new();
     let door = wire(&network, 1);
@@ -133,7 +133,7 @@ async fn who_is_not_whole_or_talks_nonsense_gives_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_dead_and_the_gone_are_remembered_with_their_age() {
+async fn dead_and_expired_hosts_keep_their_age() {
     let network = MemoryNetwork::new();
     let mut tasks = JoinSet::new();
     let mut peer = Peer::knowing(3, 2, Vec::new());

@@ -65,8 +65,7 @@ impl GossipTask {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
         if let Err(error) = snapshot.restore(&mut self.builder, &mut self.seals, now) {
-            // Its sender is not to blame: it has written the records again, and their host may have written them in
-            // another way.
+            // Its sender is not to blame: it re-encoded the records, and their owner may have encoded them differently.
             self.context.wire.counters().invalid_seal(snapshot.from, "snapshot", &error);
         }
         snapshot.apply(&mut chitchat, &mut self.seals, &self.context.config.interner);

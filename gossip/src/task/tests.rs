@@ -49,7 +49,7 @@ async fn task(
 
 async fn until(what: &str, mut views: watch::Receiver<Arc<View>>, condition: impl FnMut(&Arc<View>) -> bool) {
     let waited = time::timeout(Duration::from_secs(60), views.wait_for(condition)).await;
-    assert!(waited.is_ok(), "not within 60 s: {what}");
+    assert!(waited.is_ok(), "timed out after 60 s: {what}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -74,8 +74,8 @@ impl Authority {
     /// Issues the intermediate certificate that makes a host an issuer.
     pub fn delegate(&self, host: &HostId, key: &VerifyingKey, validity: Validity) -> CertificateDer<'static> {
         let mut params = authority_params(&self.region, &format!("{host} of {}", self.region), 0, validity);
-        // The issuer has another name under each CA. Otherwise, the certificates that it issued before a rotation would
-        // stay valid after it, including revoked ones.
+        // The issuer has a different name under each CA. Otherwise, the certificates that it issued before a rotation
+        // would stay valid after it, including revoked ones.
         let ca: String = self.key.verifying_key().to_string().chars().take(8).collect();
         params.distinguished_name.push(DnType::CustomDnType(GENERATION_QUALIFIER.to_vec()), ca);
         self.sign(&params, key)

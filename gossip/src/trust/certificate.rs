@@ -20,7 +20,7 @@ use crate::id::{HostId, Region};
 /// The DNS name in every host certificate. rustls requires one; the host's name is in the `warren://` URI.
 pub const SERVER_NAME: &str = "warren.internal";
 
-/// Clocks may differ by this many seconds: certificates are valid from so long before they are issued.
+/// Tolerated clock skew in seconds. Certificates are backdated by this much.
 pub const CLOCK_SLACK_S: i64 = 3600;
 
 /// When a certificate is valid, in seconds since 1970.
@@ -48,12 +48,12 @@ impl Validity {
         (self.from + CLOCK_SLACK_S).min(self.to)
     }
 
-    /// When the host renews it: after two thirds of its time.
+    /// When the host renews it: after two thirds of its lifetime.
     pub fn renewal(&self) -> i64 {
         self.to - (self.to - self.issued()) / 3
     }
 
-    /// Whether it should have been renewed long ago: a sixth of its time is left.
+    /// Whether renewal is overdue: only a sixth of the lifetime is left.
     pub fn is_overdue(&self, now: i64) -> bool {
         now > self.to - (self.to - self.issued()) / 6
     }
@@ -84,7 +84,7 @@ pub struct HostCertificate {
     pub validity: Validity,
 }
 
-/// What the certificate of a CA or an issuer says.
+/// The contents of a CA or issuer certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthorityCertificate {
     /// The region.
@@ -168,7 +168,7 @@ pub fn to_pem(certificate: &CertificateDer<'_>) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-/// Reads the first certificate in PEM form of a text.
+/// Reads the first PEM certificate in a string.
 ///
 /// # Errors
 /// What is wrong with the text.

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde::{Deserialize, Serialize};
 
-/// An Ed25519 private key in PKCS #8 (RFC 8410, section 7) is this, followed by the seed.
+/// An Ed25519 private key in PKCS #8 (RFC 8410, section 7) is this prefix followed by the seed.
 const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
@@ -136,9 +136,9 @@ impl SigningKey {
         Self::from_seed(rand::random())
     }
 
-    /// The key of a seed.
+    /// Derives a key from a seed.
     pub fn from_seed(seed: [u8; 32]) -> Self {
-        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("each 32 bytes are a seed");
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a valid seed");
         Self { seed, pair }
     }
 

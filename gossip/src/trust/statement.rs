@@ -24,7 +24,7 @@ pub struct Signed {
 pub trait Statement: Serialize + DeserializeOwned {
     /// What its signature is for.
     const PURPOSE: Purpose;
-    /// Longest text in bytes.
+    /// Maximum length of the text in bytes.
     const BYTES_MAX: usize;
 }
 
@@ -46,8 +46,8 @@ pub enum InvalidStatement {
     /// The region does not allow its signer to make it.
     #[error("the region does not allow its signer to make this statement")]
     Signer,
-    /// The region has revoked as many keys as it may.
-    #[error("{} keys are revoked, and no more are possible", super::REVOCATIONS_MAX)]
+    /// The region has reached its limit of revoked keys.
+    #[error("the limit of {} revoked keys is reached", super::REVOCATIONS_MAX)]
     TooMany,
 }
 
@@ -56,7 +56,7 @@ pub enum InvalidStatement {
 pub struct Authorities {
     /// The region.
     pub region: Region,
-    /// The list with the highest number counts.
+    /// The list with the highest number wins.
     pub number: u64,
     /// Certificates of the CAs: one, or during a rotation the old one and its successor.
     #[serde(serialize_with = "encode", deserialize_with = "decode")]
@@ -98,7 +98,7 @@ pub struct Revocation {
 
 impl Statement for Authorities {
     const PURPOSE: Purpose = Purpose::Authorities;
-    // Some 40 certificates. It must fit into a frame.
+    // Room for about 40 certificates. The list must fit into a frame.
     const BYTES_MAX: usize = 24 * 1024;
 }
 
@@ -129,7 +129,7 @@ impl Signed {
         &self.text
     }
 
-    /// The statement, without a check of who signed it.
+    /// Parses the statement without verifying its signature.
     pub(super) fn read<S: Statement>(&self) -> Result<S, InvalidStatement> {
         if self.text.len() > S::BYTES_MAX {
             return Err(InvalidStatement::Format(format!("it has more than {} bytes", S::BYTES_MAX)));
@@ -137,7 +137,7 @@ impl Signed {
         serde_json::from_str(&self.text).map_err(|error| InvalidStatement::Format(error.to_string()))
     }
 
-    /// The statement, if its signer has signed it.
+    /// Returns the statement if its signature is valid.
     pub(crate) fn verify<S: Statement>(&self) -> Result<S, InvalidStatement> {
         match self.signer.verifies(S::PURPOSE, self.text.as_bytes(), &self.signature) {
             true => self.read(),

@@ -1,4 +1,4 @@
-//! The trust that the parts of an agent share.
+//! Trust state shared by the components of an agent.
 
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
@@ -30,20 +30,20 @@ impl TrustStore {
         Self { trust: Arc::new(watch::Sender::new(Arc::new(trust))), save: Arc::default() }
     }
 
-    /// Replaces the trust by the one that this host has stored, and stores each change from now on.
+    /// Restores the saved trust state, and saves every later change.
     pub(crate) fn restore(
         &self,
         stored: Option<Trust>,
         save: impl Fn(&Statements) -> io::Result<()> + Send + Sync + 'static,
     ) {
-        // An agent has one store.
+        // An agent sets this only once.
         _ = self.save.set(Box::new(save));
         if let Some(stored) = stored {
             self.trust.send_replace(Arc::new(stored));
         }
     }
 
-    /// The trust now.
+    /// The current trust state.
     pub fn current(&self) -> Arc<Trust> {
         self.trust.borrow().clone()
     }

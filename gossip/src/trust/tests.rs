@@ -139,7 +139,11 @@ fn issuers_issue_until_they_are_revoked() {
     assert_eq!(merge(&mut trust, &by_issuer[0]), Ok(true));
     assert_eq!(merge(&mut trust, &revocation("b", issuer.key(), &ca)), Ok(true));
     assert!(matches!(trust.verify(&certificate, &[], NOW), Err(Untrusted::Revoked(_))));
-    assert_eq!(merge(&mut trust, &by_issuer[1]), Err(InvalidStatement::Signer), "it revokes nobody any more");
+    assert_eq!(
+        merge(&mut trust, &by_issuer[1]),
+        Err(InvalidStatement::Signer),
+        "it can no longer revoke hosts"
+    );
 }
 
 #[test]
@@ -216,7 +220,7 @@ fn only_a_ca_of_the_region_changes_the_cas() {
 }
 
 #[test]
-fn of_two_lists_with_one_number_all_hosts_choose_the_same() {
+fn all_hosts_break_a_tie_between_lists_the_same_way() {
     let ca = ca("r");
     let lists = ["b", "c"].map(|name| authorities(1, &[&ca], &[&issuer(&ca, name)], &ca));
     let after = |order: [&Statements; 2]| {

@@ -61,10 +61,10 @@ fn while_packets_are_sent_initiations_repeat_every_second() {
         assert_eq!(a.sent_of(INITIATION), expected, "after {ms} ms");
     }
     a.later(1000);
-    assert_eq!(a.messages().len(), 0, "who has nothing to send is silent");
+    assert_eq!(a.messages().len(), 0, "an idle peer sends nothing");
     a.sends(&udp(1, 2));
     settle(&mut a, &mut b);
-    assert!(b.sent.host.len() > 1, "what waited arrives");
+    assert!(b.sent.host.len() > 1, "queued packets arrive");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn endpoints_never_roam() {
     for message in a.messages() {
         b.receives(elsewhere, &message);
     }
-    assert_eq!(b.sent.host.len(), 2, "what verifies is accepted");
+    assert_eq!(b.sent.host.len(), 2, "valid messages are accepted");
     assert_eq!(b.tunnels.state(b.now).peers[&a.key()].endpoint, endpoint(1));
     b.sends(&udp(2, 1));
     assert_eq!(b.sent.network[0].0, endpoint(1));
@@ -180,7 +180,7 @@ fn data_of_a_lost_session_triggers_one_initiation_per_second() {
     a.sends(&udp(1, 2));
     let lost = a.messages();
     restarted.receives(SocketAddrV4::new(Ipv4Addr::new(198, 51, 100, 7), 51820), &lost[0]);
-    assert_eq!(restarted.messages().len(), 0, "a stranger's data is no reason");
+    assert_eq!(restarted.messages().len(), 0, "unknown senders are ignored");
     restarted.receives(endpoint(1), &lost[0]);
     settle(&mut a, &mut restarted);
     a.sends(&udp(1, 2));
@@ -253,7 +253,7 @@ fn a_peer_whose_clock_was_set_back_gets_an_initiation_from_us() {
     b.receives(endpoint(1), &early);
     assert_eq!(b.counters().replayed, 1);
     settle(&mut set_right, &mut b);
-    assert_eq!(b.sent.host, [udp(1, 2)], "what waited for the session has arrived");
+    assert_eq!(b.sent.host, [udp(1, 2)], "queued packets have arrived");
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn fifty_members_can_join_at_once_but_a_flood_is_answered_with_cookies() {
         b.sent.network.iter().filter(|(_, m)| m[0] == COOKIE).map(|(to, _)| *to).collect();
     assert!(
         !cookies.is_empty() && cookies.iter().all(|to| *to == endpoint(1)),
-        "no cookie for unknown_peers"
+        "no cookie for unknown peers"
     );
 }
 

@@ -110,6 +110,6 @@ mod tests {
         assert_eq!(VnetHeader::parse(with_ecn), Some(cases[2].0));
         let mut fragments = cases[2].0.bytes();
         fragments[1] = 3;
-        assert_eq!(VnetHeader::parse(fragments), None, "UDP to be fragmented was never agreed on");
+        assert_eq!(VnetHeader::parse(fragments), None, "UDP fragmentation offload is off");
     }
 }

@@ -175,7 +175,7 @@ async fn without_the_wireguard_interface_no_packet_leaves_unencrypted() {
     container.run("ip link del wg0");
     let answer = container.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap().connect((to, 1)).unwrap_err());
     assert_eq!(answer.raw_os_error(), Some(libc::EHOSTUNREACH));
-    assert!(container.run("ip route get 1.1.1.1").contains("dev eth0"), "the rest goes its way");
+    assert!(container.run("ip route get 1.1.1.1").contains("dev eth0"), "other routes still work");
 
     let desired = world.desired(0);
     let report = world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await;
@@ -326,7 +326,7 @@ async fn objects_of_a_vanished_member_are_removed_without_affecting_others() {
         assert!(peers.into_iter().all(|peers| peers.len() == 1 && !peers.contains_key(&gone.public())));
         assert_settled(&world.hosts[i].kernel, &world.desired(i), &owned_objects(&world.desired(i))).await;
     }
-    assert!(world.ping(56), "the others never had to do with it");
+    assert!(world.ping(56), "the others are unaffected");
 }
 
 #[tokio::test]

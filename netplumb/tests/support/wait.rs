@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(5);
     while !holds() {
-        assert!(Instant::now() < end, "still not after 5 s: {what}");
+        assert!(Instant::now() < end, "timed out after 5 s: {what}");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }

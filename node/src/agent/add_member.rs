@@ -128,7 +128,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
         let detached = || Error::conflict("the member was detached while it was being attached");
         let entry = entry.cloned().ok_or_else(detached)?;
-        // Not before it is built: a socket that is bound while `lo` is down responds from another address.
+        // Wait until it is built: a socket that is bound while `lo` is down responds from another address.
         self.dns.listen(&entry, &self.journal)?;
         Ok(entry)
     }

@@ -33,7 +33,7 @@ pub(super) struct Resources {
     pub(super) coordinators: Coordinators,
     pub(super) grants: Grants,
     pub(super) disputes: Disputes,
-    /// Networks that something was requested in since the ledger last dropped unused ones.
+    /// Networks that have had a request since the ledger last dropped unused ones.
     requested: BTreeSet<NetworkId>,
 }
 

@@ -17,7 +17,7 @@ use crate::projection;
 use crate::state::EventKind;
 use crate::store::Store;
 
-/// The most members that get new resources within one tick.
+/// Maximum number of members that get new resources within one tick.
 const REALLOCATIONS_PER_TICK: usize = 10;
 
 /// Conflicts of this host's members.

@@ -19,7 +19,7 @@ use crate::store::Store;
 const DETACH_ALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Detaches a member. When this returns, the member is out of DNS and its end is on disk. The kernel follows at
+    /// Detaches a member. When this returns, the member is out of DNS and its release is on disk. The kernel follows at
     /// once and retries failures; an attach into the same container waits for it.
     ///
     /// # Errors
@@ -49,8 +49,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.send(|reply| Command::DetachUnknown(member, reply)).await
     }
 
-    /// Publishes the end of a member and waits for the disk, in this order: a full or hanging disk keeps no ended
-    /// container in DNS. Returns the kernel revision without the member.
+    /// Publishes a member's release and waits for the disk, in this order: a full or hanging disk must not keep a
+    /// stopped container in DNS. Returns the kernel revision without the member.
     pub(super) async fn end(&self, member: MemberId) -> Result<u64, Error> {
         let revision = self.send(|reply| Command::RemoveMember(member.clone(), reply)).await?;
         self.wait_for_disk(ItemId::Member(member)).await.map_err(lost_at_restart)?;

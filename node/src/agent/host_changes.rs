@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_was_set_is_told_from_one_that_ntp_corrects() {
+    fn a_clock_step_is_distinguished_from_an_ntp_correction() {
         const SECOND: u64 = 1_000_000_000;
         let (start, wall) = (Instant::now(), 1_000_000 * SECOND);
         let mut steps = ClockSteps { read: (start, wall), sum_s: 0 };

@@ -27,7 +27,7 @@ use crate::store::Store;
 
 /// How long another host may take to issue a certificate.
 const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most addresses of other hosts that a new one gets.
+/// Maximum number of seed addresses sent to a new host.
 const SEEDS_MAX: usize = 5;
 
 /// A new invitation.
@@ -45,7 +45,7 @@ pub async fn answer_joining_hosts<K: Kernel, S: Store + Clone>(wire: Arc<Quic>, 
     let mut answering = JoinSet::new();
     while let Some(JoinQuestion { from, body, reply }) = wire.recv_join().await {
         while answering.try_join_next().is_some() {}
-        // Anybody can send anything: without valid signatures, there is no answer.
+        // The request is untrusted: ignore it unless its signatures are valid.
         let signed = serde_json::from_slice::<Signed>(&body).ok();
         let request = signed.and_then(|signed| Some((JoinRequest::verify(&signed)?, signed)));
         let Some((JoinRequest { issuer, wanted, .. }, signed)) = request else {
@@ -138,7 +138,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
                 (host.host, host.key)
             }
         };
-        // Before the certificate exists, so that a crash cannot give the name or the invitation to somebody else.
+        // Save before issuing, so that a crash cannot free the name or the invitation for another host.
         self.wait_for_disk(ItemId::Invitations).await.map_err(failed)?;
         let chain = certificates.issue(&authority, &host, &key);
         let seeds = self.send(Command::ListSeeds).await.map_err(failed)?;

@@ -117,7 +117,7 @@ impl Host {
     async fn shows(&self, what: &str, is_shown: impl Fn(&AgentState) -> bool) {
         let mut state = self.agent.state.clone();
         let shown = timeout(Duration::from_secs(30), state.wait_for(|state| is_shown(state))).await;
-        shown.unwrap_or_else(|_| panic!("not within 30 s: {what}")).unwrap();
+        shown.unwrap_or_else(|_| panic!("timed out after 30 s: {what}")).unwrap();
     }
 
     async fn sees(&self, hosts: usize) {
@@ -142,7 +142,7 @@ async fn join(token: &Token, name: &str, key: &SigningKey) -> Result<Admission, 
     request_certificate(token, &id(name), "127.0.9.250:7946".parse().unwrap(), key).await
 }
 
-/// What a new host has from its admission.
+/// The identity that a new host gets when it joins.
 fn identity(admission: Admission, key: SigningKey) -> Identity {
     let trust = TrustStore::new(Trust::new(admission.cas).unwrap());
     Identity::new(admission.chain, key, trust).unwrap()
@@ -324,7 +324,7 @@ async fn certificates_are_renewed_over_open_connections_and_survive_in_their_fil
         }
         sleep(Duration::from_millis(200)).await;
     }
-    assert_eq!(generations(&second.agent.state.borrow()), before, "nobody has started again");
+    assert_eq!(generations(&second.agent.state.borrow()), before, "no agent restarted");
     for host in [&first, &second] {
         let [ca, cert, key] = ["ca.pem", "host.pem", "host.key"].map(|file| host.dir.path().join(file));
         assert_eq!(Identity::load(&ca, &cert, &key).unwrap().certificate().validity.to, expiry(host));

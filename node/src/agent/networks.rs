@@ -20,7 +20,7 @@ use crate::state::EventKind;
 use crate::store::Store;
 use crate::text::count;
 
-/// The most networks created on one host: every host of the region keeps a record of each.
+/// Maximum number of networks created on one host: every host of the region keeps a record of each.
 const CREATED_MAX: usize = 512;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {

@@ -86,7 +86,7 @@ async fn write<S: Store>(
     journal: &Journal,
 ) -> BTreeMap<ItemId, String> {
     let (changed, gone) = journal.diff(stored);
-    // All at once: a disk syncs many files in the time of one.
+    // All at once: syncing many files takes about as long as syncing one.
     let removed = join_all(gone.iter().map(|id| store.remove(id)));
     let put = join_all(changed.iter().map(|item| put(store, item)));
     let (removed, put) = tokio::join!(removed, put);

@@ -31,7 +31,7 @@ use crate::store::Store;
 const HOST_NETNS: &str = "/proc/self/ns/net";
 /// Interval for checking whether the runtime has moved the interface.
 const SANDBOX_INTERVAL: Duration = Duration::from_millis(5);
-/// How long it is checked that often. Later, the agent's tick checks it.
+/// How long the fast polling lasts. After that, the agent's tick checks it.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reserved address or a waiting interface is kept without a container.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
@@ -148,7 +148,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     async fn complete(&self, joined: Entry, ipv6: bool) -> Result<(), Error> {
         let member = joined.member.clone();
         self.send(|reply| Command::InterfaceMoved(Box::new(joined), ipv6, reply)).await?;
-        // First on disk, then built: our routes hide the runtime's, by which the interface is recognized.
+        // Save before building: our routes hide the runtime's routes, which identify the interface.
         self.wait_for_disk(ItemId::Member(member.clone())).await?;
         self.finish(&member).await
     }

@@ -28,7 +28,7 @@ async fn shows<S>(agent: &Agent<MemoryKernel, S>, what: impl Fn(&AgentState) -> 
 }
 
 #[tokio::test(start_paused = true)]
-async fn whatever_names_a_member_is_held_to_the_same_bounds() {
+async fn every_way_to_attach_enforces_the_same_limits() {
     let (network, kernel, store) = (MemoryNetwork::new(), kernel(1), MemoryStore::default());
     let agent = agent(&network, 1, &kernel, store, gossip::unix_ns).await;
     // The host's own namespace, where an interface waits for Docker.
@@ -80,7 +80,7 @@ async fn a_record_that_cannot_be_published_blocks_no_other() {
     let shown = shows(&host, |snapshot| !snapshot.unpublished.is_empty()).await;
     let (key, why) = shown.unpublished.first_key_value().unwrap();
     assert!(key.to_string().ends_with(malformed.member.as_str()) && why.contains("1024"), "{key}: {why}");
-    assert!(shown.not_joined.is_none() && shown.generation > 0, "it is in the region with the rest");
+    assert!(shown.not_joined.is_none() && shown.generation > 0, "it joins with its other records");
 
     let (member, _) = host.handle.clone().attach(call(&kernels[0], NetworkId::random(), "c")).await.unwrap();
     let ready = |snapshot: &AgentState| {
@@ -90,7 +90,7 @@ async fn a_record_that_cannot_be_published_blocks_no_other() {
             .any(|(_, _, _, id, record)| *id == member.member && record.state == MemberState::Ready)
     };
     shows(&other, ready).await;
-    assert_eq!(shows(&host, ready).await.unpublished.len(), 1, "it is told of as long as it is so");
+    assert_eq!(shows(&host, ready).await.unpublished.len(), 1, "the record is still reported");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
 //! Follows the region's revocations. A revoked host leaves the region: the others refuse its connections, and its
-//! containers must not go on with what it knew of theirs.
+//! containers must lose their peers on other hosts.
 
 use std::sync::Arc;
 

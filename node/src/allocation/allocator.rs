@@ -90,7 +90,7 @@ pub enum Next {
     Have(Allocation),
     /// Send these requests, all at once. Start another round after [`Attempt::record_response`].
     Ask(Vec<(HostId, AllocationRequest)>),
-    /// Start another round at this time. The reason is for people.
+    /// Start another round at this time. The reason is human-readable.
     Wait(Instant, String),
     /// Give up.
     Refused(AllocationError),

@@ -58,7 +58,7 @@ struct Candidate {
 pub struct NotReady {
     /// When the host will be ready, if that is known.
     pub until: Option<Instant>,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub reason: String,
 }
 

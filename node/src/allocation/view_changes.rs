@@ -1,5 +1,5 @@
-//! The differences between two views, host by host. With them, a change costs what that host has, not what the region
-//! has. Pure.
+//! The differences between two views, host by host. The cost of a change then depends on the size of that host, not of
+//! the region. Pure.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -16,7 +16,7 @@ use crate::store::Store;
 
 /// Longest lifetime of an invitation: 30 days.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// Most hosts that one invitation is for.
+/// Maximum number of hosts per invitation.
 pub const USES_MAX: usize = 1000;
 
 /// What an invitation is for. Without a body, one host may join within an hour.

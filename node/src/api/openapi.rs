@@ -173,10 +173,10 @@ mod tests {
             let responses = &operation.responses.as_ref().expect("responses").responses;
             let good =
                 responses.keys().filter(|status| matches!(status, aide::openapi::StatusCode::Code(200..300)));
-            assert_eq!(good.count(), 1, "{id}: how it is answered");
+            assert_eq!(good.count(), 1, "{id}: expected one success response");
             for parameter in operation.parameters.iter().filter_map(ReferenceOr::as_item) {
                 let parameter = parameter.parameter_data_ref();
-                assert!(parameter.description.is_some(), "{id}: what {} is", parameter.name);
+                assert!(parameter.description.is_some(), "{id}: {} has no description", parameter.name);
             }
         }
     }

@@ -64,7 +64,7 @@ impl MemberSpec {
         check_naming(&self.container, self.ordinal, &self.ports)
     }
 
-    /// The same with any free ordinal; nothing if the ordinal is required.
+    /// Returns a copy that accepts any free ordinal; None if the ordinal is required.
     pub(crate) fn with_any_ordinal(self) -> Option<MemberSpec> {
         (!self.ordinal_required).then_some(MemberSpec { ordinal: None, ..self })
     }

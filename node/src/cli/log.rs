@@ -28,7 +28,7 @@ enum LogFormat {
 }
 
 impl LogArgs {
-    /// Only warnings and errors, unless WARREN_LOG says otherwise: for commands that people read the output of.
+    /// Only warnings and errors, unless WARREN_LOG says otherwise: for interactive commands.
     pub fn warnings() -> LogArgs {
         let log = std::env::var("WARREN_LOG").unwrap_or_else(|_| "warn".to_owned());
         LogArgs { log_format: LogFormat::Text, log }

@@ -31,7 +31,7 @@ pub(crate) fn page() -> String {
     page
 }
 
-/// Every command that does something itself, in the order of `warren --help`.
+/// Every runnable command, in the order of `warren --help`.
 fn collect<'c>(command: &'c Command, found: &mut Vec<&'c Command>) {
     for command in command.get_subcommands().filter(|c| c.get_name() != "help" && !c.is_hide_set()) {
         if !command.is_subcommand_required_set() {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Without an agent, Docker answers alone after at most this time. Until then queries wait, so that a restart does not
+/// Without an agent, queries fall back to Docker within this time. Until then queries wait, so that a restart does not
 /// turn private names into NXDOMAIN.
 const LEASE: Duration = Duration::from_secs(20);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
@@ -77,7 +77,7 @@ pub(super) fn install(netns: &NetnsRef, address: SocketAddrV4, forward: bool) ->
     Ok(netns.enter(|| redirect::install(address, if forward { open } else { Bypass::Closed }))??)
 }
 
-/// Installs the rules again and again, which also repairs them. Ends with the [`Redirect`].
+/// Reinstalls the rules periodically, which also repairs them. Ends with the [`Redirect`].
 async fn renew(netns: NetnsRef, address: SocketAddrV4, mut changes: watch::Receiver<Option<bool>>) {
     loop {
         let (forward, target) = (*changes.borrow_and_update(), netns.clone());

@@ -22,7 +22,7 @@ use crate::state::{AgentState, RuntimeNetworks};
 const OWN_LABEL: &str = "warren.id";
 /// How often the runtimes are checked without a change in the region: they may have started, or pruned a network.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The shortest time between two looks at the region's records.
+/// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 /// How many callers can wait for an update.
 const REQUESTS_MAX: usize = 64;

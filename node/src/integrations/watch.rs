@@ -167,7 +167,7 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
     }
 }
 
-/// What a member should be, as its container is now.
+/// The desired member for the container's current state.
 fn current_spec(
     entry: &Entry,
     container: &Container,
@@ -181,7 +181,7 @@ fn current_spec(
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
     }
-    // Whoever has attached any other member has also chosen its app, and detaches it by its first name.
+    // Whoever has attached any other member has also chosen its app, and detaches it by its original name.
     let Entry { container, process, ordinal, ordinal_chosen, ports, .. } = entry.clone();
     Ok(MemberSpec {
         container,

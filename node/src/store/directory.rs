@@ -220,7 +220,7 @@ impl Store for DirStore {
         };
         let (path, is_member) = (self.path_of(&item.id()), matches!(item, Item::Member(_)));
         blocking(move || {
-            // The next boot releases a member in its old state as well as in its new one.
+            // After a reboot, the agent releases the member whichever state is on disk.
             let is_replaced = is_member && path.exists();
             let durability = if is_replaced { Durability::Content } else { Durability::ContentAndName };
             replace(&path, &bytes, durability)

@@ -14,7 +14,7 @@ use tests::{Container, Host, Lab};
 use self::crowd::{Crowd, Size};
 use crate::report::Row;
 
-/// 100 hosts of 50 members, in networks of 1,000, nearly as many as there may be.
+/// 100 hosts of 50 members, in networks of 1,000, close to the limit.
 const REGION: Size = Size { hosts: 100, members: 10, networks: 5 };
 /// One full round of audits, so that all periodic work is included.
 const WATCHED_S: u64 = 30;
@@ -94,7 +94,7 @@ fn watch(host: &Host, alone: f64) -> io::Result<Vec<Row>> {
         )
         .at_most(TARGET_AUDIT_S),
         Row::figure(format!("{what}: gossip sent"), "kB/s", sent / watched / 1e3).at_most(TARGET_GOSSIP_KB),
-        Row::figure("its memory before it had members of its own", "MB", alone),
+        Row::figure("memory without local members", "MB", alone),
     ];
     if let Some(engine) = engine {
         rows.push(Row::figure("its engine: memory", "MB", resident_mb(engine)?));

@@ -73,10 +73,10 @@ fn building(dir: &Path) -> (Vec<Row>, f64) {
     let rows = vec![
         Row::told("floor: the same kernel calls by a bare program, p50", own.p50()),
         Row::told("floor, p99", own.p99()),
-        Row::told("beside the floor: neighbour entries of earlier members, p50", others.p50()),
-        Row::told("beside the floor: the journal's two fsynced writes, p50", journal),
+        Row::told("not in the floor: neighbour entries of earlier members, p50", others.p50()),
+        Row::told("not in the floor: the journal's two fsynced writes, p50", journal),
         Row::told("attach, 1st of a network, one host", first),
-        Row::told("of attach: the agent's reconciler, mean", reconciled / (MEMBERS - 1) as f64),
+        Row::told("reconciler time per attach, mean", reconciled / (MEMBERS - 1) as f64),
         Row::told("attach, building, 2nd to 50th, p99", calls.p99()).beside("floor", own.p99()),
         Row::told("attach, building, 2nd to 50th, p50", calls.p50())
             .beside("floor", own.p50())
@@ -109,7 +109,7 @@ fn region(dir: &Path, floor: f64) -> Vec<Row> {
     let detached = Samples::new(detach_all(a, &serial));
     let all: Vec<&Container> = serial.iter().collect();
     let torn_down = until_calm(std::slice::from_ref(a), &all);
-    rows.push(Row::told(format!("{SERIAL} detaches in turn until nothing is left"), ms(torn_down)));
+    rows.push(Row::told(format!("{SERIAL} serial detaches, including cleanup"), ms(torn_down)));
 
     let crowd: Vec<Container> = (1..=AT_ONCE).map(|n| a.bare_container(&format!("o-{n}"))).collect();
     rows.push(
@@ -131,7 +131,7 @@ fn region(dir: &Path, floor: f64) -> Vec<Row> {
     let everybody: Vec<&Container> =
         serial.iter().chain(&crowd).chain(residents.iter().map(|r| &r.1)).collect();
     let gone = until_gone(&hosts, &everybody);
-    rows.push(Row::told("last detach until nothing is left", ms(gone)).at_most(1000.0));
+    rows.push(Row::told("cleanup after the last detach", ms(gone)).at_most(1000.0));
     // Tables and routes too, which take long to list.
     lab.assert_clean();
     rows
@@ -173,7 +173,7 @@ fn detach_all(host: &Host, containers: &[Container]) -> Vec<Duration> {
     containers.iter().map(|container| detach(host, PN, container)).collect()
 }
 
-/// From the start until the last one has its answer, in milliseconds.
+/// Time until the last attach returns, in milliseconds.
 fn at_once(host: &Host, crowd: &[Container]) -> f64 {
     let start = Barrier::new(crowd.len() + 1);
     std::thread::scope(|scope| {
@@ -193,7 +193,7 @@ fn at_once(host: &Host, crowd: &[Container]) -> f64 {
     })
 }
 
-/// From the answer of each attach on `host` until `client`, elsewhere, has its first echo.
+/// Time from the return of each attach on `host` until the remote `client` gets its first echo.
 fn echoes(host: &Host, client: &Container) -> Samples {
     let round = |n: usize| {
         let container = host.bare_container(&format!("e-{n}"));
@@ -208,7 +208,7 @@ fn echoes(host: &Host, client: &Container) -> Samples {
     Samples::new((1..=ECHOES).map(round).collect())
 }
 
-/// From now until no namespace, interface or DNS socket of the product is there any more.
+/// Time until all of warren's namespaces, interfaces and DNS sockets are gone.
 fn until_gone(hosts: &[Host], containers: &[&Container]) -> Duration {
     let look = || {
         let namespaces = hosts.iter().map(|host| host.dir().join("run/netns"));
@@ -217,7 +217,7 @@ fn until_gone(hosts: &[Host], containers: &[&Container]) -> Duration {
         if namespaces + inside == 0 {
             Ok(())
         } else {
-            Err(format!("{namespaces} namespaces, {inside} containers with something of ours"))
+            Err(format!("{namespaces} namespaces, {inside} containers with leftovers"))
         }
     };
     timed(|| eventually(seconds(10), "nothing is left", look)).1

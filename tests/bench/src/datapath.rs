@@ -116,7 +116,7 @@ fn streams(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
     let costs =
         |flows: &[Flow]| median(flows.iter().map(|flow| flow.cpu_s / (flow.mbits * flow.seconds / 1e3)));
     for (way, flows) in ways.iter().zip(&flows).skip(1) {
-        let metric = format!("TCP, 1 stream, {ENGINE} beside {}", way.name);
+        let metric = format!("TCP, 1 stream, {ENGINE} vs {}", way.name);
         let row = Row::figure(metric, "Mbit/s", mbits(&ours)).beside(way.name, mbits(flows));
         let target = TARGETS.iter().find(|(name, _)| *name == way.name);
         rows.push(match target {
@@ -125,14 +125,14 @@ fn streams(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
         });
     }
     for (way, flows) in ways.iter().zip(&flows).skip(2) {
-        let metric = format!("CPU of both engines, {ENGINE} beside {}", way.name);
+        let metric = format!("CPU of both engines, {ENGINE} vs {}", way.name);
         rows.push(Row::figure(metric, "s/Gbit", costs(&ours)).beside(way.name, costs(flows)));
     }
     let pings: Vec<f64> =
         ways.iter().map(|way| flow::ping_ms(&way.from, way.address)).collect::<io::Result<_>>()?;
     for (way, ping) in ways.iter().zip(&pings).skip(1) {
         rows.push(
-            Row::told(format!("ping, mean of 100, {ENGINE} beside {}", way.name), pings[0])
+            Row::told(format!("ping, mean of 100, {ENGINE} vs {}", way.name), pings[0])
                 .beside(way.name, *ping),
         );
     }
@@ -144,18 +144,18 @@ fn small(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
     let flows = in_turn("UDP", ways, rounds, |way| flow::datagrams(way, SMALL_TIME, SMALL))?;
     let arrived = |figures: &[f64]| median(figures.iter().copied());
     let rows = ways.iter().zip(&flows).skip(1).map(|(way, flow)| {
-        let metric = format!("UDP, {SMALL} bytes, arrived, {ENGINE} beside {}", way.name);
+        let metric = format!("UDP, {SMALL} bytes, arrived, {ENGINE} vs {}", way.name);
         Row::figure(metric, "k/s", arrived(&flows[0])).beside(way.name, arrived(flow))
     });
     Ok(rows.collect())
 }
 
-/// TCP where the underlay takes no packet longer than its MTU.
+/// TCP over an underlay without segmentation offload.
 fn uncut(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
     let flows = in_turn("TCP", ways, rounds, |way| flow::stream(way, ROUND_S))?;
     let mbits = |flows: &[Flow]| median(flows.iter().map(|flow| flow.mbits));
     let rows = ways.iter().zip(&flows).skip(1).map(|(way, flow)| {
-        let metric = format!("TCP, underlay without segmentation, {ENGINE} beside {}", way.name);
+        let metric = format!("TCP, underlay without segmentation, {ENGINE} vs {}", way.name);
         let row = Row::figure(metric, "Mbit/s", mbits(&flows[0])).beside(way.name, mbits(flow));
         if way.name == peers::BORINGTUN { row.at_least(TARGET_UNCUT * mbits(flow)) } else { row }
     });

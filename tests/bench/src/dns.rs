@@ -31,7 +31,7 @@ const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
 const ROUNDS: usize = 9;
 const ROUND: Duration = Duration::from_millis(500);
-/// Queries a second at which latency is taken.
+/// Queries per second while measuring latency.
 const PACE: u32 = 5000;
 const PACED: Duration = Duration::from_millis(1500);
 /// Limit for our CPU time relative to NSD's, by kind.
@@ -74,7 +74,7 @@ fn loopback_up() -> io::Result<()> {
     if ended.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }
 }
 
-/// Until it has loaded the zone and answers correctly.
+/// Waits until it has loaded the zone and answers correctly.
 fn wait_for(server: &Server) {
     let questions = names::questions(Kind::One);
     eventually(seconds(60), &format!("{} answers", server.name), || {

@@ -70,7 +70,7 @@ pub struct Floor {
 pub struct Took {
     /// Everything of the member itself.
     pub own: Duration,
-    /// The new member's row in the binding namespaces of the members before it.
+    /// Adding the new member's neighbour entry to the binding namespaces of earlier members.
     pub others: Duration,
 }
 
@@ -118,7 +118,7 @@ impl Floor {
         Ok(member)
     }
 
-    /// The binding namespace and what is in it; on a thread that ends.
+    /// Creates the binding namespace and its contents, on a temporary thread.
     fn bind(&mut self, number: u8, address: Ipv4Addr, mac: [u8; 6]) -> io::Result<Member> {
         let path = self.dir.join(format!("floor-{number}"));
         File::create(&path)?;
@@ -149,7 +149,7 @@ impl Floor {
     }
 }
 
-/// The container's side, in the product's order; on a thread in its namespace that ends.
+/// The container's side, in the product's order; on a temporary thread in its namespace.
 fn inside(binding: &mut Route, container: &File, number: u8, address: Ipv4Addr) -> io::Result<()> {
     let address6 = Ipv6Addr::from(u128::from(ULA.network()) | u128::from(u32::from(address)));
     let mut route = Route::here()?;

@@ -5,7 +5,7 @@
 //! Exit 0 when everything was measured, whatever the results: `ok` in the rows says which targets were
 //! met. 1 when something could not be measured, 2 for an unknown benchmark.
 
-#![expect(clippy::print_stdout, reason = "printing is what it is for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 mod agent;
 mod allocation;

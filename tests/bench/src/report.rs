@@ -1,4 +1,4 @@
-//! Rows of a bench: for people as a table, for machines as JSON lines.
+//! Prints benchmark results as a table and as JSON lines.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -115,7 +115,7 @@ pub fn machine(dir: &Path) {
     println!("gossip every 500 ms, WireGuard in userspace, state_dir below {}", dir.display());
     let tmpfs = rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC);
     if tmpfs {
-        println!("that is a tmpfs, where fsync costs nothing: put `target` on a disk for figures that count");
+        println!("that is a tmpfs, where fsync is free: put `target` on a disk for realistic results");
     }
 }
 

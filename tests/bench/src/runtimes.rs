@@ -20,7 +20,7 @@ use tests::{Host, Lab, Netns, dns, lab};
 
 use crate::report::{Row, Samples, ms};
 
-/// Containers of each side that count.
+/// Number of measured containers per side.
 const ROUNDS: usize = 30;
 /// Where they serve.
 const PORT: u16 = 3000;
@@ -59,14 +59,14 @@ pub fn measure(picture: &Path) -> io::Result<Vec<Row>> {
             .beside(beside, swarm.p50()),
         Row::told("`docker run` to its first byte by name on another host, p99 of 30", ours.p99())
             .beside(beside, swarm.p99()),
-        Row::told("of that: `docker run -d` returned, p50", ours_run.p50()).beside(beside, swarm_run.p50()),
+        Row::told("until `docker run -d` returns, p50", ours_run.p50()).beside(beside, swarm_run.p50()),
     ])
 }
 
 /// Three hosts with an engine each and one network; a container on the first waits for those on the second.
 struct Side {
     title: &'static str,
-    /// How containers join, the type of each apart.
+    /// Whether containers join a warren network instead of the overlay.
     private: bool,
     waiting: Netns,
     dockers: Vec<Docker>,
@@ -127,7 +127,7 @@ impl Side {
         done(docker, &[&run[..], &labels, &[IMAGE, "sh", "-c", command]].concat()).map(|_| ())
     }
 
-    /// Runs a container on the second host: when its first byte is there, and when `docker run` has returned.
+    /// Runs a container on the second host: returns the times until its first byte and until `docker run` returns.
     fn round(&self, round: usize) -> io::Result<(Duration, Duration)> {
         let container = format!("server{round}");
         let (server, name) = match self.private {

@@ -27,7 +27,7 @@ const SEEDS_S: f64 = 120.0;
 pub fn measure() -> io::Result<Vec<Row>> {
     let asked = env::var("HOSTS").ok().map(|hosts| hosts.parse().map_err(io::Error::other));
     let hosts: usize = asked.transpose()?.unwrap_or(HOSTS);
-    eprintln!("a region of {hosts} hosts; HOSTS=1000 is what the targets are for, and takes hours");
+    eprintln!("a region of {hosts} hosts; the targets apply to HOSTS=1000, which takes hours");
     let (wall, _) = run(&["--hosts", &SEEDS_HOSTS.to_string(), "--seeds", SEEDS])?;
     let seeds = format!("seeds {SEEDS} of {SEEDS_HOSTS} hosts under chaos");
     let mut rows = vec![Row::figure(seeds, "s", wall.as_secs_f64()).at_most(SEEDS_S)];
@@ -46,7 +46,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// How long a simulation runs, and the most memory it has had.
+/// How long a simulation runs, and its peak memory usage.
 fn run(args: &[&str]) -> io::Result<(Duration, f64)> {
     let began = clock();
     let peak = watch(&mut start("simulation", args, Stdio::null())?)?;

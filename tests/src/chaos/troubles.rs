@@ -61,7 +61,7 @@ mod tests {
     use crate::wait::clock;
 
     #[test]
-    fn what_is_calm_lies_between_troubles_of_these_two() {
+    fn calm_periods_exclude_faults_of_either_host() {
         let start = clock();
         let at = |ms| start + Duration::from_millis(ms);
         let troubles = Troubles {

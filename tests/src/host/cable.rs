@@ -14,7 +14,7 @@ pub(crate) fn lay(underlay: &Netns, number: u8, mtu: u32, (netns, address): (&Ne
     add_address(netns, address);
 }
 
-/// An address that is not probed for duplicates: the agent starts at once.
+/// Skips duplicate address detection, so that the agent can start immediately.
 fn add_address(netns: &Netns, address: IpAddr) {
     let options = if address.is_ipv6() { "/64 dev eth0 nodad" } else { "/24 dev eth0" };
     netns.run(&format!("ip address add {address}{options}"));
@@ -26,7 +26,7 @@ impl Host {
         let old = std::mem::replace(&mut self.address, self.site.address(number));
         let prefix = if old.is_ipv6() { 64 } else { 24 };
         self.netns.run(&format!("ip address del {old}/{prefix} dev eth0"));
-        // After it: the second address of a subnet goes with the first.
+        // Add it afterwards: deleting a primary address also deletes secondary ones.
         add_address(&self.netns, self.address);
         if self.has_default_route {
             self.add_default_route();
@@ -40,7 +40,7 @@ impl Host {
         self.netns.run(&format!("ip {family} route replace default dev eth0"));
     }
 
-    /// Its `eth0` goes and comes back as another link, with the same address and an MTU of 1500.
+    /// Replaces its `eth0` with a new link, with the same address and an MTU of 1500.
     pub fn replace_cable(&self) {
         self.netns.run("ip link del eth0");
         lay(&self.site.underlay, self.number, 1500, (&self.netns, self.address));

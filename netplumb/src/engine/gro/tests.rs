@@ -53,7 +53,7 @@ fn only_consecutive_packets_are_merged() {
         ("a longer one", vec![tcp(0, ack, 40), tcp(40, ack, 100)], &[1, 1]),
         ("a gap", vec![tcp(0, ack, 100), tcp(200, ack, 100), tcp(300, ack, 100)], &[1, 2]),
         ("one twice", vec![tcp(0, ack, 100), tcp(0, ack, 100)], &[1, 1]),
-        ("over the end of numbers", vec![tcp(u32::MAX - 49, ack, 100), tcp(50, ack, 100)], &[2]),
+        ("sequence number wraps", vec![tcp(u32::MAX - 49, ack, 100), tcp(50, ack, 100)], &[2]),
         ("a push ends it", vec![tcp(0, ack, 9), tcp(9, 0x18, 9), tcp(18, ack, 9), tcp(27, ack, 9)], &[2, 2]),
         ("an echo of congestion begins", vec![tcp(0, ack, 9), tcp(9, 0x50, 9), tcp(18, 0x50, 9)], &[1, 2]),
         ("the end of a stream", vec![tcp(0, ack, 9), tcp(9, 0x11, 9)], &[1, 1]),

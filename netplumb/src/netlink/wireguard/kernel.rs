@@ -257,6 +257,6 @@ mod tests {
         assert!(!format!("{spoken} {spoken:?}").contains("PrivateKey"), "{spoken:?}");
         assert_eq!(spoken.kind(), io::ErrorKind::InvalidData);
         let errno = without_keys(io::Error::from_raw_os_error(libc::ENODEV));
-        assert_eq!(errno.raw_os_error(), Some(libc::ENODEV), "what callers tell errors apart by");
+        assert_eq!(errno.raw_os_error(), Some(libc::ENODEV), "callers need the errno");
     }
 }

@@ -50,7 +50,7 @@ pub struct Attempt {
     /// The pause after a response that names another coordinator. All pauses together last for the stabilization period:
     /// by then, the views agree.
     retry_interval: Duration,
-    /// Why a chosen resource cannot be had.
+    /// Why a chosen resource is unavailable.
     pub(super) error: Option<AllocationError>,
 }
 

@@ -53,9 +53,9 @@ pub enum AllocationError {
     /// This host is the coordinator and is not ready.
     #[error("cannot allocate {resource}: this host coordinates it and is not ready: {reason}")]
     NotReady {
-        /// The resource, for people.
+        /// A description of the resource.
         resource: String,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// The coordinator did not respond.
@@ -64,7 +64,7 @@ pub enum AllocationError {
          requests timed out"
     )]
     Unreachable {
-        /// The resource, for people.
+        /// A description of the resource.
         resource: String,
         /// Its coordinator.
         coordinator: HostId,

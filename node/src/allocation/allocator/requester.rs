@@ -224,7 +224,7 @@ impl Allocator<'_> {
         free.iter().copied().map(with_coordinator).find(can_ask).or_else(reusable).or_else(own)
     }
 
-    /// Why no address could be had: the network is full, or the coordinators of its free addresses did not grant one.
+    /// Why no address was allocated: the network is full, or the coordinators of its free addresses did not grant one.
     fn no_address(&self, network: NetworkId, subnet: Ipv4Net, attempt: &Attempt) -> AllocationError {
         let claims = self.ledger.claims(network);
         let (counts, size) = (claims.count_addresses(), subnet.hosts().count());

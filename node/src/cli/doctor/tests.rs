@@ -19,7 +19,7 @@ fn old_kernels_fail() {
 }
 
 #[test]
-fn certificates_warn_before_they_end() {
+fn expiring_certificates_cause_a_warning() {
     let (issued, day) = (1_800_000_000, 86_400);
     let validity = Validity::after(issued, 90 * day);
     let at = |days: i64| certificate(Ok(("host a of lab", &validity)), issued + days * day).state;

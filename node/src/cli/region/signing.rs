@@ -11,7 +11,7 @@ use crate::certificates;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Most revocations in one request.
+/// Maximum number of revocations per request.
 const BATCH: usize = 100;
 
 #[derive(Debug, clap::Args)]

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_has_what_the_agent_needs_and_goes_with_it() {
+    fn a_generated_file_is_complete_and_removed_with_its_settings() {
         let dir = tempfile::tempdir().unwrap();
         let mut new = settings(dir.path(), None);
         assert!(!new.has("region") && !new.save().unwrap());

@@ -93,7 +93,7 @@ mod tests {
         fs::write(&foreign, "theirs").unwrap();
         assert!(files.is_foreign(&foreign) && !files.is_foreign(&own));
         assert!(files.write(&own, b"1", 0o644).unwrap());
-        assert!(!files.write(&own, b"1", 0o644).unwrap(), "it is as it should be");
+        assert!(!files.write(&own, b"1", 0o644).unwrap(), "the file is up to date");
         assert!(files.write(&own, b"2", 0o644).unwrap());
         assert!(!files.is_foreign(&own));
         let link = dir.path().join("sub/link");

@@ -40,7 +40,7 @@ pub fn read_token(text: &str) -> Result<Token, Error> {
 /// is alone: many people create one on each host first. Returns whether the certificate is new.
 ///
 /// # Errors
-/// The token is refused, or this host would leave others or its containers.
+/// The token is refused, or this host's current region has other hosts or containers.
 pub fn join(
     token: &Token,
     config: &mut Config,

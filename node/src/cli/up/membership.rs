@@ -1,4 +1,4 @@
-//! What this host has in its region, whether its agent runs or not.
+//! This host's membership in its region, whether or not its agent is running.
 
 use std::fs;
 use std::io;

@@ -72,7 +72,7 @@ impl Crowd {
         });
         let crowd = joining.join().map_err(|_| io::Error::other("the crowd's thread panicked"))??;
         // Meanwhile all hosts connect to each other: 4,851 pairs.
-        eventually(seconds(300), "the crowd sees itself", || {
+        eventually(seconds(300), "all hosts see each other", || {
             let seen = crowd.seats.iter().map(|seat| seat.view().borrow().hosts_up().count()).min();
             want(seen == Some(size.hosts - 1), seen)
         });
@@ -134,7 +134,7 @@ async fn take(
         known_hosts: Vec::new(),
         generation_floor: 0,
         timings: Timings::of(INTERVAL),
-        // What all publish as they join would be pushed to everybody eight times.
+        // Eager push would send each joining host's records to every host eight times.
         eager_push: false,
         uncompressed_digests: false,
         interner: parsed,
@@ -145,7 +145,7 @@ async fn take(
     let arrival = JoinAttempt::probe(config, wire).await.map_err(io::Error::other)?;
     let (gossip, asks) = arrival.join(records, |_| Ok(())).await.map_err(io::Error::other)?;
     tokio::spawn(coordinate(asks, numbers));
-    // The next ones find it among those that know the region.
+    // Wait until it sees another host, so that later hosts can join through it.
     let heard = |view: &Arc<gossip::View>| number == 0 || view.hosts_up().count() > 1;
     let mut views = gossip.view();
     views.wait_for(heard).await.map_err(io::Error::other)?;
@@ -157,7 +157,7 @@ async fn take(
 async fn coordinate(mut asks: mpsc::Receiver<NodeRequest>, numbers: Arc<AtomicU32>) {
     while let Some(ask) = asks.recv().await {
         if let Some(answer) = answer(&ask.body, &numbers) {
-            // It fails when the asker has given up.
+            // Fails if the requester has given up.
             let _ = ask.reply.send(answer);
         }
     }
@@ -187,7 +187,7 @@ fn records(number: usize, host: &HostId, size: Size) -> io::Result<Vec<Record>> 
             records.push(Record::Member(id, name, self::member(network, place)?));
         }
     }
-    // Nobody sends there: tunnel ends are in a documentation network (RFC 5737).
+    // No traffic goes there: tunnel endpoints are in a documentation network (RFC 5737).
     let end = Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 1).to_bits() + number as u32);
     let vtep = SocketAddr::from((end, 4789));
     records.push(Record::Host(HostRecord { counter: 1, ..HostRecord::new(host.clone(), vtep, 1500) }));

@@ -1,4 +1,4 @@
-//! An agent is killed again and again under traffic and lookups of its containers.
+//! Kills an agent repeatedly while its containers send traffic and DNS queries.
 
 use std::fs;
 use std::io;

@@ -17,7 +17,7 @@ pub const GO: &str = "wireguard-go";
 /// From crates.io.
 pub const BORINGTUN: &str = "boringtun-cli";
 const BORINGTUN_VERSION: &str = "0.7.1";
-/// Ours has 51820 in the same namespace.
+/// warren uses port 51820 in the same namespace.
 const PORT: u16 = 51821;
 const MTU: u32 = 1390;
 const INSIDE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 200, 0, 1), Ipv4Addr::new(10, 200, 0, 2)];
@@ -32,7 +32,7 @@ pub fn install(target: &Path) {
     cargo.args(["install", "--locked", "--quiet", BORINGTUN, "--version", BORINGTUN_VERSION, "--root"]);
     let ended = cargo.arg(tools(target)).status();
     if !ended.is_ok_and(|ended| ended.success()) {
-        eprintln!("NOT MEASURED: boringtun-cli could not be had, its rows and their targets are missing");
+        eprintln!("NOT MEASURED: boringtun-cli is unavailable; skipping its rows and targets");
     }
 }
 
@@ -106,7 +106,7 @@ fn daemon(program: &str, binding: &Netns, device: &str) -> io::Result<Child> {
     let mut command = binding.command(program);
     command.arg("-f").stdout(Stdio::null()).stderr(Stdio::null()).env("LOG_LEVEL", "error");
     if program.ends_with(BORINGTUN) {
-        // As root without a login it would end.
+        // Otherwise it exits when run as root without a login session.
         command.arg("--disable-drop-privileges");
     }
     process::spawn({

@@ -45,7 +45,7 @@ fn shard(host: &Host, threads: u16) {
         let tasks =
             |pid| std::fs::read_dir(Path::new("/proc").join(format!("{pid}/task"))).map(Iterator::count);
         let pid = host.engine_pid().filter(|pid| *pid != old).ok_or("none")?;
-        // Its first thread is the agent's.
+        // The main thread serves the agent.
         want(tasks(pid).is_ok_and(|tasks| tasks == usize::from(threads) + 1), pid)
     });
 }

@@ -67,8 +67,8 @@ pub fn measure(dir: &Path) -> io::Result<Vec<Row>> {
     Ok(vec![
         Row::told(row("open all listeners"), opened).at_most(OPEN_MS_MAX),
         mb(row("resident memory, idle"), idle),
-        mb(row("resident memory, each asked once"), asked).at_most(MEMORY_MB_MAX),
-        mb(row("their sockets in the kernel"), slab),
+        mb(row("resident memory, one query each"), asked).at_most(MEMORY_MB_MAX),
+        mb(row("kernel memory for sockets"), slab),
     ])
 }
 

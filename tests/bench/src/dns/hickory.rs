@@ -1,5 +1,4 @@
-//! hickory-server with the names in a map: its own zone in memory walks through all of them before it says that
-//! one is missing.
+//! hickory-server with the names in a map: its built-in zone scans all names before it returns NXDOMAIN.
 
 use std::collections::BTreeMap;
 use std::io;

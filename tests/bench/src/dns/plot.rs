@@ -1,4 +1,4 @@
-//! The costs as a picture.
+//! Plots the CPU time per query.
 
 use std::fmt::Write as _;
 

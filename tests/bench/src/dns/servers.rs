@@ -178,6 +178,6 @@ fn warren(sockets: Sockets) -> io::Result<Listener> {
         counters: Arc::new(Counters::default()),
         limits: Limits::per_container(0),
     };
-    // The sender is gone at once: the scope stays as it is.
+    // The sender is dropped immediately, so the scope never changes.
     Listener::serve(sockets, tokio::sync::watch::channel(Arc::new(scope)).1, service)
 }

@@ -1,4 +1,4 @@
-//! Distributions as a picture.
+//! Plots the distributions.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! `make demo`: three hosts on this machine, and a check for each promise of the product. Exits with 0 only if every
+//! `make demo`: three hosts on this machine, and a check for each feature. Exits with 0 only if every
 //! check passed. `WARREN_JSON=1` prints one JSON object per check.
 
-#![expect(clippy::print_stdout, reason = "printing is what it is for")]
+#![expect(clippy::print_stdout, reason = "the demo prints its results")]
 
 mod namespaces;
 mod simulated;
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
 }
 
 fn tell(steps: usize, lacks: Option<&str>, steps_of: fn(&mut Story) -> Option<()>) -> ExitCode {
-    // A step that fails panics with what was expected and what was seen, which its line shows.
+    // A failed step panics with the expected and actual values. Its output line shows them.
     std::panic::set_hook(Box::new(|_| {}));
     let mut story = Story::new(steps, lacks);
     steps_of(&mut story);

@@ -142,7 +142,7 @@ fn wire(cast: &Cast, members: &Members<Attached>) -> ((), String) {
     }
     let (inside, outside) = (inside.stop(), outside.stop());
     let seen = inside.iter().filter(|frame| frame.contains(CLEARTEXT)).count();
-    assert!(seen > 0, "the search does not work: nothing found where the text is in clear");
+    assert!(seen > 0, "the sniffer is broken: it missed the unencrypted text");
     let leaked = outside.iter().filter(|frame| frame.contains(CLEARTEXT)).count();
     assert_eq!(leaked, 0, "the text was seen on the underlay");
     let (mut wireguard, mut gossip) = (0, 0);
@@ -178,7 +178,7 @@ fn neighbours(cast: &Cast, members: &Members<Attached>) -> ((), String) {
     assert_eq!(
         cast.neighbour.ask_tcp(via, PORT).as_deref().ok(),
         Some("web-1"),
-        "eth0 itself stays as the runtime made it"
+        "eth0 itself is still reachable"
     );
     ((), "by a route over the container's own eth0".into())
 }
