@@ -103,15 +103,15 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Gives counter 0 to members whose resources another host claims late. Returns whether anything changed.
+    /// Lowers the counters of members whose resources another host claims late. Returns whether anything changed.
     pub(super) fn defend_claims(&mut self) -> bool {
         let is_current = self.region.gossip.is_some() && self.view.complete;
         let with_new_counter = |entry: &Entry| {
             let has_rival = || self.resources.ledger.claims(entry.network).has_rival(&entry.record());
-            let counter = match (self.resources.disputes.is_disputed(&entry.member), entry.counter) {
-                (true, 1..) => 0,
+            let counter = match (self.resources.disputes.counter_to_win(&entry.member), entry.counter) {
+                (Some(needed), counter) if needed < counter => needed,
                 // The dispute is over. A replacement of this member needs room for a lower counter.
-                (false, 0) if is_current && !has_rival() => self.resources.ledger.next_counter(),
+                (None, 0) if is_current && !has_rival() => self.resources.ledger.next_counter(),
                 _ => return None,
             };
             Some(Entry { counter, ..entry.clone() })

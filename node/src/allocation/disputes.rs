@@ -2,7 +2,7 @@
 //!
 //! The lowest counter wins a conflict, but a host chooses its own counters. So each agent also checks the order in which
 //! claims arrive. A claim is *late* if its host was alive long enough to see that the resource has a holder. The agent
-//! leaves a late claim out of its view for as long as it would win. The holder's host sets the holder's counter to 0, which
+//! leaves a late claim out of its view for as long as it would win. The holder's host lowers the holder's counter, which
 //! settles the conflict for agents that did not see the order.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ pub struct Disputes {
     timings: Timings,
     /// The current view, with all claims.
     view: Arc<View>,
-    /// The claims with counter 0, by host. There are none except during a dispute.
+    /// The claims with counter 0, by host. There are none except during an attack.
     at_zero: BTreeMap<(NetworkId, Exclusive), BTreeMap<HostId, BTreeSet<MemberId>>>,
     last_tick: Instant,
     /// The view at the start of the current period.
@@ -63,12 +63,14 @@ impl Exclusive {
         [Exclusive::Address(record.address), Exclusive::Key(record.key)].into_iter().chain(ordinal)
     }
 
-    /// The live members that claim this resource in the ledger.
-    fn claimants(&self, network: NetworkId, ledger: &Ledger, view: &View) -> Vec<MemberKey> {
+    /// The live members that hold this resource in the ledger.
+    fn holders(&self, network: NetworkId, ledger: &Ledger, view: &View) -> Vec<MemberKey> {
         let claims = ledger.claims(network);
         let candidates: Vec<&Claim> = match self {
-            Exclusive::Address(address) => claims.address_claims(*address).iter().collect(),
-            Exclusive::Ordinal(app, process, n) => claims.ordinal_claims(*app, process, *n).iter().collect(),
+            Exclusive::Address(address) => claims.address_holder(*address).into_iter().collect(),
+            Exclusive::Ordinal(app, process, n) => {
+                claims.ordinal_holder(*app, process, *n).into_iter().collect()
+            }
             Exclusive::Key(key) if claims.has_key(key) => claims.live().collect(),
             Exclusive::Key(_) => Vec::new(),
         };
@@ -148,7 +150,7 @@ impl Disputes {
         // A holder that has not lowered its counter for a whole period has accepted the loss.
         let count = self.late_claims.len();
         self.late_claims.retain(|dispute| match (dispute.counters(&sample), dispute.counters(&self.view)) {
-            (Some(_), Some((holder, _))) => holder == 0,
+            (Some((then, rival)), Some((holder, _))) => holder != then || holder <= rival,
             _ => true,
         });
         self.late_claims.len() < count
@@ -221,7 +223,7 @@ impl Disputes {
     }
 
     fn check_new_claim(&mut self, rival: &MemberKey, resource: &Exclusive, ledger: &Ledger) {
-        for holder in resource.claimants(rival.1, ledger, &self.view) {
+        for holder in resource.holders(rival.1, ledger, &self.view) {
             let seen = self.seen_by.get(&rival.0).and_then(|seen| resource.counter(seen, &holder));
             // Keys are random, so the second claim to one is a copy.
             if seen.is_some() || matches!(resource, Exclusive::Key(_)) {
@@ -279,9 +281,10 @@ impl Disputes {
         self.late_claims.iter().filter(|dispute| dispute.rival_may_win(&self.view))
     }
 
-    /// Whether there is a late claim against a member of this host.
-    pub fn is_disputed(&self, member: &MemberId) -> bool {
-        self.late_claims.iter().any(|d| d.holder.0 == self.local && d.holder.2 == *member)
+    /// The counter that a member of this host needs to beat all late claims against it. None if there are none.
+    pub fn counter_to_win(&self, member: &MemberId) -> Option<u64> {
+        let against = self.late_claims.iter().filter(|d| d.holder.0 == self.local && d.holder.2 == *member);
+        against.filter_map(|dispute| Some(dispute.counters(&self.view)?.1.saturating_sub(1))).min()
     }
 
     /// The hosts with records that are left out of the view, each with one example of what it claims.

@@ -15,6 +15,10 @@ pub fn check_views(cluster: &Cluster) -> anyhow::Result<()> {
         for (id, seen) in state.view.hosts.iter().filter(|(id, _)| *id != attacker) {
             let owner = cluster.hosts.iter().find(|owner| owner.id == *id);
             let owner = owner.with_context(|| format!("{label} knows {id}, which does not exist"))?;
+            // An agent that restores a theft from its disk rejects both claims, until it has current records.
+            if state.view.stale && state.rejected_claims.contains_key(id) {
+                continue;
+            }
             let joined = owner.agent_state().filter(|state| state.not_joined.is_none());
             let Some(own) = joined.as_ref().and_then(|state| state.view.hosts.get(id)) else { continue };
             let (found, published) = ((seen.generation, seen.version), (own.generation, own.version));

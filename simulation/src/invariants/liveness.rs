@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use gossip::id::HostId;
+use gossip::view::RecordSource;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Host, HostState, RESTART_WINDOW, SEEDS, SMALL_REGION};
@@ -153,7 +154,9 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(view.complete, "{label} has no complete view");
         // The records of a dead host may exist only on this agent's disk.
         let knows_dead_host = view.hosts.values().any(|other| !other.liveness.is_up());
-        ensure!(!view.stale || knows_dead_host, "{label} knows a host only from its disk");
+        let from_disk = view.hosts.iter().find(|(_, other)| other.source == RecordSource::Disk);
+        let from_disk = from_disk.map(|(id, other)| (id.as_str(), other.generation, other.version));
+        ensure!(!view.stale || knows_dead_host, "{label} knows a host only from its disk: {from_disk:?}");
         ensure!(view.duplicate_host.is_none(), "{label} has detected a duplicate of itself");
         let is_alone = agents.len() == 1;
         ensure!(!view.isolated || is_alone, "{label} is isolated");

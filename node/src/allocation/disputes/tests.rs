@@ -70,7 +70,7 @@ fn s39_a_low_counter_takes_no_address_ordinal_or_key() {
         let (mut observer, thief) = (Observer::established(host), std::slice::from_ref(thief));
         observer.receive(region(victim(), thief));
         assert!(!observer.ledger.claims(pn()).has_rival(&victim().record()));
-        assert_eq!(observer.disputes.is_disputed(&victim().member), host == "v");
+        assert_eq!(observer.disputes.counter_to_win(&victim().member), (host == "v").then_some(0));
         observer.receive(region(Entry { counter: 0, ..victim() }, thief));
         observer.wait(100);
         let holder = observer.ledger.claims(pn()).ordinal_holder(victim().app, &victim().process, 7);
@@ -94,10 +94,8 @@ fn s39_a_host_cannot_replace_the_subnet_of_a_network() {
 fn a_late_claim_stays_late_when_its_counter_drops() {
     let mut observer = Observer::established("w");
     observer.receive(region(victim(), &[Entry { counter: 99, ..thief() }]));
-    let defended = || Entry { counter: 0, ..victim() };
-    observer.receive(region(defended(), &[Entry { counter: 99, ..thief() }]));
     observer.wait(100);
-    observer.receive(region(defended(), &[thief()]));
+    observer.receive(region(victim(), &[thief()]));
     assert_eq!(observer.holder(), Some("v"));
 }
 
