@@ -130,6 +130,17 @@ pub(crate) async fn probe(
     }
 }
 
+/// Asks one host for the highest generation that it knows of this one. None if that belongs to another live agent.
+pub(crate) async fn highest_generation(
+    wire: Arc<dyn Wire>,
+    at: SocketAddr,
+    generation_max: u64,
+) -> Option<u64> {
+    let response = time::timeout(TIMEOUT, wire.request(at, RequestKind::Probe.wrap(Vec::new()))).await;
+    let response = decode(Ok(response.ok()?.ok()?), generation_max)?;
+    response.generation.filter(|_| response.duplicate.is_none())
+}
+
 /// Decodes a response. One with a generation above `generation_max` is ignored: no generation would be left for this host.
 fn decode(response: Result<Vec<u8>, RequestError>, generation_max: u64) -> Option<ProbeResponse> {
     match response {

@@ -94,7 +94,11 @@ pub(crate) struct GossipTask {
     snapshot_request: Option<BoxFuture<'static, Option<Snapshot>>>,
     /// Requests for the missing records of one host each.
     pulls: FuturesUnordered<BoxFuture<'static, Pulled>>,
-    /// Since when chitchat has known a newer generation of this host that is not live.
+    /// Asks another host which generation of this one it knows.
+    generation_request: Option<BoxFuture<'static, Option<u64>>>,
+    /// The last response to that.
+    reported_generation: Option<u64>,
+    /// Since when a newer generation of this host is known that is not live.
     superseded: Option<Instant>,
     ended: bool,
     last_restart: Option<Instant>,
@@ -144,6 +148,8 @@ impl GossipTask {
             snapshots: SnapshotServer::default(),
             snapshot_request: None,
             pulls: FuturesUnordered::new(),
+            generation_request: None,
+            reported_generation: None,
             superseded: None,
             ended: false,
             last_restart: None,
@@ -208,6 +214,7 @@ impl GossipTask {
                 }
                 _ = intervals.tick() => self.contact_hosts(),
                 Some(snapshot) = response(&mut self.snapshot_request) => self.apply_snapshot(snapshot).await,
+                reported = response(&mut self.generation_request) => self.reported_generation = reported,
                 Some(pulled) = self.pulls.next() => self.apply_pulled(pulled).await,
                 result = &mut ended, if !self.ended => {
                     tracing::error!(?result, "chitchat ended; restarting it");
@@ -388,11 +395,11 @@ async fn at(moment: Option<Instant>) {
 }
 
 /// Waits for the response, or forever without a request.
-async fn response(request: &mut Option<BoxFuture<'static, Option<Snapshot>>>) -> Option<Snapshot> {
+async fn response<T>(request: &mut Option<BoxFuture<'static, Option<T>>>) -> Option<T> {
     let Some(response) = request else { return std::future::pending().await };
-    let snapshot = response.await;
+    let response = response.await;
     *request = None;
-    snapshot
+    response
 }
 
 fn heartbeats(chitchat: &Chitchat) -> impl Iterator<Item = GenerationHeartbeat<'_>> {

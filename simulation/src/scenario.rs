@@ -47,6 +47,7 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "flapping-host", 5, scripts::flapping_host, "a host crashes and returns again and again";
     "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
     "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
+    "replaced-offline", 5, scripts::replaced_offline, "a new machine with an earlier clock replaces a lost one, and starts cut off";
     "kernel-faults", 4, scripts::kernel_faults, "kernel objects are changed behind the agents' backs, and kernel operations fail";
     "key-rotation", 5, scripts::key_rotation, "members get new keys, unless a host of their network is down";
     "scale-out", 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";

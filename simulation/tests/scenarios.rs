@@ -29,6 +29,7 @@ scenarios! {
     flapping_host: "flapping-host" "5";
     lost_seeds: "lost-seeds" "6";
     replaced_machine: "replaced-machine" "5";
+    replaced_offline: "replaced-offline" "5";
     kernel_faults: "kernel-faults" "4";
     key_rotation: "key-rotation" "5";
     long_partition: "long-partition" "6";

@@ -40,6 +40,9 @@ impl GossipTask {
     /// Whether a newer generation of this host exists that is not live. Other hosts would follow it and ignore this
     /// one, provided that it has a `host` record.
     pub(super) fn is_superseded(&self, chitchat: &Chitchat, generation: u64) -> bool {
+        if self.reported_generation > Some(generation) {
+            return true;
+        }
         let node_id = self.context.config.identity.host.node_id();
         let has_host_record = |state: &NodeState| {
             state.get("host").is_some_and(|value| Record::decode(&node_id, "host", value).is_ok())
@@ -66,7 +69,7 @@ impl GossipTask {
         self.last_restart = Some(now);
         let previous = self.generation.load(Ordering::Relaxed);
         let own = self.context.config.identity.host.clone();
-        let seen = self.highest_seen(&own).await.unwrap_or(0).max(previous);
+        let seen = self.highest_seen(&own).await.max(self.reported_generation).unwrap_or(0).max(previous);
         let generation = (self.context.config.now_ns)().max(seen.saturating_add(1));
         tracing::warn!(
             previous,

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::GossipTask;
 use crate::id::HostId;
 use crate::liveness::Liveness;
-use crate::probe::ProbeResponse;
+use crate::probe::{self, ProbeResponse};
 use crate::snapshot::{self, Snapshot};
 use crate::transport::{ADMISSION_BYTES_MAX, digest_bytes};
 use crate::view::{Host, View};
@@ -96,6 +96,15 @@ impl GossipTask {
             if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()) {
                 self.gossip(address);
             }
+        }
+        // chitchat stops spreading a dead generation long before views drop it. A new machine that took its name during
+        // a partition, with a lower generation, would be ignored without ever learning why.
+        if self.intervals.is_multiple_of(SEED_PERIOD)
+            && let Some(address) = self.builder.reachable().choose(&mut rand::rng())
+        {
+            let (wire, generation_max) = (self.context.wire.clone(), self.context.config.generation_max());
+            self.generation_request =
+                Some(Box::pin(probe::highest_generation(wire, *address, generation_max)));
         }
         if !self.builder.is_complete() && self.snapshot_request.is_none() && !alone {
             let wire = self.context.wire.clone();

@@ -232,6 +232,16 @@ pub(super) fn replaced_machine(Size { hosts, .. }: Size) -> Vec<Operation> {
     .concat()
 }
 
+pub(super) fn replaced_offline(Size { hosts, .. }: Size) -> Vec<Operation> {
+    [
+        vec![JumpClock(2, 3600)],
+        region(hosts),
+        vec![Crash(2), Wait(CHITCHAT_GRACE), Replace(2), RestartIsolated(hosts), seconds(5), Resume(hosts)],
+        vec![seconds(15), Attach(hosts, WEB), Settle, CoolDown],
+    ]
+    .concat()
+}
+
 pub(super) fn kernel_faults(Size { hosts, .. }: Size) -> Vec<Operation> {
     let faults = KernelFault::ALL.into_iter().enumerate();
     let faults = faults.flat_map(|(n, fault)| [ChangeKernel(n % hosts, fault), seconds(3)]).collect();
