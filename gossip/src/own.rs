@@ -14,6 +14,7 @@ use crate::seal::{SealedRecords, certificate_value};
 
 /// One change of this host's own records.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "changes are short-lived, and most are puts")]
 pub enum Change {
     /// Creates or replaces a record.
     Put(Record),
