@@ -90,6 +90,23 @@ impl AttachOptions {
     }
 }
 
+/// Checks that a network's name does not displace something that containers need.
+///
+/// # Errors
+/// A container runtime uses the name for a network of its own, or `<name>.internal` is a well-known domain.
+pub(crate) fn check_network_name(name: &str) -> Result<(), Error> {
+    let why = match name {
+        "bridge" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "podman" => {
+            "Docker or Podman uses it".to_owned()
+        }
+        "compute" | "containers" | "docker" | "ec2" | "google" => {
+            format!("it would hide the domain {name}.internal")
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::invalid(format!("the network name {name} is reserved: {why}")).hint("choose another name"))
+}
+
 pub(crate) fn web() -> ProcessType {
     "web".parse().expect("`web` is a process type")
 }

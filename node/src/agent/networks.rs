@@ -14,6 +14,7 @@ use super::allocate::retry_at;
 use super::command::{Blocked, Round};
 use crate::allocation::allocator::AddressRequirement;
 use crate::allocation::{Attempt, Requirements};
+use crate::attach::check_network_name;
 use crate::error::Error;
 use crate::model::Entry;
 use crate::state::EventKind;
@@ -33,6 +34,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         attempt: Box<Attempt>,
     ) -> Round<NetworkRecord> {
         let network = written.id(&self.here.region);
+        check_network_name(&written.to_string())?;
         self.check_host_is_unique()?;
         if let Some(reason) = self.not_joined() {
             return Err(Blocked::Wait(attempt, retry_at(), reason));

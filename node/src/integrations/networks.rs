@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::docker::engine::{Engine, NETWORK, Network};
+use crate::attach::check_network_name;
 use crate::config::Config;
 use crate::error::Error;
 use crate::state::{AgentState, RuntimeNetworks};
@@ -24,6 +25,8 @@ const OWN_LABEL: &str = "warren.id";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
+/// Most networks that the agent creates in one runtime. Another host could publish any number of names.
+const NETWORKS_MAX: usize = 512;
 /// How many callers can wait for an update.
 const REQUESTS_MAX: usize = 64;
 
@@ -91,7 +94,10 @@ impl WantedNetworks {
         removed.retain(|id| !view.is_in_use(*id) && !journal.created_networks().contains_key(id));
         let mut named = BTreeMap::new();
         for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
-            let Some(name) = record.name.clone() else { continue };
+            let Some(name) = record.name.clone().filter(|name| check_network_name(name.as_str()).is_ok())
+            else {
+                continue;
+            };
             let (_, subnet) = named.entry(name).or_insert((*id, Some(record.subnet)));
             *subnet = subnet.filter(|subnet| *subnet == record.subnet);
         }
@@ -134,21 +140,32 @@ impl ContainerRuntime {
         for network in &networks {
             let name = network.name.as_str();
             if network.driver == self.driver && wanted.is_obsolete(network) {
-                let Err(error) = self.engine.remove_network(name).await else { continue };
+                let Err(error) = self.remove(name, wanted.is_leaving).await else { continue };
                 problems.push(format!(
-                    "cannot remove the old {tool} network {name}: {error}; stop its containers"
+                    "cannot remove the old {tool} network {name}: {error}; remove its containers"
                 ));
             }
             drivers.insert(name, &network.driver);
         }
+        let mut count = networks.iter().filter(|network| network.label(OWN_LABEL).is_some()).count();
         for (name, (id, subnet)) in &wanted.named {
             match (drivers.get(name.as_str()), subnet) {
                 (Some(driver), _) if **driver != self.driver => problems.push(format!(
                     "the {tool} network {name} on this host has the driver {driver}, so its containers are not in the \
                      private network {name}: remove it with `{tool} network rm {name}`"
                 )),
+                (None, _) if count >= NETWORKS_MAX => {
+                    problems.push(format!(
+                        "cannot create the {tool} network {name}: the limit is {NETWORKS_MAX}. Remove unused ones with \
+                         `warren network rm` and `{tool} network prune --filter label={OWN_LABEL}`"
+                    ));
+                    break;
+                }
                 (None, Some(subnet)) => match self.create(name, *id, *subnet).await {
-                    Ok(()) => tracing::info!(network = %name, "created the {tool} network"),
+                    Ok(()) => {
+                        count += 1;
+                        tracing::info!(network = %name, "created the {tool} network");
+                    }
                     // Podman reserves some names, among them `private`.
                     Err(error) if error.message.contains("conflicts with a valid network mode") => {}
                     // Podman has no network plugins before netavark 1.6.
@@ -159,6 +176,14 @@ impl ContainerRuntime {
             }
         }
         problems
+    }
+
+    /// Removes a network. Only `warren down` on this host removes one that stopped containers still use.
+    async fn remove(&self, name: &str, is_leaving: bool) -> Result<(), Error> {
+        if !is_leaving && self.engine.has_containers(name).await? {
+            return Err(Error::conflict("it is in use"));
+        }
+        self.engine.remove_network(name).await
     }
 
     async fn create(&self, name: &Name, id: NetworkId, subnet: Ipv4Net) -> Result<(), Error> {

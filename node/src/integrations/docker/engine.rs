@@ -288,8 +288,17 @@ impl Engine {
             })?
         };
         let of_image = image.config.and_then(|config| config.labels).unwrap_or_default();
-        let own = labels.iter().filter(|(key, value)| of_image.get(*key) != Some(value));
-        Ok(own.map(|(key, value)| (key.clone(), value.clone())).collect())
+        Ok(without_image_labels(labels, &of_image))
+    }
+
+    /// Whether a container uses a network, even a stopped one.
+    ///
+    /// # Errors
+    /// The engine does not respond.
+    pub async fn has_containers(&self, network: &str) -> Result<bool, Error> {
+        let filters = json!({ "network": [network] }).to_string();
+        let path = format!("/containers/json?all=1&filters={}", segment(&filters));
+        Ok(!self.get::<Vec<Listed>>(&path, "its containers").await?.is_empty())
     }
 
     /// The ids of the running containers.
@@ -400,4 +409,35 @@ fn message(body: &[u8]) -> String {
     let error: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let text = error.as_ref().and_then(|error| error["message"].as_str()).map(str::to_owned);
     text.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned())
+}
+
+/// Compose writes project and service into the images that it builds. They count if Compose has created the container.
+fn without_image_labels(
+    labels: &BTreeMap<String, String>,
+    of_image: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let is_own = |key: &str| labels.contains_key(key) && labels.get(key) != of_image.get(key);
+    let is_from_compose = is_own("com.docker.compose.config-hash");
+    let own = labels
+        .iter()
+        .filter(|(key, _)| is_own(key) || is_from_compose && key.starts_with("com.docker.compose."));
+    own.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_that_compose_has_built_keeps_its_project() {
+        let labels = |keys: &[&str]| keys.iter().map(|key| ((*key).to_owned(), "x".to_owned())).collect();
+        let (project, hash) = ("com.docker.compose.project", "com.docker.compose.config-hash");
+        let (image, container) = (labels(&[project, "warren.app"]), labels(&[project, hash, "warren.app"]));
+        assert_eq!(without_image_labels(&container, &image), labels(&[project, hash]));
+        assert_eq!(
+            without_image_labels(&container, &container),
+            labels(&[]),
+            "an image cannot pose as Compose"
+        );
+    }
 }
