@@ -288,7 +288,7 @@ impl Delta<'_> {
             length += kv.bytes();
             length <= WINDOW_BYTES
         });
-        // The first key that does not fit is the last one that the receiver must have.
+        // The receiver must already have every version up to that of the newest key that does not fit.
         let bound = self.key_values.get(fitting.count()).map_or(0, |kv| kv.version);
         self.range.from = oldest.max(bound).min(to.saturating_sub(WINDOW_VERSIONS));
         self.key_values.retain(|kv| kv.version > self.range.from);

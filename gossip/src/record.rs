@@ -73,7 +73,7 @@ pub(crate) const SEAL_KEY: &str = "seal";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seal {
     pub(crate) certificate: String,
-    /// `None` if malformed records were left out, which it covers too.
+    /// `None` if malformed records were left out: the signature covers them too, so it would not verify.
     pub(crate) signature: Option<String>,
 }
 

@@ -183,7 +183,7 @@ fn private<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router
 
 fn public<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router {
     let routes = Router::from(routes::public()).fallback(path_not_found);
-    // On another address the operator publishes them, under names that this agent does not know.
+    // Check the Host header only on loopback: elsewhere, clients may use names that this agent does not know.
     let routes = if api.config.http.ip().is_loopback() {
         routes.layer(middleware::from_fn_with_state(own_names(&api.config), require_own_name))
     } else {

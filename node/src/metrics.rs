@@ -202,7 +202,7 @@ impl Metrics {
 /// Metrics that are read at a scrape.
 #[derive(Debug, Default)]
 pub struct Samples {
-    /// The names of networks, by id: labels have them.
+    /// Network names by id, for use in metric labels.
     networks: BTreeMap<String, String>,
     families: Vec<(&'static families::Family, Vec<(Labels, f64)>)>,
     dns_durations: Option<resolver::Histogram>,

@@ -13,8 +13,8 @@ use crate::wait::{eventually, seconds};
 
 pub use crate::site::{REGION, warren};
 
-/// A region on one switch. Hosts and containers keep what they need of it alive; the directory and
-/// the namespaces go with the last of them.
+/// A region on one switch. Hosts and containers share ownership of its state; the directory and
+/// the namespaces are removed when the last owner is dropped.
 pub struct Lab {
     site: Arc<Site>,
 }

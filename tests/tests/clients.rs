@@ -140,7 +140,7 @@ fn of_type(process: &str) -> String {
     name(&format!("{process}.{AP}"), PN)
 }
 
-/// Runs a stub resolver: each of the types once, a type that is missing, and the one of 20 many times.
+/// Uses a stub resolver to look up each process type once, a missing type, and the type with 20 members repeatedly.
 ///
 /// `takes` says how many of the addresses it should return.
 #[track_caller]

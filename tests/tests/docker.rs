@@ -348,7 +348,7 @@ fn restarted_containers_rejoin() {
     lab.assert_clean();
 }
 
-/// `stays` has ended with its engine, and started again it is a member under one address and reaches its peer.
+/// Restarts the container `stays`, which stopped with Docker. Checks that it has one address and reaches its peer.
 #[track_caller]
 fn back_again(machine: &Machine, peer: Ipv4Addr) {
     machine.has_members(&[]);

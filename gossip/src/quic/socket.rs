@@ -44,7 +44,7 @@ impl AsyncUdpSocket for Socket {
     ) -> Poll<io::Result<usize>> {
         let received = self.socket.poll_recv(cx, bufs, meta);
         match &received {
-            // quinn goes on after this one.
+            // quinn ignores ConnectionReset; any other error is fatal.
             Poll::Ready(Err(error)) if error.kind() != io::ErrorKind::ConnectionReset => {
                 panic!("gossip cannot receive on {}/UDP: {error}", self.address)
             }

@@ -279,7 +279,7 @@ async fn s36_a_flood_of_frames_does_not_displace_those_of_others() {
     time::timeout(Duration::from_secs(5), reading).await.unwrap();
 }
 
-/// To a host whose clock is wrong, the certificates of others are not valid. It must learn that from somebody.
+/// A host with a wrong clock sees valid certificates as invalid. It must still connect, to be told about its clock.
 #[tokio::test]
 async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     let (ca, key) = (authority(), SigningKey::generate());

@@ -18,7 +18,7 @@ use crate::record::Record;
 use crate::transport::{Gate, WireTransport};
 use crate::wire::Wire;
 
-/// Detection bounds between two generations that forged heartbeats cause.
+/// Minimum time between new generations caused by forged heartbeats, in multiples of the maximum detection time.
 const OUTRUN_PERIODS: u32 = 10;
 
 impl GossipTask {

@@ -124,7 +124,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let own = self.journal.live().find(|e| e.network == network).map(|e| &e.claim);
         let record = own.or(self.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
             Error::not_found(format!("{written} has no member on this host")).hint(
-                "run the command on a host that `warren ps --all` lists with it, or pass `--forward` to the first attach",
+                "run the command on a host with a member of this network (see `warren ps --all`), or pass `--forward` to the first attach",
             )
         })?;
         self.with_forwarding(network, record, Some(forward));

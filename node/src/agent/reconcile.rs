@@ -173,7 +173,7 @@ impl ReportedChanges {
         self.since.get_or_insert(now);
     }
 
-    /// Returns when it is time to check; never without a change.
+    /// Waits until the next check is due. Waits forever if nothing has changed.
     async fn due(&self) {
         let Some(since) = self.since else { return std::future::pending().await };
         let settled = since + SETTLE;

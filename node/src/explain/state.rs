@@ -121,9 +121,10 @@ impl Towards<'_> {
             FabricChange::Namespace { .. } => {
                 (StepKind::Fabric, "the network's namespace is missing or was changed")
             }
-            FabricChange::Bridge { .. } => {
-                (StepKind::Fabric, "br0 is missing or down, or has another MTU or multicast snooping")
-            }
+            FabricChange::Bridge { .. } => (
+                StepKind::Fabric,
+                "br0 is missing or down, or has the wrong MTU or multicast snooping setting",
+            ),
             FabricChange::Vxlan { .. } => {
                 (StepKind::Fabric, "vxlan0 is missing, or has another address or MTU")
             }
@@ -194,7 +195,7 @@ impl Towards<'_> {
             ContainerChange::InterfaceKey(_) => (StepKind::Interface, "the interface has another key"),
             ContainerChange::InterfaceMtu(_) => (StepKind::Interface, "the interface has another MTU"),
             ContainerChange::Address(_) | ContainerChange::RemoveAddress(_) => {
-                (StepKind::Interface, "the interface has another address")
+                (StepKind::Interface, "the interface has the wrong address")
             }
             ContainerChange::InterfaceUp => (StepKind::Interface, "the interface is down"),
             ContainerChange::Route { .. } | ContainerChange::RemoveRoute(_) => {

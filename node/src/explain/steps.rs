@@ -139,8 +139,9 @@ impl PathCheck<'_> {
             let detail = format!("packets of {full} bytes pass ({} inside WireGuard)", own.mtu);
             return ok(StepKind::Mtu, None, detail);
         }
-        let passes =
-            probes.passes.map_or(String::new(), |bytes| format!("; the longest that pass have {bytes}"));
+        let passes = probes
+            .passes
+            .map_or(String::new(), |bytes| format!("; the largest size that passes is {bytes} bytes"));
         failed(
             StepKind::Mtu,
             None,

@@ -147,7 +147,7 @@ fn each_fault_is_found_at_its_step() {
             silent(far);
             far.echoes_received = Some(5);
         }),
-        (StepKind::Mtu, None, "the longest that pass have 1354", |near, _| {
+        (StepKind::Mtu, None, "the largest size that passes is 1354", |near, _| {
             probes(near).fabric_full = PingResult::Timeout;
             probes(near).passes = Some(1354);
         }),

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 pub struct HostFacts {
     /// The underlay address.
     pub address: IpAddr,
-    /// The configuration key that names it. Without one, the agent uses another address when the host has another one.
+    /// The configuration key that names it. If none, the agent follows changes to the host's address.
     pub address_key: Option<&'static str>,
     /// MTU of the underlay in bytes; none while no interface has its address.
     pub mtu: Option<u32>,

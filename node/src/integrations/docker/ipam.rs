@@ -44,7 +44,7 @@ impl FromStr for PoolId {
 impl<K: Kernel, S: Store + Clone> Driver<K, S> {
     pub(super) fn request_pool(&self, asked: &wire::RequestPool) -> Result<Value, Error> {
         let network = asked.options.as_ref().and_then(|options| options.get("network")).ok_or_else(|| {
-            Error::invalid("the private network for the addresses is missing")
+            Error::invalid("the IPAM options do not name a private network")
                 .hint("add --ipam-opt network=NAME, and --opt network=NAME")
         })?;
         let network: IdOrName<NetworkId> = network.parse().map_err(|e| Error::invalid(format!("{e}")))?;
