@@ -88,8 +88,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Requests overdue records from their hosts.
     pub(super) fn pull_missing_records(&mut self) {
+        // Also on a revoked host, which has no gossip: an overdue pull would wake the event loop without end.
+        let late = self.confirmations.take_late(Instant::now());
         let Some(gossip) = &self.region.gossip else { return };
-        for host in self.confirmations.take_late(Instant::now()) {
+        for host in late {
             gossip.pull(&host);
         }
     }
