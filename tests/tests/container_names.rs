@@ -77,8 +77,14 @@ fn docker_networks_follow_the_region_and_those_of_the_user_stay() {
 
     // The address of this container is still cooling down when the network is removed.
     start(&docker, "--name one");
-    docker.run(&words("rm -f one")).ok();
+    docker.run(&words("kill one")).ok();
     eventually(seconds(10), "shop is removed", || want(a.warren(&words("network rm shop")).code == 0, ""));
+    eventually(seconds(10), "the stopped container keeps its network", || {
+        let status = b.warren(&["status"]).stdout;
+        want(status.contains("network shop: it is in use"), status)
+    });
+    docker.run(&words("rm -f one")).ok();
+    a.warren(&words("network create docker_gwbridge")).refused(2, &["reserved"]);
     has_networks(&docker, &["mine"]);
     a.warren(&words("network create shop")).ok();
     a.warren(&words("network create lost")).ok();

@@ -28,8 +28,8 @@ fn known(asked: &Host, host: &Host) -> (bool, Vec<String>) {
     let rows = asked.warren(&["hosts", "-o", "json"]).rows();
     let row = rows.iter().find(|row| row["host"] == host.name()).unwrap();
     let table = asked.warren(&["ps", "--all"]).ok().stdout.clone();
-    let of_host = table.lines().filter(|line| line.split_whitespace().nth(5) == Some(host.name()));
-    let states = of_host.filter_map(|line| line.split_whitespace().nth(4)).map(str::to_owned).collect();
+    let of_host = table.lines().filter(|line| line.split_whitespace().nth(4) == Some(host.name()));
+    let states = of_host.filter_map(|line| line.split_whitespace().nth(3)).map(str::to_owned).collect();
     (row["draining"] == true, states)
 }
 

@@ -53,11 +53,11 @@ pub enum Tampering {
 pub struct TamperingWire {
     wire: Arc<MemoryWire>,
     identity: Arc<Identity>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<TamperingState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct TamperingState {
     active: BTreeSet<(SocketAddr, Tampering)>,
     /// All frames with records that the host has seen.
     captured: BTreeSet<Bytes>,
