@@ -96,9 +96,9 @@ pub(crate) struct GossipTask {
     pulls: FuturesUnordered<BoxFuture<'static, Pulled>>,
     /// Asks another host which generation of this one it knows.
     generation_request: Option<BoxFuture<'static, Option<u64>>>,
-    /// The last response to that.
-    reported_generation: Option<u64>,
-    /// Since when a newer generation of this host is known that is not live.
+    /// The latest responses in a row that named a higher generation.
+    higher_generations: Vec<u64>,
+    /// Since when chitchat has known a newer generation of this host that is not live.
     superseded: Option<Instant>,
     ended: bool,
     last_restart: Option<Instant>,
@@ -149,7 +149,7 @@ impl GossipTask {
             snapshot_request: None,
             pulls: FuturesUnordered::new(),
             generation_request: None,
-            reported_generation: None,
+            higher_generations: Vec::new(),
             superseded: None,
             ended: false,
             last_restart: None,
@@ -214,7 +214,7 @@ impl GossipTask {
                 }
                 _ = intervals.tick() => self.contact_hosts(),
                 Some(snapshot) = response(&mut self.snapshot_request) => self.apply_snapshot(snapshot).await,
-                reported = response(&mut self.generation_request) => self.reported_generation = reported,
+                reported = response(&mut self.generation_request) => self.note_generation(reported),
                 Some(pulled) = self.pulls.next() => self.apply_pulled(pulled).await,
                 result = &mut ended, if !self.ended => {
                     tracing::error!(?result, "chitchat ended; restarting it");
@@ -311,7 +311,7 @@ impl GossipTask {
         }
         self.publish_view();
         let settled = self.superseded.is_none_or(|since| now < since + self.context.config.timings.detection);
-        !is_outrun && settled && !self.ended
+        !is_outrun && !self.is_outdated() && settled && !self.ended
     }
 
     fn read_states(&mut self, chitchat: &Chitchat) {

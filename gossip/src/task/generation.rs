@@ -21,7 +21,23 @@ use crate::wire::Wire;
 /// Minimum time between new generations caused by forged heartbeats, in multiples of the maximum detection time.
 const OUTRUN_PERIODS: u32 = 10;
 
+/// Responses in a row that must name a higher generation. A single host may lie.
+const REPORTS_MIN: usize = 3;
+
 impl GossipTask {
+    /// Notes which generation of this host another one knows.
+    pub(super) fn note_generation(&mut self, reported: Option<u64>) {
+        match reported.filter(|reported| *reported > self.generation.load(Ordering::Relaxed)) {
+            Some(higher) => self.higher_generations.push(higher),
+            None => self.higher_generations.clear(),
+        }
+    }
+
+    /// Whether other hosts report a higher generation of this host that is not live.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.higher_generations.len() >= REPORTS_MIN
+    }
+
     /// Call after chitchat has started with a new generation: it enters the view and is pushed to others.
     pub(super) async fn begin_generation(&mut self, generation: u64) {
         self.generation.store(generation, Ordering::Relaxed);
@@ -40,9 +56,6 @@ impl GossipTask {
     /// Whether a newer generation of this host exists that is not live. Other hosts would follow it and ignore this
     /// one, provided that it has a `host` record.
     pub(super) fn is_superseded(&self, chitchat: &Chitchat, generation: u64) -> bool {
-        if self.reported_generation > Some(generation) {
-            return true;
-        }
         let node_id = self.context.config.identity.host.node_id();
         let has_host_record = |state: &NodeState| {
             state.get("host").is_some_and(|value| Record::decode(&node_id, "host", value).is_ok())
@@ -69,7 +82,12 @@ impl GossipTask {
         self.last_restart = Some(now);
         let previous = self.generation.load(Ordering::Relaxed);
         let own = self.context.config.identity.host.clone();
-        let seen = self.highest_seen(&own).await.max(self.reported_generation).unwrap_or(0).max(previous);
+        let seen = self
+            .highest_seen(&own)
+            .await
+            .max(self.higher_generations.drain(..).min())
+            .unwrap_or(0)
+            .max(previous);
         let generation = (self.context.config.now_ns)().max(seen.saturating_add(1));
         tracing::warn!(
             previous,

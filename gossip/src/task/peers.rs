@@ -99,7 +99,8 @@ impl GossipTask {
         }
         // chitchat stops spreading a dead generation long before views drop it. A new machine that took its name during
         // a partition, with a lower generation, would be ignored without ever learning why.
-        if self.intervals.is_multiple_of(SEED_PERIOD)
+        if (self.intervals.is_multiple_of(SEED_PERIOD) || !self.higher_generations.is_empty())
+            && self.generation_request.is_none()
             && let Some(address) = self.builder.reachable().choose(&mut rand::rng())
         {
             let (wire, generation_max) = (self.context.wire.clone(), self.context.config.generation_max());
