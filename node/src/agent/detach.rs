@@ -7,6 +7,7 @@ use gossip::id::MemberId;
 use netplumb::kernel::Kernel;
 use tokio::time::Instant;
 
+use super::allocate::retry_at;
 use super::command::Command;
 use super::handle::lost_at_restart;
 use super::{EventLoop, Handle};
@@ -17,6 +18,8 @@ use crate::store::Store;
 
 /// Time limit for removing all members from the kernel.
 const DETACH_ALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a detach waits for the recovery of a lost journal.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<K: Kernel, S: Store> Handle<K, S> {
     /// Detaches a member. When this returns, the member is out of DNS and its release is on disk. The kernel follows at
@@ -46,13 +49,31 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     /// Detaches a member that is missing from the journal. If the journal was lost, and the region has not yet reported
     /// which members this host had, this member will not be recovered. Returns whether that was possible.
     pub async fn detach_unknown(self, member: MemberId) -> Result<bool, Error> {
-        self.send(|reply| Command::DetachUnknown(member, reply)).await
+        let is_unknown = self.wait_for_recovery(&member).await?;
+        if is_unknown {
+            self.wait_for_disk(ItemId::Member(member)).await.map_err(lost_at_restart)?;
+        }
+        Ok(is_unknown)
+    }
+
+    /// The release of a member without a journal entry reaches the disk only with the recovery. Waits a moment for that,
+    /// because a crash before it would bring the member back. Returns whether the member was waiting for it.
+    async fn wait_for_recovery(&self, member: &MemberId) -> Result<bool, Error> {
+        let (deadline, mut has_waited) = (Instant::now() + RECOVERY_TIMEOUT, false);
+        while Instant::now() < deadline
+            && self.send(|reply| Command::DetachUnknown(member.clone(), reply)).await?
+        {
+            has_waited = true;
+            tokio::time::sleep_until(retry_at()).await;
+        }
+        Ok(has_waited)
     }
 
     /// Publishes a member's release and waits for the disk, in this order: a full or hanging disk must not keep a
     /// stopped container in DNS. Returns the kernel revision without the member.
     pub(super) async fn end(&self, member: MemberId) -> Result<u64, Error> {
         let revision = self.send(|reply| Command::RemoveMember(member.clone(), reply)).await?;
+        self.wait_for_recovery(&member).await?;
         self.wait_for_disk(ItemId::Member(member)).await.map_err(lost_at_restart)?;
         Ok(revision)
     }

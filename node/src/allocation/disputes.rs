@@ -53,6 +53,8 @@ pub struct Disputes {
     /// For each host, the latest view whose claims it must have seen: the host was alive then, and a period later.
     seen_by: BTreeMap<HostId, Arc<View>>,
     late_claims: BTreeSet<Dispute>,
+    /// The late claims that would win, each with the holder's counter, and since when.
+    undefended: BTreeMap<(Dispute, u64), Instant>,
     /// Hosts that publish another subnet for a network that they knew. That would replace all its addresses.
     late_subnets: BTreeSet<(HostId, NetworkId)>,
 }
@@ -119,6 +121,7 @@ impl Disputes {
             sample: (now, Arc::default()),
             seen_by: BTreeMap::new(),
             late_claims: BTreeSet::new(),
+            undefended: BTreeMap::new(),
             late_subnets: BTreeSet::new(),
         }
     }
@@ -136,9 +139,13 @@ impl Disputes {
             self.seen_by.clear();
             self.sample = (now, Arc::default());
         }
-        if now < self.sample.0 + self.period() && !self.sample.1.hosts.is_empty() {
-            return false;
+        if now >= self.sample.0 + self.period() || self.sample.1.hosts.is_empty() {
+            self.begin_period(now);
         }
+        self.drop_undefended(now)
+    }
+
+    fn begin_period(&mut self, now: Instant) {
         let (_, sample) = std::mem::replace(&mut self.sample, (now, self.view.clone()));
         let liveness = |host: &HostId| self.view.hosts.get(host).map_or(Liveness::Expired, |h| h.liveness);
         self.seen_by.retain(|host, _| liveness(host) != Liveness::Expired);
@@ -147,11 +154,19 @@ impl Disputes {
                 self.seen_by.insert(id.clone(), sample.clone());
             }
         }
-        // A holder that has not lowered its counter for a whole period has accepted the loss.
+    }
+
+    /// Ends the disputes whose holder could lower its counter and does not: its host has accepted the loss.
+    fn drop_undefended(&mut self, now: Instant) -> bool {
+        let before = std::mem::take(&mut self.undefended);
         let count = self.late_claims.len();
-        self.late_claims.retain(|dispute| match (dispute.counters(&sample), dispute.counters(&self.view)) {
-            (Some((then, rival)), Some((holder, _))) => holder != then || holder <= rival,
-            _ => true,
+        self.late_claims.retain(|dispute| {
+            let is_outranked = |(holder, rival): &(u64, u64)| rival <= holder && *holder > 0;
+            let Some((holder, _)) = dispute.counters(&self.view).filter(is_outranked) else { return true };
+            let key = (dispute.clone(), holder);
+            let since = before.get(&key).copied().unwrap_or(now);
+            self.undefended.insert(key, since);
+            now < since + self.timings.detection
         });
         self.late_claims.len() < count
     }
