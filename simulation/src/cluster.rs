@@ -126,9 +126,11 @@ impl Cluster {
     /// Adds a machine with this host name, which another one may have too. Returns its number.
     pub fn add(&mut self, id: HostId) -> anyhow::Result<usize> {
         let number = self.hosts.len();
+        // A new machine's clock starts at the epoch. Real machines with one name never start at the same nanosecond.
+        let epoch_ns = self.epoch_ns - self.hosts.iter().filter(|host| host.id == id).count() as u64;
         let thresholds = self.thresholds.clone();
         let config = host::config(u16::try_from(number)?, id, &self.region, thresholds, self.interval);
-        self.hosts.push(Host::new(u16::try_from(number)?, config, self.epoch_ns));
+        self.hosts.push(Host::new(u16::try_from(number)?, config, epoch_ns));
         Ok(number)
     }
 

@@ -45,7 +45,7 @@ scenarios! {
 /// A change of the code changes the run of a seed, but these may find errors again.
 #[test]
 fn seeds_that_once_failed_pass() {
-    for seed in ["26", "71", "243", "266", "392"] {
+    for seed in ["26", "71", "243", "266", "392", "743", "1126", "1265"] {
         assert_passes(&["--seed", seed, "--hosts", "8"]);
     }
     for seed in ["10", "124", "143", "249", "331", "571", "668", "1190", "1374", "1771"] {

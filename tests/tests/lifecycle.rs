@@ -29,7 +29,15 @@ fn forgotten(hosts: &[Host], gone: &Attached, witness: &Container) {
     eventually(seconds(10), &format!("member {} is forgotten everywhere", gone.member), || {
         for host in hosts {
             let network = host.inner(&format!("net-{}", gone.network));
-            let rows = if network.exists() { network.run("bridge fdb show") } else { String::new() };
+            // The namespace goes with the host's last member, so it is entered only while another one is left.
+            let is_used = host.members().iter().any(|row| {
+                row["host"] == host.name()
+                    && row["state"] != "released"
+                    && row["member"] != gone.member.as_str()
+                    && row["network"] == gone.network.as_str()
+            });
+            want(is_used || !network.exists(), network.path())?;
+            let rows = if is_used { network.run("bridge fdb show") } else { String::new() };
             want(!rows.contains(&gone.mac), (host.name(), rows))?;
             let binding = host.inner(&format!("bind-{}", gone.member));
             want(!binding.path().exists(), binding.path())?;

@@ -238,7 +238,7 @@ fn a_healed_partition_leaves_one_region() {
     });
     eventually(seconds(10), "the host reports its isolation", || {
         let answer = hosts[0].get("/readyz").map_err(|e| e.to_string())?;
-        want(answer.status == 503 && answer.body.contains("cut off"), &answer)
+        want(answer.status == 503 && answer.body.contains("no other host responds"), &answer)
     });
     eventually(seconds(2), "an isolated host keeps its DNS records", || {
         let found = webs[0].0.addresses(&name(AP, PN));

@@ -18,7 +18,9 @@ use crate::oracle::{LiveMember, address_holders, are_equal, live_members, ordina
 /// Time of the last event that could replace a coordinator or hide a claim. `None` while a fault lasts.
 pub fn undisturbed_since(cluster: &Cluster) -> Option<Instant> {
     let last = cluster.model.last_liveness_change().max(Some(cluster.conditions.last_disturbance()));
-    last.filter(|_| cluster.conditions.are_normal())
+    // A clone that has joined hides the claims of its original.
+    let has_clone = cluster.hosts.iter().any(|host| host.is_clone && host.joined.is_some());
+    last.filter(|_| cluster.conditions.are_normal() && !has_clone)
 }
 
 /// Whether no such event happened in the two stabilization periods before `at`.

@@ -151,6 +151,8 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         let (view, label) = (&state.view, host.label());
         let is_up = |other: &Host| view.hosts.get(&other.id).is_some_and(|seen| seen.liveness.is_up());
         ensure!(state.not_joined.is_none(), "{label} has not joined: {:?}", state.not_joined);
+        let mut revoked = cluster.hosts.iter().filter(|other| other.revoked_at.is_some());
+        ensure!(!revoked.any(|other| view.hosts.contains_key(&other.id)), "{label} knows a revoked host");
         ensure!(view.complete, "{label} has no complete view");
         // The records of a dead host may exist only on this agent's disk.
         let knows_dead_host = view.hosts.values().any(|other| !other.liveness.is_up());

@@ -10,7 +10,7 @@ use gossip::id::MemberId;
 use gossip::record::MemberState;
 use netplumb::observed::Observed;
 use netplumb::state::PublicKey;
-use node::model::Entry;
+use node::model::{Entry, Item};
 use node::state::AgentState;
 use tokio::time::Instant;
 
@@ -149,7 +149,11 @@ fn check_kernel(
 /// not return.
 pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     for (_, host, state) in cluster.agents() {
-        let (changed, removed) = state.journal.diff(&host.store.items());
+        let stored = host.store.items();
+        let (mut changed, removed) = state.journal.diff(&stored);
+        // On a full disk, the agent deletes the entry of a released member instead of writing it.
+        let is_released = |item: &Item| matches!(item, Item::Member(e) if e.state == MemberState::Released);
+        changed.retain(|item| !is_released(item) || stored.contains_key(&item.id()));
         let is_written = changed.is_empty() && removed.is_empty();
         ensure!(is_written, "{} has not written {changed:?} and not removed {removed:?}", host.label());
         let unpublished = &state.unpublished;

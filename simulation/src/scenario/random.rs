@@ -254,7 +254,9 @@ fn recoverable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     let conditions = &cluster.conditions;
     let is_undisturbed = conditions.are_normal() && conditions.last_disturbance().elapsed() > SPREAD;
     let fits = |host: usize| cluster.hosts[host].is_running() && is_spread(host) && others(host) > 1;
-    choose(runner, rng, |host| is_undisturbed && fits(host))
+    // Recovery reads the keys from the members' interfaces.
+    let has_interfaces = |host: usize| !cluster.hosts[host].kernel_may_be_faulty(tokio::time::Instant::now());
+    choose(runner, rng, |host| is_undisturbed && fits(host) && has_interfaces(host))
 }
 
 fn replaceable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
