@@ -129,7 +129,7 @@ impl<'a> Merged<'a> {
         }
     }
 
-    /// The value in chitchat's form. chitchat keeps its own copy of stored values, so theirs is empty.
+    /// The value in chitchat's form. Stored values are left empty, because chitchat keeps its own copy.
     fn versioned(&self, now: Instant) -> VersionedValue {
         match self {
             Merged::New(kv) => kv.versioned(now),

@@ -117,8 +117,8 @@ fn connect(socket_at: SocketAddr, peer: SocketAddr) -> io::Result<()> {
         let Some(fd) = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()) else {
             continue;
         };
-        // SAFETY: it is borrowed for two system calls at most. Where another thread closes it before them they fail, or
-        // name another socket's address; the one with the address that is looked for stays open.
+        // SAFETY: the descriptor is only borrowed briefly. If another thread closes it first, the calls fail or
+        // return another socket's address. The socket that we are looking for stays open.
         let fd = unsafe { BorrowedFd::borrow_raw(fd) };
         let socket = SockRef::from(&fd);
         if socket.local_addr().is_ok_and(|at| at.as_socket() == Some(socket_at)) {

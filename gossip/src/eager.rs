@@ -78,7 +78,7 @@ impl Bucket {
 /// The state of eager push on one host.
 #[derive(Debug)]
 pub(crate) struct EagerPush {
-    /// When this host changed its records, each time with the version before.
+    /// The time of each change to this host's records, and the version before that change.
     changes: VecDeque<(Instant, u64)>,
     /// When the waiting changes are due.
     due: Option<Instant>,

@@ -29,7 +29,7 @@ pub struct Interner {
 #[derive(Default)]
 struct Store {
     records: BTreeMap<Fingerprint, Weak<HostRecords>>,
-    /// Fingerprints by previous fingerprint and change: most agents apply the same change as another one before.
+    /// Fingerprints by previous fingerprint and change: usually another agent has already applied the same change.
     steps: BTreeMap<u64, Fingerprint>,
     unpacked: BTreeMap<u64, Arc<[u8]>>,
     /// Whether the seals of these records are valid.

@@ -115,7 +115,7 @@ pub(crate) struct LivenessTracker {
     generation: u64,
     /// The host needs no heartbeats for one detection bound from here: it, or this agent, has just started.
     started_at: Instant,
-    /// The last heartbeat, with its generation before it.
+    /// The last heartbeat, as (generation, heartbeat).
     heartbeat: Option<(u64, u64)>,
     heartbeat_at: Instant,
     /// When the host itself last sent something. That counts as a heartbeat, because a forged heartbeat can mask the

@@ -328,7 +328,7 @@ impl Shared {
         outcome
     }
 
-    /// Sends this host's statements to one that has others, which does the same.
+    /// Sends this host's statements to a host whose statements differ. That host sends its own in return.
     fn share_statements(self: &Arc<Self>, with: &Hello) {
         let trust = self.trust.current();
         if with.trust != trust.fingerprint() {

@@ -32,7 +32,7 @@ pub const KEY_BYTES_MAX: usize = 64;
 pub const VALUE_BYTES_MAX: usize = 1024;
 /// Maximum number of removed hosts in one host's record: no more would fit.
 pub const REMOVED_HOSTS_MAX: usize = 16;
-/// Maximum number of removed networks in one host's record. Each removed host takes the room of one.
+/// Maximum number of removed networks in one host's record. Each removed host lowers this limit by one.
 pub const REMOVED_NETWORKS_MAX: usize = 14;
 /// Maximum number of members that one host may publish.
 pub const MEMBERS_MAX: usize = 512;
@@ -171,7 +171,7 @@ impl NetworkRecord {
 
 /// Whether DNS queries for names outside of the network's zone are forwarded.
 ///
-/// The order resolves conflicts: the setting with the highest counter wins, and of two equal ones the disabled one.
+/// The order resolves conflicts: the setting with the highest counter wins, and "disabled" wins a tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Forwarding {
     /// The Lamport counter of the setting.

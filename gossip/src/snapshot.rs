@@ -168,7 +168,7 @@ impl Snapshot {
         })
     }
 
-    /// Probes the hosts that it calls down although they were up in the stored view. Liveness is not sealed, so its
+    /// Probes hosts that are down in the snapshot but up in the stored view. Liveness is not sealed, so the snapshot's
     /// sender could otherwise make this host remove the tunnels to live hosts.
     pub(crate) async fn check_down_hosts(&mut self, wire: &dyn Wire, stored: &[KnownHost]) {
         if stored.is_empty() {

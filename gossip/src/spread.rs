@@ -1,4 +1,4 @@
-//! Passes the region's statements on: new ones in frames, and all of them to hosts that ask because they have others.
+//! Passes the region's statements on: new ones in frames, and all of them on request to hosts whose set differs.
 //!
 //! Each host compares its statements with another one's from time to time. So none misses any for long, whether frames
 //! were lost or the host was away.

@@ -26,7 +26,7 @@ pub struct HostRecords {
     pub networks: BTreeMap<NetworkId, NetworkRecord>,
     /// Its members, including released ones.
     pub members: BTreeMap<(NetworkId, MemberId), MemberRecord>,
-    /// The host's certificate, and its signature of all of them.
+    /// The host's certificate, and its signature over all of these records.
     pub seal: Option<Seal>,
 }
 

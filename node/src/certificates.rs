@@ -153,7 +153,7 @@ impl Certificates {
         self.identity.verify(&trust).is_ok() && self.identity.verify(&trust.without_retiring()).is_err()
     }
 
-    /// Whether this host can issue certificates, but has its own from another issuer. Revoking that one would expel it.
+    /// Whether this host can issue certificates but got its own from another issuer, whose revocation would expel it.
     pub fn depends_on_other_issuer(&self) -> bool {
         let own = self.identity.certificate();
         let Some(issuer) = own.chain.get(1) else { return false };

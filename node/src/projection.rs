@@ -103,7 +103,7 @@ pub fn address6(network: NetworkId, address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(ula(network).network()) | u128::from(u32::from(address)))
 }
 
-/// A member's IPv6 address, if it has one. Only the IPv4 address has one holder, so this one has to follow from it,
+/// A member's IPv6 address, if it has one. Only IPv4 addresses are allocated, so it is derived from the IPv4 address,
 /// whatever the record says.
 pub fn address6_of(network: NetworkId, record: &MemberRecord) -> Option<Ipv6Addr> {
     record.address6.map(|_| address6(network, record.address))

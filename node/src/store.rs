@@ -84,7 +84,7 @@ pub trait Store: Send + Sync + 'static {
     fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>>;
     /// Removes a Docker network.
     fn remove_docker_network(&self, id: &str) -> impl Future<Output = io::Result<()>> + Send;
-    /// Writes a generation, before it is published. On a full disk, only the first one fails.
+    /// Writes a generation, before it is published. On a full disk, this fails only if none is stored yet.
     fn set_generation(&self, generation: u64) -> io::Result<()>;
     /// Writes the region's statements. This survives a power failure.
     fn set_statements(&self, statements: &Statements) -> io::Result<()>;

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 const NEXT_UPSTREAM_AFTER: Duration = Duration::from_millis(1500);
 /// Time limit for a query. Stub resolvers give up after 5 s.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// Time limit for a query to a name server in the container. Docker's asks its next upstream only after 4 s.
+/// Time limit for a query to a name server in the container. Docker tries its next upstream only after 4 s.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(9);
 /// Attempts for each upstream, in case a datagram is lost.
 const ATTEMPTS: usize = 2;

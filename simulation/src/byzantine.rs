@@ -28,7 +28,7 @@ const ROUNDS_PER_CHANGE: usize = 4;
 pub struct ByzantineHost {
     /// Its transport.
     pub wire: TamperingWire,
-    /// Whether it has been out of all views, which it must stay.
+    /// Whether the host has been removed from all views. It must never reappear in any of them.
     pub is_expelled: bool,
     config: Config,
     /// The region as the host first saw it. It steals only from these members, whose claims are the oldest.

@@ -115,7 +115,7 @@ pub fn ask_tcp(to: SocketAddr, payload: &[u8]) -> io::Result<String> {
     if back == payload { Ok(name) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-/// Sends one datagram of `bytes` of payload that may not be fragmented, as may its echo: the
+/// Sends one datagram with `bytes` of payload. Neither the datagram nor its echo may be fragmented. Returns the
 /// server's name.
 ///
 /// Errors: no answer within 3 s, an ICMP error, or another answer.

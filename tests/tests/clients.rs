@@ -1,7 +1,7 @@
 //! Third-party clients of our name server: stub resolvers and zone checkers.
 //!
-//! They run in a namespace as a container has it: resolv.conf names our address, and `wg0` has a /32, without which
-//! glibc would sort by prefix (RFC 6724 §5, rule 9) what was shuffled. The slow ones are `make clients`.
+//! They run in a namespace set up like a container's: resolv.conf names our address, and `wg0` has a /32, without which
+//! glibc would sort the shuffled addresses by prefix (RFC 6724 §5, rule 9). `make clients` runs the slow tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -73,7 +73,7 @@ impl Place {
         printed(command)
     }
 
-    /// Runs a compiler: a program beside what the tests brought.
+    /// Runs a compiler in the test's directory, outside the namespace.
     #[track_caller]
     fn compile(&self, program: &str, arguments: &[&str]) {
         let mut command = process::command(program, process::Place::Here);

@@ -57,7 +57,7 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     netns.run("nft add chain inet wall input { type filter hook input priority 0 ; }");
     netns.run("nft add rule inet wall input udp dport 4789 drop");
     finds(&hosts[0], &[], "vxlan", "failed", "to b: no reply | allow UDP 4789");
-    // Gossip does not need that port: both answer each other, and their containers do not.
+    // Gossip does not need that port: the agents still reach each other, but their containers do not.
     eventually(seconds(60), "the agent detects the broken tunnel", || {
         let status = hosts[0].warren(&["status", "--check"]);
         want(status.code == 7 && status.stdout.contains("no packets have passed"), &status)

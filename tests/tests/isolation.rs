@@ -32,7 +32,7 @@ fn containers_cannot_see_another_network() {
     let hosts = lab.region(&["a", "b"]);
     let [(c1, one), (c2, two)] = pair(&hosts);
     let stranger = hosts[0].container("stranger");
-    // An address of its own, so that the others' are free in its network.
+    // Give the stranger a different address, so that the two members' addresses are unused in its network.
     let mut addresses = (1..=3).map(|last| Ipv4Addr::new(10, 240, 3, last));
     let own = addresses.find(|address| ![one.address, two.address].contains(address)).unwrap();
     stranger.attach(PN2, AP2, &["--address", &own.to_string()]).ok();

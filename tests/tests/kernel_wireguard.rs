@@ -69,7 +69,7 @@ impl Scene {
         self.webs[0].0.netns().run(command)
     }
 
-    /// What `wg` shows of the other's peer at the first: endpoint, allowed addresses, handshake.
+    /// What `wg` in the first container shows about its peer: endpoint, allowed addresses, handshake.
     fn peer(&self) -> Vec<String> {
         let shown = self.inside("wg show wg0 dump");
         let line = shown.lines().nth(1).unwrap_or_default();
@@ -240,7 +240,7 @@ fn a_host_without_state_and_engine_recovers_keys_from_the_kernel() {
     assert_eq!((&again.member, again.address), (&lost.member, lost.address));
     carried_on(pulse.stop());
     assert_eq!(scene.inside("ip -o link show wg0"), link);
-    // Its name for the container is lost: the member id replaces it.
+    // The container's name was lost with the journal, so detach by member id.
     host.warren(&["detach", "--network", PN, &lost.member]).ok();
     scene.webs[1].0.detach(PN).ok();
     scene.lab.assert_clean();

@@ -15,7 +15,7 @@ fn run_args<'a>(container: &'a str, labels: &[&'a str]) -> Vec<&'a str> {
     args.chain([IMAGE, "sleep", "1000000"]).collect()
 }
 
-/// The host's members, as container and interface, once they are these.
+/// Waits until the host's ready members are exactly these containers.
 #[track_caller]
 fn has_members(host: &Host, containers: &[&str]) {
     eventually(seconds(20), &format!("members are {containers:?}"), || {

@@ -13,7 +13,7 @@ use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// The member's first name is its own, for `from`.
+/// Waits until `from` resolves the member's first DNS name to that member's address alone.
 #[track_caller]
 fn resolves(from: &Container, member: &Attached) {
     eventually(seconds(5), &format!("{} resolves for {}", member.names[0], from.name()), || {

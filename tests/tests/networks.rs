@@ -47,7 +47,7 @@ fn inside(container: &Container) -> String {
     lines.iter().map(|line| netns.run(line)).collect::<Vec<_>>().join("\n")
 }
 
-/// A container in two networks, and one of each of them on another host.
+/// A container in two networks, and one member of each network on another host.
 struct Bridgehead {
     both: Container,
     /// Its memberships.
@@ -233,7 +233,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     });
     let events = hosts[1].warren(&["events"]).ok().stdout.clone();
     assert!(events.contains("subnet changed from 10.61.0.0/24 to 10.60.0.0/24"), "{events}");
-    // The network that it was in before is as it was, and the other one is not there: no route, no name.
+    // The container's first network is unchanged, and the overlapping one is shadowed: no route, no name.
     let names = format!("worker.{AP2}.{PN2}.private-network.internal");
     let stays = || {
         let routes = both.netns().run("ip route show proto 87 10.60.0.0/24");

@@ -344,7 +344,7 @@ fn a_host_without_state_finds_its_running_containers_again() {
     let _echo = old.echo(8080);
     assert_eq!(far.ask_tcp(lost.address, 8080).unwrap(), "old");
     assert_eq!(old.addresses(&lost.names[0]), [IpAddr::from(lost.address)]);
-    // Its name for the container is lost: the member id replaces it.
+    // The container's name was lost with the journal, so detach by member id.
     hosts[0].warren(&["detach", "--network", PN, &lost.member]).ok();
     for container in [&new, &far] {
         container.detach(PN).ok();

@@ -99,7 +99,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     let shown = b.warren(&["region", "show", "-o", "json"]).json();
     assert_eq!(shown["revocations"][0]["host"], "c");
 
-    // The one that was away still knew it, and drops it as soon as it meets the others.
+    // The host that was away still lists the revoked host, and drops it as soon as it reconnects.
     d.heal();
     members.push(away);
     is_out(&[a, b, d], &members, &revoked);

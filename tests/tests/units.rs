@@ -84,7 +84,7 @@ fn agent_and_engine_services_restart_independently() {
         let next = machine.main_pid("warren");
         want(next != 0 && next != agent, next)
     });
-    // It waits in the socket until an agent is back.
+    // The status request waits in the socket until an agent is back.
     assert_eq!(machine.status()["engine"]["pid"], engine);
 
     let missed = lost(&machine, &to, &format!("kill -9 {engine}"));

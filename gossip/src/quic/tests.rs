@@ -125,7 +125,7 @@ async fn first_packets(identity: &Identity, count: usize) -> Vec<Vec<u8>> {
     while packets.len() < count {
         let connecting = endpoint.connect(sink.local_addr().unwrap(), SERVER_NAME).unwrap();
         let length = sink.recv(&mut buffer).await.unwrap();
-        // The connection id of its choice follows flags, version and length: a repeated packet has the same.
+        // The connection id follows flags, version and length. A retransmitted packet has the same id.
         packets.entry(buffer[6..14].to_vec()).or_insert_with(|| buffer[..length].to_vec());
         drop(connecting);
     }

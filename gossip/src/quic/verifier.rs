@@ -32,8 +32,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 pub(super) enum Trusted {
     /// The hosts of its region.
     Region(TrustStore),
-    /// Hosts that present the CA with this hash and a certificate of it, for a host that has yet to join. Its
-    /// clock may be wrong, which the answer will tell it.
+    /// Hosts that present the CA with this hash and a certificate issued under it. Used by a joining host, whose
+    /// clock may be wrong; the response to its join request reports that.
     Ca(CertificateHash),
 }
 
@@ -62,7 +62,7 @@ impl RegionVerifier {
                 .and_then(|trust| trust.verify_when_issued(certificate, issuers)),
         };
         let error = match verified {
-            // The hello rejects a revoked host, after it has got the proof.
+            // A revoked host is rejected during the hello, after it has been sent proof of its revocation.
             Ok(_) | Err(Untrusted::Revoked(_)) => return Ok(()),
             Err(error) => error,
         };

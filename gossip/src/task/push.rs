@@ -95,7 +95,7 @@ impl GossipTask {
         outcome
     }
 
-    /// Lets digests with these hosts reach chitchat: those that it has, and those that it may need again.
+    /// Sets which hosts may appear in incoming digests: those that chitchat knows, and those that it may need again.
     pub(super) fn admit(&self, chitchat: &Chitchat) {
         let states = chitchat.node_states().keys().chain(&self.removed).cloned();
         self.context.wire.set_verified(&mut states.chain(self.builder.owners()));

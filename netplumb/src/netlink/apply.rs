@@ -220,7 +220,7 @@ impl Host {
                 rtnl.set_link(inner.index, attributes, false)
             });
         }
-        // A single end belongs to a namespace that is being destroyed.
+        // If only one end of the veth is here, its peer is in a namespace that is being destroyed.
         if outer.is_some() {
             self.with_socket(fabric, "remove an unpaired port", |rtnl| rtnl.delete_link(port))?;
         }

@@ -258,8 +258,8 @@ fn observe_objects(
 /// Reads what a caller needs to know before it attaches a container. Runs in the container's namespace.
 pub(crate) fn inspect(netns: NetnsRef, inode: u64, is_host: bool, nf_tables: bool) -> io::Result<Container> {
     let mut rtnl = Rtnl::open()?;
-    // Routes first: runtimes rename an interface, then add its address and at last its routes. So a route in this answer
-    // belongs to an interface that has its final name in the next one.
+    // Routes first: runtimes rename an interface, then add its address and finally its routes. So any route read here
+    // belongs to an interface that already has its final name when the links are read.
     let (owned, others): (Vec<_>, Vec<_>) =
         rtnl.routes(RouteFilter::All)?.into_iter().partition(|route| route.is_owned);
     let links = rtnl.links()?;

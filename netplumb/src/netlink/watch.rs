@@ -79,7 +79,7 @@ impl NamespaceWatch {
                     _ = watched
                         .insert(path.clone(), WatchedNetns { inode, nsid, locations: locations.clone() })
                 }
-                // It has just ended, or the next audit checks it.
+                // Either the namespace has just been removed, or the next audit will check it.
                 Err(error) => tracing::debug!(path = %path.display(), %error, "cannot watch a namespace"),
             }
         }

@@ -141,7 +141,7 @@ pub(super) struct KeyUsers {
     pub(super) entry: Entry,
     /// Other hosts with members of the network.
     pub(super) hosts: Vec<HostId>,
-    /// The revision of this host's kernel in which its own members have it.
+    /// The kernel revision in which this host's other members know the member's current key.
     pub(super) revision: u64,
     /// How long to wait before the change.
     pub(super) pause: Duration,

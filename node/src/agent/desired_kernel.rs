@@ -71,7 +71,7 @@ impl DesiredKernel {
         self.recent.extend(members.into_iter().map(|member| (member, now)));
     }
 
-    /// Its host will start the handshake.
+    /// Stops treating a member as recent, because the member's own host will start the handshake.
     pub(super) fn remove_recent_member(&mut self, member: &MemberKey) {
         self.recent.remove(member);
     }

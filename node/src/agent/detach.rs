@@ -57,7 +57,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// The release of a member without a journal entry reaches the disk only with the recovery. Waits a moment for that,
-    /// because a crash before it would bring the member back. Returns whether the member was waiting for it.
+    /// because a crash before it would bring the member back. Returns whether it had to wait.
     async fn wait_for_recovery(&self, member: &MemberId) -> Result<bool, Error> {
         let (deadline, mut has_waited) = (Instant::now() + RECOVERY_TIMEOUT, false);
         while Instant::now() < deadline

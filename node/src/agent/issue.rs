@@ -216,7 +216,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// The key that a host's name belongs to. A revoked key has no name, and neither has one that has left.
+    /// The key that a host's name belongs to. None if the key was revoked or the host has left.
     fn owner(&self, host: &HostId) -> Option<VerifyingKey> {
         if self.region.hosts_that_left().any(|left| left == host) {
             return None;

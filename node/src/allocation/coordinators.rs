@@ -49,7 +49,7 @@ struct Candidate {
     generation: u64,
     eligible: bool,
     down_since: Option<Instant>,
-    /// When its return last suspended this host.
+    /// When this host last suspended its grants because the candidate came back.
     suspended: Option<Instant>,
 }
 

@@ -171,7 +171,7 @@ impl Disputes {
         self.late_claims.len() < count
     }
 
-    /// Takes the next view, and returns it without the late claims that would win. `ledger` is that of the last result.
+    /// Returns the next view without the late claims that would win. `ledger` reflects the previously returned view.
     pub fn filter(&mut self, view: Arc<View>, ledger: &Ledger) -> Arc<View> {
         let before = std::mem::replace(&mut self.view, view.clone());
         self.late_claims.retain(|dispute| dispute.counters(&self.view).is_some());

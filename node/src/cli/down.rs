@@ -35,7 +35,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     }
     let is_member = settings.has("region");
     if !is_member {
-        // An earlier `warren up` or `warren down` has ended halfway. The region only completes the configuration.
+        // An earlier `warren up` or `warren down` stopped halfway. A placeholder region makes the configuration valid.
         settings.set("region", "none")?;
     }
     let config = settings.check(&address::unused)?;

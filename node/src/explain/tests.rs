@@ -100,7 +100,7 @@ fn silent(side: &mut HostSide) {
 #[test]
 fn a_working_path_has_no_failed_step() {
     assert_eq!(first(|_, _| ()), None);
-    // An old session counts if a ping got through: then there is a new one.
+    // An old handshake is not a failure if a ping got through: the ping has started a new session.
     assert_eq!(first(|near, _| kernel(near).handshake_s = Some(9_999)), None);
 }
 

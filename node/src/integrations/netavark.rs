@@ -181,7 +181,7 @@ fn of_options(network: &PodmanNetwork) -> Result<MemberIdentity, Error> {
 fn identity(exec: &SetupRequest) -> Result<MemberIdentity, Error> {
     let general = of_options(&exec.network)?;
     let aliases = exec.network_options.aliases.iter().flatten();
-    // Podman adds one with the beginning of the container's id.
+    // Podman adds an alias of its own: a prefix of the container's id.
     let mut own = aliases.filter(|alias| !exec.container_id.starts_with(*alias)).filter_map(|a| of_alias(a));
     Ok(match own.next() {
         Some(own) => MemberIdentity { process: own.process.or(general.process), ..own },

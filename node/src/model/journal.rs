@@ -151,7 +151,7 @@ impl Journal {
         }
     }
 
-    /// Publishes a member's new key. Returns the member if it has one.
+    /// Publishes a member's new key. Returns the member's entry, or None if there was no key to publish.
     pub fn publish_key(&mut self, member: &MemberId) -> Option<&Entry> {
         self.former_keys.remove(member)?;
         self.change(member, |_| {})

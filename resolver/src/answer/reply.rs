@@ -18,7 +18,7 @@ const MAILBOX_LABEL: &[u8] = b"\x0ahostmaster";
 
 /// Largest UDP payload in IPv4. Replies only cross loopback, which does not fragment them.
 const UDP_BYTES_MAX: u16 = 65_507;
-/// The size of queries that replies invite. A query may be forwarded, so it has to fit every path (RFC 9715).
+/// The maximum query size advertised in replies. A query may be forwarded, so it has to fit every path (RFC 9715).
 const ADVERTISED_BYTES: u16 = 1232;
 /// UDP payload without EDNS (RFC 1035 §4.2.1). Smaller EDNS sizes count as this one (RFC 6891 §6.2.3).
 const UDP_BYTES_MIN: u16 = 512;

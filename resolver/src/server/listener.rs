@@ -34,7 +34,7 @@ impl Listener {
         Listener::start(sockets, context.limits.clone(), QueryHandler::new(scope, context))
     }
 
-    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. That answers for all other names,
+    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. Docker answers non-private names
     /// and for short names that it knows in the container's other networks.
     ///
     /// # Errors

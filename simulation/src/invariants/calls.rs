@@ -11,7 +11,7 @@ use crate::cluster::{AttachResult, Cluster};
 
 /// Time for five coordinators that do not respond. Those that start to coordinate later add the stabilization period.
 const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
-/// Time to wait for other hosts and, twice that, to create the interfaces. In-memory kernels need no time themselves.
+/// 250 ms to wait for other hosts, plus 500 ms to create the interfaces. In-memory kernels need no time themselves.
 const CREATION: Duration = Duration::from_millis(3 * 250);
 /// Time limit of a whole call while its host joins or its kernel fails.
 const WHOLE_CALL: Duration = Duration::from_secs(15);

@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 
 use crate::cluster::Cluster;
 
-/// No view has an invented host, or other records of a host than that host has itself in the same version. No honest
+/// No view has an invented host, or records that differ from their owner's copy of the same version. No honest
 /// host is named as a forger.
 pub fn check_views(cluster: &Cluster) -> anyhow::Result<()> {
     let Some(attacker) = cluster.byzantine_host.as_ref().map(|host| host.id()) else { return Ok(()) };

@@ -104,7 +104,7 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
             // Over bad links, or by way of other hosts, heartbeats arrive irregularly.
             let is_irregular =
                 cluster.conditions.have_bad_links() || !cluster.conditions.is_connected(observer, number);
-            // Other hosts spread the last heartbeat: for so long in a region of 40 hosts, and longer if a single host
+            // The last heartbeat circulates for 4 intervals in a region of 40 hosts, and longer if a single host
             // connects two partitions.
             let spread = if cluster.conditions.are_normal() { 4 } else { 10 } * cluster.interval;
             let limit = if is_irregular { 2 } else { 1 } * cluster.timings.detection + spread;

@@ -13,7 +13,7 @@ use crate::operation::ByzantineStep::{
 use crate::operation::Operation::{self, *};
 use crate::operation::{Loot, Workload};
 
-/// What does not expose the attacker as a forger, whose frames would be ignored for a minute.
+/// Attacks that do not expose the attacker as a forger. A forger's frames would be ignored for a minute.
 const UNNOTICED: [Tampering; 4] =
     [Tampering::Distort, Tampering::Equivocate, Tampering::Replay, Tampering::Withhold];
 /// Rounds with a restart or a partition.
@@ -47,7 +47,7 @@ pub(super) fn operations(Size { hosts, .. }: Size) -> Vec<Operation> {
     operations
 }
 
-/// One attack that has to show, and then a mix of others, while containers come and go.
+/// One attack that must be detected, and then a mix of others, while containers come and go.
 fn calm_round(hosts: usize, victims: &[usize], tampering: Tampering) -> Vec<Operation> {
     let victim = victims[random_range(..victims.len())];
     let (attacked, evidence) = match tampering {
@@ -75,7 +75,7 @@ fn rough_round(hosts: usize, victims: &[usize]) -> Vec<Operation> {
     [attacks, fault, churn(host), vec![Reconnect, Settle, Byzantine(StopTampering)]].concat()
 }
 
-/// Revokes the attacker. It goes on with all it has, while the others restart and are partitioned.
+/// Revokes the attacker. It keeps attacking while the others restart and are partitioned.
 fn revocation(hosts: usize) -> Vec<Operation> {
     let revoke = Byzantine(ByzantineStep::Revoke(random_range(..hosts)));
     let revoked = if random() {

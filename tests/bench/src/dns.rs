@@ -68,7 +68,7 @@ pub fn measure(dir: &Path, plot: &Path) -> io::Result<Vec<Row>> {
     Ok(rows(&costs, &latencies).into_iter().chain(containers).collect())
 }
 
-/// In a new namespace it is down.
+/// Brings up `lo`, which is down in a new namespace.
 fn loopback_up() -> io::Result<()> {
     let ended = Command::new("ip").args(["link", "set", "lo", "up"]).status()?;
     if ended.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }

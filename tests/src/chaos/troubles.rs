@@ -15,7 +15,7 @@ const REBUILT: Duration = Duration::from_secs(2);
 pub struct Troubles {
     /// Engines that were killed.
     pub killed: Vec<(usize, Span)>,
-    /// Hosts without an agent, which would have the engine replaced.
+    /// Hosts with no running agent to replace a killed engine.
     pub headless: Vec<(usize, Span)>,
     /// Pairs of hosts with a partition in at least one direction.
     pub deaf: Vec<([usize; 2], Span)>,

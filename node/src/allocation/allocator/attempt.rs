@@ -238,7 +238,7 @@ mod tests {
     use crate::allocation::DEFAULT_SUBNET;
     use crate::allocation::fixtures::pn;
 
-    /// With another address, the container would take part in another network, or hide a host of its own one.
+    /// With another address, the container could end up in another subnet, or shadow a server that it uses.
     #[tokio::test(start_paused = true)]
     async fn s37_a_coordinator_grants_nothing_but_what_was_asked_for() {
         let preferred = Ipv4Addr::new(10, 240, 0, 7);

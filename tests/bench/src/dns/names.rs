@@ -26,7 +26,7 @@ const OPT: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 pub enum Kind {
     /// One container: one A record.
     One,
-    /// A type of twenty: twenty A records, asked with EDNS.
+    /// A process type with twenty containers: twenty A records, asked with EDNS.
     Twenty,
     /// A container that is not there.
     Missing,

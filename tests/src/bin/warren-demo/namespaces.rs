@@ -163,7 +163,7 @@ fn strangers(cast: &Cast, members: &Members<Attached>) -> ((), String) {
     let answer = cast.stranger.lookup(&asked, RecordType::A).expect("the name server answers");
     assert_eq!(answer.code, ResponseCode::NXDomain, "{asked} exists for another network");
     for member in members.of_network() {
-        // Both networks have the same subnet: an address that the stranger's own network uses is its own.
+        // Both networks have the same subnet: skip the stranger's own address, where it would reach itself.
         if member.address != members.stranger.address {
             assert!(cast.stranger.ask_tcp(member.address, PORT).is_err(), "{} answered", member.address);
         }
