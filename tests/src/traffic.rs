@@ -12,6 +12,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::netns::Netns;
+use crate::wait::eventually;
 
 /// How often a server checks whether it should stop.
 const ROUND: Duration = Duration::from_millis(50);
@@ -30,8 +31,10 @@ impl Echo {
     /// beginning of what it sends back.
     #[track_caller]
     pub fn serve(netns: &Netns, name: &str, port: u16) -> Echo {
-        let bound = netns.enter(|| io::Result::Ok((tcp(port)?, udp(port)?)));
-        let (tcp, udp) = bound.unwrap_or_else(|e| panic!("cannot serve on port {port} in {name}: {e}"));
+        // A process that a parallel test forks holds the previous server's sockets until it executes its program.
+        let (tcp, udp) = eventually(PATIENCE, &format!("port {port} is free in {name}"), || {
+            netns.enter(|| io::Result::Ok((tcp(port)?, udp(port)?))).map_err(|e| e.to_string())
+        });
         let stop = Arc::new(AtomicBool::new(false));
         let (stopped, greeting) = (stop.clone(), format!("{name}\n"));
         let serve = move || std::thread::scope(|scope| serve(scope, &tcp, &udp, &greeting, &stopped));
