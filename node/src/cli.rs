@@ -77,7 +77,7 @@ enum RootCommand {
     Region(region::RegionCommand),
     /// Print a token that lets a new host join the region
     #[command(
-        long_about = "Print a token that lets a new host join the region: `warren up TOKEN`.\n\nWhoever has the token \
+        long_about = "Print a token that lets a new host join the region: `warren up TOKEN`.\n\nAnyone with the token \
                       can join until it is used or expires, so pass it on like a password. Only hosts that can issue \
                       certificates print tokens; the error on others names them."
     )]

@@ -74,7 +74,7 @@ impl<'a> Chaos<'a> {
             self.troubles.headless.push((number, down.start..clock()));
         }
         if let Some((pairs, cut)) = self.cut.take_if(|(_, cut)| cut.end <= now) {
-            self.hosts.iter().for_each(Host::hear);
+            self.hosts.iter().for_each(Host::stop_ignoring);
             let healed = clock();
             self.troubles.deaf.extend(pairs.into_iter().map(|pair| (pair, cut.start..healed)));
         }

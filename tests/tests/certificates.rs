@@ -293,7 +293,7 @@ fn two_issuers_admit_and_revoke_hosts_during_a_partition() {
         host.wait_ready();
     }
     b.warren(&["region", "revoke", "c"]).ok();
-    [&a, &b, &c, &d, &e].iter().for_each(|host| host.hear());
+    [&a, &b, &c, &d, &e].iter().for_each(|host| host.stop_ignoring());
     for host in [&a, &b, &d, &e] {
         wait_for_status(host, |text| text.contains("hosts      4 alive\n"));
     }

@@ -38,7 +38,7 @@ impl Default for InvitationRequest {
 /// An invitation to the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Invitation {
-    /// The argument of `warren up` on a new host. Whoever has it can join the region.
+    /// The argument of `warren up` on a new host. Anyone with it can join the region.
     pub token: String,
     /// The host that issues the certificates: this one.
     #[schemars(with = "schema::HostId")]

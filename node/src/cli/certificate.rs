@@ -26,7 +26,7 @@ pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// The directory has a CA, or cannot be written.
 pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
     create_directory(dir)?;
-    let (certificate, key) = (dir.join("ca.pem"), dir.join("ca.key"));
+    let (certificate, key) = (dir.join("ca.pem"), dir.join(certificates::CA_KEY));
     if certificate.exists() {
         // Never replaced: hosts with certificates of different CAs reject each other.
         return Err(Error::conflict(format!("{} exists already", certificate.display())).hint(
@@ -59,7 +59,7 @@ pub fn region_of(ca: &Path) -> Option<Region> {
 /// # Errors
 /// One of its files is missing or damaged.
 pub fn open_ca(dir: &Path) -> Result<Authority, Error> {
-    let (certificate_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
+    let (certificate_path, key_path) = (dir.join("ca.pem"), dir.join(certificates::CA_KEY));
     let unusable = |path: &Path, error: String| {
         Error::failed(format!("cannot use {}: {error}", path.display()))
             .hint("create the region first: `warren region init --region NAME --dir DIR`")

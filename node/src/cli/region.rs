@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::certificate;
 use super::output::Output;
+use crate::certificates;
 use crate::client::Client;
 use crate::error::Error;
 
@@ -90,7 +91,7 @@ pub fn run(client: &Client, command: RegionCommand, out: &Output) -> Result<Exit
 
 fn init(args: &Init) -> Result<Written, Error> {
     let expires = certificate::create_ca(&args.dir, &args.region)?;
-    let [certificate, key] = ["ca.pem", "ca.key"].map(|file| args.dir.join(file));
+    let [certificate, key] = ["ca.pem", certificates::CA_KEY].map(|file| args.dir.join(file));
     Ok(Written { region: args.region.clone(), certificate, key, expires })
 }
 

@@ -205,7 +205,7 @@ fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool
         return Err(error);
     }
     let (dir, Tls { ca, cert, key, lifetime }) = (&config.state_dir, &config.tls);
-    let is_issuer = dir.join("ca.key").exists();
+    let is_issuer = dir.join(certificates::CA_KEY).exists();
     if !is_issuer && (ca.exists() || !config.other_seeds().is_empty()) {
         let hint = "run `warren invite` on another host, and then `warren up TOKEN` here";
         return Err(Error { hint: Some(hint.to_owned()), ..error });

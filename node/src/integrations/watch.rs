@@ -181,7 +181,7 @@ fn current_spec(
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
     }
-    // Whoever has attached any other member has also chosen its app, and detaches it by its original name.
+    // For any other member, the caller chose the app and detaches the member by its original name.
     let Entry { container, process, ordinal, ordinal_chosen, ports, .. } = entry.clone();
     Ok(MemberSpec {
         container,

@@ -72,10 +72,10 @@ proptest! {
             let entries = own(&region);
             let own: Vec<&Entry> = entries.iter().collect();
             let world = Inputs { view: &followed, ledger: &ledger, here: &here, mtu: 1450, young: &|_| false };
-            let anew = project_network(&world, pn(), &own);
+            let rebuilt = project_network(&world, pn(), &own);
             // After a change of the journal, the agent projects the whole network.
             if let Some((last, _)) = last.take().filter(|(_, before)| *before == entries)
-                && let Some(anew) = &anew
+                && let Some(rebuilt) = &rebuilt
             {
                 let network = match touched.get(&pn()) {
                     Some(ChangedMembers::Addresses(addresses)) => match update_network(&world, pn(), &own, &last, addresses) {
@@ -87,10 +87,10 @@ proptest! {
                     None => Some(last),
                 };
                 if let Some(network) = network {
-                    prop_assert_eq!(&network, &anew.network);
+                    prop_assert_eq!(&network, &rebuilt.network);
                 }
             }
-            last = anew.filter(|anew| !anew.ambiguous).map(|anew| (anew.network, entries));
+            last = rebuilt.filter(|rebuilt| !rebuilt.ambiguous).map(|rebuilt| (rebuilt.network, entries));
         }
     }
 }

@@ -27,7 +27,7 @@ enum Lie {
 const LIES: [Lie; 5] = [Lie::Held, Lie::Absurd, Lie::Taken, Lie::Redirect, Lie::Stall];
 
 /// Answers requests for resources with lies, and all others with random bytes. A host that asks again about a network
-/// hears the same kind of lie.
+/// gets the same kind of lie.
 pub(super) async fn lie(mut requests: mpsc::Receiver<NodeRequest>, views: watch::Receiver<Arc<View>>) {
     let mut told = BTreeMap::new();
     while let Some(NodeRequest { from, body, reply }) = requests.recv().await {

@@ -66,7 +66,7 @@ impl Host {
     }
 
     /// Accepts packets from all hosts again.
-    pub fn hear(&self) {
+    pub fn stop_ignoring(&self) {
         // There may be no filter to remove.
         let _ = self.netns.try_run("nft delete table inet cut");
     }

@@ -177,13 +177,13 @@ proptest! {
                 applied = region.view.clone();
             }
         }
-        let mut anew = Ledger::from_view(&region.view);
-        prop_assert!(ledger.counter_max >= anew.counter_max, "a counter is never used twice");
-        anew.counter_max = ledger.counter_max;
-        for ledger in [&mut ledger, &mut anew] {
+        let mut rebuilt = Ledger::from_view(&region.view);
+        prop_assert!(ledger.counter_max >= rebuilt.counter_max, "a counter is never used twice");
+        rebuilt.counter_max = ledger.counter_max;
+        for ledger in [&mut ledger, &mut rebuilt] {
             ledger.claims.retain(|_, claims| *claims != Claims::default());
         }
-        prop_assert_eq!(ledger, anew);
+        prop_assert_eq!(ledger, rebuilt);
     }
 
     /// Invariant 4: the other members have lost the address.
