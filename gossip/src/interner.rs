@@ -1,4 +1,4 @@
-//! Shares parsed records, frames and node ids between the agents of a simulation.
+//! Shares parsed records, certificates, frames and node ids between the agents of a simulation.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,13 +7,23 @@ use std::hash::{BuildHasher as _, Hash, Hasher as _};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use chitchat::{ChitchatId, NodeState};
 use foldhash::quality::FixedState;
 
+use crate::trust::AuthoritiesVersion;
+use crate::trust::key::VerifyingKey;
 use crate::view::HostRecords;
 
 /// A hash of all records of one host.
 pub(crate) type Fingerprint = u64;
+
+/// A host's certificate that has been verified.
+pub(crate) struct VerifiedCertificate {
+    /// The certificate as its host publishes it.
+    pub(crate) text: String,
+    pub(crate) key: VerifyingKey,
+    /// The authorities that it was verified with.
+    pub(crate) authorities: AuthoritiesVersion,
+}
 
 /// Shares parsed records between the agents of one process. In a simulated region, a thousand agents hold the same
 /// records; with this, each is parsed and stored once. The same goes for node ids, which chitchat compares all the
@@ -29,8 +39,7 @@ pub struct Interner {
 #[derive(Default)]
 struct Store {
     records: BTreeMap<Fingerprint, Weak<HostRecords>>,
-    /// Fingerprints by previous fingerprint and change: usually another agent has already applied the same change.
-    steps: BTreeMap<u64, Fingerprint>,
+    certificates: BTreeMap<u64, Weak<VerifiedCertificate>>,
     unpacked: BTreeMap<u64, Arc<[u8]>>,
     /// Whether the seals of these records are valid.
     seals: BTreeMap<u64, bool>,
@@ -41,7 +50,6 @@ struct Store {
 }
 
 /// At these lengths, everything is removed and computed again when needed.
-const STEPS_MAX: usize = 64 * 1024;
 const UNPACKED_MAX: usize = 4 * 1024;
 const SEALS_MAX: usize = 16 * 1024;
 
@@ -71,38 +79,19 @@ impl Interner {
         Some(hash.finish())
     }
 
-    /// The fingerprint of a state, computed from that of an earlier version of the same generation. Only newer records
-    /// are hashed; for the others, the version numbers suffice.
-    pub(crate) fn fingerprint_since(
+    /// Returns the result of `verify`, which is always the same for the same `input`. Errors are not shared.
+    pub(crate) fn certificate<E>(
         &self,
-        (before, version): (Fingerprint, u64),
-        owner: &ChitchatId,
-        state: &NodeState,
-    ) -> Option<Fingerprint> {
-        self.shared.as_ref()?;
-        let mut hash = FixedState::with_seed(2).build_hasher();
-        (before, owner.generation_id, owner.gossip_advertise_addr).hash(&mut hash);
-        for (key, value) in state.key_values_including_deleted() {
-            let (is_news, is_deleted) = (value.version > version, value.is_deleted());
-            if is_news || !is_deleted {
-                value.version.hash(&mut hash);
-            }
-            if is_news {
-                (key, &value.value, is_deleted).hash(&mut hash);
-            }
+        input: &impl Hash,
+        verify: impl FnOnce() -> Result<VerifiedCertificate, E>,
+    ) -> Result<Arc<VerifiedCertificate>, E> {
+        let fingerprint = FixedState::with_seed(2).hash_one(input);
+        if let Some(shared) = self.store(|store| store.certificates.get(&fingerprint)?.upgrade()).flatten() {
+            return Ok(shared);
         }
-        let step = hash.finish();
-        if let Some(fingerprint) = self.store(|store| store.steps.get(&step).copied()).flatten() {
-            return Some(fingerprint);
-        }
-        let fingerprint = self.fingerprint(&owner.node_id, state.key_values())?;
-        self.store(|store| {
-            if store.steps.len() >= STEPS_MAX {
-                store.steps.clear();
-            }
-            store.steps.insert(step, fingerprint);
-        });
-        Some(fingerprint)
+        let verified = Arc::new(verify()?);
+        self.store(|store| store.certificates.insert(fingerprint, Arc::downgrade(&verified)));
+        Ok(verified)
     }
 
     /// Returns the result of `unpack`, which is always the same for the same bytes.
@@ -262,48 +251,6 @@ mod tests {
         }
         assert!(Arc::ptr_eq(&a, &interner.text("a")));
         assert!(interner.store(|store| store.texts.len()) < Some(100));
-    }
-
-    /// The order of changes does not matter to a state's fingerprint, and each step is computed once.
-    #[test]
-    fn a_step_leads_to_the_fingerprint_of_the_whole_state() {
-        let interner = Interner::shared();
-        let owner = ChitchatId::new("a", 1, ([192, 0, 2, 1], 7946).into());
-        let mut state = NodeState::for_test();
-        let whole = |state: &NodeState| interner.fingerprint("a", state.key_values()).unwrap();
-        let steps = || interner.store(|store| store.steps.len()).unwrap();
-        state.set("k", "v");
-        let begin = (whole(&state), state.max_version());
-        let changes: [fn(&mut NodeState); 4] = [
-            |state| state.set("l", "w"),
-            |state| state.set("k", "x"),
-            |state| state.delete("l"),
-            |state| state.set("l", "y"),
-        ];
-        let mut before = begin;
-        for (taken, change) in (1..).zip(changes) {
-            change(&mut state);
-            for _ in 0..2 {
-                let fingerprint = interner.fingerprint_since(before, &owner, &state).unwrap();
-                assert_eq!(fingerprint, whole(&state));
-                assert_eq!(steps(), taken);
-            }
-            before = (whole(&state), state.max_version());
-        }
-        assert_eq!(interner.fingerprint_since(begin, &owner, &state), Some(whole(&state)));
-        // A missing key without a tombstone is visible in the versions of the others.
-        let (mut one, mut other) = (NodeState::for_test(), NodeState::for_test());
-        for state in [&mut one, &mut other] {
-            state.set("k", "v");
-            state.set("l", "v");
-        }
-        let before = (whole(&one), one.max_version());
-        one.delete("k");
-        other.delete("l");
-        assert_ne!(
-            interner.fingerprint_since(before, &owner, &one),
-            interner.fingerprint_since(before, &owner, &other)
-        );
     }
 
     #[test]

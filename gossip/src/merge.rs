@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::counters::Counters;
 use crate::id::{HostId, MemberId, NetworkId, Region};
-use crate::interner::{Fingerprint, Interner};
+use crate::interner::Interner;
 use crate::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::view::{Host, HostRecords, RecordSource, View, ago};
 pub(crate) use vanished::Vanished;
@@ -107,12 +107,10 @@ pub(crate) struct Accepted {
     pub(crate) address: SocketAddr,
     pub(crate) source: RecordSource,
     pub(crate) records: Arc<HostRecords>,
-    /// Identifies the records where agents share them.
-    pub(crate) fingerprint: Option<Fingerprint>,
 }
 
 impl KnownRecords<'_> {
-    fn accepted(&self, records: Arc<HostRecords>, fingerprint: Option<Fingerprint>) -> Accepted {
+    fn accepted(&self, records: Arc<HostRecords>) -> Accepted {
         Accepted {
             host: records.host.name.clone(),
             generation: self.generation,
@@ -120,7 +118,6 @@ impl KnownRecords<'_> {
             address: self.address,
             source: self.source,
             records,
-            fingerprint,
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -16,11 +17,11 @@ use rustls::pki_types::CertificateDer;
 use crate::config::{WallClock, generation_max};
 use crate::id::{HostId, Region};
 use crate::identity::Identity;
-use crate::interner::Interner;
+use crate::interner::{Interner, VerifiedCertificate};
 use crate::record::{CERTIFICATE_KEY, SEAL_KEY, Seal};
 use crate::trust::certificate::HostCertificate;
 use crate::trust::key::{Purpose, Signature, VerifyingKey};
-use crate::trust::{AuthoritiesVersion, Trust, TrustStore, Untrusted};
+use crate::trust::{Trust, TrustStore, Untrusted};
 
 impl Seal {
     /// The host's certificate.
@@ -114,11 +115,7 @@ pub(crate) fn certificate_value(identity: &Identity) -> String {
 /// What was last verified of a host. Most changes of its records leave the certificate as it is, and the same records
 /// may arrive several times.
 struct VerifiedHost {
-    /// The value of [`CERTIFICATE_KEY`].
-    text: String,
-    certificate: HostCertificate,
-    /// The authorities that it was verified with.
-    authorities: AuthoritiesVersion,
+    certificate: Arc<VerifiedCertificate>,
     /// The signed message and the signature.
     last: (Vec<u8>, String),
 }
@@ -149,7 +146,7 @@ impl SealVerifier {
 
     /// Whether the region trusts the certificate that a host has published.
     pub(crate) fn is_trusted(&mut self, node_id: &str, certificate: &str) -> bool {
-        verified(&mut self.hosts, &self.trust.current(), &self.now_ns, node_id, certificate).is_ok()
+        self.verified(&self.trust.current(), node_id, certificate).is_ok()
     }
 
     /// Checks that a host has published exactly these records.
@@ -157,8 +154,9 @@ impl SealVerifier {
         let certificate = records.key_values.get(CERTIFICATE_KEY).ok_or(InvalidSeal::Missing)?;
         let seal = *records.key_values.get(SEAL_KEY).ok_or(InvalidSeal::Missing)?;
         let trust = self.trust.current();
-        let host = verified(&mut self.hosts, &trust, &self.now_ns, records.node_id, certificate)?;
-        let is_valid = self.interner.sealed(records, || {
+        let interner = self.interner.clone();
+        let host = self.verified(&trust, records.node_id, certificate)?;
+        let is_valid = interner.sealed(records, || {
             let message = records.message(trust.region());
             if host.last.0 == message && host.last.1 == seal {
                 return true;
@@ -173,34 +171,44 @@ impl SealVerifier {
         });
         if is_valid { Ok(()) } else { Err(InvalidSeal::Signature) }
     }
+
+    /// Verifies a host's certificate, unless it was verified with the same authorities before.
+    fn verified(
+        &mut self,
+        trust: &Trust,
+        node_id: &str,
+        text: &str,
+    ) -> Result<&mut VerifiedHost, InvalidSeal> {
+        let authorities = trust.authorities_version();
+        let known = self.hosts.get(node_id).map(|host| &host.certificate);
+        if known.is_none_or(|known| known.text != text || known.authorities != authorities) {
+            let verify = || verify_certificate(trust, (self.now_ns)(), node_id, text);
+            let certificate = self.interner.certificate(&(node_id, text, authorities), verify)?;
+            self.hosts.insert(node_id.to_owned(), VerifiedHost { certificate, last: Default::default() });
+        }
+        let host = self.hosts.get_mut(node_id).expect("it is there, or was just inserted");
+        match trust.revoked().get(&host.certificate.key) {
+            Some(revocation) => Err(Untrusted::Revoked(revocation.clone()).into()),
+            None => Ok(host),
+        }
+    }
 }
 
-/// Verifies a host's certificate, unless it was verified with the same authorities before.
-fn verified<'h>(
-    hosts: &'h mut BTreeMap<String, VerifiedHost>,
+fn verify_certificate(
     trust: &Trust,
-    now_ns: &WallClock,
+    now_ns: u64,
     node_id: &str,
     text: &str,
-) -> Result<&'h mut VerifiedHost, InvalidSeal> {
-    let authorities = trust.authorities_version();
-    if hosts.get(node_id).is_none_or(|host| host.text != text || host.authorities != authorities) {
-        let der = CertificateDer::from(BASE64.decode(text).map_err(|_| InvalidSeal::Missing)?);
-        let HostCertificate { host, validity, .. } = HostCertificate::read(&der).map_err(Untrusted::from)?;
-        if host.node_id() != node_id {
-            return Err(InvalidSeal::OtherHost(host));
-        }
-        // No host accepts a connection with an expired certificate. Records published earlier stay valid.
-        let now = i64::try_from((now_ns)() / 1_000_000_000).unwrap_or(i64::MAX);
-        let certificate = trust.verify(&der, &[], now.max(validity.from).min(validity.to))?;
-        let host = VerifiedHost { text: text.to_owned(), certificate, authorities, last: Default::default() };
-        hosts.insert(node_id.to_owned(), host);
+) -> Result<VerifiedCertificate, InvalidSeal> {
+    let der = CertificateDer::from(BASE64.decode(text).map_err(|_| InvalidSeal::Missing)?);
+    let HostCertificate { host, validity, .. } = HostCertificate::read(&der).map_err(Untrusted::from)?;
+    if host.node_id() != node_id {
+        return Err(InvalidSeal::OtherHost(host));
     }
-    let host = hosts.get_mut(node_id).expect("it is there, or was just inserted");
-    match trust.revoked().get(&host.certificate.key) {
-        Some(revocation) => Err(Untrusted::Revoked(revocation.clone()).into()),
-        None => Ok(host),
-    }
+    // No host accepts a connection with an expired certificate. Records published earlier stay valid.
+    let now = i64::try_from(now_ns / 1_000_000_000).unwrap_or(i64::MAX);
+    let key = trust.verify(&der, &[], now.max(validity.from).min(validity.to))?.key;
+    Ok(VerifiedCertificate { text: text.to_owned(), key, authorities: trust.authorities_version() })
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Parses records, but only those that have changed.
+//! Parses the records of hosts that have changed.
+//!
+//! All records of such a host are parsed again. The versions of single records cannot tell which ones have changed: seals
+//! do not cover them, so a relaying host can lower them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,19 +10,10 @@ use chitchat::{ChitchatId, NodeState};
 use tokio::time::Instant;
 
 use super::{Accepted, KnownRecords, TrackedHost, ViewBuilder};
-use crate::id::Region;
 use crate::interner::Fingerprint;
 use crate::liveness::LivenessTracker;
-use crate::record::{CERTIFICATE_KEY, HostRecord, Key, MalformedRecord, Record, SEAL_KEY, Seal};
+use crate::record::{CERTIFICATE_KEY, HostRecord, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal};
 use crate::view::{HostRecords, RecordSource};
-
-/// The records of the previous version. What has not been written since is not parsed again.
-#[derive(Clone, Copy)]
-pub(super) struct Before<'a> {
-    version: u64,
-    records: &'a HostRecords,
-    fingerprint: Option<Fingerprint>,
-}
 
 impl ViewBuilder {
     /// Reads a state that [`changed_states`](Self::changed_states) returned or that was just written.
@@ -43,16 +37,9 @@ impl ViewBuilder {
             return;
         }
         let same = track.accepted.as_ref().filter(|accepted| accepted.generation == owner.generation_id);
-        let before = same.map(|accepted| Before {
-            version: accepted.version,
-            records: &accepted.records,
-            fingerprint: accepted.fingerprint,
-        });
-        let fingerprint = match before.and_then(|before| Some((before.fingerprint?, before.version))) {
-            Some(before) => self.interner.fingerprint_since(before, owner, state),
-            None => self.interner.fingerprint(node_id, state.key_values()),
-        };
-        let records = self.records_of(node_id, state, fingerprint, before);
+        let last_host = same.map(|accepted| &accepted.records.host);
+        let fingerprint = self.interner.fingerprint(node_id, state.key_values());
+        let records = self.shared(fingerprint, || self.read(node_id, state.key_values(), last_host));
         let accepted = records.map(|records| Accepted {
             host: records.host.name.clone(),
             generation: owner.generation_id,
@@ -60,7 +47,6 @@ impl ViewBuilder {
             address: owner.gossip_advertise_addr,
             source,
             records,
-            fingerprint,
         });
         match accepted {
             Some(accepted) => self.accept(&owner.node_id, accepted, now),
@@ -81,14 +67,14 @@ impl ViewBuilder {
             return;
         }
         let fingerprint = self.interner.fingerprint(known.node_id, key_values.clone());
-        let read = || self.read(known.node_id, key_values.map(|(key, value)| (key, value, None)), None);
+        let read = || self.read(known.node_id, key_values, None);
         let Some(records) = self.shared(fingerprint, read) else { return };
         let node_id = self.interner.text(known.node_id);
         if !self.hosts.contains_key(&node_id) {
             let tracker = self.tracker_for(known, now);
             self.hosts.insert(node_id.clone(), TrackedHost::new(tracker));
         }
-        self.accept(&node_id, known.accepted(records, fingerprint), now);
+        self.accept(&node_id, known.accepted(records), now);
     }
 
     /// Restores whether a known host is down, even if its records are the same. What this agent has received itself
@@ -134,18 +120,6 @@ impl ViewBuilder {
         }
     }
 
-    fn records_of(
-        &self,
-        node_id: &str,
-        state: &NodeState,
-        fingerprint: Option<Fingerprint>,
-        before: Option<Before<'_>>,
-    ) -> Option<Arc<HostRecords>> {
-        let live = state.key_values_including_deleted().filter(|(_, value)| !value.is_deleted());
-        let live = live.map(|(key, value)| (key, value.value.as_str(), Some(value.version)));
-        self.shared(fingerprint, || self.read(node_id, live, before))
-    }
-
     /// Returns the shared records with this fingerprint, or reads them.
     fn shared(
         &self,
@@ -163,17 +137,17 @@ impl ViewBuilder {
         })
     }
 
-    /// Parses one host's records. Without a `host` record it uses the one of `before`; without that it returns `None`.
+    /// Parses one host's records. Without a `host` record it uses `last_host`, or returns `None`.
     pub(super) fn read<'a>(
         &self,
         node_id: &str,
-        key_values: impl Iterator<Item = (&'a str, &'a str, Option<u64>)>,
-        before: Option<Before<'_>>,
+        key_values: impl Iterator<Item = (&'a str, &'a str)>,
+        last_host: Option<&HostRecord>,
     ) -> Option<Read> {
         let (mut host, mut networks, mut members) = (None, BTreeMap::new(), BTreeMap::new());
         let (mut certificate, mut signature) = (None, None);
         let mut clean = true;
-        for (key, value, version) in key_values {
+        for (key, value) in key_values {
             match key {
                 CERTIFICATE_KEY => {
                     certificate = Some(value.to_owned());
@@ -185,7 +159,11 @@ impl ViewBuilder {
                 }
                 _ => {}
             }
-            match decode(node_id, &self.region, (key, value, version), before) {
+            let record = Record::decode(node_id, key, value).and_then(|record| match record {
+                Record::Member(..) if members.len() >= MEMBERS_MAX => Err(MalformedRecord::TooManyMembers),
+                _ => record.check_name(&self.region).map(|()| record),
+            });
+            match record {
                 Ok(Record::Host(record)) => host = Some(record),
                 Ok(Record::Network(network, record)) => _ = networks.insert(network, record),
                 Ok(Record::Member(network, member, record)) => _ = members.insert((network, member), record),
@@ -196,7 +174,7 @@ impl ViewBuilder {
             }
         }
         clean &= host.is_some();
-        let last = || before.map(|before: Before<'_>| -> HostRecord { before.records.host.clone() });
+        let last = || last_host.cloned();
         // Without the malformed records, the seal would not match.
         let signature = signature.filter(|_| clean);
         let seal = certificate.map(|certificate| Seal { certificate, signature });
@@ -208,35 +186,4 @@ impl ViewBuilder {
 pub(super) struct Read {
     pub(super) records: HostRecords,
     clean: bool,
-}
-
-fn decode(
-    node_id: &str,
-    region: &Region,
-    (key, value, version): (&str, &str, Option<u64>),
-    before: Option<Before<'_>>,
-) -> Result<Record, MalformedRecord> {
-    let unwritten = before.filter(|before| version.is_some_and(|version| version <= before.version));
-    match unwritten.and_then(|before| before.records.get(&key.parse().ok()?)) {
-        Some(record) => Ok(record),
-        None => {
-            let record = Record::decode(node_id, key, value)?;
-            record.check_name(region).map(|()| record)
-        }
-    }
-}
-
-impl HostRecords {
-    fn get(&self, key: &Key) -> Option<Record> {
-        match key {
-            Key::Host => Some(Record::Host(self.host.clone())),
-            Key::Network(network) => {
-                self.networks.get(network).map(|record| Record::Network(*network, record.clone()))
-            }
-            Key::Member(network, member) => self
-                .members
-                .get(&(*network, member.clone()))
-                .map(|record| Record::Member(*network, member.clone(), record.clone())),
-        }
-    }
 }

@@ -464,3 +464,21 @@ async fn a_snapshot_updates_the_liveness_of_hosts_with_unchanged_records() {
     // Once this agent gossips, it detects liveness itself.
     check(Some(1000), remembered(5, None), true, Liveness::Dead);
 }
+
+#[tokio::test(start_paused = true)]
+async fn s44_a_relay_cannot_hide_a_change_by_lowering_the_version_of_its_record() {
+    let mut region = Region::of(&[]);
+    region.read_state(seen("b", 5, 10, &[host("b")]));
+    let Record::Host(record) = host("b") else { unreachable!() };
+    // The changed record has version 1 again.
+    let view = region.read_state(seen("b", 5, 12, &[Record::Host(HostRecord { draining: true, ..record })]));
+    assert!(view.hosts[&"b".parse::<HostId>().unwrap()].records.host.draining);
+}
+
+#[tokio::test(start_paused = true)]
+async fn s34_members_beyond_the_limit_of_a_host_are_skipped() {
+    let mut region = Region::of(&[]);
+    let records: Vec<_> = (1..600).map(member).chain([host("b")]).collect();
+    region.read_state(seen("b", 5, 600, &records));
+    assert_eq!(region.members("b"), crate::record::MEMBERS_MAX);
+}

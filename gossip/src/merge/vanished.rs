@@ -53,9 +53,9 @@ impl ViewBuilder {
         key_values: impl Iterator<Item = (&'a str, &'a str)>,
         members: impl Iterator<Item = (&'a str, Instant)>,
     ) {
-        let read = self.read(known.node_id, key_values.map(|(key, value)| (key, value, None)), None);
+        let read = self.read(known.node_id, key_values, None);
         let Some(read) = read else { return };
-        let last = known.accepted(Arc::new(read.records), None);
+        let last = known.accepted(Arc::new(read.records));
         for (key, since) in members {
             let Ok(Key::Member(network, member)) = key.parse() else { continue };
             let Some(record) = last.records.members.get(&(network, member.clone())).cloned() else {

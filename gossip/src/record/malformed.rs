@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::Ipv4Net;
 
-use super::{FORMAT, Key, UNDERLAY_MTUS, VALUE_BYTES_MAX};
+use super::{FORMAT, Key, MEMBERS_MAX, UNDERLAY_MTUS, VALUE_BYTES_MAX};
 use crate::id::{HostId, Name};
 
 /// Why a record is rejected. [`reason`](Self::reason) is the metric's label.
@@ -76,6 +76,9 @@ pub enum MalformedRecord {
         /// The id of the network or app.
         id: String,
     },
+    /// Its host has [`MEMBERS_MAX`] other members.
+    #[error("its host publishes more than {MEMBERS_MAX} members")]
+    TooManyMembers,
     /// A host record that names a host other than its owner.
     #[error("host record of {name} is published by {owner}")]
     Foreign {
@@ -101,6 +104,7 @@ impl MalformedRecord {
             MalformedRecord::Vtep(_) => "vtep",
             MalformedRecord::Address(_) => "address",
             MalformedRecord::Name { .. } => "name",
+            MalformedRecord::TooManyMembers => "members",
             MalformedRecord::Foreign { .. } => "foreign",
         }
     }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::EventLoop;
 use super::region::Region;
+use crate::allocation::Disputes;
 use crate::store::Store;
 
 /// Shortest time between two saves, for each host of the region: large regions take longer to write, so they are saved
@@ -60,6 +61,7 @@ impl<S: Store + Clone> SavedHosts<S> {
     fn save(
         &mut self,
         region: &Region,
+        disputes: &Disputes,
         timings: &Timings,
         tasks: &mut JoinSet<()>,
         same: impl Fn(&SavedHost, &SavedHost) -> bool,
@@ -69,15 +71,16 @@ impl<S: Store + Clone> SavedHosts<S> {
         if is_saving || region.gossip.is_none() || self.not_before.is_some_and(|then| now < then) {
             return;
         }
+        let view = disputes.without_rivals(region.view.clone());
         let hosts: Vec<SavedHost> =
-            region.view.hosts.values().map(|host| SavedHost::new(host, now, timings)).collect();
+            view.hosts.values().map(|host| SavedHost::new(host, now, timings)).collect();
         let pairs = || self.hosts.iter().zip(&hosts);
         if hosts.len() == self.hosts.len() && pairs().all(|(last, now)| same(last, now)) {
             return;
         }
         self.not_before = Some(now + INTERVAL_PER_HOST * hosts.len() as u32);
         self.hosts = hosts;
-        let (store, own, view) = (self.store.clone(), region.own().clone(), region.view.clone());
+        let (store, own) = (self.store.clone(), region.own().clone());
         self.task = Some(tasks.spawn(async move {
             if let Err(error) = store.set_known_hosts(&own, view).await {
                 tracing::warn!("failed to save the other hosts, will retry: {error}");
@@ -91,13 +94,25 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     pub(super) fn save_hosts(&mut self) {
         let keep: BTreeSet<_> = self.journal.networks();
         self.resources.untrack_others(keep);
-        self.saved_hosts.save(&self.region, &self.settings.timings, &mut self.tasks, |last, now| last == now);
+        self.saved_hosts.save(
+            &self.region,
+            &self.resources.disputes,
+            &self.settings.timings,
+            &mut self.tasks,
+            |last, now| last == now,
+        );
     }
 
     /// Saves at once that a host has died: an agent that restarts must not consider it alive.
     pub(super) fn save_hosts_that_died(&mut self) {
         let same = |last: &SavedHost, now: &SavedHost| last.liveness() == now.liveness();
-        self.saved_hosts.save(&self.region, &self.settings.timings, &mut self.tasks, same);
+        self.saved_hosts.save(
+            &self.region,
+            &self.resources.disputes,
+            &self.settings.timings,
+            &mut self.tasks,
+            same,
+        );
     }
 }
 

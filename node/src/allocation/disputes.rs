@@ -296,6 +296,15 @@ impl Disputes {
         self.late_claims.iter().filter(|dispute| dispute.rival_may_win(&self.view))
     }
 
+    /// Removes the hosts with late claims from a view. An agent that read those claims from disk would accept them.
+    pub fn without_rivals(&self, mut view: Arc<View>) -> Arc<View> {
+        let rivals = self.late_claims.iter().map(|dispute| &dispute.rival.0);
+        for host in rivals.chain(self.late_subnets.iter().map(|(host, _)| host)) {
+            Arc::make_mut(&mut view).hosts.remove(host);
+        }
+        view
+    }
+
     /// The counter that a member of this host needs to beat all late claims against it. None if there are none.
     pub fn counter_to_win(&self, member: &MemberId) -> Option<u64> {
         let against = self.late_claims.iter().filter(|d| d.holder.0 == self.local && d.holder.2 == *member);

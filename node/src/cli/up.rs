@@ -302,7 +302,9 @@ fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<Status, 
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
             return Err(Error::unavailable(message).hint("it keeps trying; `warren status` shows the state"));
         }
-        progress.waits_for(&format!("waiting for the region: {why}"));
+        // Every agent reports problems while it joins. They matter only if they last.
+        let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
+        progress.waits_for(&format!("waiting for the region{reason}"));
         pause(Duration::from_millis(20));
     }
 }

@@ -167,3 +167,11 @@ fn an_agent_outside_the_network_keeps_the_holder_too() {
     observer.ledger.track(pn(), &observer.view);
     assert_eq!(observer.holder(), Some("v"));
 }
+
+#[test]
+fn s45_a_withdrawn_claim_does_not_come_back_from_disk() {
+    let mut observer = Observer::established("v");
+    observer.receive(region(victim(), &[thief()]));
+    let saved = observer.disputes.without_rivals(observer.disputes.view.clone());
+    assert_eq!(Observer::new("v", View::clone(&saved)).holder(), Some("v"));
+}

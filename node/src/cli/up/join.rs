@@ -75,7 +75,9 @@ pub fn join(
     if is_moving {
         old.end(config, progress)?;
         let failed = |error| Error::failed(format!("{}: {error}", config.state_dir.display()));
-        gone(fs::remove_file(config.state_dir.join(certificates::CA_KEY))).map_err(failed)?;
+        for key in [certificates::CA_KEY, certificates::NEXT_CA_KEY] {
+            gone(fs::remove_file(config.state_dir.join(key))).map_err(failed)?;
+        }
         forget_region(&config.state_dir).map_err(failed)?;
     }
     *config = settings.check(&address::find)?;
