@@ -22,6 +22,8 @@ const UNPACKED_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BLOCK_BYTES_MAX: usize = u16::MAX as usize;
 /// Uncompressed length of the blocks that are written.
 const BLOCK_BYTES: usize = 16 * 1024;
+/// Longest digest that is written uncompressed.
+const PLAIN_BYTES_MAX: usize = 60_000;
 /// Maximum number of hosts in a digest.
 const HOSTS_MAX: usize = 4096;
 
@@ -133,10 +135,11 @@ impl<'a> Entries<'_, 'a> {
     }
 }
 
-/// Writes a stream of compressed blocks.
+/// Writes a stream of blocks. Compresses them only if the stream would not fit into a datagram.
 fn write_stream(bytes: &[u8], to: &mut Vec<u8>) {
     for block in bytes.chunks(BLOCK_BYTES) {
-        let packed = compressed(block).ok().filter(|packed| packed.len() < block.len());
+        let packed = (bytes.len() > PLAIN_BYTES_MAX).then(|| compressed(block).ok()).flatten();
+        let packed = packed.filter(|packed| packed.len() < block.len());
         let (kind, written) = packed.as_ref().map_or((2, block), |packed| (1, &packed[..]));
         to.push(kind);
         to.extend_from_slice(&(written.len() as u16).to_le_bytes());

@@ -39,7 +39,7 @@ use pull::Pulled;
 
 /// Pause between two liveness checks. It grows with the number of hosts.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
-const CHECK_PAUSE_PER_HOST: Duration = Duration::from_millis(1);
+const CHECK_PAUSE_PER_HOST: Duration = Duration::from_millis(5);
 /// Shortest pause between two views, per host. It merges the changes of a busy region.
 const VIEW_PAUSE_PER_HOST: Duration = Duration::from_micros(30);
 /// How long a leaving agent waits until its last record is sent, and until the wire is closed.

@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use crate::error::Error;
 use crate::observed::{Observed, ObservedMember};
 use crate::op::Op;
-use crate::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
+use crate::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 
 /// A host's kernel.
 pub trait Kernel: Send + Sync + 'static {
@@ -67,6 +67,17 @@ pub trait Kernel: Send + Sync + 'static {
         &self,
         members: &BTreeMap<String, OwnedMember>,
     ) -> impl Future<Output = Result<BTreeMap<String, ObservedMember>, Error>> + Send;
+
+    /// Reads the firewall rules of these members. Leaves out members that have none, or whose rules cannot be read.
+    fn observe_guards(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> impl Future<Output = BTreeMap<String, GuardRules>> + Send {
+        async move {
+            let observed = self.observe_members(members).await.unwrap_or_default();
+            observed.into_iter().filter_map(|(id, member)| Some((id, member.container?.guard?))).collect()
+        }
+    }
 
     /// Applies one op. Ops are idempotent.
     fn apply(&self, op: &Op) -> impl Future<Output = Result<(), Error>> + Send;
@@ -159,6 +170,13 @@ impl<K: Kernel> Kernel for Arc<K> {
         members: &BTreeMap<String, OwnedMember>,
     ) -> impl Future<Output = Result<BTreeMap<String, ObservedMember>, Error>> + Send {
         (**self).observe_members(members)
+    }
+
+    fn observe_guards(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> impl Future<Output = BTreeMap<String, GuardRules>> + Send {
+        (**self).observe_guards(members)
     }
 
     fn apply(&self, op: &Op) -> impl Future<Output = Result<(), Error>> + Send {

@@ -41,7 +41,7 @@ use crate::netns::{self, Namespaces};
 use crate::nft;
 use crate::observed::{Observed, ObservedMember};
 use crate::op::Op;
-use crate::state::{NetnsRef, OwnedMember, OwnedObjects, PublicKey};
+use crate::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 
 /// Which WireGuard implementation to use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,6 +185,13 @@ impl Kernel for NetlinkKernel {
     ) -> Result<BTreeMap<String, ObservedMember>, Error> {
         let members = members.clone();
         self.blocking(move |host| host.observe_members(&members)).await
+    }
+
+    async fn observe_guards(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeMap<String, GuardRules> {
+        let guards = members.clone().into_iter().filter_map(|(id, member)| {
+            member.interface.netns.enter(nft::observe).ok()?.ok()?.remove_entry(&id)
+        });
+        self.blocking(move |_| Ok(guards.collect())).await.unwrap_or_default()
     }
 
     async fn apply(&self, op: &Op) -> Result<(), Error> {

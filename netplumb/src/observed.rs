@@ -414,13 +414,11 @@ impl ObservedContainer {
             ContainerChange::Route { destination, source } => _ = self.routes.insert(*destination, *source),
             ContainerChange::RemoveRoute(destination) => _ = self.routes.remove(destination),
             ContainerChange::Peers(peers) => {
-                peers.iter().for_each(|(key, peer)| device.peers.insert(*key, peer.into()));
+                device.peers.extend(peers.iter().map(|(key, peer)| (*key, peer.into())));
             }
             ContainerChange::ReplacePeers(peers) => {
-                for (former, (key, peer)) in peers {
-                    device.peers.remove(former);
-                    device.peers.insert(*key, peer.into());
-                }
+                device.peers.remove_all(&peers.keys().copied().collect());
+                device.peers.extend(peers.values().map(|(key, peer)| (*key, peer.into())));
             }
             ContainerChange::RemovePeers(peers) => device.peers.remove_all(peers),
             _ => {}

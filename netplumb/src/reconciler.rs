@@ -5,10 +5,15 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::kernel::{Kernel, Location};
-use crate::observed::Observed;
+use crate::observed::{Observed, ObservedNetwork};
 use crate::op::Op;
 use crate::plan::{Plan, Prune, diff};
 use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
+
+/// An audit takes members until it has compared this many peers, which takes about 10 ms.
+const AUDIT_PEERS: usize = 1000;
+/// Comparing a member's other objects costs about as much as this many peers.
+const AUDIT_PEERS_PER_MEMBER: usize = 20;
 
 /// Reconciles one kernel. Remembers the kernel's state, so that unchanged networks cost nothing. A kernel
 /// must have only one reconciler.
@@ -22,8 +27,8 @@ pub struct Reconciler<K> {
     owned_members: BTreeMap<String, BTreeMap<String, OwnedMember>>,
     /// Networks whose last diff was empty, with the input of that diff.
     settled: BTreeMap<String, Settled>,
-    /// The network that was audited last.
-    audited: Option<String>,
+    /// The member that was audited last.
+    audited: Option<Location>,
     /// Peers with `initiate_handshake` in the last desired state, by network.
     initiated: BTreeMap<String, BTreeSet<PublicKey>>,
 }
@@ -148,16 +153,33 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Observes the next network completely, and repairs it. Successive calls go through all networks.
+    /// Repairs changes that the kernel does not report. Checks the firewall rules of all members, and compares as many
+    /// members completely as a fixed budget allows. Successive calls go through all members.
     pub async fn audit(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
-        let mut report = Report::default();
-        let after = |name: &&String| self.audited.as_ref().is_none_or(|last| *name > last);
-        let next = owned.networks.keys().find(after).or(owned.networks.keys().next()).cloned();
-        let Some(name) = next else { return report };
-        self.audited = Some(name.clone());
-        let all = owned.networks[&name].keys().cloned().collect();
-        self.repair(&name, all, (desired, owned, prune), &mut report).await;
-        report
+        let (mut all, mut due) = (Vec::new(), BTreeSet::new());
+        for (network, members) in &owned.networks {
+            let guards = self.kernel.observe_guards(members).await;
+            for id in members.keys() {
+                let location = Location { network: network.clone(), member: Some(id.clone()) };
+                let known = self.known.networks.get(network).and_then(|known| known.members.get(id));
+                if known.and_then(|known| known.container.as_ref()?.guard.as_ref()) != guards.get(id) {
+                    due.insert(location.clone());
+                }
+                all.push(location);
+            }
+        }
+        let next = all.partition_point(|location| Some(location) <= self.audited.as_ref());
+        all.rotate_left(next);
+        let mut spent = 0;
+        for location in all {
+            spent +=
+                AUDIT_PEERS_PER_MEMBER + desired.networks.get(&location.network).map_or(0, |n| n.peers.len());
+            due.insert(self.audited.insert(location).clone());
+            if spent >= AUDIT_PEERS {
+                break;
+            }
+        }
+        self.recheck(&due, desired, owned, prune).await
     }
 
     /// Observes these locations again, and repairs their networks.
@@ -189,9 +211,7 @@ impl<K: Kernel> Reconciler<K> {
     ) {
         let Some(owned_members) = owned.networks.get(name) else { return };
         let network = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), owned_members.clone())]) };
-        self.settled.remove(name);
         let complete = self.knows(&network);
-        let expected = diff(&self.known, desired, &network, prune);
         let moved = |id: &String, owned_member: &OwnedMember| {
             self.owned_members.get(name).and_then(|previous| previous.get(id)) != Some(owned_member)
         };
@@ -199,10 +219,16 @@ impl<K: Kernel> Reconciler<K> {
             .iter()
             .filter(|(id, owned_member)| !complete || members.contains(*id) || moved(id, owned_member));
         let stale = stale.map(|(id, owned_member)| (id.clone(), owned_member.clone())).collect();
-        if let Err(error) = self.observe_network(name, stale).await {
-            report.unobserved.push((name.to_owned(), error));
+        let observed = match self.observe_network(name, stale).await {
+            Ok(observed) => observed,
+            Err(error) => return report.unobserved.push((name.to_owned(), error)),
+        };
+        if complete && self.is_unchanged(name, &observed) {
             return;
         }
+        self.settled.remove(name);
+        let expected = diff(&self.known, desired, &network, prune);
+        self.remember(name, observed);
         let plan = diff(&self.known, desired, &network, prune);
         if complete {
             report.drift.extend(drift(&expected, &plan));
@@ -229,27 +255,31 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Observes a network's namespace and these members. Keeps what is known of other members.
+    /// Observes a network's namespace and these members. Forgets the network if that fails.
     async fn observe_network(
         &mut self,
         name: &str,
         owned_members: BTreeMap<String, OwnedMember>,
-    ) -> Result<(), Error> {
+    ) -> Result<ObservedNetwork, Error> {
         let part = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), owned_members.clone())]) };
-        match self.kernel.observe(&part).await {
-            Ok(mut observed) => {
-                let observed = observed.networks.remove(name).unwrap_or_default();
-                let known = self.known.networks.entry(name.to_owned()).or_default();
-                known.fabric = observed.fabric;
-                known.members.extend(observed.members);
-                self.owned_members.entry(name.to_owned()).or_default().extend(owned_members);
-                Ok(())
-            }
-            Err(error) => {
-                self.known.networks.remove(name);
-                Err(error)
-            }
-        }
+        let observed = self.kernel.observe(&part).await;
+        let mut observed = observed.inspect_err(|_| _ = self.known.networks.remove(name))?;
+        self.owned_members.entry(name.to_owned()).or_default().extend(owned_members);
+        Ok(observed.networks.remove(name).unwrap_or_default())
+    }
+
+    fn is_unchanged(&self, name: &str, observed: &ObservedNetwork) -> bool {
+        self.known.networks.get(name).is_some_and(|known| {
+            known.fabric == observed.fabric
+                && observed.members.iter().all(|(id, member)| known.members.get(id) == Some(member))
+        })
+    }
+
+    /// Stores an observation. Keeps what is known of other members.
+    fn remember(&mut self, name: &str, observed: ObservedNetwork) {
+        let known = self.known.networks.entry(name.to_owned()).or_default();
+        known.fabric = observed.fabric;
+        known.members.extend(observed.members);
     }
 
     fn knows(&self, owned: &OwnedObjects) -> bool {
@@ -283,7 +313,9 @@ impl<K: Kernel> Reconciler<K> {
             self.settled.remove(name);
             let observed = match known {
                 Some(()) => self.observe_members(name, unknown).await,
-                None => self.observe_network(name, unknown).await,
+                None => {
+                    self.observe_network(name, unknown).await.map(|observed| self.remember(name, observed))
+                }
             };
             if let Err(error) = observed {
                 known_part.networks.remove(name);

@@ -21,7 +21,7 @@ use crate::wire::MESSAGE_BYTES_MAX;
 
 const ALPN: &[u8] = b"warren/1";
 const IDLE_TIMEOUT_MS: u32 = 30_000;
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// A new connection must carry the digest of a thousand hosts, some 30 kB, in one flight.
 const INITIAL_WINDOW_BYTES: u64 = 128 * 1024;
 const STREAMS_MAX: u32 = 64;

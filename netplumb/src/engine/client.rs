@@ -7,7 +7,7 @@
 mod connection;
 mod inventory;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -104,7 +104,7 @@ impl EngineClient {
     /// # Errors
     /// As [`super::Engine::add`], and [`EngineError::Unreachable`], like all calls.
     pub fn add(&self, id: &str, interface: Interface) -> Result<(), EngineError> {
-        let record = InterfaceRecord { interface, uapi: self.listen(id), peers: BTreeMap::new() };
+        let record = InterfaceRecord { interface, uapi: self.listen(id), peers: Default::default() };
         let mut state = self.shared.execute(&record.request(id), &record.descriptors())?;
         state.inventory.interfaces.insert(id.to_owned(), record);
         Ok(())
@@ -170,7 +170,7 @@ impl EngineClient {
         if let (Request::RemovePeers { peers, .. }, Some(record)) =
             (request, state.inventory.interfaces.get_mut(id))
         {
-            record.peers.retain(|key, _| !peers.contains(key));
+            record.peers.remove_all(&peers.into_iter().collect());
         }
         Ok(())
     }

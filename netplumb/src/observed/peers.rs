@@ -2,77 +2,85 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Deref;
 
 use super::ObservedPeer;
 use crate::state::PublicKey;
 
-/// Peers by public key. Each address belongs to the peer that got it last (cryptokey routing). Indexes peers
-/// by address, because networks have up to a thousand of them.
-#[derive(Clone, Default)]
-pub struct PeerTable {
-    by_key: BTreeMap<PublicKey, ObservedPeer>,
-    owners: BTreeMap<IpAddr, PublicKey>,
-}
+/// Peers by public key. Each address belongs to the peer that got it last (cryptokey routing).
+///
+/// A sorted vector, because a host with 50 members of 1,000 peers each stores 50,000 entries.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PeerTable(Vec<(PublicKey, ObservedPeer)>);
 
 impl PeerTable {
-    /// Adds or replaces a peer, and takes its addresses from other peers.
-    pub fn insert(&mut self, key: PublicKey, peer: ObservedPeer) {
-        self.remove(&key);
-        for address in &peer.allowed_ips {
-            let owner = self.owners.insert(*address, key).and_then(|owner| self.by_key.get_mut(&owner));
-            owner.into_iter().for_each(|owner| owner.allowed_ips.remove(address));
-        }
-        self.by_key.insert(key, peer);
+    /// The peer with this key.
+    pub fn get(&self, key: &PublicKey) -> Option<&ObservedPeer> {
+        self.0.binary_search_by(|(other, _)| other.cmp(key)).ok().map(|at| &self.0[at].1)
     }
 
-    /// The peer that has this address.
+    /// Whether a peer has this key.
+    pub fn contains_key(&self, key: &PublicKey) -> bool {
+        self.get(key).is_some()
+    }
+
+    /// All peers, sorted by key.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&PublicKey, &ObservedPeer)> {
+        self.0.iter().map(|(key, peer)| (key, peer))
+    }
+
+    /// All keys, sorted.
+    pub fn keys(&self) -> impl ExactSizeIterator<Item = &PublicKey> {
+        self.0.iter().map(|(key, _)| key)
+    }
+
+    /// The number of peers.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there are no peers.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The peer that has this address. Searches all peers.
     pub fn owner(&self, address: &IpAddr) -> Option<&PublicKey> {
-        self.owners.get(address)
-    }
-
-    /// Removes a peer.
-    pub fn remove(&mut self, key: &PublicKey) {
-        for address in self.by_key.remove(key).into_iter().flat_map(|peer| peer.allowed_ips) {
-            self.owners.remove(&address);
-        }
+        self.iter().find(|(_, peer)| peer.allowed_ips.contains(address)).map(|(key, _)| key)
     }
 
     /// Removes several peers.
     pub fn remove_all(&mut self, keys: &BTreeSet<PublicKey>) {
-        keys.iter().for_each(|key| self.remove(key));
+        self.0.retain(|(key, _)| !keys.contains(key));
     }
 
     /// Removes all peers.
     pub fn clear(&mut self) {
-        *self = PeerTable::default();
+        self.0.clear();
     }
 }
 
-impl Deref for PeerTable {
-    type Target = BTreeMap<PublicKey, ObservedPeer>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.by_key
-    }
-}
-
-impl PartialEq for PeerTable {
-    fn eq(&self, other: &Self) -> bool {
-        self.by_key == other.by_key
-    }
-}
-
-impl std::fmt::Debug for PeerTable {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.by_key.fmt(f)
+impl Extend<(PublicKey, ObservedPeer)> for PeerTable {
+    /// Adds or replaces peers, and takes their addresses from other peers.
+    fn extend<T: IntoIterator<Item = (PublicKey, ObservedPeer)>>(&mut self, peers: T) {
+        let (mut added, mut owners) = (BTreeMap::new(), BTreeMap::new());
+        for (key, peer) in peers {
+            owners.extend(peer.allowed_ips.iter().map(|address| (*address, key)));
+            added.insert(key, peer);
+        }
+        self.0.retain(|(key, _)| !added.contains_key(key));
+        self.0.reserve_exact(added.len());
+        self.0.extend(added);
+        self.0.sort_by_key(|(key, _)| *key);
+        for (key, peer) in &mut self.0 {
+            peer.allowed_ips.retain(|address| owners.get(address).is_none_or(|owner| owner == key));
+        }
     }
 }
 
 impl FromIterator<(PublicKey, ObservedPeer)> for PeerTable {
     fn from_iter<T: IntoIterator<Item = (PublicKey, ObservedPeer)>>(peers: T) -> Self {
         let mut all = PeerTable::default();
-        peers.into_iter().for_each(|(key, peer)| all.insert(key, peer));
+        all.extend(peers);
         all
     }
 }
@@ -92,14 +100,14 @@ mod tests {
         let has =
             |peers: &PeerTable, key| peers.get(&key).map(|peer: &ObservedPeer| peer.allowed_ips.clone());
         let mut peers: PeerTable = [(a, peer(&[1, 2])), (b, peer(&[3]))].into_iter().collect();
-        peers.insert(b, peer(&[2, 4]));
+        peers.extend([(b, peer(&[2, 4]))]);
         assert_eq!(has(&peers, a), Some(peer(&[1]).allowed_ips));
         assert_eq!(has(&peers, b), Some(peer(&[2, 4]).allowed_ips));
         // Addresses that a peer gave up are free.
-        peers.insert(a, peer(&[3]));
+        peers.extend([(a, peer(&[3]))]);
         assert_eq!(has(&peers, b), Some(peer(&[2, 4]).allowed_ips));
         peers.remove_all(&BTreeSet::from([b]));
-        peers.insert(b, peer(&[1]));
+        peers.extend([(b, peer(&[1]))]);
         assert_eq!(has(&peers, a), Some(peer(&[3]).allowed_ips));
         assert_eq!(peers.len(), 2);
     }

@@ -31,7 +31,7 @@ pub(super) fn compare(
     let former_key = |key: &PublicKey, peer: &Peer| {
         let address = peer.endpoint.ip();
         let is_known = binding?.neighbours.get(address) == Some(&peer.mac) && !existing.contains_key(key);
-        let former = existing.owner(&IpAddr::V4(*address)).filter(|_| is_known)?;
+        let former = is_known.then(|| existing.owner(&IpAddr::V4(*address)))??;
         (!network.has_peer(member, former)).then_some(*former)
     };
     let (mut changed, mut replaced) = (BTreeMap::new(), BTreeMap::new());

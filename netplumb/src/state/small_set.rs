@@ -2,18 +2,19 @@
 
 use std::net::IpAddr;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// A sorted set without spare capacity. A host with 50 members of 1,000 peers each stores 50,000 of these.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A sorted set whose clones share their items. A host with 50 members of 1,000 peers each stores 50,000 of these.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "Vec<T>", bound(deserialize = "T: Ord + Deserialize<'de>"))]
-pub struct SmallSet<T>(Box<[T]>);
+pub struct SmallSet<T>(Arc<[T]>);
 
 /// A peer's addresses.
 pub type AllowedIps = SmallSet<IpAddr>;
 
-impl<T: Ord> SmallSet<T> {
+impl<T: Ord + Clone> SmallSet<T> {
     /// Adds an item.
     pub fn insert(&mut self, item: T) {
         self.extend([item]);
@@ -25,16 +26,22 @@ impl<T: Ord> SmallSet<T> {
     }
 
     /// Removes all items for which `keep` returns false.
-    pub fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
-        let mut items = std::mem::take(&mut self.0).into_vec();
-        items.retain(keep);
-        self.0 = items.into_boxed_slice();
+    pub fn retain(&mut self, keep: impl Fn(&T) -> bool) {
+        if !self.iter().all(&keep) {
+            self.0 = self.iter().filter(|item| keep(item)).cloned().collect();
+        }
+    }
+}
+
+impl<T: Serialize> Serialize for SmallSet<T> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self)
     }
 }
 
 impl<T> Default for SmallSet<T> {
     fn default() -> Self {
-        SmallSet(Box::default())
+        SmallSet(Arc::default())
     }
 }
 
@@ -42,7 +49,7 @@ impl<T: Ord> From<Vec<T>> for SmallSet<T> {
     fn from(mut items: Vec<T>) -> Self {
         items.sort_unstable();
         items.dedup();
-        SmallSet(items.into_boxed_slice())
+        SmallSet(items.into())
     }
 }
 
@@ -58,7 +65,7 @@ impl<T: Ord> FromIterator<T> for SmallSet<T> {
     }
 }
 
-impl<T: Ord> Extend<T> for SmallSet<T> {
+impl<T: Ord + Clone> Extend<T> for SmallSet<T> {
     fn extend<I: IntoIterator<Item = T>>(&mut self, items: I) {
         *self = std::mem::take(self).into_iter().chain(items).collect();
     }
@@ -72,12 +79,12 @@ impl<T> Deref for SmallSet<T> {
     }
 }
 
-impl<T> IntoIterator for SmallSet<T> {
+impl<T: Clone> IntoIterator for SmallSet<T> {
     type Item = T;
     type IntoIter = std::vec::IntoIter<T>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.into_vec().into_iter()
+        Vec::from(&*self.0).into_iter()
     }
 }
 

@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::state::KernelStatus;
 
-/// Within this time, every network is compared completely with its desired state.
+/// Time between two audits.
 const AUDIT_PERIOD: Duration = Duration::from_secs(30);
 /// Time until a failed operation is retried: the first and the longest.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
@@ -48,7 +48,7 @@ impl Default for Target {
 enum Trigger {
     /// The target is new, or a failed operation is retried.
     Target,
-    /// One network is due for a complete comparison.
+    /// An audit is due.
     Audit,
     /// The kernel reported changes at these locations.
     Changes(BTreeSet<Location>),
@@ -94,7 +94,7 @@ pub(super) async fn reconcile<K: Kernel>(
         let report = match trigger {
             Trigger::Target => reconciler.reconcile(&target.desired, &target.owned, target.prune).await,
             Trigger::Audit => {
-                audit = started + AUDIT_PERIOD / target.owned.networks.len().max(1) as u32;
+                audit = started + AUDIT_PERIOD;
                 reconciler.audit(&target.desired, &target.owned, target.prune).await
             }
             Trigger::Changes(locations) => {

@@ -73,6 +73,7 @@ pub fn start(
         .enable_all()
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
+    runtime.spawn(return_free_memory());
     runtime.block_on(serve(config, certificates, inherited, log))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -83,6 +84,16 @@ fn use_one_heap() {
     // SAFETY: sets a number before other threads start.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+}
+
+/// Returns free pages to the kernel once a minute (malloc_trim(3)). glibc alone returns only the end of its heap.
+async fn return_free_memory() {
+    #[cfg(target_env = "gnu")]
+    loop {
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        // SAFETY: the function has no preconditions.
+        unsafe { libc::malloc_trim(0) };
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::super::protocol::{Reply, Request};
 use super::super::{EngineError, Interface, PeerConfig};
+use crate::observed::{ObservedPeer, PeerTable};
 use crate::state::PublicKey;
 
 /// All interfaces and stored descriptors.
@@ -22,7 +23,7 @@ pub(super) struct InterfaceRecord {
     pub(super) interface: Interface,
     /// The socket for `wg show`.
     pub(super) uapi: Option<OwnedFd>,
-    pub(super) peers: BTreeMap<PublicKey, PeerConfig>,
+    pub(super) peers: PeerTable,
 }
 
 impl Inventory {
@@ -36,7 +37,7 @@ impl Inventory {
                 };
                 let uapi = descriptors.next();
                 let interface = Interface { tun: Arc::new(tun), udp: Arc::new(udp), config };
-                let mut record = InterfaceRecord { interface, uapi, peers: BTreeMap::new() };
+                let mut record = InterfaceRecord { interface, uapi, peers: PeerTable::default() };
                 record.set_peers(peers);
                 self.interfaces.insert(id, record);
             }
@@ -48,23 +49,26 @@ impl Inventory {
 }
 
 impl InterfaceRecord {
-    /// Adds or changes peers. Clears `initiate_handshake`, which applies only once.
+    /// Adds or changes peers. Drops `initiate_handshake`, which applies only once.
     pub(super) fn set_peers(&mut self, peers: Vec<PeerConfig>) {
-        let silent =
-            peers.into_iter().map(|peer| (peer.key, PeerConfig { initiate_handshake: false, ..peer }));
-        self.peers.extend(silent);
+        self.peers.extend(peers.into_iter().map(|PeerConfig { key, endpoint, allowed_ips, .. }| {
+            (key, ObservedPeer { endpoint: Some(endpoint), allowed_ips })
+        }));
     }
 
     /// Replaces peers that got new keys.
     pub(super) fn replace_peers(&mut self, peers: Vec<(PublicKey, PeerConfig)>) {
-        peers.iter().for_each(|(former, _)| _ = self.peers.remove(former));
+        self.peers.remove_all(&peers.iter().map(|(former, _)| *former).collect());
         self.set_peers(peers.into_iter().map(|(_, peer)| peer).collect());
     }
 
     /// The request that adds this interface to an engine.
     pub(super) fn request(&self, id: &str) -> Request {
-        let (config, peers) = (self.interface.config.clone(), self.peers.values().cloned().collect());
-        Request::Add { id: id.to_owned(), config, peers }
+        let peers = self.peers.iter().filter_map(|(key, peer)| {
+            let (endpoint, allowed_ips) = (peer.endpoint?, peer.allowed_ips.clone());
+            Some(PeerConfig { key: *key, endpoint, allowed_ips, initiate_handshake: false })
+        });
+        Request::Add { id: id.to_owned(), config: self.interface.config.clone(), peers: peers.collect() }
     }
 
     /// The descriptors that accompany the request.
