@@ -237,7 +237,7 @@ mod tests {
             host.node_id()
         });
         assert_ne!(long, other);
-        assert!(long.parse::<HostId>().is_err(), "{long} is no host's name");
+        assert!(long.parse::<HostId>().is_err(), "{long} is not a valid host name");
     }
 
     #[test]

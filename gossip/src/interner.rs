@@ -213,7 +213,7 @@ mod tests {
     use crate::record::Record;
 
     fn records(name: &str) -> Arc<HostRecords> {
-        let Record::Host(host) = host(name) else { unreachable!("a host record was asked for") };
+        let Record::Host(host) = host(name) else { unreachable!("expected a host record") };
         Arc::new(HostRecords { host, networks: BTreeMap::new(), members: BTreeMap::new(), seal: None })
     }
 

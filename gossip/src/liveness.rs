@@ -120,7 +120,7 @@ pub(crate) struct LivenessTracker {
     heartbeat_at: Instant,
     /// When the host itself last sent something. That counts as a heartbeat, because a forged heartbeat can mask the
     /// real ones.
-    heard_at: Option<Instant>,
+    contact_at: Option<Instant>,
     /// Since when heartbeats arrive: chitchat finds the host live without interruption, and they have not paused for
     /// half a stabilization period.
     live_since: Option<Instant>,
@@ -138,7 +138,7 @@ impl LivenessTracker {
             started_at: now,
             heartbeat: None,
             heartbeat_at: now,
-            heard_at: None,
+            contact_at: None,
             live_since: None,
             stopped_at: None,
             down_since: None,
@@ -162,8 +162,8 @@ impl LivenessTracker {
     }
 
     /// Call when the host itself has sent something.
-    pub(crate) fn hear(&mut self, now: Instant) {
-        self.heard_at = Some(now);
+    pub(crate) fn record_contact(&mut self, now: Instant) {
+        self.contact_at = Some(now);
     }
 
     /// The result of the last [`update`](Self::update).
@@ -218,17 +218,17 @@ impl LivenessTracker {
             self.restart_detection(now);
         }
         let heartbeat = sample.live_generation.map(|generation| (generation, sample.heartbeat));
-        let is_heard = self.heard_at.is_some_and(|at| at > self.heartbeat_at);
+        let has_new_contact = self.contact_at.is_some_and(|at| at > self.heartbeat_at);
         // Smaller if chitchat still finds an older generation live.
-        if heartbeat > self.heartbeat || is_heard {
+        if heartbeat > self.heartbeat || has_new_contact {
             // A single old heartbeat that arrives late, as after a partition, does not continue the ones before it.
             if now >= self.heartbeat_at + timings.stabilization / 2 {
                 self.live_since = None;
             }
             (self.heartbeat, self.heartbeat_at) = (heartbeat.max(self.heartbeat), now);
         }
-        let was_heard = self.heard_at.is_some_and(|at| now < at + timings.stabilization / 2);
-        let is_live = heartbeat.is_some() || was_heard;
+        let has_recent_contact = self.contact_at.is_some_and(|at| now < at + timings.stabilization / 2);
+        let is_live = heartbeat.is_some() || has_recent_contact;
         self.live_since = is_live.then(|| self.live_since.unwrap_or(now));
         self.stopped_at = sample.restart_window_s.and_then(|_| self.stopped_at.or(Some(now)));
     }

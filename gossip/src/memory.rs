@@ -193,8 +193,8 @@ impl Network {
         let (here, there) = (from.shard, self.home(to).unwrap_or(from.shard));
         let from = from.clone();
         self.in_shard(here, there, move |network| {
-            if let (true, Payload::Question { heard, .. }) = (here != there, &mut message) {
-                relay(network, there, here, heard);
+            if let (true, Payload::Question { delivery, .. }) = (here != there, &mut message) {
+                relay(network, there, here, delivery);
             }
             network.send(there, at, from, to, message);
         });
@@ -210,7 +210,7 @@ impl Network {
 enum Payload {
     Envelope { envelope: ChitchatEnvelope, bytes: usize },
     Frame(Bytes),
-    Question { body: Vec<u8>, heard: oneshot::Sender<Delivered> },
+    Question { body: Vec<u8>, delivery: oneshot::Sender<Delivered> },
 }
 
 /// The response to an accepted request.
@@ -244,9 +244,9 @@ impl Agent {
         let proof = refusal.as_ref().and_then(|refusal| self.proof(refusal));
         let from = sender.address;
         match message {
-            Payload::Question { body, heard } => {
+            Payload::Question { body, delivery } => {
                 // Fails if the sender has stopped waiting.
-                _ = heard.send(refusal.map_or_else(|| Ok(self.hear(sender, body)), Err));
+                _ = delivery.send(refusal.map_or_else(|| Ok(self.queue_request(sender, body)), Err));
             }
             _ if refusal.is_some() => {}
             Payload::Envelope { envelope, bytes } => {
@@ -278,7 +278,7 @@ impl Agent {
     }
 
     /// Queues a request and returns the receiver of its response.
-    fn hear(&self, sender: &Agent, body: Vec<u8>) -> oneshot::Receiver<Vec<u8>> {
+    fn queue_request(&self, sender: &Agent, body: Vec<u8>) -> oneshot::Receiver<Vec<u8>> {
         self.counters.message("in", "request", body.len());
         let (reply, answer) = oneshot::channel();
         self.questions.push(Request { from: sender.host.clone(), address: sender.address, body, reply });
@@ -367,11 +367,11 @@ impl Wire for MemoryWire {
         let bytes = body.len();
         let arrivals = self.network.travel(Transfer { from, to, bytes, patience: Duration::MAX });
         let Some(at) = arrivals.first else { return pending().await };
-        let (heard, hears) = oneshot::channel();
-        self.send_at(at, to, Payload::Question { body, heard });
+        let (delivery, delivery_rx) = oneshot::channel();
+        self.send_at(at, to, Payload::Question { body, delivery });
         // Without a receiver, or if it crashes meanwhile, there is no response.
-        let Ok(heard) = hears.await else { return pending().await };
-        let answer = heard?.await;
+        let Ok(delivery) = delivery_rx.await else { return pending().await };
+        let answer = delivery?.await;
         self.receive_answer(to, answer.ok()).await
     }
 

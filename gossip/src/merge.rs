@@ -304,10 +304,10 @@ impl ViewBuilder {
     }
 
     /// Notes that these hosts have sent something themselves.
-    pub(crate) fn hear(&mut self, hosts: impl IntoIterator<Item = HostId>, now: Instant) {
+    pub(crate) fn record_contact(&mut self, hosts: impl IntoIterator<Item = HostId>, now: Instant) {
         for host in hosts {
             if let Some(track) = self.hosts.get_mut(&*host.node_id()) {
-                track.tracker.hear(now);
+                track.tracker.record_contact(now);
             }
         }
     }

@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(joins.key_values.len(), 2, "a host joins with the rest of its records");
         let no_host = OwnRecords::new(identity("b"), vec![member(1)]).unwrap_err();
         assert_eq!(no_host, PublishError::NoHostRecord);
-        let Record::Host(narrow) = host("a") else { unreachable!("a host record was asked for") };
+        let Record::Host(narrow) = host("a") else { unreachable!("expected a host record") };
         let narrow = Record::Host(HostRecord { mtu: 1200, ..narrow });
         let refused = OwnRecords::new(identity("a"), vec![member(1), narrow]).unwrap_err();
         assert_eq!(

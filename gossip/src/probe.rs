@@ -19,7 +19,7 @@ use crate::trust::TrustStore;
 use crate::wire::{Rejection, RequestError, Wire};
 use crate::{snapshot, spread};
 
-/// A host joins after this time even if nobody responds: it may be the first one.
+/// A host joins after this time even without a response: it may be the first one.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for more responses after the first.
 const MORE_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
@@ -38,7 +38,7 @@ pub(crate) struct ProbeResponse {
 }
 
 impl ProbeResponse {
-    /// A host is refused only if all say so: a single one could keep it out of the region.
+    /// A join is refused only if all responses agree. Otherwise a single host could block it.
     fn merge(self, other: ProbeResponse) -> Self {
         Self {
             generation: self.generation.max(other.generation),

@@ -357,7 +357,7 @@ impl Shared {
         connection.close(REFUSED, &self.rejection_for_other(refusal));
     }
 
-    /// The rejection as sent to the other host. A duplicate of this host is told this host's address, not its own.
+    /// The rejection as sent to the other host. A duplicate of this host receives this host's address, not its own.
     fn rejection_for_other(&self, refusal: &Rejection) -> Vec<u8> {
         let refusal = match refusal {
             Rejection::DuplicateHost { host, .. } if *host == self.own.host => {

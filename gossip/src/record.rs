@@ -129,7 +129,7 @@ pub struct NetworkRecord {
     pub vni: u32,
     /// The network's IPv4 subnet.
     pub subnet: Ipv4Net,
-    /// The name that the network's id stands for, if somebody has used it.
+    /// The name that the network's id stands for, if one has been used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
     /// Whether names of the network's members have AAAA records.
@@ -152,7 +152,7 @@ impl NetworkRecord {
 
     /// Whether queries for names outside of the zone are forwarded.
     pub fn forwards(&self) -> bool {
-        self.forwarding.is_none_or(|said| !said.disabled)
+        self.forwarding.is_none_or(|setting| !setting.disabled)
     }
 
     /// Checks VNI and subnet.
@@ -165,7 +165,7 @@ impl NetworkRecord {
 
     /// The highest counter in it.
     pub fn counter_max(&self) -> u64 {
-        self.forwarding.map_or(0, |said| said.counter).max(self.counter)
+        self.forwarding.map_or(0, |setting| setting.counter).max(self.counter)
     }
 }
 

@@ -295,7 +295,7 @@ impl GossipTask {
             self.builder.restart_detection(now);
         }
         self.builder.set_has_seeds(self.context.seeds.borrow().any());
-        self.builder.hear(self.gate.take_heard(), now);
+        self.builder.record_contact(self.gate.take_contacts(), now);
         self.builder.update_liveness(heartbeats(&chitchat), now);
         self.superseded = match self.is_superseded(&chitchat, generation) {
             true => self.superseded.or(Some(now)),
@@ -362,9 +362,9 @@ impl GossipTask {
             }
             self.push_own().await;
             // Pushed frames may be lost, so some hosts get what they lack once more.
-            let told = before + self.gossip_with_some() as u64;
+            let expected = before + self.gossip_with_some() as u64;
             let deadline = Instant::now() + ANNOUNCE_TIMEOUT;
-            while *compared.borrow_and_update() < told || !self.repairs.is_empty() {
+            while *compared.borrow_and_update() < expected || !self.repairs.is_empty() {
                 tokio::select! {
                     Some(repair) = self.repairs.recv() => self.repair(repair).await,
                     Ok(()) = compared.changed() => {}

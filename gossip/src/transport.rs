@@ -28,8 +28,8 @@ pub(crate) struct Gate {
     repairs: mpsc::Sender<Repair>,
     /// The highest heartbeat that another host has of this one, in its newest generation.
     claimed: Mutex<Option<OwnHeartbeat>>,
-    /// The hosts that have sent an envelope themselves since the last [`take_heard`](Self::take_heard).
-    heard: Mutex<BTreeSet<HostId>>,
+    /// The hosts that have sent an envelope themselves since the last [`take_contacts`](Self::take_contacts).
+    contacts: Mutex<BTreeSet<HostId>>,
 }
 
 /// Other hosts lack records. The next comparison finds them again, so a full queue drops repairs.
@@ -52,7 +52,7 @@ impl Gate {
             compared: watch::Sender::new(0),
             repairs,
             claimed: Mutex::default(),
-            heard: Mutex::default(),
+            contacts: Mutex::default(),
         };
         (Arc::new(gate), needed)
     }
@@ -72,13 +72,13 @@ impl Gate {
         *claimed = (*claimed).max(Some(heartbeat));
     }
 
-    fn hear(&self, host: HostId) {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(host);
+    fn record_contact(&self, host: HostId) {
+        self.contacts.lock().unwrap_or_else(PoisonError::into_inner).insert(host);
     }
 
     /// The hosts that have sent an envelope themselves since the last call.
-    pub(crate) fn take_heard(&self) -> BTreeSet<HostId> {
-        std::mem::take(&mut *self.heard.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn take_contacts(&self) -> BTreeSet<HostId> {
+        std::mem::take(&mut *self.contacts.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Whether another host reports a higher heartbeat for this generation than this host has sent: a forgery.
@@ -183,7 +183,7 @@ impl Socket for WireSocket {
         }
         loop {
             let Some(mut received) = self.wire.recv().await else { anyhow::bail!("the wire is closed") };
-            self.gate.hear(received.host);
+            self.gate.record_contact(received.host);
             let refused = match &mut received.envelope.message {
                 ChitchatMessage::Syn { .. } => !self.gate.is_open(),
                 ChitchatMessage::SynAck { delta, .. } => {

@@ -1,4 +1,4 @@
-//! What the tests of this crate share: a throw-away CA, hosts, and waiting for a condition.
+//! Shared test helpers: a temporary CA, hosts, and polling.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

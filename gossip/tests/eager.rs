@@ -168,7 +168,7 @@ async fn a_host_that_missed_frames_pulls_the_records() {
     region.hosts[1].publish(vec![Change::Put(member(200))]).await.unwrap();
     region.until("all have the last", has(200)).await;
     let gaps = region.hosts[7].counters().get("gossip_pushes_total", &[("outcome", "gap")]);
-    assert!(gaps > 0, "it heard of the gap");
+    assert!(gaps > 0, "the gap was detected");
     assert!(region.hosts[7].view().borrow().hosts[&host_id("h1")].records.members.len() == 81);
 }
 
@@ -187,7 +187,7 @@ async fn one_hosts_records_are_pulled_without_a_digest() {
     let (asked, mut views) = (count("request"), region.hosts[7].view());
     region.hosts[7].pull(&host_id("h1"));
     let has = |view: &std::sync::Arc<View>| view.members().count() == 1;
-    // A round of chitchat would come at some time of its interval, and take three messages.
+    // A chitchat round would have to wait for its interval, and take three messages.
     let waited = timeout(Duration::from_millis(5), views.wait_for(has)).await;
     assert!(waited.is_ok(), "an answer takes a round trip");
     assert_eq!(count("request"), asked + 1);
@@ -255,7 +255,7 @@ async fn s20_forged_frames_change_nothing() {
     forge(frame("h1", other - 1, address(1), (0, 99, 0), "host", &host), "old").await;
     forge(frame("h1", other, address(1), (0, 1, 0), "host", &host), "duplicate").await;
     forge(frame("h1", other, address(1), (50, 99, 0), "host", &host), "gap").await;
-    // The stored records may be another history than the sender's.
+    // The stored records may come from a different history than the sender's.
     forge(frame("h1", other, address(1), (1, 99, 0), "host", &host), "gap").await;
     forge(frame("h1", other, address(1), (1, 99, 0), "h\u{f6}st", &host), "malformed").await;
     forge(frame("h1", other, address(1), (1, 99, 0), "host", &"x".repeat(2000)), "malformed").await;
@@ -318,7 +318,7 @@ async fn a_returning_host_sees_its_old_members_and_the_lost_ones_are_retained() 
     };
     let expected = vec![(own.clone(), member_key(0)), (own.clone(), member_key(2))];
     region.until("two members vanished", |view| vanished(view) == expected).await;
-    // A joiner hears of them, and how old they are.
+    // A joining host receives the retained claims and their age.
     sleep(Duration::from_secs(100)).await;
     let late = region.arrive(6, vec![host_record("h6")]).await.unwrap();
     assert_eq!(vanished(&late.view().borrow()), expected);

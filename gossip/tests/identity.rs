@@ -1,4 +1,4 @@
-//! Which files make an identity, and the errors for those that do not.
+//! Loading an identity from files, and the errors for invalid files.
 
 use crate::common::{Authority, Files, REGION, an_hour};
 use gossip::trust::certificate::Validity;
@@ -30,7 +30,7 @@ fn a_host_keeps_its_name_when_its_certificate_expires_and_uses_a_newer_one_at_on
 }
 
 #[test]
-fn each_mistake_has_its_error() {
+fn each_invalid_file_has_a_specific_error() {
     let (authority, other, elsewhere) = (Authority::new(), Authority::new(), Authority::of("elsewhere"));
     let good = authority.issue("host-a", an_hour());
     let missing = good.ca.with_file_name("missing.pem");

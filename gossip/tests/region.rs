@@ -1,5 +1,4 @@
-//! Regions of a few hosts on real QUIC over loopback: joining, dying, coming back, and who is
-//! refused.
+//! Small regions on real QUIC over loopback: joins, crashes, restarts and rejections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,10 +65,10 @@ async fn published_records_reach_all_hosts() {
     let (answer, ()) =
         tokio::join!(asker[0].gossip.request(&d, body.clone(), Duration::from_secs(5)), answering);
     assert_eq!(answer, Ok(b"nobody".to_vec()));
-    let nobody = host_id("nobody");
+    let unknown = host_id("nobody");
     assert_eq!(
-        asker[0].gossip.request(&nobody, vec![], INTERVAL).await,
-        Err(RequestError::UnknownHost(nobody))
+        asker[0].gossip.request(&unknown, vec![], INTERVAL).await,
+        Err(RequestError::UnknownHost(unknown))
     );
     assert_eq!(asker[1].gossip.request(&d, vec![], INTERVAL).await, Err(RequestError::Timeout));
 }
@@ -187,9 +186,13 @@ async fn a_host_that_leaves_is_restarting_or_dead_at_once() {
         let started = Instant::now();
         leaving.gossip.leave(away).await;
         assert!(started.elapsed() < Duration::from_millis(1200), "{:?}", started.elapsed());
-        let told = Instant::now();
+        let announced = Instant::now();
         eventually(name, || nodes.iter().all(|node| node.liveness(name) == Some(expected))).await;
-        assert!(told.elapsed() < Duration::from_secs(1), "announced, not detected: {:?}", told.elapsed());
+        assert!(
+            announced.elapsed() < Duration::from_secs(1),
+            "announced, not detected: {:?}",
+            announced.elapsed()
+        );
     }
     assert!(nodes.iter().all(|node| !node.view().isolated));
 }
@@ -262,7 +265,7 @@ fn a_crashed_host_returns_at_another_address() {
     watchers.block_on(eventually("all have x", || nodes.iter().all(|node| node.answering() == 4)));
     runtime.shutdown_timeout(Duration::from_secs(1));
     let old = node.address;
-    // Its port stays closed: nobody there says that the connections are dead.
+    // Its port stays closed, so nothing resets the old connections.
     drop(node);
 
     let crashed = Instant::now();
@@ -295,7 +298,7 @@ async fn a_seed_may_start_later() {
     let started = Instant::now();
     let node = Node::start(&authority.identity("a"), &[later]).await;
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
-    assert!(node.view().complete && node.answering() == 1, "alone, and so whole");
+    assert!(node.view().complete && node.answering() == 1, "a lone host has a complete view");
     assert!(node.view().seeds_unreachable, "it has not reached its seed's region");
     let seed = Node::join(&authority.identity("b"), later, &[], Vec::new()).await.unwrap();
     eventually("both meet", || node.answering() == 2 && seed.answering() == 2).await;

@@ -1,4 +1,4 @@
-//! Revocations in memory, under a paused clock: they reach every host, and the revoked one is out everywhere.
+//! Revocations in memory, under a paused clock: they reach every host, and the revoked host leaves all views.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,7 +108,7 @@ async fn a_host_that_was_cut_off_learns_of_a_revocation() {
     hosts[0].identity.trust.merge(&revocation(&hosts, 4)).unwrap();
     sleep(Duration::from_secs(30)).await;
     assert!(hosts[..3].iter().all(|host| !host.knows(4)));
-    assert!(hosts[3].knows(4), "nobody has told it");
+    assert!(hosts[3].knows(4), "it has not received the revocation");
     network.heal();
     let healed = Instant::now();
     hosts[3].until("it is out", |view| !view.hosts.contains_key(&host_id("h4"))).await;
@@ -152,7 +152,7 @@ async fn a_restarted_host_drops_hosts_revoked_while_it_was_down() {
     assert!(config.persisted_view().hosts.contains_key(&host_id("h3")));
     let attempt = JoinAttempt::probe(config.clone(), wire(&network, 2, &returning)).await.unwrap();
     assert!(!attempt.view().hosts.contains_key(&host_id("h3")));
-    // And it stores what it was told.
+    // It also stores the revocation.
     let restarted = identity(2);
     restarted.restore_trust(&returning.trust.current().stored_statements(), |_| Ok(()));
     let config = Config { identity: restarted, ..config };

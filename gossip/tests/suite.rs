@@ -1,6 +1,6 @@
-//! Everything that takes real files, real sockets, or both kinds of wire.
+//! Tests that need real files, real sockets, or both transports.
 
-#![expect(clippy::unwrap_used, reason = "clippy allows it in test functions only, not beside them")]
+#![expect(clippy::unwrap_used, reason = "test helpers panic too")]
 
 mod byzantine;
 mod common;

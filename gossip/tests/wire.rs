@@ -116,7 +116,7 @@ async fn an_overlong_frame_is_counted_and_not_sent(network: &mut impl Network) {
     assert_eq!(frames_dropped(&*a), 1);
 }
 
-/// When nobody reads, the newest frame is dropped, and every frame is accounted for.
+/// If the receiver does not read, the newest frame is dropped, and every frame is accounted for.
 async fn frames_beyond_the_queue_are_counted(network: &mut impl Network) {
     const BATCH: u32 = 60;
     const BATCHES: u32 = 6;
@@ -187,7 +187,7 @@ async fn the_receiver_notices_that_the_sender_has_given_up(network: &mut impl Ne
     let (a, b) = (network.wire(REGION, "a").await, network.wire(REGION, "b").await);
     let asking = a.request(b.advertise(), vec![1]);
     let mut question = tokio::select! {
-        _ = asking => panic!("nobody has answered"),
+        _ = asking => panic!("no response was sent"),
         question = b.recv_request() => question.unwrap(),
     };
     timeout(BOUND, question.reply.closed()).await.unwrap();
@@ -195,14 +195,14 @@ async fn the_receiver_notices_that_the_sender_has_given_up(network: &mut impl Ne
 
 async fn an_unreachable_host_does_not_block_others(network: &mut impl Network) {
     let (a, b) = (network.wire(REGION, "a").await, network.wire(REGION, "b").await);
-    let nobody = SocketAddr::from(([127, 0, 0, 1], 9));
+    let unreachable = SocketAddr::from(([127, 0, 0, 1], 9));
     for _ in 0..100 {
-        a.send(nobody, envelope("lost"));
+        a.send(unreachable, envelope("lost"));
     }
     a.send(b.advertise(), envelope("found"));
     let received = timeout(Duration::from_secs(2), b.recv()).await.unwrap().unwrap();
     assert_eq!(received.envelope, envelope("found"));
-    assert!(timeout(Duration::from_millis(200), a.request(nobody, vec![1])).await.is_err());
+    assert!(timeout(Duration::from_millis(200), a.request(unreachable, vec![1])).await.is_err());
 }
 
 /// Both ends count a refusal, and the refused one learns of it.

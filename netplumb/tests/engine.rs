@@ -1,7 +1,7 @@
 //! The engine with real TUN devices and sockets. Needs root, and for one test `wireguard-go` and `wg`
 //! (apt-get install wireguard-go wireguard-tools).
 
-#![allow(clippy::unwrap_used, reason = "outside #[test] functions, too, a test panics")]
+#![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
 #[path = "support/member.rs"]
 mod member;
@@ -18,7 +18,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use member::{MTU, Member, pair, strangers};
+use member::{MTU, Member, pair, unpeered_pair};
 use netplumb::engine::{Engine, EngineError, Framing, Interface, open_tun};
 use stream::passes;
 use support::Netns;
@@ -67,7 +67,7 @@ fn connecting_to_an_unused_address_fails_immediately() {
 #[test]
 fn a_lost_first_initiation_is_repeated_within_half_a_second() {
     let mut engine = sharded();
-    let (a, b) = strangers(&mut engine, LARGE);
+    let (a, b) = unpeered_pair(&mut engine, LARGE);
     a.knows(&engine, &b, false);
     let (udp, echo) = (
         a.app.run(|| UdpSocket::bind("10.240.0.1:0").unwrap()),
@@ -123,9 +123,9 @@ fn icmp_port_unreachable_does_not_disable_a_peer() {
     assert!(a.pings("10.240.0.2", ""));
     engine.remove(&b.id);
     assert!(!a.app.try_sh("ping -n -c 20 -i 0.05 -W 1 10.240.0.2").0);
-    let told = a.bind.sh("cat /proc/net/snmp | grep Icmp: | tail -1");
-    let unreachable = told.split_whitespace().nth(4).and_then(|count| count.parse::<u64>().ok());
-    assert!(unreachable.is_some_and(|count| (1..=20).contains(&count)), "{told}");
+    let counters = a.bind.sh("cat /proc/net/snmp | grep Icmp: | tail -1");
+    let unreachable = counters.split_whitespace().nth(4).and_then(|count| count.parse::<u64>().ok());
+    assert!(unreachable.is_some_and(|count| (1..=20).contains(&count)), "{counters}");
     let state = a.state(&engine);
     assert_eq!((state.counters.dropped, state.peers[&b.key()].endpoint), (0, b.endpoint()));
     b.serve(&mut engine, Framing::VnetHeader);
@@ -136,7 +136,7 @@ fn icmp_port_unreachable_does_not_disable_a_peer() {
 #[test]
 fn initiate_handshake_creates_a_session_before_any_packet() {
     let mut engine = sharded();
-    let (a, b) = strangers(&mut engine, LARGE);
+    let (a, b) = unpeered_pair(&mut engine, LARGE);
     b.knows(&engine, &a, false);
     a.knows(&engine, &b, true);
     eventually("both sides have a session", || {

@@ -1,6 +1,6 @@
 //! Bulk traffic between real TUN devices, with segmentation offload and batches of messages. Needs root.
 
-#![allow(clippy::unwrap_used, reason = "outside #[test] functions, too, a test panics")]
+#![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
 #[path = "support/member.rs"]
 mod member;
@@ -26,7 +26,7 @@ use stream::{noise, passes};
 const BYTES: usize = 24_000_000;
 
 /// Checks that the engine dropped no packet as malformed, forged or undecipherable.
-fn assert_unharmed(engine: &Engine, members: [&Member; 2]) {
+fn assert_no_bad_packets(engine: &Engine, members: [&Member; 2]) {
     for member in members {
         let counters = member.state(engine).counters;
         assert_eq!(
@@ -56,7 +56,7 @@ fn streams_pass_unchanged_between_all_framings_and_threads() {
         }
         passes(&a.app, &b.app, "10.240.0.2:80", BYTES);
         passes(&b.app, &a.app, "[fd00:0:0:1::1]:80", BYTES);
-        assert_unharmed(&engine, [&a, &b]);
+        assert_no_bad_packets(&engine, [&a, &b]);
     }
 }
 
@@ -95,7 +95,7 @@ fn batched_datagrams_arrive_unchanged() {
         sender.send(&bytes[..length]).unwrap();
         assert!(receive(&receiver).0 == bytes[..length], "{length}");
     }
-    assert_unharmed(&engine, [&a, &b]);
+    assert_no_bad_packets(&engine, [&a, &b]);
 }
 
 const TOS: i32 = 0xb8 | 0x02;
@@ -130,7 +130,7 @@ fn batching_is_disabled_on_paths_with_a_smaller_mtu() {
         member.bind.sh("ip link set eth0 mtu 9000; ip link set eth0 mtu 1500");
     }
     passes(&a.app, &b.app, "10.240.0.2:80", 2_000_000);
-    assert_unharmed(&engine, [&a, &b]);
+    assert_no_bad_packets(&engine, [&a, &b]);
 }
 
 #[test]
@@ -145,12 +145,12 @@ fn jumbo_frames_are_supported() {
     assert!(a.pings("10.240.0.2", "-M do -s 8862"));
     assert!(!a.pings("10.240.0.2", "-M do -s 8863"));
     passes(&a.app, &b.app, "10.240.0.2:80", BYTES);
-    assert_unharmed(&engine, [&a, &b]);
+    assert_no_bad_packets(&engine, [&a, &b]);
 }
 
 /// Writes a TCP packet of 65 kB with a header that requests segments of one byte. A container can do this
 /// with CAP_NET_RAW, which Docker grants by default (packet(7), PACKET_VNET_HDR).
-fn write_to_be_cut(socket: &OwnedFd, to: &libc::sockaddr_ll) -> io::Result<()> {
+fn write_gso_packet(socket: &OwnedFd, to: &libc::sockaddr_ll) -> io::Result<()> {
     let mut message = vec![0_u8; 10 + 65_535];
     let (header, packet) = message.split_at_mut(10);
     // Partial checksum, TCP over IPv4, 40 bytes of headers, segments of 1 byte, start and offset of the
@@ -203,8 +203,8 @@ fn s03_segments_of_one_byte_do_not_slow_down_other_networks() {
     }
     assert!(attacker.pings("10.240.0.2", "") && a.pings("10.240.0.4", ""));
     let round_trip_ms = || {
-        let said = a.app.sh("ping -n -q -c 50 -i 0.02 10.240.0.4");
-        let (_, figures) = said.split_once("mdev = ").unwrap_or_else(|| panic!("{said}"));
+        let text = a.app.sh("ping -n -q -c 50 -i 0.02 10.240.0.4");
+        let (_, figures) = text.split_once("mdev = ").unwrap_or_else(|| panic!("{text}"));
         figures.split('/').nth(1).unwrap().parse::<f64>().unwrap()
     };
     let quiet = round_trip_ms();
@@ -214,7 +214,7 @@ fn s03_segments_of_one_byte_do_not_slow_down_other_networks() {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 // The queue may be full.
-                let _ = write_to_be_cut(&socket, &to);
+                let _ = write_gso_packet(&socket, &to);
                 sent.fetch_add(1, Ordering::Relaxed);
                 std::thread::park_timeout(Duration::from_millis(10));
             }

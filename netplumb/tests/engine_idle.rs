@@ -1,6 +1,6 @@
 //! CPU time of an idle engine. In a test binary of its own, because it measures the whole process.
 
-#![allow(clippy::unwrap_used, reason = "outside #[test] functions, too, a test panics")]
+#![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
 mod support;
 #[path = "support/wait.rs"]

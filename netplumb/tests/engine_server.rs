@@ -1,6 +1,6 @@
 //! The engine in a process of its own, and what survives when it or the agent dies. Needs root.
 
-#![allow(clippy::unwrap_used, reason = "outside #[test] functions, too, a test panics")]
+#![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
 #[path = "support/engine_process.rs"]
 mod engine_process;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use engine_process::{EngineDir, SOCKET, pair, pings, strangers, udp_and_name};
+use engine_process::{EngineDir, SOCKET, pair, pings, udp_and_name, unpeered_pair};
 use netplumb::engine::{EngineClient, EngineError, EngineServer, PeerConfig, privileges};
 use netplumb::state::{PrivateKey, PublicKey};
 use wait::eventually;
@@ -39,13 +39,13 @@ fn traffic_continues_without_an_agent() {
     let dir = EngineDir::new();
     let agent = dir.agent();
     let (a, b) = pair(&agent);
-    let (ok, said) = std::thread::scope(|scope| {
+    let (ok, text) = std::thread::scope(|scope| {
         let pinging = scope.spawn(|| pings(&a, &b, 150));
         std::thread::park_timeout(Duration::from_millis(500));
         drop(agent);
         pinging.join().unwrap()
     });
-    assert!(ok && said.contains(" 0% packet loss"), "{said}");
+    assert!(ok && text.contains(" 0% packet loss"), "{text}");
 }
 
 #[test]
@@ -103,8 +103,8 @@ fn a_killed_engine_is_replaced_without_packet_loss() {
     let (before, pid) = (a.link(), agent.status().process.unwrap().0);
     dir.kill_engine();
     // The first packets wait in the TUN device's queue.
-    let (ok, said) = pings(&a, &b, 100);
-    assert!(ok && said.contains(" 0% packet loss"), "{said}");
+    let (ok, text) = pings(&a, &b, 100);
+    assert!(ok && text.contains(" 0% packet loss"), "{text}");
     let status = agent.status();
     assert_ne!(status.process.unwrap().0, pid);
     assert_eq!((status.interfaces, status.stored_fds, status.replaced), (2, 1, 1));
@@ -118,20 +118,21 @@ fn a_killed_engine_is_replaced_without_packet_loss() {
 fn peers_of_several_interfaces_can_be_set_in_one_request() {
     let dir = EngineDir::new();
     let agent = dir.agent();
-    let (a, b) = strangers(&agent);
+    let (a, b) = unpeered_pair(&agent);
     agent.set_threads(2);
-    let told = |ids: &[String]| agent.set_peers_batch(ids.iter().map(|id| (id.clone(), vec![])).collect());
+    let clear_peers =
+        |ids: &[String]| agent.set_peers_batch(ids.iter().map(|id| (id.clone(), vec![])).collect());
     let set = agent.set_peers_batch(vec![(a.id(), vec![b.as_peer()]), (b.id(), vec![a.as_peer()])]);
     assert!(set.len() == 2 && set.iter().all(Result::is_ok), "{set:?}");
     assert!(pings(&a, &b, 2).0);
-    let set = told(&[a.id(), "nobody".to_owned(), b.id()]);
+    let set = clear_peers(&[a.id(), "nobody".to_owned(), b.id()]);
     assert!(
         matches!(&set[..], [Ok(()), Err(EngineError::NoInterface(id)), Ok(())] if id == "nobody"),
         "each has its own answer: {set:?}"
     );
     dir.kill_engine();
-    let (ok, said) = pings(&a, &b, 20);
-    assert!(ok && said.contains(" 0% packet loss"), "the next engine knows them: {said}");
+    let (ok, text) = pings(&a, &b, 20);
+    assert!(ok && text.contains(" 0% packet loss"), "the next engine knows them: {text}");
 }
 
 #[test]
@@ -149,8 +150,8 @@ fn new_keys_are_kept_across_restarts_of_agent_and_engine() {
         if is_killed {
             dir.kill_engine();
         }
-        let (ok, said) = pings(&a, &b, 20);
-        assert!(ok && said.contains(" 0% packet loss"), "killed: {is_killed}: {said}");
+        let (ok, text) = pings(&a, &b, 20);
+        assert!(ok && text.contains(" 0% packet loss"), "killed: {is_killed}: {text}");
         assert_eq!(agent.observe("m2").unwrap().unwrap().peers.keys().collect::<Vec<_>>(), [&key.public()]);
     }
     drop(agent);
@@ -174,8 +175,8 @@ fn the_number_of_threads_is_kept_across_engine_restarts() {
     assert!(pings(&a, &b, 2).0, "the two stay where they are");
     assert_eq!((agent.status().threads, threads()), (2, 2));
     dir.kill_engine();
-    let (ok, said) = pings(&a, &b, 20);
-    assert!(ok && said.contains(" 0% packet loss"), "on two threads: {said}");
+    let (ok, text) = pings(&a, &b, 20);
+    assert!(ok && text.contains(" 0% packet loss"), "on two threads: {text}");
     assert_eq!((agent.status().threads, threads()), (2, 2));
     drop(agent);
     let agent = dir.agent();
@@ -262,8 +263,8 @@ fn s02_an_unprivileged_process_cannot_kill_or_block_the_engine() {
         format!("flock --nonblock --shared {} true", lock.display()),
     ] {
         let outcome = Command::new("sh").args(["-c", &attack]).uid(65_534).gid(65_534).output().unwrap();
-        let said = String::from_utf8_lossy(&outcome.stderr).to_lowercase();
-        let is_refused = ["not permitted", "permission denied"].iter().any(|words| said.contains(words));
+        let text = String::from_utf8_lossy(&outcome.stderr).to_lowercase();
+        let is_refused = ["not permitted", "permission denied"].iter().any(|words| text.contains(words));
         assert!(!outcome.status.success() && is_refused, "{attack}: {outcome:?}");
     }
     assert!(agent.observe("m1").unwrap().is_none(), "it answers");

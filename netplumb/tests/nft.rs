@@ -1,7 +1,7 @@
 //! Firewall rules in the kernel, and their effect on packets. Needs root and `nft` (apt-get install
 //! nftables).
 
-#![allow(clippy::unwrap_used, reason = "outside #[test] functions, too, a test panics")]
+#![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
 mod support;
 #[path = "support/veth.rs"]

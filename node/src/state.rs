@@ -87,7 +87,7 @@ pub struct KernelStatus {
     pub failed: BTreeMap<MemberId, Error>,
     /// Members whose container refused the IPv6 address.
     pub without_ipv6: BTreeSet<MemberId>,
-    /// Members whose firewall rules somebody flushed within the last 10 minutes, and when they were restored.
+    /// Members whose firewall rules were flushed within the last 10 minutes, and when they were restored.
     pub flushed: BTreeMap<MemberId, Instant>,
     /// Failed operations, in words.
     pub errors: Vec<String>,

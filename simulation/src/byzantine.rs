@@ -17,7 +17,7 @@ use gossip::record::{HostRecord, MemberRecord, MemberState, Record};
 use gossip::{Change, Config, Gossip, JoinAttempt, View};
 use tokio::task::JoinSet;
 
-use crate::operation::Loot;
+use crate::operation::StolenResource;
 
 /// Pause between two rounds of attacks.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -33,8 +33,8 @@ pub struct ByzantineHost {
     config: Config,
     /// The region as the host first saw it. It steals only from these members, whose claims are the oldest.
     first_view: Arc<View>,
-    /// Its networks, and the member that it has by right.
-    rightful: Vec<Record>,
+    /// Its networks and its one legitimate member.
+    legitimate: Vec<Record>,
     stolen: Vec<Record>,
     gossip: Option<Gossip>,
     tasks: JoinSet<()>,
@@ -48,7 +48,7 @@ impl ByzantineHost {
             is_expelled: false,
             config,
             first_view: Arc::default(),
-            rightful: Vec::new(),
+            legitimate: Vec::new(),
             stolen: Vec::new(),
             gossip: None,
             tasks: JoinSet::new(),
@@ -70,11 +70,11 @@ impl ByzantineHost {
         let attempt = JoinAttempt::probe(self.config.clone(), self.wire.clone()).await?;
         if self.first_view.hosts.is_empty() {
             self.first_view = attempt.view();
-            self.rightful = records::initial(&self.first_view)?;
+            self.legitimate = records::initial(&self.first_view)?;
         }
         let host =
             HostRecord::new(self.id().clone(), SocketAddr::new(self.config.advertise.ip(), 4789), 1500);
-        let records = [&self.rightful[..], &self.stolen, &[Record::Host(host.clone())]].concat();
+        let records = [&self.legitimate[..], &self.stolen, &[Record::Host(host.clone())]].concat();
         let (gossip, requests) = attempt.join(records, |_| Ok(())).await?;
         self.tasks.spawn(coordinator::lie(requests, gossip.view()));
         self.tasks.spawn(attack(self.wire.clone(), gossip.clone(), host));
@@ -82,9 +82,9 @@ impl ByzantineHost {
         Ok(())
     }
 
-    /// Publishes a member with the counter 0 that has something of another host's member.
-    pub async fn steal(&mut self, loot: Loot) -> anyhow::Result<()> {
-        let record = records::thief(&self.first_view, &*self.view()?, loot)?;
+    /// Publishes a member with counter 0 that claims the address, ordinal or key of another host's member.
+    pub async fn steal(&mut self, resource: StolenResource) -> anyhow::Result<()> {
+        let record = records::thief(&self.first_view, &*self.view()?, resource)?;
         self.stolen.push(record.clone());
         Ok(self.gossip()?.publish(vec![Change::Put(record)]).await?)
     }
@@ -106,7 +106,7 @@ impl ByzantineHost {
     /// Its members that DNS lists until it is expelled. One with a stolen ordinal loses only the ordinal.
     pub fn listed_members(&self) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
         let thieves = members(&self.stolen).filter(|(_, member)| member.ordinal.is_some());
-        members(&self.rightful).chain(thieves).filter(|_| !self.is_expelled)
+        members(&self.legitimate).chain(thieves).filter(|_| !self.is_expelled)
     }
 
     /// The version of its own records.
@@ -130,7 +130,7 @@ fn members(records: &[Record]) -> impl Iterator<Item = (NetworkId, &MemberRecord
     })
 }
 
-/// Attacks again and again. Also changes the host's own record, so that there are own frames to tamper with.
+/// Attacks in a loop. Also updates the host's record, so that it has frames of its own to tamper with.
 async fn attack(wire: TamperingWire, gossip: Gossip, mut host: HostRecord) {
     while gossip.publish(vec![Change::Put(Record::Host(host.clone()))]).await.is_ok() {
         for _ in 0..ROUNDS_PER_CHANGE {

@@ -81,7 +81,7 @@ pub struct Cluster {
     pub conditions: NetworkConditions,
     /// The Byzantine host, which is not one of `hosts`.
     pub(crate) byzantine_host: Option<ByzantineHost>,
-    /// When the first host last had to see the second one as up.
+    /// The last time at which the first host was required to see the second as up.
     pub last_contact: BTreeMap<(usize, usize), Instant>,
     /// The state of each agent at the last check of its zones.
     pub checked_zones: BTreeMap<usize, AgentState>,
@@ -193,7 +193,7 @@ impl Cluster {
         self.conditions.disturb();
     }
 
-    /// Removes a machine and its containers for good.
+    /// Removes a machine and its containers permanently.
     pub fn destroy(&mut self, host: usize) {
         if self.hosts[host].is_running() {
             self.crash(host);
@@ -238,7 +238,7 @@ impl Cluster {
         self.hosts.iter().position(|other| other.id == host.id && exists(other) && !other.is_clone)
     }
 
-    /// How long a host that starts now may be unable to join: because of many starts, and while others still see a
+    /// The maximum join delay for a starting host: its restart backoff, plus the time for which others still see a
     /// previous machine with its name as up.
     pub fn join_delay_max(&self, host: &Host) -> Duration {
         let may_be_up =
@@ -264,7 +264,7 @@ impl Cluster {
         self.conditions.set_delay((host, self.hosts[host].address), delay);
     }
 
-    /// Makes every Nth kernel operation of a host fail. 0 ends that.
+    /// Makes every Nth kernel operation on a host fail. 0 disables the fault.
     pub fn fail_kernel_ops(&mut self, host: usize, every: usize) {
         self.hosts[host].fail_kernel_ops(every);
     }

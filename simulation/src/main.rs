@@ -108,9 +108,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             runner.run_all(operations).await
         }
         None => {
-            let lasting = Duration::from_secs(arguments.virtual_seconds);
-            runner.planned = lasting;
-            random::run(&mut runner, &mut rng, lasting).await
+            let duration = Duration::from_secs(arguments.virtual_seconds);
+            runner.planned = duration;
+            random::run(&mut runner, &mut rng, duration).await
         }
     };
     runner.progress.end();

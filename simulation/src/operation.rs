@@ -25,13 +25,13 @@ pub enum Operation {
     Crash(usize),
     /// Kills an agent and starts it again immediately.
     Restart(usize),
-    /// As [`Operation::Restart`], and disconnects the host from all others.
+    /// Like [`Operation::Restart`], and disconnects the host from all others.
     RestartIsolated(usize),
-    /// As [`Operation::Restart`], with an empty state directory.
+    /// Like [`Operation::Restart`], with an empty state directory.
     RestartWithoutState(usize),
     /// Reboots the machine, which ends its containers, and starts the agent.
     Reboot(usize),
-    /// Removes the machine for good.
+    /// Removes the machine permanently.
     Destroy(usize),
     /// Removes the machine and starts an empty one with the same name.
     Replace(usize),
@@ -88,11 +88,11 @@ pub enum Operation {
 
     /// Changes how a host's disk behaves.
     SetDisk(usize, Disk),
-    /// Makes every Nth kernel operation of a host fail. 0 ends that.
+    /// Makes every Nth kernel operation on a host fail. 0 disables the fault.
     FailKernelOps(usize, usize),
     /// Changes kernel objects behind the agent's back.
     ChangeKernel(usize, KernelFault),
-    /// Directs the Byzantine host, or checks what it has achieved.
+    /// Controls the Byzantine host, or checks the effect of its attacks.
     Byzantine(ByzantineStep),
 
     /// Checks the number of members of a network.
@@ -117,7 +117,7 @@ pub enum ByzantineStep {
     /// It ends all tampering.
     StopTampering,
     /// It claims what a member of another host holds.
-    Steal(Loot),
+    Steal(StolenResource),
     /// It withdraws these claims.
     WithdrawThefts,
     /// It is revoked through this host, and keeps running.
@@ -126,7 +126,7 @@ pub enum ByzantineStep {
     ExpectInViews,
     /// Waits until this host names it as a forger.
     ExpectNamedAsForger(usize),
-    /// Waits until some host has counted something in this gossip metric.
+    /// Waits until this gossip metric is nonzero on some host.
     ExpectCounted(&'static str),
     /// Checks from now on that it is in no view.
     ExpectExpelled,
@@ -134,7 +134,7 @@ pub enum ByzantineStep {
 
 /// What the Byzantine host copies from a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loot {
+pub enum StolenResource {
     /// The address.
     Address,
     /// The ordinal.
@@ -180,7 +180,7 @@ pub enum Disk {
     Full,
     /// The next journal entry is written only in part.
     TearsWrite,
-    /// Each journal entry takes this time.
+    /// Each journal write takes this long.
     Slow(Duration),
 }
 
@@ -217,7 +217,7 @@ impl KernelFault {
 }
 
 impl Operation {
-    /// How long the operation only waits.
+    /// The duration of a `Wait`; zero for other operations.
     pub fn wait_time(&self) -> Duration {
         if let Operation::Wait(time) = self { *time } else { Duration::ZERO }
     }

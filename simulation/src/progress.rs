@@ -16,7 +16,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins now.
+    /// Starts tracking progress.
     pub fn begin(what: &str) -> Progress {
         Progress { what: what.to_owned(), began: now(), printed: None }
     }

@@ -35,7 +35,7 @@ pub struct Runner {
     next_full_check: Instant,
     /// The time of the last fault.
     disturbed_at: Instant,
-    /// Until when kernels may be repaired.
+    /// The deadline for kernel repairs.
     repaired_by: Option<Instant>,
     suspended: Vec<usize>,
     /// How long the region took to settle, each time.

@@ -1,4 +1,4 @@
-//! Scenarios: some by name, others drawn from the seed.
+//! Named and randomly generated scenarios.
 
 mod byzantine_host;
 pub mod random;
@@ -40,11 +40,11 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "large-region", 1000, scripts::large_region, "the first minute of a region with --members members on each host";
     "partition", 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
     "rolling-restart", 6, scripts::rolling_restart, "all agents are restarted, then killed, without a missing name";
-    "drained-host", 4, scripts::drained_host, "a drained host rejects containers, also after restarts, until the drain ends";
+    "drained-host", 4, scripts::drained_host, "a drained host rejects containers, even after restarts, until undrained";
     "mass-redeploy", 5, scripts::mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
     "large-redeploy", 6, scripts::large_redeploy, "600 members are replaced while their addresses are in cool-down";
     "full-network", 2, scripts::full_network, "all 1,022 addresses of a network are taken";
-    "flapping-host", 5, scripts::flapping_host, "a host crashes and returns again and again";
+    "flapping-host", 5, scripts::flapping_host, "a host crashes and returns repeatedly";
     "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
     "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
     "replaced-offline", 5, scripts::replaced_offline, "a new machine with an earlier clock replaces a lost one, and starts cut off";

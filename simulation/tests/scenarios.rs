@@ -19,7 +19,7 @@ macro_rules! scenarios {
     };
 }
 
-// Without large-region, large-redeploy, full-network and some others, which take minutes.
+// Omits large-region, large-redeploy, full-network and other scenarios that take minutes.
 scenarios! {
     lifecycle: "lifecycle" "5";
     cold_start: "cold-start" "12";
@@ -42,7 +42,7 @@ scenarios! {
     byzantine_host: "byzantine-host" "5";
 }
 
-/// A change of the code changes the run of a seed, but these may find errors again.
+/// Code changes alter a seed's run, but these seeds may still catch regressions.
 #[test]
 fn seeds_that_once_failed_pass() {
     for seed in ["26", "71", "243", "266", "392", "743", "1126", "1265"] {

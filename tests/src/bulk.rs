@@ -36,18 +36,18 @@ pub fn send(
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(seconds(10)).with_interval(seconds(5)))?;
     outgoing.set_write_timeout(Some(seconds(20)))?;
     let received = sha256sum(OwnedFd::from(incoming).into())?;
-    let sent = noise(outgoing, bytes, seed)?;
+    let sent = send_random(outgoing, bytes, seed)?;
     Ok([digest(sent)?, digest(received)?])
 }
 
 /// Writes random data into the connection and into the `sha256sum` that is returned.
-fn noise(mut connection: TcpStream, bytes: usize, seed: u64) -> io::Result<Child> {
+fn send_random(mut connection: TcpStream, bytes: usize, seed: u64) -> io::Result<Child> {
     let mut child = sha256sum(Stdio::piped())?;
     let mut pipe = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-    let (mut chance, mut chunk) = (StdRng::seed_from_u64(seed), vec![0; CHUNK]);
+    let (mut rng, mut chunk) = (StdRng::seed_from_u64(seed), vec![0; CHUNK]);
     for start in (0..bytes).step_by(CHUNK) {
         let chunk = &mut chunk[..CHUNK.min(bytes - start)];
-        chance.fill_bytes(chunk);
+        rng.fill_bytes(chunk);
         connection.write_all(chunk)?;
         pipe.write_all(chunk)?;
     }

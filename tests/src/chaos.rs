@@ -1,6 +1,6 @@
 //! Random faults from a seed: killed agents and engines, partitions, and short-lived containers.
 
-mod troubles;
+mod outages;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-pub use self::troubles::{Span, Troubles};
+pub use self::outages::{Outages, Span};
 use crate::container::Container;
 use crate::host::Host;
 use crate::ids::{AP2, PN};
@@ -19,15 +19,15 @@ use crate::wait::{clock, pause};
 /// The random number generator and the faults injected so far.
 pub struct Chaos<'a> {
     hosts: &'a [Host],
-    chance: StdRng,
-    /// Agents that do not run, since when, and when they are started again.
+    rng: StdRng,
+    /// Stopped agents, with their stop and scheduled restart times.
     down: BTreeMap<usize, Span>,
     /// Partitioned hosts, with the start and end of each partition.
     cut: Option<(Vec<[usize; 2]>, Span)>,
     /// Short-lived containers.
-    guests: Vec<(Instant, Container)>,
-    told: BTreeMap<&'static str, usize>,
-    troubles: Troubles,
+    containers: Vec<(Instant, Container)>,
+    counts: BTreeMap<&'static str, usize>,
+    outages: Outages,
 }
 
 impl<'a> Chaos<'a> {
@@ -35,64 +35,66 @@ impl<'a> Chaos<'a> {
     pub fn new(hosts: &'a [Host], seed: u64) -> Chaos<'a> {
         Chaos {
             hosts,
-            chance: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             down: BTreeMap::new(),
             cut: None,
-            guests: Vec::new(),
-            told: BTreeMap::new(),
-            troubles: Troubles::default(),
+            containers: Vec::new(),
+            counts: BTreeMap::new(),
+            outages: Outages::default(),
         }
     }
 
     /// Injects faults one after another for this duration.
-    pub fn rage(&mut self, duration: Duration) {
+    pub fn run(&mut self, duration: Duration) {
         let end = clock() + duration;
         while clock() < end {
-            self.mend(clock());
-            self.strike();
-            let moment = self.within(100..900);
+            self.heal_expired(clock());
+            self.inject_fault();
+            let moment = self.random_duration(100..900);
             pause(moment);
         }
     }
 
     /// Ends all faults and removes the short-lived containers. Returns the fault counts and the outages.
-    pub fn calm(mut self) -> (BTreeMap<&'static str, usize>, Troubles) {
+    pub fn finish(mut self) -> (BTreeMap<&'static str, usize>, Outages) {
         // Later than the end of any scheduled fault.
-        self.mend(clock() + Duration::from_secs(60));
+        self.heal_expired(clock() + Duration::from_secs(60));
         self.hosts.iter().for_each(Host::wait_ready);
         self.hosts.iter().for_each(|host| host.wait_hosts(self.hosts.len()));
-        (self.told, self.troubles)
+        (self.counts, self.outages)
     }
 
     /// Ends the faults that expire by `now`.
-    fn mend(&mut self, now: Instant) {
+    fn heal_expired(&mut self, now: Instant) {
         for (number, down) in self.down.extract_if(.., |_, down| down.end <= now) {
             let host = &self.hosts[number];
             // Reset the start count, which would otherwise delay the next join.
             let _ = fs::remove_file(host.dir().join("state/starts"));
             host.start_agent();
-            self.troubles.headless.push((number, down.start..clock()));
+            self.outages.agents_down.push((number, down.start..clock()));
         }
         if let Some((pairs, cut)) = self.cut.take_if(|(_, cut)| cut.end <= now) {
             self.hosts.iter().for_each(Host::stop_ignoring);
             let healed = clock();
-            self.troubles.deaf.extend(pairs.into_iter().map(|pair| (pair, cut.start..healed)));
+            self.outages.partitions.extend(pairs.into_iter().map(|pair| (pair, cut.start..healed)));
         }
-        self.guests.extract_if(.., |(until, _)| *until <= now).for_each(|(_, guest)| guest.destroy());
+        self.containers
+            .extract_if(.., |(until, _)| *until <= now)
+            .for_each(|(_, container)| container.destroy());
     }
 
-    fn strike(&mut self) {
-        let number = self.chance.random_range(0..self.hosts.len());
+    fn inject_fault(&mut self) {
+        let number = self.rng.random_range(0..self.hosts.len());
         let host = &self.hosts[number];
         let runs = !self.down.contains_key(&number);
-        let what = match self.chance.random_range(0..12) {
+        let what = match self.rng.random_range(0..12) {
             0..=2 if runs => {
-                self.miss(number);
+                self.schedule_restart(number);
                 host.kill_agent();
                 "agent killed"
             }
             3 if runs => {
-                self.miss(number);
+                self.schedule_restart(number);
                 host.stop_agent();
                 "agent stopped"
             }
@@ -101,39 +103,39 @@ impl<'a> Chaos<'a> {
                 "engine killed"
             }
             7 if runs && host.engine_pid().is_some() => {
-                self.miss(number);
+                self.schedule_restart(number);
                 host.kill_agent();
                 self.kill_engine(number);
                 "both killed"
             }
-            8 | 9 if self.cut.is_none() => self.deafen(number),
-            10 | 11 if runs => self.invite(number),
+            8 | 9 if self.cut.is_none() => self.partition(number),
+            10 | 11 if runs => self.attach_container(number),
             _ => return,
         };
-        *self.told.entry(what).or_default() += 1;
+        *self.counts.entry(what).or_default() += 1;
     }
 
     /// Schedules a restart for an agent that is being stopped.
-    fn miss(&mut self, host: usize) {
+    fn schedule_restart(&mut self, host: usize) {
         let start = clock();
-        let end = start + self.within(50..2_000);
+        let end = start + self.random_duration(50..2_000);
         self.down.insert(host, start..end);
     }
 
     fn kill_engine(&mut self, host: usize) {
         let start = clock();
         self.hosts[host].kill_engine();
-        self.troubles.killed.push((host, start..clock()));
+        self.outages.killed.push((host, start..clock()));
     }
 
     /// A host drops packets from one host or from all, or is cut off in both directions.
-    fn deafen(&mut self, number: usize) -> &'static str {
+    fn partition(&mut self, number: usize) -> &'static str {
         let now = clock();
-        let until = now + self.within(200..4_000);
+        let until = now + self.random_duration(200..4_000);
         let others = (0..self.hosts.len()).filter(|other| *other != number);
-        let (others, both, what): (Vec<usize>, bool, _) = match self.chance.random_range(0..3) {
-            0 => (others.choose(&mut self.chance).into_iter().collect(), false, "one way cut"),
-            1 => (others.choose(&mut self.chance).into_iter().collect(), true, "both ways cut"),
+        let (others, both, what): (Vec<usize>, bool, _) = match self.rng.random_range(0..3) {
+            0 => (others.choose(&mut self.rng).into_iter().collect(), false, "one-way partition"),
+            1 => (others.choose(&mut self.rng).into_iter().collect(), true, "two-way partition"),
             _ => (others.collect(), true, "host cut off"),
         };
         for other in &others {
@@ -146,18 +148,18 @@ impl<'a> Chaos<'a> {
         what
     }
 
-    /// A container joins the network for a while; the attach may fail, because its agent may have just started.
-    fn invite(&mut self, host: usize) -> &'static str {
-        let count = self.told.values().sum::<usize>();
-        let guest = self.hosts[host].container(&format!("g{count}"));
-        let joined = guest.attach(PN, AP2, &[]).code == 0;
-        let until = clock() + self.within(200..5_000);
-        self.guests.push((until, guest));
-        if joined { "guest" } else { "guest refused" }
+    /// Attaches a short-lived container. The attach may fail if the agent has just started.
+    fn attach_container(&mut self, host: usize) -> &'static str {
+        let count = self.counts.values().sum::<usize>();
+        let container = self.hosts[host].container(&format!("g{count}"));
+        let joined = container.attach(PN, AP2, &[]).code == 0;
+        let until = clock() + self.random_duration(200..5_000);
+        self.containers.push((until, container));
+        if joined { "container attached" } else { "attach refused" }
     }
 
     /// A random duration, in milliseconds.
-    fn within(&mut self, milliseconds: std::ops::Range<u64>) -> Duration {
-        Duration::from_millis(self.chance.random_range(milliseconds))
+    fn random_duration(&mut self, milliseconds: std::ops::Range<u64>) -> Duration {
+        Duration::from_millis(self.rng.random_range(milliseconds))
     }
 }

@@ -5,7 +5,7 @@ use std::process::Output;
 
 use serde_json::Value;
 
-/// How a command ended.
+/// The exit code and output of a command.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// The command, for messages.
@@ -19,7 +19,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// The outcome of a process that was run to its end.
+    /// Converts the output of a finished process.
     pub fn of(command: String, output: &Output) -> Outcome {
         use std::os::unix::process::ExitStatusExt as _;
         let code = output.status.code().unwrap_or_else(|| 128 + output.status.signal().unwrap_or(0));
@@ -34,14 +34,13 @@ impl Outcome {
         self
     }
 
-    /// Panics unless the command was refused with this exit code, and a one-sentence error that contains each of
-    /// `words`.
+    /// Asserts that the command failed with this exit code, did not panic, and printed each of `words` to stderr.
     #[track_caller]
     pub fn refused(&self, code: i32, words: &[&str]) -> &Outcome {
         assert_eq!(self.code, code, "`{}`: {}{}", self.command, self.stderr, self.stdout);
         assert!(!self.stderr.contains("panicked"), "`{}`: {}", self.command, self.stderr);
         for word in words {
-            assert!(self.stderr.contains(word), "`{}` does not say {word:?}: {}", self.command, self.stderr);
+            assert!(self.stderr.contains(word), "`{}` did not print {word:?}: {}", self.command, self.stderr);
         }
         self
     }
@@ -54,7 +53,7 @@ impl Outcome {
             .unwrap_or_else(|e| panic!("`{}` printed no JSON ({e}): {}", self.command, self.stdout))
     }
 
-    /// Standard output as JSON, an array.
+    /// Parses standard output as a JSON array.
     #[track_caller]
     pub fn rows(&self) -> Vec<Value> {
         self.json().as_array().unwrap_or_else(|| panic!("`{}` printed no array", self.command)).clone()
@@ -70,21 +69,21 @@ pub struct Attached {
     pub network: String,
     /// Its address.
     pub address: Ipv4Addr,
-    /// Its address in the ULA.
+    /// Its IPv6 unique local address.
     pub address6: Option<Ipv6Addr>,
     /// Its interface in the container.
     pub ifname: String,
     /// MTU of the interface, in bytes.
     pub mtu: usize,
-    /// MAC of its end of the overlay.
+    /// Its MAC address on the overlay.
     pub mac: String,
-    /// Its number.
+    /// Its ordinal.
     pub ordinal: Option<u64>,
     /// Its DNS names.
     pub names: Vec<String>,
     /// Other hosts of the network that did not confirm it in time.
     pub missing: Vec<String>,
-    /// All of it.
+    /// The complete response.
     pub json: Value,
 }
 

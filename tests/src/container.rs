@@ -1,4 +1,4 @@
-//! A container: a network namespace a runtime would have made, and an app's view from inside it.
+//! A test container: a network namespace, with helpers that act as an app inside it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -23,7 +23,7 @@ pub struct Container {
     netns: Netns,
     socket: PathBuf,
     docker_address: OnceLock<Ipv4Addr>,
-    /// The process that holds the namespace, where no mount does.
+    /// The process that keeps the namespace alive, if it is not mounted.
     process: Mutex<Option<Child>>,
 }
 
@@ -49,7 +49,7 @@ impl Container {
         container
     }
 
-    /// Its name, which is its `--id` too.
+    /// The container's name, also used as its `--id`.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -100,7 +100,7 @@ impl Container {
         warren(&args)
     }
 
-    /// Attaches it as a member of a process type, which has to succeed.
+    /// Attaches the container with the given process type. Panics on failure.
     #[track_caller]
     pub fn join(&self, network: &str, app: &str, process: &str) -> Attached {
         self.attach(network, app, &["--type", process]).json().into()
@@ -112,7 +112,7 @@ impl Container {
         warren(&["--socket", &socket, "detach", "--network", network, &self.name])
     }
 
-    /// An echo server in it, TCP and UDP, that responds with the container's name.
+    /// Starts a TCP and UDP echo server that responds with the container's name.
     #[track_caller]
     pub fn echo(&self, port: u16) -> Echo {
         Echo::serve(&self.netns, &self.name, port)
@@ -130,12 +130,12 @@ impl Container {
         self.netns.try_enter(|| traffic::ask_udp(to, bytes))?
     }
 
-    /// Asks the name server of its resolv.conf, by UDP.
+    /// Queries the container's name server over UDP.
     pub fn lookup(&self, name: &str, kind: RecordType) -> io::Result<Reply> {
         self.netns.try_enter(|| dns::lookup(name, kind, seconds(2)))?
     }
 
-    /// The IPv4 addresses of a name, in order; none for an error.
+    /// Resolves a name to sorted IPv4 addresses. Returns an empty list on error.
     pub fn addresses(&self, name: &str) -> Vec<IpAddr> {
         let mut addresses = self.lookup(name, RecordType::A).map(|a| a.addresses).unwrap_or_default();
         addresses.sort();

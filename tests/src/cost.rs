@@ -24,7 +24,7 @@ pub fn peak_mb(pid: i32) -> io::Result<f64> {
     status_mb(pid, "VmHWM:")
 }
 
-/// A size of `/proc/pid/status`.
+/// Reads a size field from `/proc/pid/status`.
 fn status_mb(pid: i32, field: &str) -> io::Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kb = status

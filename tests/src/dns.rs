@@ -25,18 +25,18 @@ pub struct Reply {
     pub code: ResponseCode,
     /// The addresses, in the order given.
     pub addresses: Vec<IpAddr>,
-    /// The names pointed to.
+    /// The targets of PTR records.
     pub names: Vec<String>,
 }
 
-/// Asks [`SERVER`] from the calling thread's namespace.
+/// Queries [`SERVER`] from the calling thread's namespace.
 ///
-/// Errors: nobody listens, no answer within `bound`, or none that can be read.
+/// Fails if the port is closed, the query times out, or the reply is malformed.
 pub fn lookup(name: &str, kind: RecordType, bound: Duration) -> io::Result<Reply> {
     lookup_at(SERVER, name, kind, bound)
 }
 
-/// Asks another name server in the same way.
+/// Like [`lookup`], with a different name server.
 pub fn lookup_at(server: SocketAddrV4, name: &str, kind: RecordType, bound: Duration) -> io::Result<Reply> {
     let invalid = |e: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, e.to_string());
     let name = Name::from_str(name)
@@ -71,7 +71,7 @@ pub fn lookup_at(server: SocketAddrV4, name: &str, kind: RecordType, bound: Dura
     })
 }
 
-/// Looks a name up over and over until stopped, and keeps every answer.
+/// Resolves a name repeatedly until stopped, and records every result.
 pub struct Poll {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Result<Reply, String>>>,
@@ -83,7 +83,7 @@ impl Poll {
         let (netns, name, stop) = (netns.clone(), name.to_owned(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            netns.enter_for_good().expect("the container is there");
+            netns.enter_permanently().expect("the container exists");
             let mut answers = Vec::new();
             wait::paced(Duration::from_millis(40), || {
                 let answer = lookup(&name, RecordType::A, Duration::from_secs(2));
@@ -95,13 +95,13 @@ impl Poll {
         Poll { stop, thread }
     }
 
-    /// Asks 50 times a second, whether or not the last queries were answered, each with a socket of its own and the
-    /// timeout of a libc stub resolver.
+    /// Sends 50 queries per second without waiting for replies. Each has its own socket and the timeout of a libc
+    /// stub resolver.
     pub fn dense(netns: &Netns, name: &str) -> Poll {
         let (netns, name, stop) = (netns.clone(), name.to_owned(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
         let ask = move || {
-            netns.enter_for_good().map_err(|e| e.to_string())?;
+            netns.enter_permanently().map_err(|e| e.to_string())?;
             lookup(&name, RecordType::A, Duration::from_secs(10)).map_err(|e| e.to_string())
         };
         let thread = std::thread::spawn(move || {

@@ -13,7 +13,7 @@ use crate::wait::{clock, paced, seconds};
 /// The prefix of every block. Finding it on the underlay means that traffic was not encrypted.
 pub const MARK: &[u8] = b"a-block-of-a-flow-in-clear";
 /// Timeout for one block. It allows for TCP's exponential backoff during an outage.
-const PATIENCE: Duration = seconds(900);
+const TIMEOUT: Duration = seconds(900);
 /// The longest backoff (TCP_RTO_MAX), plus a margin.
 pub const PAUSE: Duration = seconds(130);
 
@@ -25,10 +25,10 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Connects from `netns`, and sends a block of this many bytes every `period`, the next one once it is back.
+    /// Connects from `netns` and sends a block of `bytes` every `period`, with at most one block in flight.
     #[track_caller]
     pub fn start(netns: &Netns, to: SocketAddr, bytes: usize, period: Duration) -> Flow {
-        let connected = netns.enter(|| TcpStream::connect_timeout(&to, seconds(10)).and_then(greeted));
+        let connected = netns.enter(|| TcpStream::connect_timeout(&to, seconds(10)).and_then(skip_greeting));
         let stream = connected.unwrap_or_else(|e| panic!("{} to {to}: {e}", netns.path().display()));
         let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, counted) = (stop.clone(), rounds.clone());
@@ -42,7 +42,7 @@ impl Flow {
     }
 
     /// Whether the connection failed.
-    pub fn broke(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         self.thread.is_finished()
     }
 
@@ -52,14 +52,14 @@ impl Flow {
     /// The connection broke, before or now, or returned different data.
     pub fn stop(self) -> io::Result<Duration> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("it does not panic")
+        self.thread.join().expect("the thread does not panic")
     }
 }
 
-/// The stream after the server's name and line end, which come first.
-fn greeted(mut stream: TcpStream) -> io::Result<TcpStream> {
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+/// Skips the server's greeting line.
+fn skip_greeting(mut stream: TcpStream) -> io::Result<TcpStream> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     let mut byte = [0];
     while byte != *b"\n" {
         stream.read_exact(&mut byte)?;

@@ -9,29 +9,29 @@ use crate::host::Host;
 use crate::lab::link_names;
 use crate::wait::{eventually, seconds, want};
 
-/// A restarted agent may have a few connections more at one moment than at another.
+/// Tolerance for descriptor counts, which vary with the number of open connections.
 const SLACK: usize = 8;
 
 /// Namespaces, links, tables, routes and processes by name, and how many descriptors each process holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Footprint {
-    things: BTreeSet<String>,
+    objects: BTreeSet<String>,
     descriptors: Vec<(String, usize)>,
 }
 
 impl Footprint {
     /// Records the current footprint. All agents and engines must be running.
     pub fn of(hosts: &[Host], containers: &[&Container]) -> Footprint {
-        let things = hosts.iter().flat_map(of_host).chain(containers.iter().flat_map(|c| of_container(c)));
-        Footprint { things: things.collect(), descriptors: hosts.iter().flat_map(descriptors).collect() }
+        let objects = hosts.iter().flat_map(of_host).chain(containers.iter().flat_map(|c| of_container(c)));
+        Footprint { objects: objects.collect(), descriptors: hosts.iter().flat_map(descriptors).collect() }
     }
 
     /// Waits until the footprint matches this one. Panics with the difference.
     #[track_caller]
-    pub fn is_back(&self, hosts: &[Host], containers: &[&Container]) -> Footprint {
+    pub fn wait_until_restored(&self, hosts: &[Host], containers: &[&Container]) -> Footprint {
         eventually(seconds(20), "resource usage is back to its baseline", || {
             let now = Footprint::of(hosts, containers);
-            let changed: Vec<&String> = now.things.symmetric_difference(&self.things).collect();
+            let changed: Vec<&String> = now.objects.symmetric_difference(&self.objects).collect();
             want(changed.is_empty(), changed)?;
             let more = self.descriptors.iter().zip(&now.descriptors).any(|(was, is)| is.1 > was.1 + SLACK);
             want(!more, (&self.descriptors, &now.descriptors))?;
@@ -42,8 +42,8 @@ impl Footprint {
 
 impl std::fmt::Display for Footprint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} things; descriptors:", self.things.len())?;
-        self.descriptors.iter().try_for_each(|(whose, count)| write!(f, " {whose} {count}"))
+        write!(f, "{} objects; descriptors:", self.objects.len())?;
+        self.descriptors.iter().try_for_each(|(process, count)| write!(f, " {process} {count}"))
     }
 }
 
@@ -51,24 +51,25 @@ fn of_host(host: &Host) -> Vec<String> {
     let name = host.name();
     let inner = entries(&host.dir().join("run/netns"));
     let links = |netns: &str| link_names(&host.inner(netns)).join(" ");
-    let mut things: Vec<String> =
+    let mut objects: Vec<String> =
         inner.iter().map(|netns| format!("{name}: {netns} with {}", links(netns))).collect();
-    things.push(format!("{name}: links {}", link_names(host.netns()).join(" ")));
-    things.push(format!("{name}: tables {:?}", host.netns().run("nft list tables")));
-    things.push(format!("{name}: {} engines", engines(host).len()));
-    things
+    objects.push(format!("{name}: links {}", link_names(host.netns()).join(" ")));
+    objects.push(format!("{name}: tables {:?}", host.netns().run("nft list tables")));
+    objects.push(format!("{name}: {} engines", engines(host).len()));
+    objects
 }
 
-/// Line by line: the kernel's order does not matter.
+/// Returns one entry per line, so that the kernel's ordering does not matter.
 fn of_container(container: &Container) -> Vec<String> {
     let netns = container.netns();
     // eth0 has routes of its own, which the kernel adds asynchronously.
     let routes = ["ip -4 route show table all proto 87", "ip -6 route show table all proto 87"];
-    let looks = [routes[0], routes[1], "nft list tables", "ss -Hlntu"];
-    let seen = looks.map(|look| (look, netns.run(look)));
-    let lines = seen.iter().flat_map(|(look, text)| text.lines().map(move |line| format!("{look}: {line}")));
+    let commands = [routes[0], routes[1], "nft list tables", "ss -Hlntu"];
+    let seen = commands.map(|command| (command, netns.run(command)));
+    let lines =
+        seen.iter().flat_map(|(command, text)| text.lines().map(move |line| format!("{command}: {line}")));
     let links = link_names(netns).into_iter().map(|link| format!("link {link}"));
-    lines.chain(links).map(|thing| format!("{}: {thing}", container.name())).collect()
+    lines.chain(links).map(|object| format!("{}: {object}", container.name())).collect()
 }
 
 fn descriptors(host: &Host) -> Vec<(String, usize)> {
@@ -93,7 +94,7 @@ fn engines(host: &Host) -> Vec<String> {
         .collect()
 }
 
-/// The names in a directory, in order; none where it is gone.
+/// The sorted names in a directory. Empty if the directory does not exist.
 fn entries(directory: &Path) -> Vec<String> {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
     let names: BTreeSet<String> =

@@ -9,7 +9,7 @@ use crate::host::Host;
 use crate::netns::Netns;
 use crate::sniffer::link_address;
 
-/// The VNI of a network, as a host has it.
+/// Looks up a network's VNI on a host.
 #[track_caller]
 pub fn vni(host: &Host, network: &str) -> u32 {
     let rows = host.warren(&["networks", "-o", "json"]).rows();
@@ -17,7 +17,7 @@ pub fn vni(host: &Host, network: &str) -> u32 {
     row["vni"].as_u64().expect("it has a VNI") as u32
 }
 
-/// A MAC address from its text.
+/// Parses a MAC address.
 pub fn mac(text: &str) -> [u8; 6] {
     let mut mac = [0; 6];
     let bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16).expect("hexadecimal"));
@@ -69,7 +69,7 @@ pub fn send_vxlan(from: &Netns, to: IpAddr, vni: u32, frame: &[u8]) {
     sent.unwrap_or_else(|e| panic!("cannot send to {to}: {e}"));
 }
 
-/// Sends a frame out of a link of a namespace, whatever its addresses say.
+/// Sends a raw frame on a link, regardless of its addresses.
 #[track_caller]
 pub fn send_raw(from: &Netns, link: &str, frame: &[u8]) {
     let send = || -> io::Result<()> {

@@ -27,7 +27,7 @@ use crate::wait::{eventually, patience, seconds, want};
 pub const GOSSIP_PORT: u16 = 7946;
 /// Where metrics and health are served, in the host's namespace.
 const HTTP: &str = "127.0.0.1:9479";
-/// Gossip interval of the laboratory's regions.
+/// Gossip interval of the lab's regions.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// A host of the region.
@@ -52,7 +52,7 @@ impl Host {
         let netns = Netns::make(&dir.join("netns"));
         let address = site.address(number);
         netns.run("ip link set lo up");
-        cable::lay(&site.underlay, number, mtu, (&netns, address));
+        cable::connect(&site.underlay, number, mtu, (&netns, address));
         netns.run("ip link add docker0 type bridge mcast_snooping 0");
         netns.run(&format!("ip address add {}/24 dev docker0", docker_address(number, 1)));
         netns.run("ip link set docker0 up");
@@ -98,12 +98,12 @@ impl Host {
         self.dir.join("run/warren.sock")
     }
 
-    /// A namespace of its agent's own: `net-<network>` or `bind-<member>`.
+    /// A namespace created by the agent: `net-<network>` or `bind-<member>`.
     pub fn inner(&self, name: &str) -> Netns {
         Netns::at(self.dir.join("run/netns").join(name))
     }
 
-    /// Sets a key of the configuration from the next start on, as `--set` takes it.
+    /// Overrides a configuration key with `--set`. Takes effect at the next start.
     pub fn set(&self, key: &str, value: &str) -> &Host {
         lock(&self.settings).push((key.to_owned(), value.to_owned()));
         self
@@ -138,15 +138,15 @@ impl Host {
         copied.unwrap_or_else(|e| panic!("no key for {}: {e}", self.name));
     }
 
-    /// Starts the agent and does not wait for anything.
+    /// Starts the agent without waiting for it to become ready.
     pub fn start_agent(&self) {
         let mut agent = lock(&self.agent);
         assert!(agent.is_none(), "the agent of {} is already running", self.name);
         *agent = Some(self.spawn_agent(self.netns.command(&self.binary().display().to_string())));
     }
 
-    /// Starts the agent once more, as if it had not been started a moment ago: starts are counted, and many would
-    /// delay its join. Waits until it is ready.
+    /// Starts the agent and waits until it is ready. Resets the start count first, which would otherwise delay the
+    /// join.
     pub fn restart_agent(&self) {
         let _ = fs::remove_file(self.dir().join("state/starts"));
         self.start_agent();
@@ -158,7 +158,7 @@ impl Host {
         let started = fs::metadata(self.log_path()).map_or(0, |m| m.len()) as usize;
         self.start_agent();
         let mut child = lock(&self.agent).take().expect("it was started");
-        let ended = eventually_ended(&mut child);
+        let ended = wait_for_exit(&mut child);
         let Some(status) = ended else {
             let _ = child.kill();
             let _ = child.wait();
@@ -168,7 +168,7 @@ impl Host {
         Outcome { command: "warren agent".into(), code: status, stdout: String::new(), stderr }
     }
 
-    /// Runs a program in the host's namespace, to its end: `warren agent` as another user, say.
+    /// Runs a program to completion in the host's namespace.
     pub fn run(&self, program: &str, args: &[&str]) -> Outcome {
         let output = self.netns.command(program).args(args).output();
         let output = output.unwrap_or_else(|e| panic!("cannot run {program}: {e}"));
@@ -250,7 +250,7 @@ impl Host {
     /// Waits for the agent to exit and returns its exit code.
     pub fn wait_end(&self) -> i32 {
         let mut child = lock(&self.agent).take().unwrap_or_else(|| panic!("no agent on {}", self.name));
-        eventually_ended(&mut child).unwrap_or_else(|| panic!("the agent of {} did not exit", self.name))
+        wait_for_exit(&mut child).unwrap_or_else(|| panic!("the agent of {} did not exit", self.name))
     }
 
     /// Sends the running agent a signal, such as SIGSTOP.
@@ -259,7 +259,7 @@ impl Host {
         process::signal(agent.as_ref().unwrap_or_else(|| panic!("no agent on {}", self.name)), signal);
     }
 
-    /// Waits until the agent says that it is ready.
+    /// Waits until the agent is ready.
     #[track_caller]
     pub fn wait_ready(&self) {
         eventually(seconds(30), &format!("the agent of {} is ready", self.name), || {
@@ -274,7 +274,7 @@ impl Host {
         });
     }
 
-    /// Waits until the agent serves its socket, joined or not.
+    /// Waits until the agent passes its health check. It may not have joined yet.
     #[track_caller]
     pub fn wait_serving(&self) {
         eventually(seconds(20), &format!("the agent of {} serves", self.name), || {
@@ -282,10 +282,10 @@ impl Host {
         });
     }
 
-    /// Waits until the agent sees exactly `n` hosts answering, itself included.
+    /// Waits until the agent sees exactly `n` live hosts, including its own.
     #[track_caller]
     pub fn wait_hosts(&self, n: usize) {
-        eventually(seconds(20), &format!("{} sees {n} hosts answering", self.name), || {
+        eventually(seconds(20), &format!("{} sees {n} live hosts", self.name), || {
             let hosts = self.warren(&["hosts", "-o", "json"]);
             want(hosts.code == 0, &hosts)?;
             let rows = hosts.rows();
@@ -308,7 +308,7 @@ impl Host {
         run_binary(&self.binary(), &[&["--socket", &socket], args].concat())
     }
 
-    /// Reads a path of the agent's TCP listener.
+    /// Sends a GET request to the agent's TCP listener.
     pub fn get(&self, path: &str) -> io::Result<Response> {
         let address: SocketAddr = HTTP.parse().expect("an address");
         self.netns.try_enter(|| {
@@ -318,14 +318,14 @@ impl Host {
         })?
     }
 
-    /// Asks the agent's API; `body` need not be what it expects.
+    /// Sends a request to the agent's API. `body` may be malformed.
     pub fn api(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> io::Result<Response> {
         let stream = UnixStream::connect(self.socket())?;
         stream.set_read_timeout(Some(seconds(30)))?;
         http::ask(stream, method, path, kind, body)
     }
 
-    /// The sum of a metric's samples whose line has each of `labels`; 0 when there is none.
+    /// The sum of a metric's samples that match all `labels`, or 0 if none match.
     #[track_caller]
     pub fn metric(&self, name: &str, labels: &[&str]) -> f64 {
         let text = self.get("/metrics").unwrap_or_else(|e| panic!("metrics of {}: {e}", self.name)).body;
@@ -339,7 +339,7 @@ impl Host {
     #[track_caller]
     pub fn assert_nothing_written(&self) {
         let written = self.metric("warren_reconcile_ops_total", &["outcome=\"done\""]);
-        assert_eq!(written, 0.0, "{}: something was written", self.name());
+        assert_eq!(written, 0.0, "{}: the agent changed the kernel", self.name());
     }
 
     /// The agent's log so far, over all starts.
@@ -366,14 +366,14 @@ impl Host {
         (container, attached)
     }
 
-    /// A container with nothing but a `lo` that is down.
+    /// Creates a container whose only link is `lo`, which is down.
     pub fn bare_container(&self, name: &str) -> Container {
         let netns = Netns::make(&self.dir.join("containers").join(name));
         lock(&self.site.containers).push((self.name.clone(), netns.clone()));
         Container::mounted(self.site.clone(), self.socket(), name, netns)
     }
 
-    /// As [`Host::container`], with IPv6 off as Docker has it.
+    /// Like [`Host::container`], with IPv6 disabled as in Docker.
     pub fn container_without_ipv6(&self, name: &str) -> Container {
         let container = self.bare_container(name);
         container.netns().sysctl("net/ipv6/conf/all/disable_ipv6", "1");
@@ -382,7 +382,7 @@ impl Host {
         container
     }
 
-    /// As [`Host::container`], held by a process instead of a mount.
+    /// Like [`Host::container`], held by a process instead of a mount.
     pub fn container_of_process(&self, name: &str) -> Container {
         let container = Container::of_process(self.site.clone(), self.socket(), name);
         self.plug(&container);
@@ -406,7 +406,7 @@ impl Host {
         container.set_docker_address(docker_address(self.number, last));
     }
 
-    /// What the agent says of its members in `ps`, of all hosts.
+    /// The members of all hosts, from `warren ps --all`.
     #[track_caller]
     pub fn members(&self) -> Vec<Value> {
         self.warren(&["ps", "--all", "-o", "json"]).rows()
@@ -420,7 +420,7 @@ impl Drop for Host {
             let _ = child.wait();
         }
         if let Some(pid) = self.engine_pid().and_then(Pid::from_raw) {
-            // It may have ended meanwhile.
+            // It may have exited already.
             let _ = kill_process(pid, Signal::KILL);
         }
         let members = fs::read_dir(self.dir.join("state/members")).into_iter().flatten().flatten();
@@ -440,8 +440,8 @@ fn docker_address(host: u8, last: u8) -> Ipv4Addr {
     Ipv4Addr::new(172, 18, host, last)
 }
 
-/// The exit code of a child that ends within 20 s.
-fn eventually_ended(child: &mut Child) -> Option<i32> {
+/// Waits up to 20 s for a child to exit and returns its exit code.
+fn wait_for_exit(child: &mut Child) -> Option<i32> {
     use std::os::unix::process::ExitStatusExt as _;
     let mut ended = None;
     let mut rounds = 0;

@@ -4,12 +4,12 @@ use std::io::{self, Read, Write};
 
 use serde_json::Value;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub struct Response {
     /// The status code.
     pub status: u16,
-    /// The header's lines, in lower case.
+    /// The header lines, in lower case.
     pub head: Vec<String>,
     /// The body.
     pub body: String,
@@ -22,13 +22,13 @@ impl Response {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("not JSON ({e}): {self:?}"))
     }
 
-    /// Whether the headers contain this text, in lower case.
-    pub fn says(&self, line: &str) -> bool {
+    /// Whether the response has this lower-case header line.
+    pub fn has_header(&self, line: &str) -> bool {
         self.head.iter().any(|l| l == line)
     }
 }
 
-/// Sends one request and reads the answer to its end. `kind` is the body's content type.
+/// Sends one request and reads the whole response. `kind` is the body's content type.
 pub fn ask(
     mut on: impl Read + Write,
     method: &str,
@@ -46,7 +46,7 @@ pub fn ask(
     let _ = on.write_all(body);
     let mut bytes = Vec::new();
     match on.read_to_end(&mut bytes) {
-        // A refused body that is not read ends in a reset, after the answer.
+        // A server that leaves the body unread resets the connection after responding.
         Err(e) if e.kind() == io::ErrorKind::ConnectionReset && !bytes.is_empty() => {}
         read => drop(read?),
     }

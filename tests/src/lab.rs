@@ -1,4 +1,4 @@
-//! One laboratory: a directory, a region, an underlay, and the final check for leftovers.
+//! One lab: a directory, a region, an underlay, and the final check for leftovers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,12 +20,12 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// A new laboratory with an underlay of IPv4; `name` is for its directory.
+    /// Creates a lab with an IPv4 underlay. `name` becomes part of its directory name.
     pub fn new(name: &str) -> Lab {
         Lab::on(name, Family::V4)
     }
 
-    /// As [`Lab::new`], with an underlay of IPv6 alone.
+    /// Like [`Lab::new`], with an IPv6-only underlay.
     pub fn on_ipv6(name: &str) -> Lab {
         Lab::on(name, Family::V6)
     }
@@ -35,11 +35,11 @@ impl Lab {
         process::need(&["ip", "bridge"]);
         assert!(
             rustix::process::geteuid().is_root(),
-            "the laboratory needs root, or `unshare -Urnmpf --mount-proc` with a tmpfs on /run"
+            "the lab needs root, or `unshare -Urnmpf --mount-proc` with a tmpfs on /run"
         );
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = PathBuf::from(format!("/run/warren-lab-{name}-{}-{number}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap_or_else(|e| panic!("cannot make {}: {e}", dir.display()));
+        fs::create_dir_all(&dir).unwrap_or_else(|e| panic!("cannot create {}: {e}", dir.display()));
         let underlay = Netns::make(&dir.join("underlay"));
         underlay.run("ip link set lo up");
         underlay.run("ip link add br0 type bridge mcast_snooping 0");
@@ -50,7 +50,7 @@ impl Lab {
         lab
     }
 
-    /// The laboratory's directory.
+    /// The lab's directory.
     pub fn dir(&self) -> &Path {
         &self.site.dir
     }
@@ -60,7 +60,7 @@ impl Lab {
         &self.site.underlay
     }
 
-    /// A CA of its own in the directory `name`, for a region of the same name as everybody's.
+    /// Creates a separate CA for the lab's region name in the directory `name`.
     pub fn make_region(&self, name: &str) -> PathBuf {
         let dir = self.site.dir.join(name);
         warren(&["region", "init", "--region", REGION, "--dir", &dir.display().to_string()]).ok();
@@ -79,16 +79,15 @@ impl Lab {
         Host::new(self.site.clone(), name, hosts.len() as u8, mtu)
     }
 
-    /// Hosts with these names, each with its agent ready and every agent seeing all of them.
+    /// Starts hosts with these names, and waits until all agents are ready and see each other.
     pub fn region(&self, names: &[&str]) -> Vec<Host> {
         let hosts: Vec<Host> = names.iter().map(|name| self.host(name)).collect();
         start(&hosts);
         hosts
     }
 
-    /// Panics when anything of the product is left: namespaces of its own, links, tables, routes and
-    /// sockets in containers, links in hosts, members that are not released. Agents that were asked
-    /// to detach everything clean up within a second.
+    /// Asserts that warren left nothing behind: no namespaces, host links or unreleased members, and no links,
+    /// tables, routes or sockets in containers. Cleanup normally finishes within a second of the last detach.
     #[track_caller]
     pub fn assert_clean(&self) {
         eventually(seconds(5), "warren left nothing behind", || {

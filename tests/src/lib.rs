@@ -1,12 +1,11 @@
-//! A laboratory: network namespaces as hosts and containers, the real `warren` as their agents.
+//! The end-to-end test lab: hosts and containers are network namespaces, and agents run the real `warren` binary.
 //!
-//! It sees the product as its users do, through the binary, its API and the packets: it imports no
-//! crate of the product. Nothing is made in the machine's own network namespace, and everything is
-//! gone when the [`Lab`] is dropped. Set-up that fails panics with what to do; what a test asks
-//! about (an echo, an answer, an exit code) is returned.
+//! The lab treats warren as a black box. It uses the binary, the API and packets, and imports no production crate. It
+//! creates nothing in the machine's own network namespace, and cleans up when the [`Lab`] is dropped. Setup failures
+//! panic with a hint; results under test, such as echoes and exit codes, are returned.
 //!
-//! Needs root, or `unshare -Urnmpf --mount-proc` with a private tmpfs on `/run`; and `ip`, `bridge`
-//! (Debian: iproute2), `nft` (nftables), `dig` (bind9-dnsutils), `ping` (iputils-ping).
+//! Needs root, or `unshare -Urnmpf --mount-proc` with a private tmpfs on `/run`; and `ip`, `bridge` (Debian:
+//! iproute2), `nft` (nftables), `dig` (bind9-dnsutils), `ping` (iputils-ping).
 
 pub mod bulk;
 pub mod chaos;

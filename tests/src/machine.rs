@@ -1,4 +1,4 @@
-//! A whole machine: this machine's own files below an overlay, in namespaces of their own.
+//! A test machine: a systemd-nspawn container on an overlay of the local root filesystem.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -28,30 +28,30 @@ cert = "host-a.pem"
 key = "host-a.key"
 "#;
 
-/// What a machine starts with.
+/// A machine's init system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Init {
     /// systemd and its basic target.
     Systemd,
-    /// Nothing: as in a container, or with another init.
+    /// No service manager, as in a container.
     Nothing,
 }
 
-/// A machine; its only network is `lo` until it is [connected](Machine::connect). It ends when dropped.
+/// A test machine. Its only link is `lo` until it is [connected](Machine::connect). Stops on drop.
 pub struct Machine {
     dir: PathBuf,
     unshare: Child,
 }
 
 impl Machine {
-    /// Boots one with systemd, called `name`. `prepare` edits the overlay's upper directory before the boot; `binds`
-    /// are files of this machine and their mount points in the new one.
+    /// Boots a machine with systemd. `prepare` edits the overlay's upper directory first. `binds` lists local files
+    /// and their mount points in the new machine.
     #[track_caller]
     pub fn boot(name: &str, prepare: impl FnOnce(&Path), binds: &[(&Path, &str)]) -> Machine {
         Machine::start(Init::Systemd, name, prepare, binds)
     }
 
-    /// Starts one.
+    /// Like [`Machine::boot`], with a choice of init system.
     #[track_caller]
     pub fn start(init: Init, name: &str, prepare: impl FnOnce(&Path), binds: &[(&Path, &str)]) -> Machine {
         process::need(&["systemd-nspawn", "nsenter", "ip", "curl"]);
@@ -62,11 +62,11 @@ impl Machine {
         for made in [&upper.join("etc"), &work, &root] {
             fs::create_dir_all(made).unwrap_or_else(|e| panic!("{}: {e}; run as root", made.display()));
         }
-        // Its own identity; systemd takes the name from the file.
-        fs::write(upper.join("etc/hostname"), format!("{name}\n")).expect("the overlay is ours");
-        fs::write(upper.join("etc/machine-id"), "").expect("the overlay is ours");
+        // Give the machine its own identity. systemd reads the host name from this file.
+        fs::write(upper.join("etc/hostname"), format!("{name}\n")).expect("the overlay is writable");
+        fs::write(upper.join("etc/machine-id"), "").expect("the overlay is writable");
         // This machine may have an agent of its own: the overlay hides its state.
-        fs::create_dir_all(upper.join("var/lib")).expect("the overlay is ours");
+        fs::create_dir_all(upper.join("var/lib")).expect("the overlay is writable");
         let whiteout = process::command("mknod", Place::Here)
             .arg(upper.join("var/lib/warren"))
             .args(["c", "0", "0"])
@@ -83,7 +83,7 @@ impl Machine {
             .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])
             .args(["--quiet", "--register=no", "--keep-unit", "--private-network", "--console=pipe"])
             .args(["--link-journal=no", "--bind=/dev/net/tun", "--machine", name])
-            // What Docker needs.
+            // Required by Docker.
             .args(["--capability=all", "--system-call-filter=add_key keyctl bpf", "--tmpfs=/var/lib/docker"])
             .arg("--directory")
             .arg(&root)
@@ -109,11 +109,11 @@ impl Machine {
         machine
     }
 
-    /// Gives it an `eth0` on a laboratory's switch, with the address 192.0.2.`number` and a default route.
+    /// Gives it an `eth0` on a lab's switch, with the address 192.0.2.`number` and a default route.
     #[track_caller]
     pub fn connect(&self, lab: &Lab, number: u8) {
         let netns = self.netns();
-        cable::lay(lab.underlay(), number, 1500, (&netns, Ipv4Addr::new(192, 0, 2, number).into()));
+        cable::connect(lab.underlay(), number, 1500, (&netns, Ipv4Addr::new(192, 0, 2, number).into()));
         netns.run("ip route add default via 192.0.2.254");
     }
 
@@ -122,9 +122,9 @@ impl Machine {
         Netns::at(format!("/proc/{}/ns/net", self.leader()))
     }
 
-    /// The first process of the machine, as this one sees it.
+    /// The pid of the machine's init process, in our PID namespace.
     fn leader(&self) -> String {
-        // The first child of systemd-nspawn only makes the namespaces, and ends.
+        // The first child of systemd-nspawn only creates the namespaces, then exits.
         child_of(&child_of(&self.unshare.id().to_string()))
     }
 
@@ -145,11 +145,11 @@ impl Machine {
         command
     }
 
-    /// The process of a unit; 0 when it does not run.
+    /// The main pid of a unit, or 0 if it is not running.
     #[track_caller]
     pub fn main_pid(&self, unit: &str) -> u32 {
-        let said = self.run(&format!("systemctl show -P MainPID {unit}"));
-        said.ok().stdout.trim().parse().expect("a process id")
+        let outcome = self.run(&format!("systemctl show -P MainPID {unit}"));
+        outcome.ok().stdout.trim().parse().expect("a process id")
     }
 
     /// Its agent's status.
@@ -171,14 +171,14 @@ impl Drop for Machine {
     }
 }
 
-/// A `warren up` that runs the agent in the foreground of a machine. It ends when dropped.
+/// A `warren up` process that runs the agent in the foreground. Killed on drop.
 pub struct Foreground {
     child: Mutex<Child>,
     log: PathBuf,
 }
 
 impl Foreground {
-    /// Starts it, and waits until it says that the agent is up.
+    /// Runs `warren up` and waits until the agent is up.
     #[track_caller]
     pub fn up(machine: &Machine, warren: &str, arguments: &str) -> Foreground {
         static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -194,12 +194,12 @@ impl Foreground {
         up
     }
 
-    /// What it has printed.
+    /// The output so far.
     pub fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     #[track_caller]
     pub fn ended(&self) {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
@@ -222,7 +222,7 @@ fn child_of(process: &str) -> String {
     children.unwrap_or_default().trim().to_owned()
 }
 
-/// A region of one host, as an administrator would put it below `etc`.
+/// Writes the configuration and certificates of a single-host region under `etc`.
 #[track_caller]
 pub fn configure(etc: &Path) {
     let warren = etc.join("warren");
@@ -231,5 +231,5 @@ pub fn configure(etc: &Path) {
     crate::site::warren(&["region", "init", "--region", "units", "--dir", &dir]).ok();
     let issue = ["region", "issue", "--dir", &dir, "--host", "host-a"];
     crate::site::warren(&issue).ok();
-    fs::write(warren.join("agent.toml"), CONFIG).expect("the overlay is ours");
+    fs::write(warren.join("agent.toml"), CONFIG).expect("the overlay is writable");
 }

@@ -31,7 +31,7 @@ impl Netns {
         let mounted =
             std::thread::scope(|scope| scope.spawn(mount).join()).expect("the thread does not panic");
         mounted.unwrap_or_else(|e| {
-            panic!("cannot make a network namespace at {}: {e}; run as root", path.display())
+            panic!("cannot create a network namespace at {}: {e}; run as root", path.display())
         });
         Netns { path: path.to_owned() }
     }
@@ -56,7 +56,7 @@ impl Netns {
         fs::metadata(&self.path).unwrap_or_else(|e| panic!("{}: {e}", self.path.display())).ino()
     }
 
-    /// Takes the mount away and leaves the empty file, as a runtime does.
+    /// Unmounts the namespace and leaves the empty file, as a runtime does.
     pub fn unmount(&self) {
         unmount(&self.path, UnmountFlags::DETACH)
             .unwrap_or_else(|e| panic!("unmount {}: {e}", self.path.display()));
@@ -74,14 +74,14 @@ impl Netns {
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// As [`Netns::try_enter`], where the namespace has to be there.
+    /// Like [`Netns::try_enter`], but panics on failure.
     #[track_caller]
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         self.try_enter(work).unwrap_or_else(|e| panic!("enter {}: {e}", self.path.display()))
     }
 
-    /// Moves the calling thread, which must end soon, into the namespace.
-    pub fn enter_for_good(&self) -> io::Result<()> {
+    /// Moves the calling thread into the namespace permanently. Use only on short-lived threads.
+    pub fn enter_permanently(&self) -> io::Result<()> {
         Ok(move_into_link_name_space(self.open()?.as_fd(), Some(LinkNameSpaceType::Network))?)
     }
 
@@ -100,7 +100,7 @@ impl Netns {
         self.command(program).args(words).output().unwrap_or_else(|e| panic!("cannot run {line}: {e}"))
     }
 
-    /// As [`Netns::try_run`]; panics unless it succeeds. Its standard output.
+    /// Like [`Netns::try_run`], but panics on failure and returns standard output.
     #[track_caller]
     pub fn run(&self, line: &str) -> String {
         let output = self.try_run(line);

@@ -1,4 +1,4 @@
-//! Child processes that never outlive the laboratory.
+//! Child processes that never outlive the lab.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -22,7 +22,7 @@ pub enum Place {
     New,
 }
 
-/// A command that is killed with this process, in `place`.
+/// Builds a command that runs in `place` and is killed when its parent exits.
 pub fn command(program: &str, place: Place) -> Command {
     let mut command = Command::new(program);
     for (variable, _) in std::env::vars().filter(|(name, _)| name.starts_with("WARREN_")) {
@@ -35,7 +35,7 @@ pub fn command(program: &str, place: Place) -> Command {
         // SAFETY: a bare system call.
         Place::New => check(unsafe { libc::unshare(libc::CLONE_NEWNET) }),
     };
-    // SAFETY: between fork and exec nothing but system calls is made.
+    // SAFETY: the closure makes only system calls between fork and exec.
     unsafe {
         command.pre_exec(move || {
             check(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL))?;
@@ -70,7 +70,7 @@ pub fn signal(child: &Child, signal: Signal) {
     kill_process(pid, signal).unwrap_or_else(|e| panic!("kill {pid:?}: {e}"));
 }
 
-/// The product's binary: beside this executable or one directory up; `WARREN_BIN` names another.
+/// The `warren` binary: `WARREN_BIN` if set, otherwise next to this executable or one directory up.
 pub fn warren() -> PathBuf {
     if let Some(path) = std::env::var_os("WARREN_BIN") {
         return path.into();
@@ -82,7 +82,7 @@ pub fn warren() -> PathBuf {
     })
 }
 
-/// Reports a skipped test, here and in the list that `make test` ends with.
+/// Reports a skipped test on stderr and in the summary of `make test`.
 pub fn left_out(test: &str, why: &str) {
     let line = format!("{test}: {why}\n");
     eprint!("LEFT OUT {line}");
@@ -92,7 +92,7 @@ pub fn left_out(test: &str, why: &str) {
     written.expect("the list of skipped tests is writable");
 }
 
-/// Panics with what to install when one of the programs is missing. Each has a line in `tests/programs`.
+/// Panics with an install hint if a program is missing. Each must be listed in `tests/programs`.
 #[track_caller]
 pub fn need(programs: &[&str]) {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -105,7 +105,7 @@ pub fn need(programs: &[&str]) {
     assert!(missing.is_empty(), "missing in PATH: {}", missing.join(", "));
 }
 
-/// The Debian packages that have a program.
+/// The Debian packages that provide a program.
 #[track_caller]
 fn packages(program: &str) -> String {
     let lines = include_str!("../programs").lines().map(|line| line.split_whitespace());

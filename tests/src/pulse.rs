@@ -1,4 +1,4 @@
-//! Steady traffic that notices every loss and every pause: a numbered datagram every 10 ms, echoed.
+//! Measures packet loss and outages by sending a numbered datagram to an echo server every 10 ms.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,19 +15,19 @@ use crate::wait::{clock, paced, seconds};
 /// Interval between datagrams.
 const PERIOD: Duration = Duration::from_millis(10);
 /// How long to wait for the last echoes.
-const PATIENCE: Duration = seconds(5);
-/// The echo server writes its name over the beginning; the number follows it.
+const TIMEOUT: Duration = seconds(5);
+/// Datagram size. The echo server overwrites the start with its name, so the sequence number goes at the end.
 const BYTES: usize = 64;
 
 /// Sends datagrams to an [`crate::Echo`] until stopped.
 pub struct Pulse {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<io::Result<(Beat, Vec<Range<Instant>>)>>,
+    thread: JoinHandle<io::Result<(PulseStats, Vec<Range<Instant>>)>>,
 }
 
-/// The result.
+/// Loss and gap statistics of a [`Pulse`].
 #[derive(Debug, Clone, Copy)]
-pub struct Beat {
+pub struct PulseStats {
     /// Datagrams sent.
     pub sent: usize,
     /// Datagrams without an echo.
@@ -42,38 +42,38 @@ impl Pulse {
         Pulse::every(PERIOD, netns, to)
     }
 
-    /// As [`Pulse::start`], with another interval.
+    /// Like [`Pulse::start`], with another interval.
     pub fn every(period: Duration, netns: &Netns, to: SocketAddr) -> Pulse {
         let (netns, stop) = (netns.clone(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            netns.enter_for_good()?;
+            netns.enter_permanently()?;
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect(to)?;
-            beat(period, &socket, &stopped)
+            run(period, &socket, &stopped)
         });
         Pulse { stop, thread }
     }
 
     /// Stops, and waits for datagrams in flight.
     #[track_caller]
-    pub fn stop(self) -> Beat {
+    pub fn stop(self) -> PulseStats {
         self.pauses().0
     }
 
-    /// As [`Pulse::stop`], with all times between two echoes that lasted a second or longer.
+    /// Like [`Pulse::stop`], but also returns all gaps of at least a second.
     #[track_caller]
-    pub fn pauses(self) -> (Beat, Vec<Range<Instant>>) {
+    pub fn pauses(self) -> (PulseStats, Vec<Range<Instant>>) {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("it does not panic").expect("the socket works")
+        self.thread.join().expect("the thread does not panic").expect("the socket works")
     }
 }
 
-fn beat(
+fn run(
     period: Duration,
     socket: &UdpSocket,
     stopped: &AtomicBool,
-) -> io::Result<(Beat, Vec<Range<Instant>>)> {
+) -> io::Result<(PulseStats, Vec<Range<Instant>>)> {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let listener = scope.spawn(|| listen(socket, &done));
@@ -87,9 +87,9 @@ fn beat(
             !stopped.load(Ordering::Relaxed)
         });
         done.store(true, Ordering::Relaxed);
-        let (heard, gap, pauses) = listener.join().expect("it does not panic")?;
+        let (received, gap, pauses) = listener.join().expect("the thread does not panic")?;
         let sent = sent as usize;
-        Ok((Beat { sent, lost: sent - heard, gap }, pauses))
+        Ok((PulseStats { sent, lost: sent - received, gap }, pauses))
     })
 }
 
@@ -111,10 +111,10 @@ fn listen(socket: &UdpSocket, done: &AtomicBool) -> io::Result<(usize, Duration,
                 }
                 last = now;
             }
-            // An ICMP error, a repetition, or nothing yet.
+            // An ICMP error, a duplicate or a timeout.
             _ => {}
         }
-        let all = |ended: &Instant| ended.elapsed() >= PATIENCE || last.elapsed() > seconds(1);
+        let all = |ended: &Instant| ended.elapsed() >= TIMEOUT || last.elapsed() > seconds(1);
         if ended.as_ref().is_some_and(all) {
             return Ok((numbers.len(), gap, pauses));
         }

@@ -23,7 +23,6 @@ impl Saboteur {
         let (stopped, netns, line) = (stop.clone(), netns.clone(), line.to_owned());
         let work = move || {
             crate::wait::paced(PAUSE, || {
-                // What is removed already cannot be removed again.
                 let _ = netns.try_run(&line);
                 !stopped.load(Ordering::Relaxed)
             });

@@ -1,4 +1,4 @@
-//! The directory and the switch that everything in one laboratory shares.
+//! The directory and the switch that everything in one lab shares.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,7 +21,7 @@ pub(crate) enum Family {
     V6,
 }
 
-/// The shared state of a laboratory.
+/// The shared state of a lab.
 pub(crate) struct Site {
     pub(crate) dir: PathBuf,
     pub(crate) underlay: Netns,
@@ -37,7 +37,7 @@ pub fn warren(args: &[&str]) -> Outcome {
     run_binary(&process::warren(), args)
 }
 
-/// As [`warren`], with a certain binary.
+/// Like [`warren`], with the given binary.
 pub(crate) fn run_binary(binary: &Path, args: &[&str]) -> Outcome {
     let mut command = process::command(&binary.display().to_string(), Place::Here);
     let output = command.args(args).output().unwrap_or_else(|e| panic!("cannot run warren: {e}"));

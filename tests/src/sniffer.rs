@@ -11,38 +11,38 @@ use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 use crate::host::GOSSIP_PORT;
 use crate::netns::Netns;
 
-/// The product's VXLAN port.
+/// warren's VXLAN port.
 const VXLAN_PORT: u16 = 4789;
 /// WireGuard's port in the binding namespaces.
 const WIREGUARD_PORT: u16 = 51820;
-/// Lengths of the headers in front of what VXLAN carries.
+/// Lengths of the headers before the VXLAN payload.
 const ETHERNET: usize = 14;
 const UDP: usize = 8;
 const VXLAN: usize = 8;
 
-/// Listens until it is stopped.
+/// Captures frames until stopped.
 pub struct Sniffer {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Frame>>,
 }
 
-/// A frame from its Ethernet header on.
+/// A frame, including its Ethernet header.
 #[derive(Clone)]
 pub struct Frame(pub Vec<u8>);
 
-/// What a frame on the underlay is.
+/// The type of an underlay frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
     /// Address resolution and neighbour discovery of the hosts themselves.
     Neighbours,
-    /// A "port unreachable" for the VXLAN or the gossip port, or in VXLAN for WireGuard's: the tunnel endpoint does not
-    /// exist yet, the agent does not run, the engine is gone. What it quotes is as encrypted as the frame it answers.
+    /// An ICMP "port unreachable" for the VXLAN port (no tunnel endpoint yet), the gossip port (agent down) or,
+    /// inside VXLAN, the WireGuard port (engine down). The quoted packet is still encrypted.
     Unreachable,
     /// UDP from or to a gossip port.
     Gossip,
-    /// WireGuard's message of this type, in VXLAN.
+    /// A WireGuard message of this type, inside VXLAN.
     Wireguard(u8),
-    /// An agent's echo to another host's tunnel endpoint, in VXLAN, or the reply. It carries nothing but zeros.
+    /// An agent's echo request or reply between tunnel endpoints, inside VXLAN. The payload is all zeros.
     Probe,
     /// Anything else: a leak.
     Other(String),
@@ -54,13 +54,13 @@ impl Sniffer {
         Sniffer::keep(netns, link, |_| true)
     }
 
-    /// As [`Sniffer::start`], for frames that are worth keeping.
+    /// Like [`Sniffer::start`], but keeps only frames that match `wanted`.
     pub fn keep(
         netns: &Netns,
         link: Option<&str>,
         wanted: impl Fn(&Frame) -> bool + Send + 'static,
     ) -> Sniffer {
-        let socket = netns.enter(|| open(link)).unwrap_or_else(|e| panic!("cannot listen to frames: {e}"));
+        let socket = netns.enter(|| open(link)).unwrap_or_else(|e| panic!("cannot capture frames: {e}"));
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
@@ -80,7 +80,7 @@ impl Sniffer {
         Sniffer { stop, thread }
     }
 
-    /// The frames that passed until now.
+    /// Stops the capture and returns the frames.
     pub fn stop(self) -> Vec<Frame> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("a sniffer does not panic")
@@ -118,7 +118,7 @@ pub(crate) fn link_address(link: &str, protocol: u16) -> io::Result<SockAddr> {
 }
 
 impl Frame {
-    /// Whether the bytes occur anywhere in it.
+    /// Whether the frame contains `pattern`.
     pub fn contains(&self, pattern: &[u8]) -> bool {
         self.0.windows(pattern.len()).any(|window| window == pattern)
     }
@@ -129,7 +129,7 @@ impl Frame {
         Some((source.into(), destination.into(), protocol))
     }
 
-    /// What it is, on the underlay.
+    /// Classifies an underlay frame.
     pub fn kind(&self) -> Kind {
         kind(&self.0).unwrap_or_else(|| Kind::Other(self.to_string()))
     }
@@ -197,7 +197,7 @@ fn kind(frame: &[u8]) -> Option<Kind> {
     }
 }
 
-/// Whether a frame is an ICMP echo or its reply (RFC 792) with nothing but zeros in it.
+/// Whether a frame is an ICMP echo request or reply (RFC 792) with an all-zero payload.
 fn is_probe(frame: &[u8]) -> bool {
     let message = ipv4(frame).filter(|(_, _, protocol, _)| *protocol == 1).map(|(.., message)| message);
     matches!(message, Some([0 | 8, 0, _, _, _, _, _, _, payload @ ..]) if payload.iter().all(|byte| *byte == 0))

@@ -1,4 +1,4 @@
-//! Isolates programs that run their own laboratory in namespaces, so that everything is removed when they exit.
+//! Isolates programs that run their own lab in namespaces, so that everything is removed when they exit.
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,11 +6,11 @@ use std::process::{Command, ExitStatus, Stdio};
 
 use rustix::mount::{MountFlags, mount};
 
-/// Runs this program again, with the same arguments and `key` set to `value`, in network, mount and
-/// process namespaces of its own; as a user in a user namespace too.
+/// Re-executes this program in new network, mount and PID namespaces, with the environment variable `key` set to
+/// `value`. Without root, adds a user namespace.
 ///
 /// # Errors
-/// What this machine does not allow. Detected by trying: kernels and containers forbid namespaces in many ways.
+/// Describes the missing capability. A trial run detects it, because namespaces can be forbidden in many ways.
 pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, String> {
     let user = !rustix::process::geteuid().is_root();
     let mut unshare = Command::new("unshare");
@@ -24,7 +24,7 @@ pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, Str
     command.args(unshare.get_args()).args(["sh", "-c", trial]).stderr(Stdio::null());
     if !command.status().is_ok_and(|status| status.success()) {
         return Err(if user {
-            "This machine does not let users create network namespaces, or has no /dev/net/tun; root may"
+            "This machine does not let users create network namespaces, or has no /dev/net/tun; try running as root"
         } else {
             "No network namespaces can be created here, or there is no /dev/net/tun, as in a container without privileges"
         }

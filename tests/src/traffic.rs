@@ -1,4 +1,4 @@
-//! An app's traffic: echo servers that say who they are, and their clients.
+//! Echo servers that identify themselves by name, and their clients.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -16,23 +16,21 @@ use crate::wait::eventually;
 
 /// How often a server checks whether it should stop.
 const ROUND: Duration = Duration::from_millis(50);
-/// How long a client waits.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An echo server, TCP and UDP on one port, both families where the namespace has them. It holds
-/// its namespace until it is dropped.
+/// A dual-stack echo server for TCP and UDP on one port. Keeps its namespace alive until dropped.
 pub struct Echo {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Echo {
-    /// Serves in `netns`; on TCP it says `name` and a line end first, on UDP it writes them over the
-    /// beginning of what it sends back.
+    /// Starts a server in `netns`. Over TCP it first sends `name` and a newline. Over UDP these overwrite the start
+    /// of each echo.
     #[track_caller]
     pub fn serve(netns: &Netns, name: &str, port: u16) -> Echo {
         // A process that a parallel test forks holds the previous server's sockets until it executes its program.
-        let (tcp, udp) = eventually(PATIENCE, &format!("port {port} is free in {name}"), || {
+        let (tcp, udp) = eventually(TIMEOUT, &format!("port {port} is free in {name}"), || {
             netns.enter(|| io::Result::Ok((tcp(port)?, udp(port)?))).map_err(|e| e.to_string())
         });
         let stop = Arc::new(AtomicBool::new(false));
@@ -65,7 +63,7 @@ fn serve<'scope, 'env>(
         // Only a signal can end it early.
         let _ = poll(&mut ready, Some(&round));
         if let Ok((stream, _)) = tcp.accept() {
-            scope.spawn(move || converse(stream, greeting, stop));
+            scope.spawn(move || serve_connection(stream, greeting, stop));
         }
         while let Ok((length, from)) = udp.recv_from(&mut buffer) {
             let over = greeting.len().min(length);
@@ -77,8 +75,8 @@ fn serve<'scope, 'env>(
 }
 
 /// Sends the server's name, then echoes until either side stops; an error ends it as well.
-fn converse(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
-    let mut talk = || -> io::Result<()> {
+fn serve_connection(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
+    let mut echo = || -> io::Result<()> {
         stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(ROUND))?;
         stream.write_all(greeting.as_bytes())?;
@@ -93,16 +91,16 @@ fn converse(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
         }
         Ok(())
     };
-    let _ = talk();
+    let _ = echo();
 }
 
-/// Sends `payload` to an echo server from the calling thread's namespace and reads it back: the
-/// server's name.
+/// Sends `payload` to an echo server from the calling thread's namespace, verifies the echo, and returns the server's
+/// name.
 ///
-/// Errors: not connected, cut off, or another answer, each within 3 s.
+/// Fails on a connection error, a wrong echo, or a 3 s timeout.
 pub fn ask_tcp(to: SocketAddr, payload: &[u8]) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut name = String::new();
     let mut byte = [0];
     loop {
@@ -127,7 +125,7 @@ pub fn ask_udp(to: SocketAddr, bytes: usize) -> io::Result<String> {
     never_fragment(&socket, to.is_ipv6())?;
     socket.connect(&to.into())?;
     let socket = UdpSocket::from(socket);
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let payload: Vec<u8> = (0..bytes).map(|i| i as u8).collect();
     socket.send(&payload)?;
     let mut back = vec![0; bytes + 1];
@@ -168,7 +166,7 @@ fn bind(socket: &Socket, port: u16) -> io::Result<()> {
     socket.bind(&SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, port)).into())
 }
 
-/// Sets DF, and has datagrams that are too long refused (IP_MTU_DISCOVER, ip(7)).
+/// Sets DF, so that sending an oversized datagram fails (IP_MTU_DISCOVER, ip(7)).
 fn never_fragment(socket: &Socket, ipv6: bool) -> io::Result<()> {
     let (level, option, value) = match ipv6 {
         false => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO),

@@ -1,5 +1,5 @@
-//! Waiting for conditions. The only place that sleeps or reads the clock: the laboratory runs on
-//! real time, unlike the product's crates, whose time the simulation controls.
+//! Waiting for conditions. Only this module sleeps or reads the clock: the lab runs in real time, whereas production
+//! crates use a clock that the simulation controls.
 
 #![expect(clippy::disallowed_methods, reason = "real packets take real time")]
 
@@ -14,47 +14,46 @@ pub const fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// The factor for timeouts on slow machines, such as emulated ones (`WARREN_TEST_PATIENCE`).
-pub fn patience(bound: Duration) -> Duration {
+/// Scales a timeout by `WARREN_TEST_PATIENCE`, for slow machines such as emulated ones.
+pub fn patience(timeout: Duration) -> Duration {
     let times = std::env::var("WARREN_TEST_PATIENCE").ok().and_then(|times| times.parse().ok());
-    bound * times.unwrap_or(1)
+    timeout * times.unwrap_or(1)
 }
 
-/// Polls until `look` succeeds, for at most `bound` ([`patience`]); panics with `what` and what
-/// was seen last.
+/// Polls until `check` succeeds. After `timeout`, scaled by [`patience`], panics with `what` and the last error.
 #[track_caller]
-pub fn eventually<T>(bound: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
-    let bound = patience(bound);
-    let deadline = Instant::now() + bound;
+pub fn eventually<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+    let timeout = patience(timeout);
+    let deadline = Instant::now() + timeout;
     loop {
-        match look() {
+        match check() {
             Ok(found) => return found,
             Err(seen) if Instant::now() >= deadline => {
-                panic!("timed out after {bound:?}: {what}; last seen: {seen}")
+                panic!("timed out after {timeout:?}: {what}; last seen: {seen}")
             }
             Err(_) => pause(POLL),
         }
     }
 }
 
-/// For [`eventually`]: `holds`, or what was seen instead.
+/// Turns a condition into a result for [`eventually`], with `seen` as the error.
 pub fn want(holds: bool, seen: impl Debug) -> Result<(), String> {
     if holds { Ok(()) } else { Err(format!("{seen:?}")) }
 }
 
-/// Now.
+/// The current time.
 pub fn clock() -> Instant {
     Instant::now()
 }
 
-/// How long `work` takes.
+/// Runs `work` and returns its result and duration.
 pub fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let started = Instant::now();
     let result = work();
     (result, started.elapsed())
 }
 
-/// Does `work` once every `period` until it asks to stop.
+/// Calls `work` once per `period` until it returns false.
 pub fn paced(period: Duration, mut work: impl FnMut() -> bool) {
     let mut next = Instant::now();
     while work() {

@@ -44,9 +44,11 @@ impl Description {
     fn operation(&self, method: &str, path: &str) -> Option<&Value> {
         let path = path.split('?').next().unwrap_or_default();
         let fits = |template: &str| {
-            let (said, asked) = (template.split('/'), path.split('/'));
-            said.clone().count() == asked.clone().count()
-                && said.zip(asked).all(|(said, asked)| said == asked || said.starts_with('{'))
+            let (documented, requested) = (template.split('/'), path.split('/'));
+            documented.clone().count() == requested.clone().count()
+                && documented
+                    .zip(requested)
+                    .all(|(documented, requested)| documented == requested || documented.starts_with('{'))
         };
         let (_, item) = self.paths(false).find(|(template, _)| fits(template))?;
         item.get(method.to_lowercase())
@@ -55,17 +57,17 @@ impl Description {
     /// Checks that the response's status, content type and body are documented.
     fn check(&self, operation: &Value, answer: &Response) -> Result<(), String> {
         let what = || format!("{}: {answer:?}", operation["operationId"]);
-        let said = operation["responses"].get(answer.status.to_string());
-        let said =
-            self.resolved(said.ok_or_else(|| format!("{} is not described: {}", answer.status, what()))?);
-        let Some(content) = said["content"].as_object() else {
+        let documented = operation["responses"].get(answer.status.to_string());
+        let documented = self
+            .resolved(documented.ok_or_else(|| format!("{} is not described: {}", answer.status, what()))?);
+        let Some(content) = documented["content"].as_object() else {
             return if answer.body.is_empty() {
                 Ok(())
             } else {
                 Err(format!("no body is described: {}", what()))
             };
         };
-        let kind = |kind: &&String| answer.says(&format!("content-type: {}", kind.to_lowercase()));
+        let kind = |kind: &&String| answer.has_header(&format!("content-type: {}", kind.to_lowercase()));
         let kind =
             content.keys().find(kind).ok_or_else(|| format!("undocumented content type: {}", what()))?;
         match content[kind].get("schema") {
@@ -93,8 +95,8 @@ impl Description {
     }
 }
 
-/// A path with its variables, and its required parameters: from `c-a` to this address.
-fn filled(template: &str, operation: &Value, to: &str) -> String {
+/// Fills in a path template and its required query parameters, with `c-a` as the source and `to` as the destination.
+fn fill_path(template: &str, operation: &Value, to: &str) -> String {
     let value = |name: &str| match name {
         "network" => PN.to_owned(),
         "id" | "from" => "c-a".to_owned(),
@@ -120,17 +122,17 @@ fn responses_match_the_openapi_description() {
     hosts[0].make_issuer();
     let webs: Vec<_> = hosts.iter().map(Host::web).collect();
     let description = Description::of(&hosts[0]);
-    let mut asked = BTreeSet::new();
+    let mut requested = BTreeSet::new();
     let mut wrong = Vec::new();
     let mut check = |operation: &Value, answer: Response, status: u16| {
-        asked.insert(operation["operationId"].as_str().unwrap().to_owned());
+        requested.insert(operation["operationId"].as_str().unwrap().to_owned());
         wrong.extend(description.check(operation, &answer).err());
         assert_eq!(answer.status, status, "{}: {answer:?}", operation["operationId"]);
     };
     for tcp in [false, true] {
         for (template, item) in description.paths(tcp) {
             let Some(operation) = item.get("get") else { continue };
-            let path = filled(template, operation, &webs[1].1.address.to_string());
+            let path = fill_path(template, operation, &webs[1].1.address.to_string());
             let answer = if tcp { hosts[0].get(&path) } else { hosts[0].api("GET", &path, JSON, b"") };
             check(operation, answer.unwrap(), 200);
         }
@@ -139,12 +141,12 @@ fn responses_match_the_openapi_description() {
     let (member, network) = (format!("/v1/networks/{PN}/members/c-a"), format!("/v1/networks/{PN2}"));
     let attach =
         json!({ "app": AP, "ports": ["tcp/3000:http"], "netns": { "path": webs[0].0.netns().path() } });
-    let nobody = format!("/v1/networks/{PN}/members/nobody");
+    let unknown = format!("/v1/networks/{PN}/members/nobody");
     let changes = [
         ("DELETE", &member, Value::Null, 204),
         ("PUT", &member, attach, 200),
         ("POST", &"/v1/rotate-keys".to_owned(), json!({ "member": "c-a" }), 200),
-        ("GET", &nobody, Value::Null, 404),
+        ("GET", &unknown, Value::Null, 404),
         ("PUT", &network, json!({ "subnet": "10.241.0.0/22", "forward": true }), 200),
         ("PATCH", &network, json!({ "forward": false }), 200),
         ("DELETE", &network, Value::Null, 204),
@@ -169,8 +171,8 @@ fn responses_match_the_openapi_description() {
     let all = all
         .flat_map(|(_, item)| item.as_object().unwrap().values())
         .filter_map(|o| o["operationId"].as_str());
-    let unasked: Vec<&str> = all.filter(|id| !asked.contains(*id)).collect();
-    assert!(unasked.is_empty(), "documented but not tested: {unasked:?}");
+    let untested: Vec<&str> = all.filter(|id| !requested.contains(*id)).collect();
+    assert!(untested.is_empty(), "documented but not tested: {untested:?}");
 }
 
 /// Method, path, content type, body, status, expected message.
@@ -190,7 +192,7 @@ fn problem(
         false => Err(format!("{method} {path} {shown}: {what}: {answer:?}")),
     };
     want(answer.status == *status, &format!("status is not {status}"))?;
-    want(answer.says("content-type: application/problem+json"), "not a problem")?;
+    want(answer.has_header("content-type: application/problem+json"), "not a problem")?;
     let problem = answer.json();
     want(problem["status"] == *status, "another status in the body")?;
     for key in ["type", "title", "detail"] {
@@ -285,7 +287,7 @@ fn input_that_is_not_http_is_refused() {
     for bytes in [&b"\0\0\0\0"[..], b"GET", b"\x16\x03\x01\x02\x00\x01", b"PUT / HTTP/9.9\r\n\r\n", &endless]
     {
         let mut stream = connect();
-        // The agent may close before it has read all.
+        // The agent may close the connection before reading everything.
         let _ = stream.write_all(bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read(&mut [0; 1024]);
@@ -319,12 +321,12 @@ fn the_public_listener_is_read_only() {
     for path in ["/v1/status", "/v1/members", "/nothing"] {
         assert_eq!(hosts[0].get(path).unwrap().status, 404, "{path}");
     }
-    s07_names_of_others_are_not_answered(&hosts[0]);
-    s06_held_connections_are_in_nobody_s_way(&hosts[0]);
+    s07_foreign_host_headers_are_rejected(&hosts[0]);
+    s06_held_connections_do_not_block_others(&hosts[0]);
 }
 
 /// What a browser sends during a DNS rebinding attack.
-fn s07_names_of_others_are_not_answered(host: &Host) {
+fn s07_foreign_host_headers_are_rejected(host: &Host) {
     for (name, status) in [("evil.example:9479", "421"), ("localhost:9479", "200"), ("a", "200")] {
         let mut stream = host.netns().enter(|| TcpStream::connect("127.0.0.1:9479").unwrap());
         write!(stream, "GET /metrics HTTP/1.1\r\nhost: {name}\r\nconnection: close\r\n\r\n").unwrap();
@@ -336,7 +338,7 @@ fn s07_names_of_others_are_not_answered(host: &Host) {
 }
 
 /// Any user of the host may connect, and send an incomplete request.
-fn s06_held_connections_are_in_nobody_s_way(host: &Host) {
+fn s06_held_connections_do_not_block_others(host: &Host) {
     let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", host.agent_pid())).unwrap().count();
     let before = descriptors();
     let held: Vec<TcpStream> = host.netns().enter(|| {

@@ -1,4 +1,4 @@
-//! What the attackers of docs/security.md can and cannot do, where no test of a feature shows it.
+//! Checks the claims about attackers in docs/security.md that no feature test covers.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -71,7 +71,7 @@ fn a_container_cannot_capture_the_traffic_of_others() {
         attacker.netns().run(&format!("ip link set {link} promisc on"));
         attacker.netns().run(&format!("ip address add {}/32 dev {link}", member.address));
     }
-    // A switch would learn from this where the victim is.
+    // A learning switch would now send the victim's traffic to the attacker.
     attacker.netns().try_run(&format!("ping -c 1 -W 1 -I {} {}", member.address, sender.address));
     let [control, capture] = [&victim, &attacker].map(|container| Sniffer::start(container.netns(), None));
     let socket = listen(&victim);
@@ -125,7 +125,7 @@ fn a_local_user_reads_metrics_and_reaches_no_socket_key_or_process() {
     }
 
     let (dir, region) = (host.dir().display(), lab.dir().join("region"));
-    // The laboratory's own directories keep nobody out.
+    // Control: the lab's own directories are world-readable.
     run_as(NOBODY, host, &format!("ls {dir}")).ok();
     let wireguard = Some(tests::host::wg_socket(&member.member)).filter(|socket| socket.exists());
     let attacks = [
@@ -203,7 +203,7 @@ fn a_host_sees_every_network_and_joins_any_app() {
 }
 
 #[test]
-fn a_host_that_ignores_its_revocation_keeps_its_tables_and_reaches_nobody() {
+fn a_host_that_ignores_its_revocation_keeps_its_tables_but_is_cut_off() {
     let lab = Lab::new("expelled");
     let hosts = lab.region(&["a", "b", "revoked"]);
     let [a, b, revoked] = &hosts[..] else { unreachable!() };

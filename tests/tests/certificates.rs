@@ -15,7 +15,7 @@ use tests::{Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// What a new machine does with a token: asks for a certificate, and writes the files that its agent reads.
+/// Redeems a token like a new machine: requests a certificate and writes the agent's TLS files.
 fn join(lab: &Lab, host: &Host, token: &str) -> Result<(), JoinRefused> {
     let token: Token = token.parse().unwrap();
     let address = SocketAddr::new(host.address(), GOSSIP_PORT);
@@ -68,12 +68,12 @@ fn the_third_host_joins_through_the_second_and_their_containers_talk() {
     third.wait_hosts(3);
     let ((first, _), (new, attached)) = (hosts[0].web(), third.web());
     let _echo = new.echo(PORT);
-    eventually(seconds(10), "the containers talk", || {
+    eventually(seconds(10), "the containers can connect", || {
         let reached = first.ask_tcp(attached.address, PORT).map_err(|e| e.to_string())?;
         want(reached == new.name(), reached)
     });
 
-    // The token is used up, also after a restart of the issuer.
+    // The token is used up, even after a restart of the issuer.
     hosts[0].kill_agent();
     hosts[0].restart_agent();
     let thief = lab.host("d");
@@ -127,15 +127,15 @@ fn an_expired_host_serves_its_containers_and_returns_without_a_restart() {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let region = lab.dir().join("region");
     hosts[1].issue(&region, &["--force", "--days", "0"]).ok();
-    // Certificates count in whole seconds.
+    // Certificate validity has a resolution of one second.
     tests::wait::pause(seconds(2));
     hosts[0].start_agent();
     hosts[1].start_agent();
     hosts.iter().for_each(Host::wait_serving);
-    eventually(seconds(10), "it says what is wrong and how to repair it", || {
+    eventually(seconds(10), "status reports the expiry with a hint", || {
         let status = hosts[1].warren(&["status", "--check"]);
-        let says = |words: &str| status.stdout.contains(words);
-        want(status.code == 7 && says("expired") && says("`warren up` with the token"), status)
+        let contains = |words: &str| status.stdout.contains(words);
+        want(status.code == 7 && contains("expired") && contains("`warren up` with the token"), status)
     });
     let (one, _) = hosts[1].web();
     let two = hosts[1].container("two");

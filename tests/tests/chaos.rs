@@ -27,7 +27,7 @@ const BLOCK: usize = 2_000;
 const PERIOD: Duration = Duration::from_millis(50);
 /// Time for traffic to resume after the last fault, under this test's load: the engine retries handshakes once a
 /// second. REKEY_TIMEOUT of WireGuard would be more than 5 s.
-const BACK: Duration = seconds(5);
+const RECOVERY_TIME: Duration = seconds(5);
 /// Default for the short form.
 const SHORT: Duration = seconds(10);
 
@@ -35,7 +35,7 @@ fn setting<T: FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// No such frame may be on the underlay.
+/// Whether a frame contains cleartext or has an unexpected type.
 fn is_clear(frame: &Frame) -> bool {
     frame.contains(MARK) || matches!(frame.kind(), Kind::Other(_))
 }
@@ -43,15 +43,15 @@ fn is_clear(frame: &Frame) -> bool {
 /// A connection from one member to another, by their numbers.
 type Pair = (usize, usize);
 
-/// Waits until a few more blocks have passed on each; a path that works may have to wait for TCP's next attempt.
+/// Waits until every flow has echoed a few more blocks. Even on a working path, that may take until TCP retransmits.
 #[track_caller]
-fn all_move_on(flows: &[(Pair, Flow)], what: &str) {
+fn wait_for_progress(flows: &[(Pair, Flow)], what: &str) {
     let before: Vec<usize> = flows.iter().map(|(_, flow)| flow.rounds()).collect();
     eventually(PAUSE, what, || {
         let all = flows.iter().zip(&before);
         // A failed flow reports its error when it is stopped.
         let stuck: Vec<&Pair> = all
-            .filter(|((_, flow), before)| flow.rounds() < *before + 3 && !flow.broke())
+            .filter(|((_, flow), before)| flow.rounds() < *before + 3 && !flow.has_failed())
             .map(|((pair, _), _)| pair)
             .collect();
         want(stuck.is_empty(), stuck)
@@ -88,12 +88,12 @@ fn connections_survive_random_faults() {
         // Each host has two members.
         ([from / 2, other / 2], Pulse::every(PERIOD, containers[from].netns(), to(other)))
     });
-    all_move_on(&flows, "all flow");
+    wait_for_progress(&flows, "all flows make progress");
     let before = Footprint::of(&hosts, &containers);
 
     let mut chaos = Chaos::new(&hosts, seed);
-    chaos.rage(duration);
-    let (told, troubles) = chaos.calm();
+    chaos.run(duration);
+    let (counts, outages) = chaos.finish();
     // First check that new connections work.
     for (from, other) in &pairs {
         eventually(seconds(10), "a new connection succeeds", || {
@@ -101,24 +101,24 @@ fn connections_survive_random_faults() {
             want(name == containers[*other].name(), name)
         });
     }
-    all_move_on(&flows, "all flows resume");
-    let after = before.is_back(&hosts, &containers);
+    wait_for_progress(&flows, "all flows resume");
+    let after = before.wait_until_restored(&hosts, &containers);
 
-    let beats = pulses.map(|(hosts, pulse)| (hosts, pulse.pauses()));
+    let results = pulses.map(|(hosts, pulse)| (hosts, pulse.pauses()));
     let rounds: usize = flows.iter().map(|(_, flow)| flow.rounds()).sum();
     let longest = flows
         .into_iter()
         .map(|(pair, flow)| flow.stop().unwrap_or_else(|e| panic!("seed {seed}: connection {pair:?}: {e}")));
-    eprintln!("chaos: {told:?}; {rounds} blocks, the slowest took {:?}", longest.max().unwrap());
+    eprintln!("chaos: {counts:?}; {rounds} blocks, the slowest took {:?}", longest.max().unwrap());
     eprintln!("chaos: before: {before}\nchaos: after: {after}");
     let clear = sniffer.stop();
-    assert!(clear.is_empty(), "seed {seed}: {} frames in clear, the first: {}", clear.len(), clear[0]);
-    for (hosts, (beat, pauses)) in beats {
-        let idle = pauses.iter().map(|pause| troubles.calm(hosts, pause)).max().unwrap_or_default();
-        eprintln!("chaos: {beat:?}, unexplained gap of {idle:?}");
+    assert!(clear.is_empty(), "seed {seed}: {} cleartext frames, the first: {}", clear.len(), clear[0]);
+    for (hosts, (stats, pauses)) in results {
+        let idle = pauses.iter().map(|pause| outages.longest_healthy(hosts, pause)).max().unwrap_or_default();
+        eprintln!("chaos: {stats:?}, unexplained gap of {idle:?}");
         assert!(
-            beat.lost < beat.sent && idle < patience(BACK),
-            "seed {seed}: {beat:?}, {idle:?} unexplained"
+            stats.lost < stats.sent && idle < patience(RECOVERY_TIME),
+            "seed {seed}: {stats:?}, {idle:?} unexplained"
         );
     }
 

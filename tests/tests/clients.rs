@@ -20,14 +20,14 @@ use rustix::mount::{UnmountFlags, unmount};
 use tests::ids::{AP, PN, ZONE, name};
 use tests::{Netns, dns, process};
 
-/// How many containers the types have.
+/// The number of containers in each process type.
 const COUNTS: [usize; 5] = [1, 20, 30, 100, 1022];
-/// Lookups of the type of 20, whose first addresses are counted.
+/// Number of lookups of the 20-member type, to check the distribution of first addresses.
 const REPEATED: usize = 400;
 /// Chi-squared with 19 degrees of freedom exceeds this once in ten million times.
 const CHI_SQUARED_MAX: f64 = 70.0;
 
-/// A namespace with our name server in it, and a directory for what is compiled.
+/// A namespace with our name server, and a build directory.
 struct Place {
     dir: PathBuf,
     netns: Netns,
@@ -42,7 +42,7 @@ impl Place {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = PathBuf::from(format!("/run/warren-clients-{}-{number}", std::process::id()));
         fs::create_dir_all(&dir)
-            .unwrap_or_else(|e| panic!("cannot make {}: {e}; run as root", dir.display()));
+            .unwrap_or_else(|e| panic!("cannot create {}: {e}; run as root", dir.display()));
         let netns = Netns::make(&dir.join("netns"));
         for line in [
             "ip link set lo up",
@@ -64,13 +64,13 @@ impl Place {
         Place { dir, netns, _listener: listener, _runtime: runtime }
     }
 
-    /// What a program prints in the container.
+    /// Runs a program in the namespace and returns its output.
     #[track_caller]
     fn run(&self, program: &str, arguments: &[&str]) -> String {
         let shell = "mount --bind resolv.conf /etc/resolv.conf && exec \"$@\"";
         let mut command = self.netns.command("unshare");
         command.current_dir(&self.dir).args(["--mount", "sh", "-c", shell, "sh", program]).args(arguments);
-        printed(command)
+        stdout_of(command)
     }
 
     /// Runs a compiler in the test's directory, outside the namespace.
@@ -78,7 +78,7 @@ impl Place {
     fn compile(&self, program: &str, arguments: &[&str]) {
         let mut command = process::command(program, process::Place::Here);
         command.current_dir(&self.dir).args(arguments);
-        printed(command);
+        stdout_of(command);
     }
 }
 
@@ -91,7 +91,7 @@ impl Drop for Place {
 
 /// Runs a program and expects it to succeed.
 #[track_caller]
-fn printed(mut command: Command) -> String {
+fn stdout_of(mut command: Command) -> String {
     let output = command.output().unwrap_or_else(|e| panic!("cannot run {command:?}: {e}"));
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}: {error}");
@@ -120,7 +120,7 @@ fn serve(netns: &Netns) -> Listener {
     let zone = Zone::build(PN, ZONE, 30, 7, subnet, &members).expect("a zone");
     let scope = Scope::new(ZONE, *dns::SERVER.ip(), ScopeZones::Ready(vec![Arc::new(zone)]), false);
     let scope = tokio::sync::watch::channel(Arc::new(scope.expect("a scope"))).1;
-    let netns = fs::File::open(netns.path()).expect("the namespace is there");
+    let netns = fs::File::open(netns.path()).expect("the namespace exists");
     let sockets = Sockets::open(netns.as_fd(), dns::SERVER).expect("port 53 is free");
     let service = ListenerContext {
         forwarder: Forwarder::none(),
@@ -130,7 +130,7 @@ fn serve(netns: &Netns) -> Listener {
     Listener::serve(sockets, scope, service).expect("sockets can be served")
 }
 
-/// The nth address of a type: from 10.240.0.1 on for the first of [`COUNTS`], a /16 for each.
+/// The nth address of a process type. Each entry of [`COUNTS`] has its own /16, starting at 10.240.0.0.
 fn address(count: usize, n: u32) -> Ipv4Addr {
     let place = COUNTS.iter().position(|other| *other == count).expect("one of them") as u8;
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 240 + place, 0, 0)) + n)
@@ -142,9 +142,9 @@ fn of_type(process: &str) -> String {
 
 /// Uses a stub resolver to look up each process type once, a missing type, and the type with 20 members repeatedly.
 ///
-/// `takes` says how many of the addresses it should return.
+/// `expected_counts` says how many of the addresses it should return.
 #[track_caller]
-fn check_stub(place: &Place, what: &str, command: &[&str], takes: fn(usize) -> BTreeSet<usize>) {
+fn check_stub(place: &Place, what: &str, command: &[&str], expected_counts: fn(usize) -> BTreeSet<usize>) {
     let names: Vec<String> = COUNTS.iter().map(|count| of_type(&format!("n{count}"))).collect();
     let (missing, repeated) = (of_type("gone"), REPEATED.to_string());
     let mut arguments: Vec<&str> = command[1..].to_vec();
@@ -155,14 +155,14 @@ fn check_stub(place: &Place, what: &str, command: &[&str], takes: fn(usize) -> B
     assert_eq!(lines.len(), COUNTS.len() + 1 + REPEATED, "{what}: {text}");
     for (count, line) in COUNTS.iter().zip(&lines) {
         let found = addresses(line, *count);
-        assert!(takes(*count).contains(&found.len()), "{what}: {} of {count}: {line}", found.len());
+        assert!(expected_counts(*count).contains(&found.len()), "{what}: {} of {count}: {line}", found.len());
     }
     assert_eq!(lines[COUNTS.len()], "missing", "{what}");
-    check_flat(what, &lines[COUNTS.len() + 1..]);
+    check_uniform(what, &lines[COUNTS.len() + 1..]);
 }
 
-/// Where other names are not passed on, a private one is still found behind a search list, which is tried first
-/// (ndots), and any other is missing at once.
+/// With forwarding off, a private name still resolves after the search list is tried (ndots), and other names fail
+/// immediately.
 #[track_caller]
 fn check_search_list(place: &Place, what: &str, program: &str) {
     let resolv_conf = format!("nameserver {}\nsearch example.org\noptions ndots:9\n", dns::SERVER.ip());
@@ -186,9 +186,9 @@ fn addresses(line: &str, count: usize) -> BTreeSet<Ipv4Addr> {
     found
 }
 
-/// Whether each of 20 addresses comes first about as often as any other.
+/// Checks that each of the 20 addresses comes first about equally often.
 #[track_caller]
-fn check_flat(what: &str, lines: &[&str]) {
+fn check_uniform(what: &str, lines: &[&str]) {
     let mut first: BTreeMap<&str, f64> = BTreeMap::new();
     for line in lines {
         assert_eq!(addresses(line, 20).len(), 20, "{what}: {line}");
@@ -217,8 +217,8 @@ fn glibc_gets_all_addresses() {
     check_search_list(&place, "glibc", "./glibc");
 }
 
-/// musl has room for 48 addresses. Before 1.2.4 it does not ask again by TCP either, and gets only the 24 that fit
-/// into a datagram without EDNS, which it does not speak.
+/// musl has room for 48 addresses. It lacks EDNS, and before 1.2.4 also TCP fallback, so old versions get only the 24
+/// that fit in a datagram.
 #[test]
 fn musl_gets_as_many_addresses_as_it_has_room_for() {
     process::need(&["musl-gcc"]);
@@ -246,22 +246,22 @@ fn go_node_and_java_get_all_addresses() {
 }
 
 /// Expected zonemaster findings for a name server that is private to one container.
-const REMARKS: &[(&str, &str)] = &[
+const EXPECTED_FINDINGS: &[(&str, &str)] = &[
     (
         "NAMESERVER_IP_PRIVATE_NETWORK",
-        "it is on loopback, so that no other container can ask in this one's name",
+        "it is on loopback, so that no other container can impersonate this one",
     ),
     ("NAMESERVER_IP_WITHOUT_REVERSE", "127.in-addr.arpa is not ours to answer"),
-    ("NEITHER_DNSKEY_NOR_DS", "answers do not leave the container: there is nobody to sign for"),
+    ("NEITHER_DNSKEY_NOR_DS", "answers do not leave the container: signing adds nothing"),
     ("NOT_SIGNED", "as above"),
     ("NOT_ENOUGH_NS_DEL", "each container has its own server; a second one would be the same process"),
     ("NOT_ENOUGH_NS_CHILD", "as above"),
     ("NOT_ENOUGH_IPV4_NS_DEL", "as above"),
     ("NOT_ENOUGH_IPV4_NS_CHILD", "as above"),
-    ("NO_IPV6_NS_DEL", "loopback's IPv4 is there in every container, its IPv6 is not"),
+    ("NO_IPV6_NS_DEL", "every container has IPv4 loopback, but not all have IPv6"),
     ("NO_IPV6_NS_CHILD", "as above"),
-    ("IS_A_RECURSOR", "other names are passed on, and Go takes a server without RA for a lame one"),
-    ("RNAME_MAIL_DOMAIN_INVALID", "nobody gets mail there"),
+    ("IS_A_RECURSOR", "other names are forwarded, and Go treats a server without RA as lame"),
+    ("RNAME_MAIL_DOMAIN_INVALID", "the zone receives no mail"),
     ("Z09_MISSING_MAIL_TARGET", "as above"),
     ("REFRESH_MINIMUM_VALUE_LOWER", "the SOA timers are for secondaries, and there are none"),
     ("RETRY_MINIMUM_VALUE_LOWER", "as above"),
@@ -274,7 +274,7 @@ const REMARKS: &[(&str, &str)] = &[
 fn zonemaster_reports_only_intended_deviations() {
     process::need(&["zonemaster-cli"]);
     let (place, server) = (Place::new(), dns::SERVER.ip());
-    // Our server in place of the root's: it is the only one there is.
+    // Use our server as the root, because no other is reachable.
     let hints = format!(". 3600 IN NS ns.{ZONE}.\nns.{ZONE}. 3600 IN A {server}\n");
     fs::write(place.dir.join("hints"), hints).expect("a file can be written");
     let ns = format!("ns.{ZONE}/{server}");
@@ -282,10 +282,11 @@ fn zonemaster_reports_only_intended_deviations() {
         let options = ["--raw", "--level=INFO", "--no-ipv6", "--hints=hints", "--ns", &ns, &zone];
         let found = place.run("zonemaster-cli", &options);
         assert!(found.contains("CASE_QUERIES_RESULTS_OK"), "the run finished: {found}");
-        let is_remark = |line: &&str| !line.contains(" INFO ") && !line.trim().is_empty();
-        let meant = |line: &&str| REMARKS.iter().any(|(tag, _)| line.contains(&format!(" {tag} ")));
-        let unmeant: Vec<_> = found.lines().filter(is_remark).filter(|line| !meant(line)).collect();
-        assert_eq!(unmeant, Vec::<&str>::new(), "{zone}");
+        let is_finding = |line: &&str| !line.contains(" INFO ") && !line.trim().is_empty();
+        let is_expected =
+            |line: &&str| EXPECTED_FINDINGS.iter().any(|(tag, _)| line.contains(&format!(" {tag} ")));
+        let unexpected: Vec<_> = found.lines().filter(is_finding).filter(|line| !is_expected(line)).collect();
+        assert_eq!(unexpected, Vec::<&str>::new(), "{zone}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! CNI: the plugin's protocol as runtimes speak it, and containers of a real containerd.
+//! Tests of the CNI plugin, called directly and through a real containerd.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -19,15 +19,15 @@ use tests::{Container, Host, Lab, Netns, dns, eventually, process, seconds, want
 
 const PORT: u16 = 3000;
 
-/// One call of the plugin, as a runtime makes it: returns whether it succeeded, and its output.
+/// Calls the plugin like a runtime. Returns whether it succeeded, and its output.
 fn call(command: &str, config: &Value, environment: &[(&str, &str)]) -> (bool, Value) {
     let output = start(command, config, environment).wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    let said = if text.trim().is_empty() { Value::Null } else { serde_json::from_str(&text).unwrap() };
-    (output.status.success(), said)
+    let reply = if text.trim().is_empty() { Value::Null } else { serde_json::from_str(&text).unwrap() };
+    (output.status.success(), reply)
 }
 
-/// The plugin with its arguments.
+/// Starts the plugin without waiting for it.
 fn start(command: &str, config: &Value, environment: &[(&str, &str)]) -> Child {
     let mut plugin = process::command(&process::warren().display().to_string(), process::Place::Here);
     plugin.env("CNI_COMMAND", command).env("CNI_PATH", "/opt/cni/bin").envs(environment.iter().copied());
@@ -58,7 +58,7 @@ fn every_command_works_in_every_spec_version() {
         let (config, of) = (config(host, version), of(&container, &path));
         let (ok, result) = call("ADD", &config, &of);
         assert!(ok, "{version}: {result}");
-        assert_eq!(call("ADD", &config, &of), (true, result.clone()), "a second time it changes nothing");
+        assert_eq!(call("ADD", &config, &of), (true, result.clone()), "the call is idempotent");
         let address = result["ips"][0]["address"].as_str().unwrap();
         assert!(container.netns().run("ip -o -4 address show dev eth1").contains(address), "{address}");
         assert!(container.netns().run("ip link show lo").contains("UP"));
@@ -73,7 +73,7 @@ fn every_command_works_in_every_spec_version() {
     lab.assert_clean();
 }
 
-/// A runtime may start a container again before anybody has noticed the end of the last one.
+/// A runtime may restart a container before the agent notices that it exited.
 #[track_caller]
 fn restarted_under_its_id(host: &Host) {
     let config = config(host, "1.1.0");
@@ -82,12 +82,12 @@ fn restarted_under_its_id(host: &Host) {
         let container = host.container_of_process(turn);
         let path = container.netns().path().display().to_string();
         let of = [("CNI_CONTAINERID", "again"), ("CNI_NETNS", &path), ("CNI_IFNAME", "eth1")];
-        let (ok, said) = call("ADD", &config, &of);
-        assert!(ok, "{turn}: {said}");
+        let (ok, reply) = call("ADD", &config, &of);
+        assert!(ok, "{turn}: {reply}");
     }
 }
 
-/// The runtime has killed an ADD that took too long, and detaches.
+/// The runtime kills an ADD that takes too long, then calls DEL.
 #[test]
 fn a_killed_add_does_not_complete_after_its_del() {
     let lab = Lab::new("cni-killed");
@@ -97,7 +97,7 @@ fn a_killed_add_does_not_complete_after_its_del() {
     for turn in 0..5 {
         let container = host.bare_container(&format!("c{turn}"));
         let path = container.netns().path().display().to_string();
-        // Both calls wait in the socket's queue until the agent goes on.
+        // Both calls wait in the socket's queue until the agent resumes.
         host.signal_agent(Signal::STOP);
         let body = json!({ "app": AP, "ifname": "eth1", "netns": { "path": path } }).to_string();
         let mut add = UnixStream::connect(host.socket()).unwrap();
@@ -133,9 +133,9 @@ fn a_second_interface_is_refused(host: &Host) {
         if chained {
             config["prevResult"] = json!({ "cniVersion": "1.1.0", "interfaces": [{ "name": "eth2" }] });
         }
-        let (ok, said) = call("ADD", &config, &of("eth2"));
-        let message = said["msg"].as_str().unwrap_or_default();
-        assert!(!ok && said["code"] == 106 && message.contains("already, as eth1"), "{said}");
+        let (ok, reply) = call("ADD", &config, &of("eth2"));
+        let message = reply["msg"].as_str().unwrap_or_default();
+        assert!(!ok && reply["code"] == 106 && message.contains("already, as eth1"), "{reply}");
         // The runtime rolls back the failed attachment; the first one stays.
         assert_eq!(call("DEL", &config, &of("eth2")), (true, Value::Null));
     }
@@ -179,8 +179,8 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
         names.sort();
         names
     };
-    let (ok, said) = call("GC", &config, &[]);
-    assert!(!ok && said["code"] == 7, "GC needs valid-attachments: {said}");
+    let (ok, reply) = call("GC", &config, &[]);
+    assert!(!ok && reply["code"] == 7, "GC needs valid-attachments: {reply}");
     assert_eq!(left().len(), 4);
     config["cni.dev/valid-attachments"] = json!([{ "containerID": "kept", "ifname": "eth1" }]);
     assert_eq!(call("GC", &config, &[]), (true, Value::Null));
@@ -192,15 +192,15 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
 
     assert_eq!(call("STATUS", &config, &[]), (true, Value::Null));
     host.stop_agent();
-    let (ok, said) = call("STATUS", &config, &[]);
-    assert!(!ok && said["code"] == 50, "{said}");
+    let (ok, reply) = call("STATUS", &config, &[]);
+    assert!(!ok && reply["code"] == 50, "{reply}");
     let path = containers[0].netns().path().display().to_string();
-    let (ok, said) = call("DEL", &config, &of(&containers[0], &path));
-    assert!(!ok && said["code"] == 11, "the runtime tries again: {said}");
+    let (ok, reply) = call("DEL", &config, &of(&containers[0], &path));
+    assert!(!ok && reply["code"] == 11, "the runtime tries again: {reply}");
 }
 
-/// Nomad was not run: no registry has it. These are its arguments (client/allocrunner/networking_cni.go), and a group of
-/// two whose first allocation is replaced.
+/// Replays Nomad's arguments (client/allocrunner/networking_cni.go) for a group of two whose first allocation is
+/// replaced. Nomad itself is not run, because no package is available.
 #[test]
 fn nomad_job_group_and_index_become_app_type_and_ordinal() {
     let lab = Lab::new("cni-nomad");
@@ -221,8 +221,8 @@ fn nomad_job_group_and_index_become_app_type_and_ordinal() {
             ("CNI_IFNAME", "eth0"),
             ("CNI_ARGS", &arguments),
         ];
-        let (ok, said) = call("ADD", &config, &of);
-        assert!(ok, "{said}");
+        let (ok, reply) = call("ADD", &config, &of);
+        assert!(ok, "{reply}");
         let members = host.members();
         let name = format!("cni:shop:{}:eth0", container.name());
         let member = members.iter().find(|m| m["container"] == name);
@@ -299,7 +299,7 @@ impl<'a> Ctr<'a> {
         Netns::at(format!("/proc/{pid}/ns/net"))
     }
 
-    /// Ends it; `ctr` calls the plugin's DEL then.
+    /// Kills the container, which makes `ctr` call the plugin's DEL.
     fn end(mut self) {
         self.ctr(&format!("task kill -s SIGKILL {}", self.id));
         eventually(seconds(30), "ctr ends with its container", || {

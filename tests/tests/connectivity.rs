@@ -61,8 +61,8 @@ fn reaches(from: &Member, to: &Member) {
 }
 
 /// Two types of two apps, spread over `hosts`, reach each other by every form of every name.
-fn everybody_reaches_everybody(hosts: &[Host]) {
-    // One member of each host, web and worker by turns, and a second web on the first host.
+fn assert_full_connectivity(hosts: &[Host]) {
+    // One member per host, alternating web and worker, plus a second web on the first host.
     let kinds = ["web", "worker"];
     let containers: Vec<(Container, &str, &str)> = hosts
         .iter()
@@ -123,14 +123,14 @@ fn reverse(address: Ipv4Addr) -> String {
 fn containers_on_three_hosts_reach_each_other() {
     let lab = Lab::new("three");
     let hosts = lab.region(&["a", "b", "c"]);
-    everybody_reaches_everybody(&hosts);
+    assert_full_connectivity(&hosts);
 }
 
 #[test]
 fn containers_on_five_hosts_reach_each_other() {
     let lab = Lab::new("five");
     let hosts = lab.region(&["a", "b", "c", "d", "e"]);
-    everybody_reaches_everybody(&hosts);
+    assert_full_connectivity(&hosts);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn bulk_data_arrives_unchanged_in_both_directions() {
             (container, attached)
         })
         .collect();
-    let [(c1, one), (c2, two)] = &members[..] else { panic!("two") };
+    let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
     let send = |(from, to, address): (&Container, &Container, Ipv4Addr), seed| {
         bulk::send(from.netns(), (to.netns(), (address, PORT).into()), BYTES, seed).unwrap()
     };

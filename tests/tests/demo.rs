@@ -3,7 +3,7 @@
 use tests::docker::{Docker, image_of};
 use tests::{Lab, process};
 
-/// Where a program of this machine is.
+/// Finds a program in `PATH`.
 fn program(name: &str) -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_file());

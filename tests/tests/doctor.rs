@@ -19,7 +19,7 @@ fn doctor(host: &Host, more: &[&str]) -> Outcome {
 }
 
 /// The findings that are not `ok`, by their check.
-fn wrong(outcome: &Outcome) -> Vec<(String, String, String)> {
+fn problems(outcome: &Outcome) -> Vec<(String, String, String)> {
     let findings: Value =
         serde_json::from_str(&outcome.stdout).unwrap_or_else(|e| panic!("{e}: {outcome:?}"));
     let text = |finding: &Value, key: &str| finding[key].as_str().unwrap_or_default().to_owned();
@@ -29,9 +29,9 @@ fn wrong(outcome: &Outcome) -> Vec<(String, String, String)> {
 
 #[track_caller]
 fn finds(host: &Host, more: &[&str], check: &str, state: &str, words: &str) {
-    eventually(seconds(20), &format!("{check} is found {state}"), || {
+    eventually(seconds(20), &format!("{check} is reported as {state}"), || {
         let outcome = doctor(host, more);
-        let found = wrong(&outcome);
+        let found = problems(&outcome);
         let is = found.iter().any(|(c, s, d)| c == check && s == state && d.contains(words));
         want(is && outcome.code == if state == "unknown" { 0 } else { 7 }, (outcome.code, &found))
     });
@@ -44,9 +44,9 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     finds(&hosts[0], &[], "vxlan", "unknown", "no network has members on both this host and b");
     let containers = [hosts[0].container("c-a"), hosts[1].container("c-b")];
     containers.iter().for_each(|container| _ = container.join(PN, AP, "web"));
-    eventually(seconds(20), "all is well", || {
+    eventually(seconds(20), "all checks pass", || {
         let outcome = doctor(&hosts[0], &[]);
-        want(outcome.code == 0 && wrong(&outcome).is_empty(), wrong(&outcome))
+        want(outcome.code == 0 && problems(&outcome).is_empty(), problems(&outcome))
     });
     let text =
         hosts[0].warren(&["doctor", "--config", &hosts[0].dir().join("agent.toml").display().to_string()]);
@@ -80,7 +80,7 @@ fn doctor_works_without_an_agent() {
     host.start_agent();
     host.wait_ready();
     assert_eq!(host.stop_agent(), 0);
-    let found = wrong(&doctor(&host, &[]));
+    let found = problems(&doctor(&host, &[]));
     assert_eq!(found.len(), 1, "{found:?}");
     finds(&host, &[], "agent", "failed", "start it with `warren agent`");
 

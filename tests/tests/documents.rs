@@ -55,7 +55,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// `target` as seen from the root, for a link on `page`.
+/// Resolves a link on `page` to a path relative to the repository root.
 fn resolve(page: &Path, target: &str) -> PathBuf {
     let mut resolved = page.parent().map(Path::to_owned).unwrap_or_default();
     for part in Path::new(target).components() {

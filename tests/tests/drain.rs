@@ -23,11 +23,11 @@ fn finds(from: &Container, name: &str, expected: &[std::net::IpAddr]) {
     });
 }
 
-/// What `asked` knows of a host's draining: its row of `warren hosts`, and the state of its member.
-fn known(asked: &Host, host: &Host) -> (bool, Vec<String>) {
-    let rows = asked.warren(&["hosts", "-o", "json"]).rows();
+/// Whether `observer` sees a host as draining, and the states of that host's members.
+fn known(observer: &Host, host: &Host) -> (bool, Vec<String>) {
+    let rows = observer.warren(&["hosts", "-o", "json"]).rows();
     let row = rows.iter().find(|row| row["host"] == host.name()).unwrap();
-    let table = asked.warren(&["ps", "--all"]).ok().stdout.clone();
+    let table = observer.warren(&["ps", "--all"]).ok().stdout.clone();
     let of_host = table.lines().filter(|line| line.split_whitespace().nth(4) == Some(host.name()));
     let states = of_host.filter_map(|line| line.split_whitespace().nth(3)).map(str::to_owned).collect();
     (row["draining"] == true, states)
@@ -55,12 +55,12 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
         finds(from, name, &[first]);
         finds(from, &two.names[0], &[]);
     }
-    for asked in &hosts {
-        eventually(seconds(10), "both know", || {
-            let known = known(asked, b);
+    for observer in &hosts {
+        eventually(seconds(10), "the host is shown as draining", || {
+            let known = known(observer, b);
             want(known == (true, vec!["draining".to_owned()]), known)
         });
-        assert_eq!(known(asked, a), (false, vec!["ready".to_owned()]));
+        assert_eq!(known(observer, a), (false, vec!["ready".to_owned()]));
     }
     let status = b.warren(&["status", "--check"]).ok().stdout.clone();
     assert!(status.contains("ready, draining") && status.contains("warren drain --off"), "{status}");
@@ -70,7 +70,7 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     let late = b.container("late");
     late.attach(PN, AP, &[]).refused(6, &["host b is being drained", "warren drain --off"]);
     assert_eq!(there.join(PN, AP, "web").member, two.member);
-    assert_eq!(here.ask_tcp(second, PORT).unwrap(), there.name(), "its address is reached");
+    assert_eq!(here.ask_tcp(second, PORT).unwrap(), there.name(), "its address is still reachable");
 
     // The drain survives an agent restart.
     b.kill_agent();
@@ -82,16 +82,16 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     b.wait_hosts(2);
     finds(&there, name, &[first]);
 
-    let taking = b.warren(&["drain", "--off"]).ok().stdout.clone();
-    assert!(taking.starts_with("not draining"), "{taking}");
+    let undrained = b.warren(&["drain", "--off"]).ok().stdout.clone();
+    assert!(undrained.starts_with("not draining"), "{undrained}");
     let third = late.join(PN, AP, "web").address.into();
     for from in [&here, &there, &late] {
         finds(from, name, &[first, second, third]);
     }
     assert_eq!(known(a, b), (false, vec!["ready".to_owned(); 2]));
     let events = b.warren(&["events", "-o", "json"]).rows();
-    let told = events.iter().filter(|event| event["kind"] == "draining").count();
-    assert_eq!(told, 1, "since its last start: {events:?}");
+    let count = events.iter().filter(|event| event["kind"] == "draining").count();
+    assert_eq!(count, 1, "since its last start: {events:?}");
     let rounds = flow.rounds();
     eventually(seconds(10), "the connection survives", || want(flow.rounds() > rounds + 5, flow.rounds()));
     flow.stop().unwrap();

@@ -1,4 +1,5 @@
-//! Another program changes kernel objects of the agent: they are repaired, counted and logged. All others stay.
+//! When another program changes the agent's kernel objects, the drift is repaired, counted and logged. Other objects
+//! are left alone.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -19,8 +20,8 @@ enum Place {
 }
 use Place::*;
 
-/// A change, the kind of the operation that repairs it, a command, and what that prints after the repair.
-/// `MAC_A`, `MAC_B` and `PORT` stand for the two members' MACs and the first one's port.
+/// Location, change, kind of repair operation, check command, and its expected output after the repair. `MAC_A` and
+/// `MAC_B` stand for the members' MAC addresses, and `PORT` for the first member's bridge port.
 const CHANGES: &[(Place, &str, &str, &str, &str)] = &[
     (
         Network,
@@ -124,20 +125,20 @@ fn changes_without_a_notification_are_repaired_by_the_audit() {
     let [container, second, _] = &containers;
     let bindings = [&a, &a2].map(|member| hosts[0].inner(&format!("bind-{}", member.member)));
     let rules = |container: &tests::Container| container.netns().run("nft -s list table inet warren");
-    let as_they_were = rules(second);
+    let original = rules(second);
     // Delete them for one member and corrupt them for the other.
     bindings[0].run(&format!("ip neigh del {} dev eth0", b.address));
     container.netns().run("nft delete table inet warren");
     bindings[1].run(&format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", b.address, a.mac));
     second.netns().run("nft flush table inet warren");
-    assert_ne!(rules(second), as_they_were);
+    assert_ne!(rules(second), original);
     eventually(seconds(60), "neighbours and rules are back", || {
         let neighbours = bindings.each_ref().map(|binding| binding.run("ip neigh show dev eth0"));
         let tables = container.netns().run("nft list tables");
         want(
             neighbours.iter().all(|shown| shown.contains(&b.mac))
                 && tables.contains("inet warren")
-                && rules(second) == as_they_were,
+                && rules(second) == original,
             (neighbours, tables, rules(second)),
         )
     });

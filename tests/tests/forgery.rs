@@ -13,12 +13,12 @@ use tests::{Attached, Container, Host, Lab, Netns, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 const WIREGUARD: u16 = 51820;
-/// In every forged frame.
+/// Marks forged frames.
 const FORGED: &[u8] = b"nobody with a key has written this";
-/// In a datagram that was sent by a member, once.
-const ONCE: &[u8] = b"this is to arrive one single time";
-/// In a member's datagram that proves that the sniffer works.
-const HONEST: &[u8] = b"this one was sent by a member";
+/// Marks a genuine datagram that the attacker replays.
+const REPLAYED: &[u8] = b"this is to arrive one single time";
+/// Marks the control datagram, which proves that the sniffer works.
+const CONTROL: &[u8] = b"this one was sent by a member";
 
 /// A member of the network on this host.
 fn join(host: &Host, name: &str) -> (Container, Attached) {
@@ -28,11 +28,11 @@ fn join(host: &Host, name: &str) -> (Container, Attached) {
 }
 
 /// Sends a datagram from a container, ignoring errors.
-fn say(from: &Container, to: Ipv4Addr, text: &[u8]) {
+fn send(from: &Container, to: Ipv4Addr, text: &[u8]) {
     from.netns().enter(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(text, (to, PORT)).unwrap());
 }
 
-/// The Ethernet frame that is in a VXLAN message of the underlay.
+/// Extracts the inner Ethernet frame from a VXLAN packet.
 fn inner(frame: &Frame) -> Vec<u8> {
     const OUTER: usize = 14 + 20 + 8 + 8;
     frame.0[OUTER..].to_vec()
@@ -42,11 +42,11 @@ fn has(frames: &[Frame], text: &[u8]) -> bool {
     frames.iter().any(|frame| frame.contains(text))
 }
 
-/// A handshake, and messages, as they were on the wire while one member spoke to another.
+/// Captures the WireGuard messages between two members.
 fn recorded(lab: &Lab, from: &Container, to: Ipv4Addr) -> Vec<Vec<u8>> {
     let wire = Sniffer::start(lab.underlay(), None);
-    eventually(seconds(5), "it is reached", || want(from.ping(to, 56), "no answer"));
-    say(from, to, ONCE);
+    eventually(seconds(5), "the member is reachable", || want(from.ping(to, 56), "no answer"));
+    send(from, to, REPLAYED);
     pause(std::time::Duration::from_millis(200));
     let frames = wire.stop();
     let messages: Vec<Vec<u8>> =
@@ -55,7 +55,7 @@ fn recorded(lab: &Lab, from: &Container, to: Ipv4Addr) -> Vec<Vec<u8>> {
     messages
 }
 
-/// Frames from somebody who knows every address and every MAC, and no key.
+/// Builds frames as an attacker who knows all IP and MAC addresses, but no keys.
 fn forged(one: &Attached, two: &Attached) -> Vec<Vec<u8>> {
     let header = |kind: u8| [&[kind, 0, 0, 0], [7; 12].as_slice(), FORGED, &[0; 200]].concat();
     let payloads = [FORGED.to_vec(), header(1)[..148].to_vec(), header(2)[..92].to_vec(), header(4)];
@@ -79,7 +79,7 @@ fn s08_forged_frames_never_appear_on_a_containers_interface() {
     let frames = [forged(&one, &two), recorded(&lab, &c1, two.address)].concat();
 
     let inside = Sniffer::start(c2.netns(), Some(&two.ifname));
-    let before_it = Sniffer::start(&hosts[1].inner(&format!("bind-{}", two.member)), Some("eth0"));
+    let in_binding = Sniffer::start(&hosts[1].inner(&format!("bind-{}", two.member)), Some("eth0"));
     let bridge = "172.18.2.1".parse::<IpAddr>().unwrap();
     for (from, to) in [
         (rogue.netns(), hosts[1].address()),
@@ -90,18 +90,18 @@ fn s08_forged_frames_never_appear_on_a_containers_interface() {
             send_vxlan(from, to, vni(&hosts[1], PN), frame);
         }
     }
-    say(&c1, two.address, HONEST);
+    send(&c1, two.address, CONTROL);
     pause(std::time::Duration::from_millis(500));
-    assert!(has(&before_it.stop(), FORGED), "forged frames reach the binding namespace");
+    assert!(has(&in_binding.stop(), FORGED), "forged frames reach the binding namespace");
     let seen = inside.stop();
-    assert!(has(&seen, HONEST), "what a member sends is seen: {seen:?}");
+    assert!(has(&seen, CONTROL), "what a member sends is seen: {seen:?}");
     assert!(!has(&seen, FORGED), "{seen:?}");
-    assert!(!has(&seen, ONCE), "replayed packets are dropped: {seen:?}");
+    assert!(!has(&seen, REPLAYED), "replayed packets are dropped: {seen:?}");
     let _echo = c2.echo(PORT);
     assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2");
 }
 
-/// The bridge port behind which this host has a member.
+/// The bridge port of a local member.
 fn port(netns: &Netns, member: &Attached) -> String {
     let rows = netns.run("bridge fdb show br br0");
     let row = rows.lines().find(|row| row.starts_with(&member.mac) && row.contains("static"));
@@ -115,13 +115,13 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
     let ((c1, one), (c2, two)) = (join(&hosts[0], "c1"), join(&hosts[1], "c2"));
     let ((far, third), (near, fourth)) = (join(&hosts[2], "far"), join(&hosts[1], "near"));
     let _echo = c2.echo(PORT);
-    let is_itself = |what: &str| {
+    let assert_reaches_c2 = |what: &str| {
         eventually(seconds(45), what, || {
             let name = c1.ask_tcp(two.address, PORT).map_err(|e| e.to_string())?;
             want(name == "c2", name)
         })
     };
-    is_itself("it is reached");
+    assert_reaches_c2("the member is reachable");
 
     let (here, there, beside) = (
         hosts[0].inner(&format!("net-{PN}")),
@@ -132,9 +132,9 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
     let inside = [(&far, &third), (&near, &fourth)].map(|(c, m)| Sniffer::start(c.netns(), Some(&m.ifname)));
     let before = [(&hosts[2], &third), (&hosts[1], &fourth)]
         .map(|(host, member)| Sniffer::start(&bind(host, member), Some("eth0")));
-    let speak = || {
+    let send_burst = || {
         for _ in 0..40 {
-            say(&c1, two.address, FORGED);
+            send(&c1, two.address, FORGED);
             pause(std::time::Duration::from_millis(20));
         }
     };
@@ -145,9 +145,9 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
             &beside,
             &format!("bridge fdb replace {} dev {near_port} master static", two.mac),
         );
-        speak();
+        send_burst();
     }
-    is_itself("its FDB entry is repaired");
+    assert_reaches_c2("its FDB entry is repaired");
     {
         // To another host, and there to another container's port, possibly using that container's MAC.
         let far_port = port(&there, &third);
@@ -157,22 +157,23 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
         );
         let _local =
             Saboteur::repeat(&there, &format!("bridge fdb replace {} dev {far_port} master static", two.mac));
-        speak();
-        let _called = Saboteur::repeat(
+        send_burst();
+        let _neighbour = Saboteur::repeat(
             &bind(&hosts[0], &one),
             &format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, third.mac),
         );
-        speak();
+        send_burst();
     }
     for (who, before) in ["far", "near"].into_iter().zip(before.map(Sniffer::stop)) {
-        let strayed = before.iter().filter(|f| f.ipv4().is_some_and(|(_, to, _)| to == two.address)).count();
-        assert!(strayed > 0, "messages for c2 came as far as the binding of {who}");
+        let misdirected =
+            before.iter().filter(|f| f.ipv4().is_some_and(|(_, to, _)| to == two.address)).count();
+        assert!(misdirected > 0, "messages for c2 reached the binding namespace of {who}");
     }
     for (who, inside) in ["far", "near"].into_iter().zip(inside.map(Sniffer::stop)) {
         assert!(!has(&inside, FORGED), "on the interface of {who}: {inside:?}");
     }
     // The audit would repair the neighbour entry within 30 s.
-    let called = format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, two.mac);
-    bind(&hosts[0], &one).run(&called);
-    is_itself("the entry is repaired");
+    let restore = format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, two.mac);
+    bind(&hosts[0], &one).run(&restore);
+    assert_reaches_c2("the entry is repaired");
 }

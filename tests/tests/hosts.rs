@@ -10,17 +10,17 @@ use tests::{Host, Lab, eventually, seconds, want};
 const PORT: u16 = 5432;
 const ADDRESS: &str = "10.240.0.77";
 
-/// The liveness of each host that `asked` lists.
-fn standings(asked: &Host) -> Vec<(String, String)> {
+/// The liveness of each host that `observer` lists.
+fn liveness(observer: &Host) -> Vec<(String, String)> {
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
-    let rows = asked.warren(&["hosts", "-o", "json"]).rows();
+    let rows = observer.warren(&["hosts", "-o", "json"]).rows();
     rows.iter().map(|row| (text(&row["host"]), text(&row["liveness"]))).collect()
 }
 
 #[track_caller]
-fn lists(asked: &Host, expected: &[(&str, &str)]) {
-    eventually(seconds(20), &format!("{} lists {expected:?}", asked.name()), || {
-        let found = standings(asked);
+fn lists(observer: &Host, expected: &[(&str, &str)]) {
+    eventually(seconds(20), &format!("{} lists {expected:?}", observer.name()), || {
+        let found = liveness(observer);
         let pairs: Vec<(&str, &str)> = found.iter().map(|(host, is)| (host.as_str(), is.as_str())).collect();
         want(pairs == expected, &pairs)
     });
@@ -64,14 +64,14 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
         want(attached.code == 0, attached.stderr)
     });
     serves("new");
-    // To an agent that has just started, hosts that it knows from its disk may be alive: it yields to none of them.
+    // A restarted agent treats hosts loaded from disk as possibly alive, but must not yield its claims to them.
     b.kill_agent();
     b.restart_agent();
     serves("new");
 
-    // It returns, and its container loses: it gets another address and no ordinal.
+    // The host returns and its container loses the conflict: it gets a new address and no ordinal.
     c.heal();
-    eventually(seconds(20), "the old one has lost both, and says so", || {
+    eventually(seconds(20), "the old member's loss of address and ordinal is reported", || {
         let (lost, moved) = (events(c, "ordinal-lost"), events(c, "address-changed"));
         want(lost.len() == 1 && lost[0].contains("lost ordinal 1 of db") && moved.len() == 1, (lost, moved))
     });
@@ -87,22 +87,22 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     c.kill_agent();
     b.cut();
     lists(a, &[("a", "alive"), ("b", "dead"), ("c", "dead"), ("d", "alive")]);
-    eventually(seconds(20), "b knows that it is cut off", || {
+    eventually(seconds(20), "b detects its isolation", || {
         want(events(b, "cut-off").len() == 1, events(b, "cut-off"))
     });
     b.warren(&["hosts", "rm", "c"]).refused(6, &["no other host responds"]);
     assert_eq!(a.warren(&["hosts", "rm", "c"]).ok().stdout, "removed c\n");
     a.warren(&["hosts", "rm", "c"]).ok();
     b.heal();
-    for asked in [a, b] {
-        lists(asked, &[("a", "alive"), ("b", "alive"), ("d", "alive")]);
+    for observer in [a, b] {
+        lists(observer, &[("a", "alive"), ("b", "alive"), ("d", "alive")]);
     }
     // The dead host's automatically allocated resources are free as well.
     assert_eq!(new.join(PN, AP, "db").ordinal, Some(1));
 
     c.restart_agent();
-    for asked in [a, b] {
-        lists(asked, &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "alive")]);
+    for observer in [a, b] {
+        lists(observer, &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "alive")]);
     }
     for container in [&client, &old, &new] {
         container.detach(PN).ok();

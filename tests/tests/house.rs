@@ -21,7 +21,7 @@ fn imports(name: &str) -> Vec<String> {
     named.filter(|n| ours.contains(n)).map(str::to_owned).collect()
 }
 
-/// The Rust files below a folder: paths from the repository's root, and texts.
+/// The Rust files under a directory, as pairs of repository-relative path and contents.
 fn files(folder: &Path) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut left = vec![folder.to_owned()];
@@ -113,7 +113,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     }
 }
 
-/// A file is pure if its module documentation says so.
+/// Pure files are marked in their module documentation.
 #[test]
 fn pure_files_do_no_io() {
     let files = ["gossip", "netplumb", "node", "resolver"].map(|name| files(&root().join(name).join("src")));
@@ -157,14 +157,14 @@ fn crates() -> impl Iterator<Item = (&'static str, modules::Crate)> {
 }
 
 #[test]
-fn sibling_modules_do_not_use_each_other_in_a_circle() {
+fn sibling_modules_have_no_dependency_cycles() {
     let cycles: Vec<_> =
         crates().flat_map(|(name, read)| read.cycles().into_iter().map(move |cycle| (name, cycle))).collect();
     assert!(cycles.is_empty(), "move what several modules need into a module of its own: {cycles:#?}");
 }
 
 #[test]
-fn a_type_name_has_one_meaning_in_a_crate() {
+fn type_names_are_unique_within_a_crate() {
     for (name, read) in crates() {
         let repeated = read.repeated_types();
         assert!(repeated.is_empty(), "{name} has several types of one name: {repeated:#?}");

@@ -17,7 +17,7 @@ use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// Two containers of one network on two hosts, each with an echo server beside them in the test.
+/// Attaches one container on each of two hosts to the same network.
 fn pair(hosts: &[Host]) -> [(Container, Attached); 2] {
     [("c1", &hosts[0]), ("c2", &hosts[1])].map(|(name, host)| {
         let container = host.container(name);
@@ -61,11 +61,11 @@ fn containers_cannot_see_another_network() {
         stranger.ask_udp(to, PORT, 64).unwrap_err();
         assert!(!stranger.ping(to, 56));
     }
-    // Nor the other way round.
+    // The reverse direction is blocked too.
     c1.ask_tcp(own, PORT).unwrap_err();
 }
 
-/// A UDP socket in `container` for what it receives on a port.
+/// Binds a nonblocking UDP socket in `container`.
 fn listen(container: &Container, port: u16) -> UdpSocket {
     let bind = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?;
@@ -106,7 +106,7 @@ fn a_forged_inner_source_is_dropped() {
     forger.netns().run(&format!("ip address add {}/32 dev {}", one.address, third.ifname));
     send_from(&forger, one.address, two.address, "forged").unwrap();
     assert_eq!(received(&socket), []);
-    // Outside of it, in VXLAN from any machine on the underlay, nothing reaches an app at all.
+    // Unencrypted VXLAN from a machine on the underlay never reaches an app.
     let attacker = lab.host("attacker");
     let frame = udp_frame(
         (mac(&one.mac), one.address, 1234),
@@ -159,7 +159,7 @@ fn a_neighbour_on_eth0_cannot_reach_or_forge_members() {
     assert_eq!(c1.ask_tcp(one.address, PORT).unwrap(), "c1", "a member reaches itself");
 }
 
-/// The frames that have an address of the network outside of any encryption.
+/// The captured frames with a private address in their outer IP header.
 fn leaked(sniffer: Sniffer) -> Vec<Frame> {
     let subnet = |a: Ipv4Addr| a.octets()[..2] == [10, 240] && a.octets()[2] < 4;
     let private = |frame: &Frame| frame.ipv4().is_some_and(|(from, to, _)| subnet(from) || subnet(to));
@@ -190,7 +190,7 @@ fn nothing_leaves_unencrypted_while_the_agent_is_dead() {
     assert!(sent.is_empty(), "{sent:?}");
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "it is a member as before", || {
+    eventually(seconds(10), "the member is restored", || {
         let reached = c2.ask_tcp(one.address, PORT).map_err(|e| e.to_string())?;
         want(reached == "c1", reached)
     });
@@ -273,7 +273,7 @@ fn the_underlay_carries_only_gossip_and_encrypted_vxlan() {
     let clear = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(SECRET, (hosts[1].address(), 9));
     hosts[0].netns().enter(clear).unwrap();
     assert!(control.stop().iter().any(|frame| frame.contains(SECRET)));
-    // From before the attaches: nothing in clear at the beginning either.
+    // Start capturing before the attaches, to cover setup traffic too.
     let sniffer = Sniffer::start(lab.underlay(), None);
     let [(c1, _), (c2, two)] = pair(&hosts);
     let _echo = c2.echo(PORT);
@@ -314,7 +314,7 @@ fn agents_with_a_foreign_certificate_are_refused_in_both_directions() {
     hosts.iter().for_each(Host::wait_serving);
     for host in &hosts {
         let (name, other) = (host.name(), hosts.iter().find(|h| h.name() != host.name()).unwrap());
-        eventually(seconds(20), &format!("{name} says that it refused a stranger"), || {
+        eventually(seconds(20), &format!("{name} logs the rejected certificate"), || {
             let rejected = host.metric("warren_gossip_connections_rejected_total", &["tls"]);
             let log = host.log();
             let line = log.lines().find(|line| line.contains("TLS") && line.contains("region CA"));
@@ -322,11 +322,11 @@ fn agents_with_a_foreign_certificate_are_refused_in_both_directions() {
         });
         let rows = host.warren(&["hosts", "-o", "json"]).rows();
         assert!(rows.iter().all(|row| row["host"] != other.name()), "{rows:?}");
-        // Each is alone, and works.
+        // Each host still works on its own.
         host.container("c1").join(PN, AP, "web");
     }
     for host in &hosts {
-        assert_eq!(host.members().len(), 1, "records do not pass");
+        assert_eq!(host.members().len(), 1, "no records are exchanged");
     }
 }
 

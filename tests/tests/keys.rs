@@ -16,8 +16,8 @@ use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 const PORT: u16 = 8080;
 const ROUNDS: usize = 12;
 
-/// Two containers on host a and one on host b. All serve.
-struct Scene {
+/// Two containers on host a and one on host b, each with an echo server.
+struct Fixture {
     // Dropped before the hosts: an echo server holds its container's namespace.
     _echoes: Vec<Echo>,
     members: Vec<(Container, Attached)>,
@@ -25,8 +25,8 @@ struct Scene {
     _lab: Lab,
 }
 
-impl Scene {
-    fn new(lab: &str) -> Scene {
+impl Fixture {
+    fn new(lab: &str) -> Fixture {
         let lab = Lab::new(lab);
         let hosts = lab.region(&["a", "b"]);
         let members: Vec<_> = [(0, "c1"), (0, "c2"), (1, "c3")]
@@ -37,11 +37,11 @@ impl Scene {
             })
             .into();
         let echoes = members.iter().map(|(container, _)| container.echo(PORT)).collect();
-        let scene = Scene { _echoes: echoes, members, hosts, _lab: lab };
+        let fixture = Fixture { _echoes: echoes, members, hosts, _lab: lab };
         for (from, to) in PAIRS {
-            scene.reaches(from, to);
+            fixture.reaches(from, to);
         }
-        scene
+        fixture
     }
 
     fn address(&self, member: usize) -> SocketAddr {
@@ -50,7 +50,7 @@ impl Scene {
 
     #[track_caller]
     fn reaches(&self, from: usize, to: usize) {
-        eventually(seconds(10), "the other is reached", || {
+        eventually(seconds(10), "the peer is reachable", || {
             let reached = self.members[from].0.ask_tcp(self.members[to].1.address, PORT);
             let reached = reached.map_err(|e| e.to_string())?;
             want(reached == self.members[to].0.name(), reached)
@@ -71,9 +71,9 @@ const PAIRS: [(usize, usize); 4] = [(0, 1), (1, 0), (0, 2), (2, 0)];
 
 #[test]
 fn no_packet_is_lost_while_keys_are_replaced() {
-    let scene = Scene::new("rotation");
+    let fixture = Fixture::new("rotation");
     let traffic = PAIRS.map(|(from, to)| {
-        let (netns, to) = (scene.members[from].0.netns(), scene.address(to));
+        let (netns, to) = (fixture.members[from].0.netns(), fixture.address(to));
         let pulse = Pulse::every(Duration::from_millis(2), netns, to);
         (pulse, Flow::start(netns, to, 20_000, Duration::from_millis(5)))
     });
@@ -81,32 +81,32 @@ fn no_packet_is_lost_while_keys_are_replaced() {
     for _ in 0..ROUNDS {
         // Both hosts at the same time.
         let rotated = std::thread::scope(|scope| {
-            let other = scope.spawn(|| scene.rotate(1, &[]));
-            [scene.rotate(0, &[]), other.join().unwrap()].concat()
+            let other = scope.spawn(|| fixture.rotate(1, &[]));
+            [fixture.rotate(0, &[]), other.join().unwrap()].concat()
         });
         assert_eq!(rotated.len(), 3, "{rotated:?}");
         keys.extend(rotated.iter().map(|row| row["public_key"].as_str().unwrap().to_owned()));
     }
     for ((pulse, flow), (from, to)) in traffic.into_iter().zip(PAIRS) {
-        let (beat, blocks) = (pulse.stop(), flow.rounds());
+        let (stats, blocks) = (pulse.stop(), flow.rounds());
         let longest = flow.stop().unwrap_or_else(|e| panic!("the connection from {from} to {to} broke: {e}"));
-        eprintln!("{from} to {to}: {beat:?}, {blocks} blocks, the slowest took {longest:?}");
-        assert!(beat.sent >= 200 && blocks >= 50, "{beat:?}, {blocks} blocks");
-        assert_eq!(beat.lost, 0, "from {from} to {to}: {beat:?}");
+        eprintln!("{from} to {to}: {stats:?}, {blocks} blocks, the slowest took {longest:?}");
+        assert!(stats.sent >= 200 && blocks >= 50, "{stats:?}, {blocks} blocks");
+        assert_eq!(stats.lost, 0, "from {from} to {to}: {stats:?}");
     }
     assert_eq!(keys.len(), 3 * ROUNDS, "every key is new");
-    assert_eq!(scene.hosts[0].metric("warren_key_rotations_total", &[]), (2 * ROUNDS) as f64);
-    let events = scene.hosts[0].warren(&["events", "-o", "json"]).rows();
+    assert_eq!(fixture.hosts[0].metric("warren_key_rotations_total", &[]), (2 * ROUNDS) as f64);
+    let events = fixture.hosts[0].warren(&["events", "-o", "json"]).rows();
     assert_eq!(events.iter().filter(|event| event["kind"] == "key-rotated").count(), 2 * ROUNDS);
 }
 
 #[test]
 fn a_rotation_waits_for_hosts_that_are_down_and_survives_restarts() {
-    let scene = Scene::new("rotation-restarts");
-    let (a, b) = (&scene.hosts[0], &scene.hosts[1]);
+    let fixture = Fixture::new("rotation-restarts");
+    let (a, b) = (&fixture.hosts[0], &fixture.hosts[1]);
     a.warren(&["rotate-keys", "nobody"]).refused(4, &["nobody", "warren ps"]);
 
-    let pulses = PAIRS.map(|(from, to)| Pulse::start(scene.members[from].0.netns(), scene.address(to)));
+    let pulses = PAIRS.map(|(from, to)| Pulse::start(fixture.members[from].0.netns(), fixture.address(to)));
     b.kill_agent();
     let kept = a.warren(&["rotate-keys", "-o", "json"]);
     let rows: Vec<Value> = serde_json::from_str(&kept.stdout).unwrap();
@@ -120,8 +120,8 @@ fn a_rotation_waits_for_hosts_that_are_down_and_survives_restarts() {
         want(rotated.code == 0, &rotated)
     });
 
-    // The agent that changes the key ends at once, and so does the one that learns it.
-    let last = scene.rotate(0, &["c1"]).remove(0);
+    // Kill both agents right after the rotation.
+    let last = fixture.rotate(0, &["c1"]).remove(0);
     a.kill_agent();
     b.kill_agent();
     // Neither is ready without the other.
@@ -131,10 +131,10 @@ fn a_rotation_waits_for_hosts_that_are_down_and_survives_restarts() {
     let shown = a.warren(&["ps", "-o", "json"]).rows();
     assert!(shown.iter().any(|row| row["member"] == last["member"]), "{shown:?}");
     pulses.into_iter().for_each(|pulse| {
-        let beat = pulse.stop();
-        assert!(beat.sent >= 100 && beat.lost == 0, "{beat:?}");
+        let stats = pulse.stop();
+        assert!(stats.sent >= 100 && stats.lost == 0, "{stats:?}");
     });
     for (from, to) in PAIRS {
-        scene.reaches(from, to);
+        fixture.reaches(from, to);
     }
 }

@@ -1,4 +1,4 @@
-//! A membership from attach to detach, and everything the commands say about it.
+//! The member lifecycle from attach to detach, and the CLI output along the way.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,12 +24,12 @@ fn resolves(from: &Container, member: &Attached) {
 
 /// Checks that the member's FDB entries, neighbour entries and DNS names are gone.
 #[track_caller]
-fn forgotten(hosts: &[Host], gone: &Attached, witness: &Container) {
+fn assert_removed(hosts: &[Host], gone: &Attached, witness: &Container) {
     let address = gone.address.to_string();
     eventually(seconds(10), &format!("member {} is forgotten everywhere", gone.member), || {
         for host in hosts {
             let network = host.inner(&format!("net-{}", gone.network));
-            // The namespace goes with the host's last member, so it is entered only while another one is left.
+            // The namespace is removed with the host's last member, so enter it only if another member remains.
             let is_used = host.members().iter().any(|row| {
                 row["host"] == host.name()
                     && row["state"] != "released"
@@ -75,7 +75,7 @@ fn resetting_a_running_agent_detaches_its_members() {
     let of_b = |what: &String| what.contains("/b/") || what.starts_with("b ");
     let left: Vec<String> = lab.left().into_iter().filter(|what| !of_b(what)).collect();
     assert!(left.is_empty(), "reset returned before cleanup: {left:?}");
-    gone.iter().for_each(|member| forgotten(&hosts, member, &there));
+    gone.iter().for_each(|member| assert_removed(&hosts, member, &there));
     assert_eq!(reset("a").json(), json!({ "members": 0 }));
 
     let back = containers[0].join(PN, AP, "web");
@@ -106,7 +106,7 @@ fn attach_is_idempotent_and_detach_removes_the_member() {
 
     c1.detach(PN).ok();
     c1.detach(PN).refused(4, &["no member", "warren ps"]);
-    forgotten(&hosts, &first, &c2);
+    assert_removed(&hosts, &first, &c2);
     let back = c1.join(PN, AP, "web");
     assert_ne!(back.member, first.member);
     assert_ne!(back.address, first.address, "the address cools down");
@@ -138,12 +138,12 @@ fn a_dead_container_is_removed_completely() {
         let gone = container.join(PN, AP, "web");
         resolves(&witness, &gone);
         container.destroy();
-        forgotten(&hosts, &gone, &witness);
+        assert_removed(&hosts, &gone, &witness);
         eventually(seconds(5), "the namespace and its veth peer are removed", || {
             let links = link_names(hosts[0].netns());
             want(!links.contains(&container.port()), links)
         });
-        eventually(seconds(5), "nothing of it is left on its host", || {
+        eventually(seconds(5), "its objects are removed from its host", || {
             let left: Vec<String> = lab.left().into_iter().filter(|what| what.contains("/a/")).collect();
             want(left.is_empty(), left)
         });
@@ -163,7 +163,7 @@ fn removing_one_member_leaves_the_other_working() {
     assert_eq!(far.ask_tcp(stayed.address, PORT).unwrap(), "stays");
     goes.detach(PN).ok();
     assert_eq!(far.ask_tcp(stayed.address, PORT).unwrap(), "stays");
-    forgotten(&hosts, &gone, &far);
+    assert_removed(&hosts, &gone, &far);
     let all = name(AP, PN);
     assert_eq!(far.addresses(&all).len(), 2);
     assert_eq!(far.ask_udp(stayed.address, PORT, 64).unwrap(), "stays");
@@ -220,7 +220,7 @@ fn commands_agree_in_every_output_format() {
     let hosts = lab.region(&["a", "b"]);
     let (c1, c2) = (hosts[0].container("c1"), hosts[1].container("c2"));
     let (one, two) = (c1.join(PN, AP, "web"), c2.join(PN, AP2, "worker"));
-    eventually(seconds(5), "the second is known on the first", || {
+    eventually(seconds(5), "the first host sees both members", || {
         want(hosts[0].members().iter().filter(|m| m["state"] == "ready").count() == 2, hosts[0].members())
     });
     let domain = name(AP, PN);
@@ -278,23 +278,23 @@ fn the_first_packet_does_not_wait_five_seconds() {
     let _echo = server.echo(PORT);
     let to = server.join(PN, AP, "web");
     // Suspend the other agent: not at all, for part of the attach, and until about the confirmation timeout.
-    for asleep_ms in [0, 200, 235, 250, 300] {
-        let client = hosts[1].container(&format!("client{asleep_ms}"));
-        if asleep_ms > 0 {
+    for suspended_ms in [0, 200, 235, 250, 300] {
+        let client = hosts[1].container(&format!("client{suspended_ms}"));
+        if suspended_ms > 0 {
             hosts[0].signal_agent(Signal::STOP);
         }
         std::thread::scope(|scope| {
-            if asleep_ms > 0 {
+            if suspended_ms > 0 {
                 scope.spawn(|| {
-                    pause(Duration::from_millis(asleep_ms));
+                    pause(Duration::from_millis(suspended_ms));
                     hosts[0].signal_agent(Signal::CONT);
                 });
             }
             client.join(PN, AP2, "web");
             let (answer, took) = timed(|| client.ask_tcp(to.address, PORT));
-            let answer = answer.unwrap_or_else(|e| panic!("asleep for {asleep_ms} ms: {e}"));
+            let answer = answer.unwrap_or_else(|e| panic!("suspended for {suspended_ms} ms: {e}"));
             assert_eq!(answer, "server");
-            assert!(took < patience(Duration::from_millis(500)), "asleep for {asleep_ms} ms: {took:?}");
+            assert!(took < patience(Duration::from_millis(500)), "suspended for {suspended_ms} ms: {took:?}");
         });
         client.detach(PN).ok();
     }
@@ -320,7 +320,7 @@ fn twenty_containers_attach_at_once() {
     assert_eq!(distinct(&|m| m.mac.clone()), 20);
     eventually(seconds(5), "all are in DNS", || {
         let found = far.lookup(&name(AP, PN), hickory_proto::rr::RecordType::A).map_err(|e| e.to_string())?;
-        // Too many for one datagram without EDNS is fine; dig asks again by TCP.
+        // If the reply is truncated, dig retries over TCP.
         let dig = far.dig(&format!("+short {}", name(AP, PN)));
         want(dig.lines().count() == 20, (found.code, dig))
     });
@@ -338,7 +338,7 @@ fn twenty_containers_attach_at_once() {
 
 #[test]
 fn attach_works_soon_after_an_agents_start() {
-    // Five intervals of 200 ms, and what an attach takes.
+    // Five gossip intervals of 200 ms, plus time for the attach.
     const BOUND: Duration = Duration::from_secs(3);
     for names in [&["a"][..], &["a", "b", "c"]] {
         let lab = Lab::new("soon");

@@ -28,7 +28,7 @@ fn upstream(host: &Host) -> Arc<()> {
 }
 
 /// The response that a container gets for a public name.
-fn elsewhere(container: &Container) -> Result<ResponseCode, String> {
+fn resolve_public(container: &Container) -> Result<ResponseCode, String> {
     let answer = container.lookup("www.example.org", RecordType::A).map_err(|e| e.to_string())?;
     let expected = if answer.code == ResponseCode::NoError { 1 } else { 0 };
     if answer.addresses.len() == expected { Ok(answer.code) } else { Err(format!("{answer:?}")) }
@@ -49,24 +49,24 @@ fn a_network_can_disable_forwarding_of_other_names() {
     c2.join(PN, AP, "web");
     other.join(PN2, AP2, "web");
     for container in [&c1, &c2, &other] {
-        assert_eq!(elsewhere(container), Ok(ResponseCode::NoError), "{}", container.name());
+        assert_eq!(resolve_public(container), Ok(ResponseCode::NoError), "{}", container.name());
     }
 
     a.warren(&["network", "update", PN, "--forward", "off"]).ok();
-    assert_eq!(elsewhere(&c1), Ok(ResponseCode::NXDomain), "applies locally at once");
+    assert_eq!(resolve_public(&c1), Ok(ResponseCode::NXDomain), "applies locally at once");
     eventually(seconds(5), "the other host follows", || {
-        want(elsewhere(&c2) == Ok(ResponseCode::NXDomain), elsewhere(&c2))
+        want(resolve_public(&c2) == Ok(ResponseCode::NXDomain), resolve_public(&c2))
     });
     assert_eq!(c2.addresses(&member.names[0]), [member.address]);
-    assert_eq!(elsewhere(&other), Ok(ResponseCode::NoError), "other networks still forward");
-    let told = |network: &str| {
+    assert_eq!(resolve_public(&other), Ok(ResponseCode::NoError), "other networks still forward");
+    let forwards = |network: &str| {
         let rows = b.warren(&["networks", "-o", "json"]).rows();
         rows.iter().find(|row| row["network"] == network).expect("it is listed")["forward"].clone()
     };
-    assert_eq!((told(PN), told(PN2)), (false.into(), true.into()));
-    for (host, asker, rcode) in [(b, "c2", "NXDOMAIN"), (a, "other", "FORWARD")] {
+    assert_eq!((forwards(PN), forwards(PN2)), (false.into(), true.into()));
+    for (host, client, rcode) in [(b, "c2", "NXDOMAIN"), (a, "other", "FORWARD")] {
         let looked_up =
-            host.warren(&["dns", "lookup", "www.example.org", "--as", asker, "-o", "json"]).stdout;
+            host.warren(&["dns", "lookup", "www.example.org", "--as", client, "-o", "json"]).stdout;
         assert!(looked_up.contains(rcode), "{looked_up}");
     }
     b.warren(&["network", "update", PN2, "--forward", "off"]).refused(4, &["no member", "--forward"]);
@@ -74,52 +74,52 @@ fn a_network_can_disable_forwarding_of_other_names() {
     // The setting survives a restart: it applies from the first query, without input from other hosts.
     b.kill_agent();
     b.start_agent();
-    let first = eventually(seconds(10), "it is answered again", || elsewhere(&c2));
+    let first = eventually(seconds(10), "DNS responds again", || resolve_public(&c2));
     assert_eq!(first, ResponseCode::NXDomain);
 
     // An attach can change the setting, even the first one in a network.
     b.wait_ready();
     b.container("c3").attach(PN, AP, &["--forward", "on"]).ok();
     eventually(seconds(5), "forwarding resumes", || {
-        want(elsewhere(&c1) == Ok(ResponseCode::NoError), elsewhere(&c1))
+        want(resolve_public(&c1) == Ok(ResponseCode::NoError), resolve_public(&c1))
     });
     let closed = b.container("closed");
     closed.attach("pn-0d7c0f6e-2d0a-4b7e-9c1f-6f1d2c3b4a59", AP, &["--forward", "off"]).ok();
-    assert_eq!(elsewhere(&closed), Ok(ResponseCode::NXDomain));
+    assert_eq!(resolve_public(&closed), Ok(ResponseCode::NXDomain));
 }
 
 #[test]
 fn published_ports_have_srv_records_on_every_host() {
     let lab = Lab::new("services");
     let hosts = lab.region(&["a", "b"]);
-    let (c1, c2, asker) = (hosts[0].container("c1"), hosts[1].container("c2"), hosts[1].container("asker"));
+    let (c1, c2, client) = (hosts[0].container("c1"), hosts[1].container("c2"), hosts[1].container("asker"));
     let [http, dns] = ["tcp/3000:http", "udp/53"].map(|port| format!("--publish={port}"));
     c1.attach(PN, AP, &["--type", "web", &http, &dns]).ok();
     c2.attach(PN, AP, &["--type", "web", "--publish", "tcp/3001:http"]).ok();
-    asker.join(PN, AP, "worker");
+    client.join(PN, AP, "worker");
     let service = format!("_http._tcp.{}", name(AP, PN));
     eventually(seconds(5), "both publish http", || {
-        let found = asker.dig(&format!("+short {service} SRV"));
+        let found = client.dig(&format!("+short {service} SRV"));
         let mut lines: Vec<_> =
             found.lines().map(|line| line.split(".ap-").next().unwrap_or_default()).collect();
         lines.sort();
         want(lines == ["0 1 3000 1.web", "0 1 3001 2.web"], found)
     });
-    let unnamed = asker.dig(&format!("+short _53._udp.web.{} SRV", name(AP, PN)));
+    let unnamed = client.dig(&format!("+short _53._udp.web.{} SRV", name(AP, PN)));
     assert!(unnamed.starts_with("0 1 53 1.web."), "{unnamed}");
-    let facts = asker.dig(&format!("+short 2.web.{} TXT", name(AP, PN)));
+    let facts = client.dig(&format!("+short 2.web.{} TXT", name(AP, PN)));
     assert!(facts.contains("\"host=b\"") && facts.contains("\"port=tcp/3001:http\""), "{facts}");
 
     let looked_up = hosts[1].warren(&["dns", "lookup", &service, "--as", "asker"]).ok().stdout.clone();
     assert!(looked_up.contains(":3000") && looked_up.contains(":3001"), "{looked_up}");
     c1.attach(PN, AP, &["--publish", "sctp/1"]).refused(2, &["tcp/PORT"]);
 
-    // What is published outlives the agent.
+    // Published ports survive an agent restart.
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
     eventually(seconds(10), "it is published again", || {
-        let found = asker.dig(&format!("+short _http._tcp.1.web.{} SRV", name(AP, PN)));
+        let found = client.dig(&format!("+short _http._tcp.1.web.{} SRV", name(AP, PN)));
         want(found.starts_with("0 1 3000 1.web."), found)
     });
 }
@@ -132,8 +132,8 @@ fn flushed_firewall_rules_are_restored_and_reported() {
     let member = c1.join(PN, AP, "web");
     assert!(!c1.addresses(&member.names[0]).is_empty());
     c1.netns().run("nft flush ruleset");
-    assert!(c1.lookup(&member.names[0], RecordType::A).is_err(), "nobody listens on port 53");
-    eventually(seconds(45), "the next audit puts them back", || {
+    assert!(c1.lookup(&member.names[0], RecordType::A).is_err(), "nothing listens on port 53");
+    eventually(seconds(45), "the next audit restores the rules", || {
         let status = hosts[0].warren(&["status"]).stdout;
         want(status.contains("removed warren's nftables rules in container c1"), status)
     });

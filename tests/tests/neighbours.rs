@@ -1,4 +1,4 @@
-//! What a local user, or somebody on the underlay, can do to an agent. Tests are named after docs/design/security-findings.md.
+//! Attacks on an agent by a local user or from the underlay. Test names refer to docs/design/security-findings.md.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -9,11 +9,11 @@ use std::time::Duration;
 use tests::wait::pause;
 use tests::{Host, Lab};
 
-/// Unpacked, it is 300 MB of filler.
+/// A message that decompresses to 300 MB.
 fn bomb() -> Vec<u8> {
-    // A frame of zstd (RFC 8878) with one block: 65,535 times the same byte.
+    // A zstd frame (RFC 8878) with one block: a byte repeated 65,535 times.
     let block = [0x28, 0xb5, 0x2f, 0xfd, 0x60, 0xff, 0xfe, 0xfb, 0xff, 0x07, 0];
-    // chitchat's header of a SYN, and as many compressed blocks as a datagram takes.
+    // A chitchat SYN header, followed by as many compressed blocks as fit in a datagram.
     let blocks = [&[1, block.len() as u8, 0], &block[..]].concat().repeat(65_000 / (block.len() + 3));
     [&[0x53, 0xb0, 1, 0], &blocks[..], &[0]].concat()
 }

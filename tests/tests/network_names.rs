@@ -1,4 +1,4 @@
-//! Networks and apps by name, as people type them, on every host and beside their ids.
+//! Network and app names work on every host, wherever ids do.
 
 use serde_json::json;
 use tests::ids::AP;

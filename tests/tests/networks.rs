@@ -13,7 +13,7 @@ use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// Makes a network on a host.
+/// Creates a network on a host.
 #[track_caller]
 fn create(host: &Host, network: &str, subnet: &str) {
     let made = host.warren(&["network", "create", network, "--subnet", subnet, "-o", "json"]).json();
@@ -35,8 +35,8 @@ fn reverse(address: Ipv4Addr) -> String {
     format!("{d}.{c}.{b}.{a}.in-addr.arpa")
 }
 
-/// Everything of ours in a container: routes, rules, interfaces with their addresses and peers' number.
-fn inside(container: &Container) -> String {
+/// Dumps warren's routes, the firewall rules and the addresses in a container.
+fn network_state(container: &Container) -> String {
     let lines = [
         "ip route show table all proto 87",
         "ip -6 route show table all proto 87",
@@ -48,7 +48,7 @@ fn inside(container: &Container) -> String {
 }
 
 /// A container in two networks, and one member of each network on another host.
-struct Bridgehead {
+struct DualHomed {
     both: Container,
     /// Its memberships.
     one: Attached,
@@ -57,7 +57,7 @@ struct Bridgehead {
     far_two: (Container, Attached),
 }
 
-fn bridgehead(hosts: &[Host]) -> Bridgehead {
+fn dual_homed(hosts: &[Host]) -> DualHomed {
     create(&hosts[0], PN2, "10.241.0.0/24");
     let both = hosts[0].container("both");
     let (one, two) = (both.join(PN, AP, "web"), both.join(PN2, AP2, "web"));
@@ -66,14 +66,14 @@ fn bridgehead(hosts: &[Host]) -> Bridgehead {
         let attached = container.join(network, app, "worker");
         (container, attached)
     };
-    Bridgehead { one, two, far_one: far("far-one", PN, AP), far_two: far("far-two", PN2, AP2), both }
+    DualHomed { one, two, far_one: far("far-one", PN, AP), far_two: far("far-two", PN2, AP2), both }
 }
 
 #[test]
 fn a_container_in_two_networks_does_not_connect_them() {
     let lab = Lab::new("two");
     let hosts = lab.region(&["a", "b"]);
-    let Bridgehead { both, one, two, far_one, far_two } = bridgehead(&hosts);
+    let DualHomed { both, one, two, far_one, far_two } = dual_homed(&hosts);
     assert_eq!((one.ifname.as_str(), two.ifname.as_str()), ("wg0", "wg1"));
     assert!(two.address.octets().starts_with(&[10, 241, 0]), "{two:?}");
     assert_eq!(two.json["subnet"], "10.241.0.0/24");
@@ -83,7 +83,7 @@ fn a_container_in_two_networks_does_not_connect_them() {
 
     let _echoes = [both.echo(PORT), far_one.0.echo(PORT), far_two.0.echo(PORT)];
     for ((far, there), here) in [(&far_one, &one), (&far_two, &two)] {
-        // Both ways by name, full size, and back from the address to the name.
+        // Check forward lookups, traffic in both directions, full-size packets and reverse lookups.
         finds(&both, &there.names[0], there.address);
         finds(far, &here.names[0], here.address);
         assert_eq!(both.ask_tcp(there.address, PORT).unwrap(), far.name());
@@ -124,12 +124,12 @@ fn both_env(host: &Host, network: &str) -> String {
 fn leaving_one_network_keeps_the_other() {
     let lab = Lab::new("beside");
     let hosts = lab.region(&["a", "b"]);
-    let Bridgehead { both, one, two, far_one, far_two } = bridgehead(&hosts);
+    let DualHomed { both, one, two, far_one, far_two } = dual_homed(&hosts);
     let _echoes = [both.echo(PORT), far_one.0.echo(PORT), far_two.0.echo(PORT)];
     assert_eq!(both.ask_tcp(far_one.1.address, PORT).unwrap(), "far-one");
 
-    // A new agent finds both as they should be, and writes nothing there.
-    let before = inside(&both);
+    // A restarted agent finds both memberships intact and changes nothing.
+    let before = network_state(&both);
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
@@ -138,11 +138,11 @@ fn leaving_one_network_keeps_the_other() {
     another.join(PN, AP, "web");
     let ops = |kind: &str| hosts[0].metric("warren_reconcile_ops_total", &[&format!("kind=\"{kind}\"")]);
     assert_eq!((ops("unreachable"), ops("remove-unreachable"), ops("guard")), (1.0, 0.0, 1.0));
-    assert_eq!(inside(&both), before);
+    assert_eq!(network_state(&both), before);
 
     both.detach(PN).ok();
     let after = eventually(seconds(5), "one network is gone", || {
-        let after = inside(&both);
+        let after = network_state(&both);
         want(!after.contains("wg0") && !after.contains("10.240."), &after).map(|()| after)
     });
     for line in before.lines().filter(|line| line.contains("wg1") || line.contains("10.241.0.0/24")) {
@@ -158,7 +158,7 @@ fn leaving_one_network_keeps_the_other() {
     });
     far_one.0.ask_tcp(one.address, PORT).unwrap_err();
 
-    // Back at once, with the first free interface.
+    // The container can rejoin immediately, and gets the first free interface name.
     let again = both.join(PN, AP, "web");
     assert_eq!(again.ifname, "wg0");
     eventually(seconds(5), "the peer is reachable", || {
@@ -195,13 +195,13 @@ fn overlapping_networks_are_refused_with_a_hint() {
     // Follow the hint.
     create(&hosts[0], PN2, "10.240.4.0/22");
     assert_eq!(container.join(PN2, AP2, "web").ifname, "wg1");
-    // A subnet that the container uses by itself.
+    // A subnet for which the container already has a route.
     let other = hosts[0].container("c2");
     other.netns().run("ip route add 10.240.5.0/24 via 172.18.1.1");
     other.attach(PN2, AP2, &[]).refused(6, &["10.240.5.0/24", "overlaps"]);
 }
 
-/// The two sides of a cut give a network different subnets; the winning one overlaps another network of a container.
+/// Two sides of a partition give a network different subnets. The winner overlaps a container's other network.
 #[test]
 fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     let lab = Lab::new("twice");
@@ -216,7 +216,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     hosts.iter().for_each(|host| host.wait_hosts(1));
     create(&hosts[0], PN2, "10.60.0.0/24");
     create(&hosts[1], PN2, "10.61.0.0/24");
-    // The address that the other network has here, too.
+    // Use the same address as the other network's member on this host.
     let far_two = hosts[0].container("far-two");
     let address = one_there.address.to_string();
     far_two.attach(PN2, AP2, &["--type", "worker", "--address", &address]).ok();
@@ -226,10 +226,10 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
 
     hosts[1].heal();
     hosts.iter().for_each(|host| host.wait_hosts(2));
-    eventually(seconds(20), "it says which container is in both, and what to do", || {
+    eventually(seconds(20), "status reports the overlap with a hint", || {
         let status = hosts[1].warren(&["status", "-o", "json"]).json();
-        let said = status["problems"].to_string();
-        want(["both", PN, PN2, "overlap", "detach"].iter().all(|word| said.contains(word)), said)
+        let problems = status["problems"].to_string();
+        want(["both", PN, PN2, "overlap", "detach"].iter().all(|word| problems.contains(word)), problems)
     });
     let events = hosts[1].warren(&["events"]).ok().stdout.clone();
     assert!(events.contains("subnet changed from 10.61.0.0/24 to 10.60.0.0/24"), "{events}");
@@ -241,7 +241,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
         let only = routes.lines().filter(|line| line.contains("dev wg")).all(|line| line.contains("dev wg0"));
         want(only && code == ResponseCode::NXDomain, (routes, code))
     };
-    eventually(seconds(10), "one network alone is left in it", stays);
+    eventually(seconds(10), "only the first network is active", stays);
     for _ in 0..30 {
         assert_eq!(both.ask_tcp(one_there.address, PORT).unwrap(), "far-one");
         assert_eq!(far_one.ask_tcp(one.address, PORT).unwrap(), "both");
@@ -259,7 +259,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
 
     // Follow the hint.
     both.detach(PN).ok();
-    eventually(seconds(10), "now it is in the other one", || {
+    eventually(seconds(10), "the shadowed network becomes active", || {
         let found = both.addresses(&names);
         want(found == [IpAddr::V4(one_there.address)], found)?;
         let answered = both.ask_tcp(one_there.address, PORT).map_err(|e| e.to_string())?;
@@ -299,7 +299,7 @@ fn networks_are_created_shown_and_removed() {
     let set = network(&hosts[0], &["update", PN, "--forward", "off", "-o", "json"]).json();
     assert_eq!(set["forward"], false);
 
-    // It outlives its agent, and an attach on another host uses its subnet.
+    // The network survives an agent restart, and an attach on another host uses its subnet.
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
@@ -314,7 +314,7 @@ fn networks_are_created_shown_and_removed() {
     });
     network(&hosts[0], &["rm", PN]).refused(6, &["1 member", "detach"]);
     container.detach(PN).ok();
-    eventually(seconds(5), "it is forgotten without members", || {
+    eventually(seconds(5), "the empty network can be removed", || {
         let removed = network(&hosts[0], &["rm", PN]);
         want(removed.code == 0, removed)
     });
@@ -324,7 +324,7 @@ fn networks_are_created_shown_and_removed() {
     // Its address cools down on the other host, which keeps the network until then.
     network(&hosts[0], &["create", PN, "--subnet", "10.98.0.0/20"])
         .refused(6, &["10.99.0.0/20", "cooled down"]);
-    // An attach makes a network as well; then its subnet is fixed.
+    // An attach also creates a network, which fixes its subnet.
     container.join(PN2, AP, "web");
     network(&hosts[1], &["create", PN2, "--subnet", "10.98.0.0/20"])
         .refused(6, &["already has the subnet 10.240.0.0/22"]);

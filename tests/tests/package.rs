@@ -17,7 +17,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Every file and link below a directory, seen from it.
+/// The relative paths of all files and links under a directory.
 fn files(dir: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut left = vec![dir.to_owned()];
@@ -33,7 +33,7 @@ fn files(dir: &Path) -> BTreeSet<String> {
     found
 }
 
-/// `node/dist/install` with the binary of these tests.
+/// Runs `node/dist/install` with the binary under test.
 fn install(dest: &Path, prefix: &str, more: &[&str]) -> Outcome {
     let mut command = process::command(&root().join("node/dist/install").display().to_string(), Place::Here);
     command.env("DESTDIR", dest).env("PREFIX", prefix).env("BINARY", process::warren()).args(more);
@@ -71,7 +71,7 @@ fn the_package_installs_upgrades_and_purges() {
     let packages = files(&root().join("target/debian"));
     let [package] = &packages.iter().collect::<Vec<_>>()[..] else { panic!("one package, not {packages:?}") };
     let package = root().join("target/debian").join(package).canonicalize().unwrap();
-    // Where the tests run in a container its image may forbid packages to start anything.
+    // Container images may have a policy that stops packages from starting services.
     let permit = |upper: &Path| {
         fs::create_dir_all(upper.join("usr/sbin")).unwrap();
         fs::write(upper.join("usr/sbin/policy-rc.d"), "#!/bin/sh\nexit 0\n").unwrap();

@@ -25,7 +25,7 @@ fn bad_arguments_are_refused_with_a_hint() {
     let hosts = lab.region(&["a"]);
     let c1 = hosts[0].container("c1");
     let long_id = "x".repeat(256);
-    // Arguments beside a good network, exit code, expected message.
+    // Extra arguments, exit code, expected message.
     let cases: &[(&[&str], i32, &[&str])] = &[
         (&["--type", "Web!"], 2, &["Web!"]),
         (&["--type", ""], 2, &["--type"]),
@@ -88,7 +88,7 @@ fn bad_namespaces_are_refused() {
         attach(more).refused(*code, words);
         lab.assert_clean();
     }
-    // A pid that was given to another process since the caller looked.
+    // The pid was reused by another process after the caller looked it up.
     let c1 = host.container_of_process("c1");
     let body = format!(r#"{{"app":"{AP}","netns":{{"pid":{{"id":{},"inode":1}}}}}}"#, c1.pid());
     let path = format!("/v1/networks/{PN}/members/c1");
@@ -153,22 +153,22 @@ fn attach_refuses_conflicting_interfaces_and_routes() {
     // The app has a VPN of its own.
     let vpn = host.container("vpn");
     vpn.netns().run("ip link add wg0 type bridge");
-    refused_but_for_wg0(&vpn, &["--ifname", "wg0"], 6, &["wg0", "--ifname"]);
+    refused_ignoring_wg0(&vpn, &["--ifname", "wg0"], 6, &["wg0", "--ifname"]);
     assert_eq!(vpn.join(PN, AP, "web").ifname, "wg1");
     vpn.detach(PN).ok();
-    assert!(tests::lab::link_names(vpn.netns()).contains(&"wg0".to_owned()), "the app's stays");
-    // Another listener where names are served.
+    assert!(tests::lab::link_names(vpn.netns()).contains(&"wg0".to_owned()), "the app's interface is kept");
+    // Another socket is bound to the DNS listener's address.
     let listener = host.container("listener");
     listener.netns().run("ip link set lo up");
     let taken = listener.netns().enter(|| UdpSocket::bind(("127.240.0.53", 61053))).unwrap();
-    refused_but_for_wg0(&listener, &[], 1, &["127.240.0.53", "dns.listen"]);
+    refused_ignoring_wg0(&listener, &[], 1, &["127.240.0.53", "dns.listen"]);
     drop(taken);
     listener.join(PN, AP, "web");
 }
 
-/// Refused, in a laboratory where another program's interface is called wg0.
+/// Asserts that the attach is refused and leaves nothing behind, ignoring another program's wg0.
 #[track_caller]
-fn refused_but_for_wg0(container: &Container, more: &[&str], code: i32, words: &[&str]) {
+fn refused_ignoring_wg0(container: &Container, more: &[&str], code: i32, words: &[&str]) {
     container.attach(PN, AP, more).refused(code, words);
     let links = tests::lab::link_names(container.netns());
     assert!(!links.iter().any(|link| link.starts_with("wg") && link != "wg0"), "{links:?}");
@@ -194,7 +194,7 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
         container.attach(PN, AP, &["--address", "10.240.0.7"]).refused(6, &["10.240.0.7", member]);
     }
     here.attach(PN, AP, &["--id", "c1"]).refused(6, &["c1", "another network namespace"]);
-    // The same number of another type or app does not conflict, and neither does another network's address.
+    // The same ordinal in another type or app does not conflict, nor does the same address in another network.
     far.attach(PN, AP, &["--type", "worker", "--ordinal", "7"]).ok();
     there.attach(PN, AP2, &["--ordinal", "7"]).ok();
     here.attach(PN2, AP, &["--ordinal", "7", "--address", "10.240.0.7"]).ok();
@@ -206,7 +206,7 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
 
 /// Attach on the second host is refused while the conflict exists, and succeeds once `free` has been run.
 #[track_caller]
-fn in_the_way_on_the_host(lab: &Lab, host: &Host, words: &[&str], free: impl FnOnce()) {
+fn assert_host_conflict(lab: &Lab, host: &Host, words: &[&str], free: impl FnOnce()) {
     let container = host.container("blocked");
     container.attach(PN, AP, &[]).refused(6, words);
     let left: Vec<String> =
@@ -231,7 +231,7 @@ fn a_vni_in_use_on_the_host_is_reported() {
     });
     let vni = hosts[1].warren(&["networks", "-o", "json"]).rows()[0]["vni"].to_string();
     hosts[1].netns().run(&format!("ip link add vx9 type vxlan id {vni} dstport 4789 local 192.0.2.2"));
-    in_the_way_on_the_host(&lab, &hosts[1], &[&format!("VNI {vni}"), "underlay.vxlan_port"], || {
+    assert_host_conflict(&lab, &hosts[1], &[&format!("VNI {vni}"), "underlay.vxlan_port"], || {
         hosts[1].netns().run("ip link del vx9");
     });
 }
@@ -242,7 +242,7 @@ fn a_vxlan_port_in_use_on_the_host_is_reported() {
     let hosts = lab.region(&["a", "b"]);
     let words = ["UDP port 4789"];
     let mut socket = Some(hosts[1].netns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 4789))).unwrap());
-    in_the_way_on_the_host(&lab, &hosts[1], &words, || drop(socket.take()));
+    assert_host_conflict(&lab, &hosts[1], &words, || drop(socket.take()));
 }
 
 #[test]
@@ -251,20 +251,20 @@ fn a_metadata_vxlan_device_on_the_host_is_reported() {
     let hosts = lab.region(&["a", "b"]);
     hosts[1].netns().run("ip link add vx9 type vxlan external dstport 4789");
     hosts[1].netns().run("ip link set vx9 up");
-    in_the_way_on_the_host(&lab, &hosts[1], &["4789"], || {
+    assert_host_conflict(&lab, &hosts[1], &["4789"], || {
         hosts[1].netns().run("ip link del vx9");
     });
 }
 
-/// Another agent on a host, of a region of its own; ended and cleaned up when it is dropped.
-struct Second<'a> {
+/// A second agent on a host, in a separate region. Killed and reset on drop.
+struct SecondAgent<'a> {
     host: &'a Host,
     dir: PathBuf,
     child: Child,
 }
 
-impl<'a> Second<'a> {
-    fn start(lab: &Lab, host: &'a Host, vxlan_port: u16) -> Second<'a> {
+impl<'a> SecondAgent<'a> {
+    fn start(lab: &Lab, host: &'a Host, vxlan_port: u16) -> SecondAgent<'a> {
         let dir = lab.dir().join("second");
         std::fs::create_dir_all(&dir).unwrap();
         let region = lab.make_region(&format!("region-{vxlan_port}"));
@@ -281,7 +281,7 @@ impl<'a> Second<'a> {
         let mut command = host.netns().command(&tests::process::warren().display().to_string());
         command.arg("agent").arg("--config").arg(dir.join("agent.toml"));
         let child = tests::process::spawn(command).unwrap();
-        let second = Second { host, dir, child };
+        let second = SecondAgent { host, dir, child };
         eventually(seconds(20), "the second agent serves", || {
             let status = second.warren(&["status", "-o", "json"]);
             want(status.code == 0, status)
@@ -301,7 +301,7 @@ impl<'a> Second<'a> {
     }
 }
 
-impl Drop for Second<'_> {
+impl Drop for SecondAgent<'_> {
     fn drop(&mut self) {
         tests::process::signal(&self.child, rustix::process::Signal::KILL);
         let _ = self.child.wait();
@@ -313,7 +313,7 @@ impl Drop for Second<'_> {
 }
 
 #[test]
-fn a_second_agent_on_the_host_with_a_network_of_the_same_name() {
+fn two_agents_on_one_host_need_different_vxlan_ports() {
     let lab = Lab::new("second-agent");
     let hosts = lab.region(&["a", "b"]);
     let (c1, c2) = (hosts[0].container("c1"), hosts[1].container("c2"));
@@ -323,13 +323,13 @@ fn a_second_agent_on_the_host_with_a_network_of_the_same_name() {
     let _echo = c2.echo(PORT);
     let theirs = hosts[1].container("theirs");
     {
-        let second = Second::start(&lab, &hosts[1], 4789);
+        let second = SecondAgent::start(&lab, &hosts[1], 4789);
         second.attach(&theirs).refused(6, &[&format!("VNI {vni}"), "underlay.vxlan_port"]);
         assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "the first agent still works");
     }
     {
-        // With a port of its own it has namespaces of its own, and shares no members with the first agent.
-        let second = Second::start(&lab, &hosts[1], 4790);
+        // With a different VXLAN port it works, and its members are isolated from the first agent's.
+        let second = SecondAgent::start(&lab, &hosts[1], 4790);
         let member: Attached = second.attach(&theirs).json().into();
         let echo = theirs.echo(PORT);
         assert_eq!(theirs.ask_tcp(member.address, PORT).unwrap(), "theirs");

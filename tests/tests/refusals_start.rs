@@ -22,7 +22,7 @@ fn refuses(host: &Host, settings: &[(&str, &str)], code: i32, words: &[&str]) {
     assert!(!host.socket().exists(), "a refused agent leaves a socket: {settings:?}");
 }
 
-/// A filesystem in memory over a directory, until the laboratory goes.
+/// Mounts a tmpfs on a directory until the lab is dropped.
 fn tmpfs(dir: &Path, flags: MountFlags, options: &std::ffi::CStr) {
     fs::create_dir_all(dir).unwrap();
     mount("tmpfs", dir, "tmpfs", flags, options).unwrap();
@@ -76,7 +76,7 @@ fn bad_certificates_are_refused_with_a_hint() {
     let region = lab.dir().join("region");
     host.issue(&region, &[]).refused(6, &["a.key", "exists"]);
     host.issue(&region, &["--force", "--days", "0"]).ok();
-    // Certificates count in whole seconds.
+    // Certificate validity has a resolution of one second.
     tests::wait::pause(seconds(2));
     let (warren, config) = (process::warren().display().to_string(), host.write_config());
     let check = ["agent", "--check", "--config", &config.display().to_string()];
@@ -126,7 +126,7 @@ fn an_agent_without_privileges_reports_what_it_lacks() {
     let open = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     open(&lab.dir().join("region/a.key"), 0o644);
     open(host.dir(), 0o777);
-    // In a user namespace there is no other user: there it is root without capabilities.
+    // A user namespace maps only one user, so use root without capabilities there.
     let mapped = fs::read_to_string("/proc/self/uid_map").unwrap().split_whitespace().last() != Some("1");
     let nobody: &[&str] = match mapped {
         true => &["--reuid", "65534", "--regid", "65534", "--clear-groups"],
@@ -253,7 +253,7 @@ fn an_unreachable_seed_is_reported() {
     assert!(ready.status == 503 && ready.body.contains("192.0.2.2:7946"), "{ready:?}");
     let status = hosts[0].warren(&["status", "--check"]);
     assert!(status.code == 7 && status.stdout.contains("192.0.2.2:7946"), "{status:?}");
-    eventually(seconds(15), "the agent says which seed does not answer", || {
+    eventually(seconds(15), "the agent logs the unreachable seed", || {
         let log = hosts[0].log();
         want(log.lines().any(|line| line.contains("192.0.2.2:7946")), log)
     });
@@ -337,8 +337,8 @@ fn a_host_without_state_finds_its_running_containers_again() {
     assert_ne!(fresh.address, lost.address, "the address is not reused at once");
     let _echo = new.echo(8080);
     assert_eq!(far.ask_tcp(fresh.address, 8080).unwrap(), "new");
-    // The region remembers its member, and the engine its key: the runtime that attaches its running containers
-    // again finds it.
+    // The member is recovered from the region and its key from the engine, so attaching again returns the same
+    // member.
     let again = old.join(PN, AP, "web");
     assert_eq!((&again.member, again.address), (&lost.member, lost.address));
     let _echo = old.echo(8080);
@@ -363,7 +363,7 @@ fn without_state_and_engine_running_containers_can_attach_again() {
     fs::remove_dir_all(hosts[0].dir().join("state")).unwrap();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    // The runtime attaches its running containers again; leftovers of the agent's own do not stand in the way.
+    // The runtime reattaches its running containers. The agent's leftover objects must not block that.
     let again = old.join(PN, AP, "web");
     let _echo = old.echo(8080);
     assert_eq!(far.ask_tcp(again.address, 8080).unwrap(), "old");

@@ -1,4 +1,4 @@
-//! Agents stop, die and come back; hosts fail and return. Containers of others do not notice.
+//! Agent restarts and host failures do not affect containers on other hosts.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -67,7 +67,7 @@ fn names_stay(restart: Restart) {
         Restart::Killed => hosts[0].kill_agent(),
         Restart::Stopped => assert_eq!(hosts[0].stop_agent(), 0),
     }
-    // Down for longer than a crash takes to be noticed by a supervisor.
+    // Stay down for longer than a supervisor needs to notice a crash.
     tests::wait::pause(seconds(2));
     hosts[0].start_agent();
     hosts[0].wait_ready();
@@ -79,14 +79,13 @@ fn names_stay(restart: Restart) {
     for poll in polls {
         never_missing(&poll.stop(), address(&webs[0].1));
     }
-    serves_its_own(&hosts[0], &webs);
+    assert_member_intact(&hosts[0], &webs);
     drop(echo);
 }
 
-/// The host's own container resolves everybody and is reached as before, under the same names and
-/// address.
+/// Checks that the host's container resolves all members and is still reachable at the same address.
 #[track_caller]
-fn serves_its_own(host: &Host, webs: &[(Container, Attached)]) {
+fn assert_member_intact(host: &Host, webs: &[(Container, Attached)]) {
     let (own, attached) = &webs[0];
     let mut all: Vec<IpAddr> = webs.iter().map(|(_, a)| address(a)).collect();
     all.sort();
@@ -127,7 +126,7 @@ fn names_resolve_while_an_agent_is_stopped_and_restarted() {
 }
 
 #[test]
-fn a_suspended_agent_declares_nobody_dead() {
+fn a_suspended_agent_declares_no_host_dead() {
     let lab = Lab::new("still");
     let hosts = lab.region(&["a", "b", "c"]);
     let webs = webs(&hosts);
@@ -147,7 +146,7 @@ fn a_suspended_agent_declares_nobody_dead() {
     });
     tests::wait::pause(seconds(1));
     never_missing(&poll.stop(), address(&webs[1].1));
-    serves_its_own(&hosts[0], &webs);
+    assert_member_intact(&hosts[0], &webs);
     drop(echo);
 }
 
@@ -189,7 +188,7 @@ fn a_dead_hosts_names_disappear_until_it_returns() {
         });
     }
     let _echo = lost.0.echo(PORT);
-    serves_its_own(&hosts[0], &webs);
+    assert_member_intact(&hosts[0], &webs);
 }
 
 /// Every status output reports the dead host.
@@ -207,7 +206,7 @@ fn is_reported_dead(host: &Host, dead: &str, member: &Attached) {
     assert_eq!(host.get("/readyz").unwrap().status, 200, "this host is healthy");
 }
 
-/// An agent that starts again knows who was dead, from its disk and from the others.
+/// A restarted agent restores dead hosts as dead, from its disk and from other hosts.
 #[track_caller]
 fn stays_dead_after_a_restart(host: &Host, webs: &[(Container, Attached)], dead: &Attached) {
     eventually(seconds(5), "the dead host is saved to disk", || {
@@ -244,7 +243,7 @@ fn a_healed_partition_leaves_one_region() {
         let found = webs[0].0.addresses(&name(AP, PN));
         want(found.len() == 3, found)
     });
-    // Both sides go on attaching.
+    // Attaches still work during the partition.
     let there = hosts[1].container("there");
     let there_joined = there.join(PN, AP2, "web");
 
@@ -253,12 +252,12 @@ fn a_healed_partition_leaves_one_region() {
         host.wait_hosts(3);
         host.wait_ready();
     }
-    eventually(seconds(10), "what was attached meanwhile is known", || {
+    eventually(seconds(10), "the member attached during the partition resolves", || {
         let found = webs[0].0.addresses(&there_joined.names[0]);
         want(found == [address(&there_joined)], found)
     });
     let _echo = webs[0].0.echo(PORT);
-    serves_its_own(&hosts[0], &webs);
+    assert_member_intact(&hosts[0], &webs);
 }
 
 #[test]
@@ -276,7 +275,7 @@ fn a_container_that_died_while_the_agent_was_down_is_removed() {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found == [address(&webs[1].1)], found)
     });
-    eventually(seconds(5), "nothing of it is left on its host", || {
+    eventually(seconds(5), "its objects are removed from its host", || {
         let binding = hosts[0].inner(&format!("bind-{}", webs[0].1.member));
         want(!binding.path().exists(), binding.path())
     });
@@ -308,8 +307,8 @@ fn an_agent_killed_during_an_attach_leaves_nothing_behind() {
         hosts[0].start_agent();
         hosts[0].wait_ready();
         let member = container.join(PN, AP, "web");
-        assert_eq!(member.ifname, "wg0", "{delay_ms} ms: nothing of the first attempt is in the way");
-        eventually(seconds(5), &format!("{delay_ms} ms: the second attempt is a member"), || {
+        assert_eq!(member.ifname, "wg0", "{delay_ms} ms: the first attempt left no interface");
+        eventually(seconds(5), &format!("{delay_ms} ms: the second attach works"), || {
             let reached = container.ask_tcp(far_member.address, PORT).map_err(|e| e.to_string())?;
             want(reached == "far", reached)
         });
@@ -329,7 +328,7 @@ fn an_agent_killed_during_an_attach_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_half_made_namespace_is_removed() {
+fn a_partially_created_namespace_is_removed() {
     let lab = Lab::new("half");
     let hosts = lab.region(&["a"]);
     let container = hosts[0].container("c1");

@@ -1,4 +1,4 @@
-//! A revoked host is out of the region, whatever it does, even for hosts that were offline.
+//! A revoked host is permanently excluded, even by hosts that were offline at the time.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -15,8 +15,8 @@ const PORT: u16 = 8080;
 const PERIOD: Duration = Duration::from_millis(10);
 
 /// Whether a host has this one in its view.
-fn knows(asked: &Host, name: &str) -> bool {
-    asked.warren(&["hosts", "-o", "json"]).rows().iter().any(|row| row["host"] == name)
+fn knows(observer: &Host, name: &str) -> bool {
+    observer.warren(&["hosts", "-o", "json"]).rows().iter().any(|row| row["host"] == name)
 }
 
 fn events(host: &Host, kind: &str) -> Vec<String> {
@@ -42,7 +42,11 @@ fn all_reach(members: &[(Container, Attached)]) {
 
 /// The hosts have removed the one that was revoked from their views, from DNS and from their kernels.
 #[track_caller]
-fn is_out(hosts: &[&Host], members: &[(Container, Attached)], (revoked, member): &(Container, Attached)) {
+fn assert_excluded(
+    hosts: &[&Host],
+    members: &[(Container, Attached)],
+    (revoked, member): &(Container, Attached),
+) {
     let name = format!("{AP}.{PN}.private-network.internal");
     for (host, (client, _)) in hosts.iter().zip(members) {
         eventually(seconds(5), &format!("c is out of {}", host.name()), || {
@@ -50,10 +54,14 @@ fn is_out(hosts: &[&Host], members: &[(Container, Attached)], (revoked, member):
             want(!knows(host, "c") && !names.contains(&member.address.into()), names)
         });
         // The kernel follows the view.
-        eventually(seconds(1), "it is not reached", || want(!reaches(client, member), client.name()));
+        eventually(seconds(1), "the revoked host's member is unreachable", || {
+            want(!reaches(client, member), client.name())
+        });
     }
     for (client, to) in members {
-        eventually(seconds(1), "it reaches nobody", || want(!reaches(revoked, to), client.name()));
+        eventually(seconds(1), "the revoked host cannot reach other members", || {
+            want(!reaches(revoked, to), client.name())
+        });
     }
 }
 
@@ -71,7 +79,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     revoke(a, "a").refused(6, &["another host"]);
     a.warren(&["region", "revoke", "c"]).refused(5, &["no key", "--dir"]);
 
-    // One host is away and learns of it later.
+    // One host is offline and receives the revocation later.
     d.cut();
     eventually(seconds(20), "d is dead", || {
         let rows = a.warren(&["hosts", "-o", "json"]).rows();
@@ -84,13 +92,13 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     ];
     revoke(a, "c").ok();
     pause(seconds(2));
-    for beat in pulses.map(Pulse::stop) {
-        let reached = PERIOD * (beat.sent - beat.lost) as u32;
-        assert!(reached > Duration::ZERO && reached < seconds(1), "reached for {reached:?}: {beat:?}");
+    for stats in pulses.map(Pulse::stop) {
+        let reached = PERIOD * (stats.sent - stats.lost) as u32;
+        assert!(reached > Duration::ZERO && reached < seconds(1), "reached for {reached:?}: {stats:?}");
     }
     let away = members.pop().unwrap();
     let revoked = members.pop().unwrap();
-    is_out(&[a, b], &members, &revoked);
+    assert_excluded(&[a, b], &members, &revoked);
     for host in [a, b, c] {
         assert_eq!(events(host, "host-revoked"), ["host c was revoked"], "{}", host.name());
     }
@@ -102,7 +110,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     // The host that was away still lists the revoked host, and drops it as soon as it reconnects.
     d.heal();
     members.push(away);
-    is_out(&[a, b, d], &members, &revoked);
+    assert_excluded(&[a, b, d], &members, &revoked);
     all_reach(&members);
 
     // The revocation survives restarts.
@@ -117,7 +125,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     }
     c.wait_serving();
     pause(seconds(3));
-    is_out(&[a, b, d], &members, &revoked);
+    assert_excluded(&[a, b, d], &members, &revoked);
     assert!(c.warren(&["status"]).ok().stdout.contains("revoked this host"));
     let late = c.container("late");
     late.attach(PN, AP, &["--type", "web"]).refused(6, &["host c was revoked"]);

@@ -8,14 +8,14 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use tests::dns::Poll;
 use tests::ids::{AP, PN, name};
-use tests::pulse::{Beat, Pulse};
+use tests::pulse::{Pulse, PulseStats};
 use tests::traffic::Echo;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// Two hosts with a container on each, both serving.
-struct Scene {
+/// Two hosts, each with a container that runs an echo server.
+struct Fixture {
     // Dropped before the hosts: an echo server holds its container's namespace.
     echoes: Vec<Echo>,
     webs: Vec<(Container, Attached)>,
@@ -23,8 +23,8 @@ struct Scene {
     lab: Lab,
 }
 
-impl Scene {
-    fn new(lab: &str) -> Scene {
+impl Fixture {
+    fn new(lab: &str) -> Fixture {
         let lab = Lab::new(lab);
         let hosts = lab.region(&["a", "b"]);
         let webs: Vec<_> = hosts.iter().map(Host::web).collect();
@@ -35,17 +35,17 @@ impl Scene {
             });
         }
         let echoes = webs.iter().map(|(container, _)| container.echo(PORT)).collect();
-        let scene = Scene { echoes, webs, hosts, lab };
-        scene.reaches(0);
-        scene.reaches(1);
-        scene
+        let fixture = Fixture { echoes, webs, hosts, lab };
+        fixture.reaches(0);
+        fixture.reaches(1);
+        fixture
     }
 
     fn to(&self, i: usize) -> SocketAddr {
         SocketAddr::new(self.webs[i].1.address.into(), PORT)
     }
 
-    /// Datagrams from this one to the other.
+    /// Starts sending datagrams from one container to the other.
     fn pulse(&self, from: usize) -> Pulse {
         Pulse::start(self.webs[from].0.netns(), self.to(1 - from))
     }
@@ -53,7 +53,7 @@ impl Scene {
     #[track_caller]
     fn reaches(&self, from: usize) {
         let (to, container) = (self.webs[1 - from].1.address, &self.webs[from].0);
-        eventually(seconds(10), "the other is reached", || {
+        eventually(seconds(10), "the peer is reachable", || {
             let reached = container.ask_tcp(to, PORT).map_err(|e| e.to_string())?;
             want(reached == self.webs[1 - from].0.name(), reached)
         });
@@ -67,9 +67,9 @@ impl Scene {
 }
 
 #[track_caller]
-fn nothing_lost(beat: Beat) {
-    assert!(beat.sent >= 30, "{beat:?}");
-    assert_eq!(beat.lost, 0, "{beat:?}");
+fn nothing_lost(stats: PulseStats) {
+    assert!(stats.sent >= 30, "{stats:?}");
+    assert_eq!(stats.lost, 0, "{stats:?}");
 }
 
 /// Every lookup was answered, with both members in it.
@@ -87,11 +87,11 @@ fn nothing_failed(poll: Poll, webs: &[(Container, Attached)]) -> usize {
 }
 
 #[test]
-fn traffic_does_not_notice_an_agents_restart() {
-    let scene = Scene::new("agent-dies");
-    let (host, engine, link) = (&scene.hosts[0], scene.hosts[0].engine_pid().unwrap(), scene.link());
-    let pulses = [scene.pulse(0), scene.pulse(1)];
-    let poll = Poll::dense(scene.webs[0].0.netns(), &name(AP, PN));
+fn traffic_survives_an_agent_restart() {
+    let fixture = Fixture::new("agent-dies");
+    let (host, engine, link) = (&fixture.hosts[0], fixture.hosts[0].engine_pid().unwrap(), fixture.link());
+    let pulses = [fixture.pulse(0), fixture.pulse(1)];
+    let poll = Poll::dense(fixture.webs[0].0.netns(), &name(AP, PN));
     for round in 0..3 {
         tests::wait::pause(Duration::from_millis(300));
         if round == 2 {
@@ -105,10 +105,10 @@ fn traffic_does_not_notice_an_agents_restart() {
         host.restart_agent();
         host.assert_nothing_written();
     }
-    let lookups = nothing_failed(poll, &scene.webs);
+    let lookups = nothing_failed(poll, &fixture.webs);
     assert!(lookups >= 50, "only {lookups} lookups were made");
     pulses.into_iter().for_each(|pulse| nothing_lost(pulse.stop()));
-    assert_eq!((host.engine_pid(), scene.link()), (Some(engine), link));
+    assert_eq!((host.engine_pid(), fixture.link()), (Some(engine), link));
     let status = host.warren(&["status", "-o", "json"]).json();
     assert_eq!(status["engine"]["pid"], engine);
     assert_eq!((&status["engine"]["listeners"], &status["engine"]["threads"]), (&1.into(), &3.into()));
@@ -117,10 +117,10 @@ fn traffic_does_not_notice_an_agents_restart() {
 
 #[test]
 fn a_killed_engine_is_replaced_at_once() {
-    let scene = Scene::new("engine-dies");
-    let (host, link) = (&scene.hosts[0], scene.link());
-    let pulses = [scene.pulse(0), scene.pulse(1)];
-    let poll = Poll::dense(scene.webs[0].0.netns(), &name(AP, PN));
+    let fixture = Fixture::new("engine-dies");
+    let (host, link) = (&fixture.hosts[0], fixture.link());
+    let pulses = [fixture.pulse(0), fixture.pulse(1)];
+    let poll = Poll::dense(fixture.webs[0].0.netns(), &name(AP, PN));
     for round in 1..=3 {
         tests::wait::pause(Duration::from_millis(700));
         let killed = host.kill_engine();
@@ -131,13 +131,13 @@ fn a_killed_engine_is_replaced_at_once() {
         });
     }
     tests::wait::pause(Duration::from_millis(700));
-    nothing_failed(poll, &scene.webs);
-    for beat in pulses.map(Pulse::stop) {
-        eprintln!("engine killed three times: {beat:?}");
-        // A packet that was encrypted for the session that ended is lost; the rest waited.
-        assert!(beat.gap < seconds(2) && beat.lost < beat.sent / 4, "{beat:?}");
+    nothing_failed(poll, &fixture.webs);
+    for stats in pulses.map(Pulse::stop) {
+        eprintln!("engine killed three times: {stats:?}");
+        // Packets encrypted for the old session are lost. The rest are queued.
+        assert!(stats.gap < seconds(2) && stats.lost < stats.sent / 4, "{stats:?}");
     }
-    assert_eq!(scene.link(), link, "the same interface, address and routes");
+    assert_eq!(fixture.link(), link, "the same interface, address and routes");
     assert_eq!(
         host.metric("warren_reconcile_ops_total", &["kind=\"interface\""]),
         1.0,
@@ -145,21 +145,21 @@ fn a_killed_engine_is_replaced_at_once() {
     );
 
     // The new engine holds all descriptors too: the agent may die now.
-    let pulse = scene.pulse(1);
-    let poll = Poll::dense(scene.webs[0].0.netns(), &name(AP, PN));
+    let pulse = fixture.pulse(1);
+    let poll = Poll::dense(fixture.webs[0].0.netns(), &name(AP, PN));
     tests::wait::pause(Duration::from_millis(300));
     host.kill_agent();
-    scene.hosts[0].restart_agent();
-    nothing_failed(poll, &scene.webs);
+    fixture.hosts[0].restart_agent();
+    nothing_failed(poll, &fixture.webs);
     nothing_lost(pulse.stop());
 }
 
 #[test]
 fn killing_agent_and_engine_fails_closed_and_recovers() {
-    let scene = Scene::new("both-die");
-    let (container, other) = (&scene.webs[0].0, scene.webs[1].1.address);
-    scene.hosts[0].kill_agent();
-    scene.hosts[0].kill_engine();
+    let fixture = Fixture::new("both-die");
+    let (container, other) = (&fixture.webs[0].0, fixture.webs[1].1.address);
+    fixture.hosts[0].kill_agent();
+    fixture.hosts[0].kill_engine();
     eventually(seconds(5), "closing its descriptors removes it", || {
         want(!container.netns().try_run("ip link show wg0").status.success(), "wg0 is there")
     });
@@ -169,43 +169,45 @@ fn killing_agent_and_engine_fails_closed_and_recovers() {
         Some(libc::EHOSTUNREACH),
         "nothing leaves by another interface: {error}"
     );
-    scene.hosts[0].restart_agent();
-    scene.reaches(0);
-    scene.reaches(1);
+    fixture.hosts[0].restart_agent();
+    fixture.reaches(0);
+    fixture.reaches(1);
     eventually(seconds(10), "names are served again", || {
         let found = container.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
-    assert_eq!(scene.echoes.len(), 2);
+    assert_eq!(fixture.echoes.len(), 2);
 }
 
 #[test]
 fn agent_and_engine_release_a_container_that_died_unnoticed() {
-    let mut scene = Scene::new("went-unseen");
-    let host = &scene.hosts[0];
+    let mut fixture = Fixture::new("went-unseen");
+    let host = &fixture.hosts[0];
     let there = || host.netns().try_run("ip link show to-c-a").status.success();
     host.kill_agent();
-    scene.echoes.clear();
-    scene.webs[0].0.destroy();
+    fixture.echoes.clear();
+    fixture.webs[0].0.destroy();
     tests::wait::pause(Duration::from_millis(500));
     assert!(there(), "the engine holds its DNS sockets, in case the container lives on");
-    scene.hosts[0].restart_agent();
-    eventually(seconds(10), "the namespace is gone, with its end of eth0", || want(!there(), "it is there"));
+    fixture.hosts[0].restart_agent();
+    eventually(seconds(10), "the namespace is gone, with its end of eth0", || {
+        want(!there(), "it still exists")
+    });
     let status = host.warren(&["status", "-o", "json"]).json();
     assert_eq!((&status["engine"]["interfaces"], &status["engine"]["listeners"]), (&0.into(), &0.into()));
 }
 
 #[test]
 fn a_reset_removes_everything_and_stops_the_engine() {
-    let scene = Scene::new("reset");
-    let host = &scene.hosts[0];
+    let fixture = Fixture::new("reset");
+    let host = &fixture.hosts[0];
     let config = host.write_config().display().to_string();
     let reset = || host.run(&tests::process::warren().display().to_string(), &["reset", "--config", &config]);
     reset().refused(6, &["stop the agent"]);
-    scene.reaches(0);
+    fixture.reaches(0);
 
     assert_eq!(host.stop_agent(), 0);
-    scene.reaches(0);
+    fixture.reaches(0);
     let engine = host.engine_pid().unwrap();
     reset().ok();
     eventually(seconds(5), "the engine has ended", || {
@@ -213,34 +215,34 @@ fn a_reset_removes_everything_and_stops_the_engine() {
         want(stat.is_empty() || stat.contains(") Z "), stat)
     });
     let left: Vec<String> =
-        scene.lab.left().into_iter().filter(|w| !w.contains("/b/") && !w.starts_with("b ")).collect();
+        fixture.lab.left().into_iter().filter(|w| !w.contains("/b/") && !w.starts_with("b ")).collect();
     assert!(left.is_empty(), "{left:?}");
     assert!(!host.dir().join("run").exists());
 
-    scene.hosts[0].restart_agent();
-    let again = scene.webs[0].0.join(PN, AP, "web");
-    assert_eq!(scene.webs[1].0.ask_tcp(again.address, PORT).unwrap(), scene.webs[0].0.name());
+    fixture.hosts[0].restart_agent();
+    let again = fixture.webs[0].0.join(PN, AP, "web");
+    assert_eq!(fixture.webs[1].0.ask_tcp(again.address, PORT).unwrap(), fixture.webs[0].0.name());
 }
 
 #[test]
 fn wg_show_works_and_wg_set_is_refused() {
-    let scene = Scene::new("wg-shows");
+    let fixture = Fixture::new("wg-shows");
     tests::process::need(&["wg"]);
-    let (own, other) = (&scene.webs[0].1, &scene.webs[1].1);
+    let (own, other) = (&fixture.webs[0].1, &fixture.webs[1].1);
     let key = |attached: &Attached| attached.json["public_key"].as_str().unwrap().to_owned();
     let name = format!("wr{}", &own.member[..12]);
     // Not from the container: the interface is called wg0 there, as in many others.
-    let shown = scene.hosts[0].run("wg", &["show", &name, "dump"]).ok().stdout.clone();
+    let shown = fixture.hosts[0].run("wg", &["show", &name, "dump"]).ok().stdout.clone();
     let lines: Vec<Vec<&str>> = shown.lines().map(|line| line.split('\t').collect()).collect();
     assert_eq!((lines.len(), lines[0][1], lines[0][2]), (2, key(own).as_str(), "51820"), "{shown}");
     let (endpoint, allowed) = (format!("{}:51820", other.address), format!("{}/32", other.address));
     assert_eq!((lines[1][0], lines[1][2]), (key(other).as_str(), endpoint.as_str()), "{shown}");
     assert!(lines[1][3].split(',').any(|address| address == allowed) && lines[1][4] != "0", "{shown}");
-    let set = scene.hosts[0].run("wg", &["set", &name, "listen-port", "7"]);
+    let set = fixture.hosts[0].run("wg", &["set", &name, "listen-port", "7"]);
     assert!(set.code != 0 && set.stderr.contains("not permitted"), "{set:?}");
-    scene.reaches(0);
-    scene.webs[0].0.detach(PN).ok();
+    fixture.reaches(0);
+    fixture.webs[0].0.detach(PN).ok();
     eventually(seconds(5), "its socket is gone", || {
-        want(!tests::host::wg_socket(&own.member).exists(), "it is there")
+        want(!tests::host::wg_socket(&own.member).exists(), "it still exists")
     });
 }

@@ -1,4 +1,4 @@
-//! `warren top` beside real traffic.
+//! `warren top` with real traffic.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

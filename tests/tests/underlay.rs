@@ -60,7 +60,7 @@ fn an_ipv6_underlay_works() {
     );
     let sniffer = Sniffer::start(lab.underlay(), None);
     let members = join(&hosts);
-    // VXLAN takes 70 there.
+    // VXLAN over IPv6 adds 70 bytes.
     all_reach_all(&members, 1500 - 70 - 60);
     let to = SocketAddr::from((members[1].1.address, PORT));
     members[0].0.netns().enter(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(SECRET, to).unwrap());
@@ -115,16 +115,16 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
     let mut hosts = vec![lab.host("a"), lab.host("b")];
     tests::lab::start(&hosts);
     let members = join(&hosts);
-    let [(c1, one), (c2, two)] = &members[..] else { panic!("two") };
+    let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
     let _echoes = [c1.echo(PORT), c2.echo(PORT)];
-    let everybody_has = |expected: usize| {
-        eventually(seconds(10), &format!("everybody has an MTU of {expected}"), || {
+    let wait_for_mtu = |expected: usize| {
+        eventually(seconds(10), &format!("all members have an MTU of {expected}"), || {
             let found = members.iter().map(|(c, m)| mtu(c, &m.ifname)).collect::<Vec<_>>();
             want(found.iter().all(|mtu| *mtu == expected), found)
         });
     };
     let flow = Flow::start(c1.netns(), (two.address, PORT).into(), 20_000, Duration::ZERO);
-    let goes_on = |what: &str| {
+    let wait_for_progress = |what: &str| {
         let before = flow.rounds();
         eventually(seconds(20), what, || want(flow.rounds() > before + 20, flow.rounds()));
     };
@@ -135,14 +135,14 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
         });
     };
     let address6 = two.address6.expect("there is room for IPv6");
-    goes_on("it flows");
+    wait_for_progress("traffic flows");
     aaaa(&[address6.into()]);
     hosts.push(lab.host_with_mtu("c", 1280));
     hosts[2].start_agent();
     hosts[2].wait_ready();
-    everybody_has(1170);
-    goes_on("traffic flows at the lower MTU");
-    // IPv6 is gone from the interfaces, and from the names with it.
+    wait_for_mtu(1170);
+    wait_for_progress("traffic flows at the lower MTU");
+    // IPv6 addresses are removed from both the interfaces and DNS.
     aaaa(&[]);
     assert_eq!(c2.ask_udp(one.address, PORT, 1170 - HEADERS).unwrap(), "c-a");
     let third = hosts[2].container("c-c").join(PN, AP, "web");
@@ -150,8 +150,8 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
 
     lab.underlay().run("ip link set p3 mtu 1500");
     hosts[2].netns().run("ip link set eth0 mtu 1500");
-    everybody_has(1390);
-    goes_on("traffic flows at the higher MTU");
+    wait_for_mtu(1390);
+    wait_for_progress("traffic flows at the higher MTU");
     aaaa(&[address6.into()]);
     flow.stop().expect("the connection survives");
     eventually(seconds(5), "IPv6 is back", || {
@@ -159,7 +159,7 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
         want(reached == "c-b", reached)
     });
     let local = c1.netns().run(&format!("ip -6 -o address show dev {} scope link", one.ifname));
-    assert!(local.is_empty(), "no other address came with it: {local}");
+    assert!(local.is_empty(), "unexpected link-local address: {local}");
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_running_agent_follows_changes_of_its_host() {
     let lab = Lab::new("changes");
     let hosts = lab.region(&["a", "b"]);
     let members = join(&hosts);
-    let [(c1, one), (c2, two)] = &members[..] else { panic!("two") };
+    let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
     let pings = |from: &Container, to: &Attached, bytes: usize| {
         from.netns().try_run(&format!("ping -n -q -c 1 -W 1 -s {bytes} {}", to.address)).status.success()
     };
@@ -196,7 +196,7 @@ fn a_running_agent_follows_changes_of_its_host() {
     assert_eq!(hosts[1].get("/readyz").unwrap().status, 503);
     hosts[1].netns().run("ip address add 192.0.2.2/24 dev eth0");
     hosts[1].wait_ready();
-    eventually(seconds(10), "it is reached again", || want(pings(c1, two, 1300), "no answer"));
+    eventually(seconds(10), "the member is reachable again", || want(pings(c1, two, 1300), "no answer"));
     let events = hosts[1].warren(&["events", "-o", "json"]).rows();
     let changes: Vec<_> = events.iter().filter(|event| event["kind"] == "host-changed").collect();
     assert_eq!(changes.len(), 3, "MTU, address gone and back: {changes:?}");
@@ -241,7 +241,7 @@ fn an_agent_without_a_configured_address_follows_that_of_the_default_route() {
         hosts.iter_mut().for_each(Host::add_default_route);
         tests::lab::start(&hosts);
         let members = join(&hosts);
-        let [(c1, one), (c2, two)] = &members[..] else { panic!("two") };
+        let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
         let echoes = [c1.echo(PORT), c2.echo(PORT)];
         // Host a is the only seed of b. Both directions have to recover.
         for number in [0, 1] {
@@ -262,14 +262,10 @@ fn an_agent_without_a_configured_address_follows_that_of_the_default_route() {
             println!("{old} changed: connections paused for {} ms", pause.as_millis());
             hosts.iter().for_each(|host| host.wait_hosts(2));
             let other = &hosts[1 - number];
-            eventually(
-                seconds(10),
-                "the other host has saved the address, by which it finds this one again",
-                || {
-                    let saved = fs::read_to_string(other.dir().join("state/view.json")).unwrap();
-                    want(saved.contains(&hosts[number].address().to_string()), saved)
-                },
-            );
+            eventually(seconds(10), "the other host has saved the new address", || {
+                let saved = fs::read_to_string(other.dir().join("state/view.json")).unwrap();
+                want(saved.contains(&hosts[number].address().to_string()), saved)
+            });
         }
         drop(echoes);
         all_reach_all(&members, one.mtu);
@@ -309,7 +305,7 @@ fn a_replaced_underlay_link_is_followed() {
     for lab in [Lab::new("relaid"), Lab::on_ipv6("relaid6")] {
         let hosts = lab.region(&["a", "b"]);
         let members = join(&hosts);
-        let [(c1, one), (c2, two)] = &members[..] else { panic!("two") };
+        let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
         let _echoes = [c1.echo(PORT), c2.echo(PORT)];
         let flow = Flow::start(c1.netns(), (two.address, PORT).into(), 2_000, Duration::from_millis(10));
         hosts[1].replace_cable();
@@ -335,8 +331,8 @@ fn a_host_with_the_other_address_family_is_refused() {
     hosts[1].netns().run("ip address add 2001:db8::2/64 dev eth0 nodad");
     let moved = ["--set", "underlay.address=2001:db8::2"];
     eventually(seconds(10), "the agent has saved the known hosts", || {
-        let said = check(&moved);
-        want(said.code == 1 && said.stderr.contains("one address family"), said)
+        let reply = check(&moved);
+        want(reply.code == 1 && reply.stderr.contains("one address family"), reply)
     });
     check(&["--set", "underlay.address=2001:db8::99"]).refused(1, &["2001:db8::99", "underlay.address"]);
     check(&["--set", "gossip.listen=[2001:db8::2]:7946"]).refused(2, &["gossip.seeds", "expected an IPv6"]);
@@ -346,7 +342,7 @@ fn a_host_with_the_other_address_family_is_refused() {
     assert_eq!(hosts[1].stop_agent(), 0);
     hosts[1].set("underlay.address", "2001:db8::2").start_agent();
     hosts[1].wait_serving();
-    eventually(seconds(20), "it says why it is not in the region", || {
+    eventually(seconds(20), "the agent reports why it cannot join", || {
         let ready = hosts[1].get("/readyz").map_err(|e| e.to_string())?;
         want(
             ready.status == 503

@@ -10,15 +10,15 @@ use tests::ids::{AP, PN, name};
 use tests::machine::{self, Machine};
 use tests::{eventually, process, seconds, want};
 
-/// A machine with the binary, and what `make install` and an administrator would have put there.
+/// Boots a machine with the binary, the systemd units and a configuration.
 fn boot() -> Machine {
     let prepare = |upper: &Path| {
         let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/dist");
         let system = upper.join("etc/systemd/system");
         // Shorter than in production.
-        let hurry = system.join("warren.service.d");
-        fs::create_dir_all(&hurry).unwrap();
-        fs::write(hurry.join("hurry.conf"), "[Service]\nWatchdogSec=4\n").unwrap();
+        let drop_in = system.join("warren.service.d");
+        fs::create_dir_all(&drop_in).unwrap();
+        fs::write(drop_in.join("hurry.conf"), "[Service]\nWatchdogSec=4\n").unwrap();
         for unit in ["warren.service", "warren.socket", "warren-engine.service", "warren-engine.socket"] {
             fs::copy(units.join(unit), system.join(unit)).unwrap();
         }
@@ -27,11 +27,11 @@ fn boot() -> Machine {
     Machine::boot("units", prepare, &[(&process::warren(), "/usr/bin/warren")])
 }
 
-/// Lost pings of 200 in 2 s from one container to the other, while something happens.
+/// Sends 200 pings between the containers over 2 s while `command` runs. Returns the number lost.
 #[track_caller]
-fn lost(machine: &Machine, to: &str, happens: &str) -> u32 {
+fn lost(machine: &Machine, to: &str, command: &str) -> u32 {
     let line = format!(
-        "ip netns exec c1 ping -n -i 0.01 -c 200 -W 2 {to} >/tmp/ping & sleep 0.5; {happens}; wait; cat /tmp/ping"
+        "ip netns exec c1 ping -n -i 0.01 -c 200 -W 2 {to} >/tmp/ping & sleep 0.5; {command}; wait; cat /tmp/ping"
     );
     let outcome = machine.run(&line);
     let received = outcome.stdout.lines().find_map(|line| line.split_once(" packets transmitted, "));
@@ -65,8 +65,8 @@ fn follows_its_address(machine: &Machine) {
 fn agent_and_engine_services_restart_independently() {
     let machine = boot();
     machine.run("systemctl start warren").ok();
-    let said = machine.run("systemctl show -P StatusText warren").stdout;
-    assert_eq!(said.trim(), "serves host host-a of region units");
+    let reply = machine.run("systemctl show -P StatusText warren").stdout;
+    assert_eq!(reply.trim(), "serves host host-a of region units");
     let attach = |container: &str| {
         let line = format!(
             "ip netns add {container} && warren attach --network {PN} --app {AP} --netns /run/netns/{container} -o json"

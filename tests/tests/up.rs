@@ -1,4 +1,4 @@
-//! `warren up` and `warren down` on machines of their own, with systemd and without.
+//! `warren up` and `warren down` on separate machines, with and without systemd.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -10,7 +10,7 @@ use tests::{Lab, process};
 /// Where a user might put the binary.
 const WARREN: &str = "/root/bin/warren";
 
-/// A machine on the laboratory's switch with nothing but the binary.
+/// Starts a machine on the lab's switch with only the binary installed.
 fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     let machine = Machine::start(init, name, |_| (), &[(&process::warren(), WARREN)]);
     machine.connect(lab, number);
@@ -33,7 +33,7 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     let status = host.status();
     assert_eq!((&status["region"], &status["ready"]), (&"lab".into(), &true.into()));
 
-    // Again: nothing is restarted.
+    // A second run restarts nothing.
     let agent = host.main_pid("warren");
     host.run("warren up").ok();
     assert_eq!(host.main_pid("warren"), agent);
@@ -81,7 +81,7 @@ fn hosts_move_to_another_region_leave_it_and_return() {
     let invite = || token(&a.run("warren invite").ok().stdout);
     c.run(&format!("{WARREN} up --host host-b {}", invite()))
         .refused(6, &["host-b belongs to another machine", "--host"]);
-    // A region with other hosts is not left by accident.
+    // A host cannot accidentally leave a region that has other hosts.
     c.run(&format!("{WARREN} up --region other")).ok();
     let other = token(&c.run("warren invite").ok().stdout);
     b.run(&format!("warren up {other}")).refused(6, &["another region, lab", "warren down"]);
@@ -97,7 +97,7 @@ fn hosts_move_to_another_region_leave_it_and_return() {
 }
 
 #[test]
-fn a_host_that_cannot_start_says_what_to_do() {
+fn up_failures_include_a_hint() {
     process::need(&["setpriv"]);
     let lab = Lab::new("up-refused");
     let host = Machine::start(Init::Systemd, "host-a", |_| (), &[(&process::warren(), WARREN)]);
@@ -112,7 +112,7 @@ fn a_host_that_cannot_start_says_what_to_do() {
     let port = host.netns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 7946)).unwrap());
     up("").refused(6, &["UDP port 7946 is in use", "--port"]);
     drop(port);
-    assert_eq!(left(&host), "", "nothing is half-made");
+    assert_eq!(left(&host), "", "failed runs leave nothing behind");
 
     host.run("cp /bin/true /usr/local/bin/warren").ok();
     up("").refused(6, &["/usr/local/bin/warren and", "different versions", "remove that file"]);

@@ -39,7 +39,7 @@ impl Member {
         (self.attached.address, PORT).into()
     }
 
-    /// Resolves the other one's own name, and connects to it.
+    /// Resolves the other member's unique name and connects to it.
     #[track_caller]
     fn reaches(&self, other: &Member) {
         let (from, to) = (&self.container, &other.attached);
@@ -91,7 +91,7 @@ fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
         for web in webs {
             member.reaches(web);
             web.reaches(member);
-            // It asks the other host's agent.
+            // This also queries the other host's agent.
             host.warren(&["explain", &member.attached.names[0], &web.attached.names[0]]).ok();
         }
         let metrics = host.get("/metrics").unwrap().body;
@@ -110,7 +110,7 @@ fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
     }
 }
 
-/// Each member with the next one.
+/// Pairs each member with the next, wrapping around.
 fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
     members.iter().zip(members.iter().cycle().skip(1))
 }
@@ -123,8 +123,8 @@ fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
     host.install(binary);
     assert_eq!(host.stop_agent(), 0);
     host.restart_agent();
-    for beat in pulses.into_iter().map(Pulse::stop) {
-        assert!(beat.sent > 0 && beat.lost == 0, "{}: {beat:?}", host.name());
+    for stats in pulses.into_iter().map(Pulse::stop) {
+        assert!(stats.sent > 0 && stats.lost == 0, "{}: {stats:?}", host.name());
     }
     let state = host.dir().join("state").display().to_string();
     assert_eq!(host.run("find", &[&state, "-name", "*.damaged"]).ok().stdout, "");

@@ -34,7 +34,7 @@ fn deltas_apply_only_without_a_gap() {
     check((3, 9, 7), (5, 2), Gap);
 }
 
-/// One key as its owner's history has it.
+/// One key in its owner's history.
 #[derive(Debug, Clone, PartialEq)]
 struct Written {
     value: String,
@@ -44,7 +44,7 @@ struct Written {
 
 type Keys = BTreeMap<String, Written>;
 
-/// One owner's history, and who holds how much of it; the first holder is the owner itself.
+/// One owner's history, and each holder's copy of it. The first holder is the owner.
 struct World {
     owner: ChitchatId,
     holders: Vec<Chitchat>,
@@ -69,7 +69,7 @@ enum Step {
     Cut {
         back: Option<u64>,
     },
-    /// A frame arrives, maybe again, maybe late; those that never do are lost.
+    /// Delivers a frame, possibly late or more than once. Frames that are never delivered count as lost.
     Frame {
         frame: usize,
         holder: usize,
@@ -111,7 +111,7 @@ impl World {
         live.map(|(key, written)| (key, written.value)).collect()
     }
 
-    /// Makes a holder hold exactly this.
+    /// Replaces a holder's state.
     fn put(&mut self, holder: usize, held: StoredVersion, keys: &Keys) {
         let now = Instant::now();
         let keys = delta(&self.owner, VersionRange { from: 0, to: held.version, gc: 0 }, keys);
@@ -176,7 +176,7 @@ impl World {
             return;
         }
         let owner = self.owner.clone();
-        // What a seal at this version covers.
+        // The records that a seal at this version covers.
         let history = &self.history;
         let verify = |records: &SealedRecords<'_>| {
             let expected = &history[records.version as usize];
@@ -185,7 +185,7 @@ impl World {
             if is_same { Ok(()) } else { Err(InvalidSeal::Signature) }
         };
         let outcome = apply(&mut self.holders[holder], &delta(&owner, range, keys), verify).unwrap();
-        assert_ne!(outcome, ApplyOutcome::Mismatch, "a delta that connects leads to what the owner had");
+        assert_ne!(outcome, ApplyOutcome::Mismatch, "a contiguous delta reproduces the owner's state");
         let after = self.held(holder).0;
         assert!(after.version >= before.version && after.gc >= before.gc, "{before:?} → {after:?}");
     }
@@ -297,7 +297,7 @@ async fn a_delta_with_an_invalid_seal_changes_nothing() {
     assert_eq!(apply(&mut held, &first, invalid), Err(InvalidSeal::Signature.into()));
     assert!(held.node_state(&owner).is_none());
     apply(&mut held, &first, |_| Ok(())).unwrap();
-    // The stored state may have another history, so the sender is not to blame yet.
+    // The stored state may come from a different history, so this does not prove forgery.
     assert_eq!(apply(&mut held, &of(5, 7, vec![record("c", 7)]), invalid), Ok(ApplyOutcome::Mismatch));
     assert_eq!(held.node_state(&owner).unwrap().max_version(), 5);
 }

@@ -77,7 +77,7 @@ async fn chitchat_reads_what_is_left_of_its_messages() {
         let mut seen = [false; 2];
         let receiving = async {
             while seen != [true; 2] {
-                // Nothing is known of the sender yet, so that it gets all records.
+                // The sender is still unknown, so it gets all records.
                 peer.send(&syn(b"")).await.unwrap();
                 let length = peer.recv(&mut buffer).await.unwrap();
                 let Rewritten { message, heartbeats } = rewritten(&buffer[..length]).unwrap();
@@ -146,8 +146,8 @@ fn s17_decompression_bombs_are_rejected() {
         let message = [&header, &*blocks, &[0]].concat();
         assert_eq!(rewritten(&message), Err(MalformedEnvelope::Unpacked));
     }
-    let crowd: Vec<u8> = (0..=HOSTS_MAX).flat_map(|n| entry(&format!("h{n}"), 1, [1, 0, 1])).collect();
-    assert_eq!(rewritten(&syn(&crowd)), Err(MalformedEnvelope::Hosts));
+    let many: Vec<u8> = (0..=HOSTS_MAX).flat_map(|n| entry(&format!("h{n}"), 1, [1, 0, 1])).collect();
+    assert_eq!(rewritten(&syn(&many)), Err(MalformedEnvelope::Hosts));
 }
 
 #[test]

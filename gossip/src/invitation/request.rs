@@ -24,7 +24,7 @@ pub struct JoinRequest {
     pub wanted: WantedCertificate,
 }
 
-/// The certificate that a host asks for. Signed by its key, so that nobody gets a certificate for another host's key.
+/// The certificate that a host asks for. Signed by its key, to prove that the host owns that key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedCertificate {
     /// The host's name.
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_that_was_changed_on_its_way_is_invalid() {
+    fn a_request_modified_in_transit_is_invalid() {
         let addresses = vec!["192.0.2.1:7946".parse().unwrap()];
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), addresses);
         let (key, thief) = (SigningKey::generate(), SigningKey::generate());
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_a_certificate_for_a_key_of_another_host() {
+    fn a_host_cannot_get_a_certificate_for_another_hosts_key() {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), Vec::new());
         let (key, theirs) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();

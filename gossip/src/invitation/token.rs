@@ -22,7 +22,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// Maximum length of a token: 3 IPv6 addresses and a name of 63 characters.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// An invitation to a region. Its text is secret: whoever has it can join.
+/// An invitation to a region. Its text is secret: anyone who has it can join.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     ca: CertificateHash,
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_as_it_was_written() {
+    fn a_token_round_trips() {
         let token = token();
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token.clone()));

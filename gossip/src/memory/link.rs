@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_link_does_to_one_message() {
+    fn link_settings_apply_to_each_message() {
         let once = |ms| (Some(ms), None);
         let lost = (None, None);
         let cases = [
@@ -217,7 +217,7 @@ mod tests {
             ("duplicate", fixed(|link| link.duplicate = 1.0), (Some(10), Some(10))),
             ("reorder", fixed(|link| link.reorder = 1.0), once(110)),
             (
-                "tail of nobody",
+                "zero tail share",
                 fixed(|link| link.delay = Delay::LongTail { base: 3 * MS, tail: 90 * MS, share: 0.0 }),
                 once(3),
             ),

@@ -93,23 +93,23 @@ pub(super) fn relay(
     network: &Arc<Network>,
     shard: usize,
     asking: usize,
-    heard: &mut oneshot::Sender<Delivered>,
+    delivery: &mut oneshot::Sender<Delivered>,
 ) {
     let (sender, delivered) = oneshot::channel::<Delivered>();
-    let heard = mem::replace(heard, sender);
+    let delivery = mem::replace(delivery, sender);
     let handed = network.clone();
     network.shards[shard].spawn(async move {
         let back = |act: Deferred| handed.in_shard(shard, asking, act);
         match delivered.await {
             Ok(Ok(answer)) => {
                 let (reply, replied) = oneshot::channel();
-                back(Box::new(move |_| drop(heard.send(Ok(replied)))));
+                back(Box::new(move |_| drop(delivery.send(Ok(replied)))));
                 let answer = answer.await;
                 back(Box::new(move |_| drop(answer.map(|answer| reply.send(answer)))));
             }
-            Ok(Err(refusal)) => back(Box::new(move |_| drop(heard.send(Err(refusal))))),
-            // Nobody is there.
-            Err(_) => back(Box::new(move |_| drop(heard))),
+            Ok(Err(refusal)) => back(Box::new(move |_| drop(delivery.send(Err(refusal))))),
+            // There is no receiver.
+            Err(_) => back(Box::new(move |_| drop(delivery))),
         }
     });
 }

@@ -85,7 +85,7 @@ impl TamperingWire {
         state.unanswered.clear();
     }
 
-    /// Captures the records of one host in the view, and sends one round of messages that nobody has asked for.
+    /// Captures the records of one host in the view, and sends one round of unsolicited messages.
     pub async fn attack(&self, view: &View) {
         let others = view.hosts.iter().filter(|(id, _)| **id != self.identity.host);
         let Some((owner, host)) = others.choose(&mut rand::rng()) else { return };

@@ -204,7 +204,7 @@ async fn a_view_is_complete_if_alone_or_after_a_live_host_has_sent_its_records()
     assert!(region.after(Duration::ZERO).complete, "alone");
     let mut newborn = seen("b", 5, 0, &[]);
     newborn.live = false;
-    assert!(!region.read_state(newborn.clone()).complete, "somebody is there");
+    assert!(!region.read_state(newborn.clone()).complete, "another host is known");
     newborn.live = true;
     assert!(!region.read_state(newborn).complete, "live, and its records are on their way");
     assert!(region.read_state(seen("b", 5, 1, &[host("b")])).complete);
@@ -225,7 +225,10 @@ async fn seeds_are_unreachable_until_another_host_responds() {
         );
         assert!(!region.read_state(seen("b", 6, 1, &[host("b")])).seeds_unreachable);
         region.seen.clear();
-        assert!(!region.after(Duration::from_secs(60)).seeds_unreachable, "it was heard once");
+        assert!(
+            !region.after(Duration::from_secs(60)).seeds_unreachable,
+            "another host has responded before"
+        );
     }
 }
 
@@ -266,7 +269,7 @@ async fn s34_a_host_cannot_fill_the_memory_of_others_with_vanished_members() {
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_host_has_no_members_until_it_returns() {
-    let says = |generation: Option<u64>| match host("b") {
+    let with_removal = |generation: Option<u64>| match host("b") {
         Record::Host(record) => {
             let removed_hosts =
                 generation.map(|generation| ("c".to_owned(), generation)).into_iter().collect();
@@ -276,24 +279,26 @@ async fn a_removed_host_has_no_members_until_it_returns() {
     };
     let c: HostId = "c".parse().unwrap();
     let mut region = Region::of(&[]);
-    let mut check =
-        |begun: u64, said: Option<u64>, (generation, live): (u64, bool), expected: (usize, bool)| {
-            region.read_state(seen("b", begun, 1, &[says(said)]));
-            region.read_state(Seen { live, ..seen("c", generation, 2, &[member(1), host("c")]) });
-            for _ in 0..100 {
-                region.after(Duration::from_millis(100));
-            }
-            let view = region.builder.view().clone();
-            let found = (region.members("c"), view.removed_hosts.contains_key(&c));
-            assert_eq!(found, expected, "{said:?} is said, it is {live} in generation {generation}");
-            let known = view.known_hosts(&"a".parse().unwrap(), Instant::now());
-            let known = known.iter().find(|known| known.host == c).unwrap();
-            assert_eq!(
-                known.version == 0,
-                expected.1,
-                "after a restart, its members are read again if it returns"
-            );
-        };
+    let mut check = |own_generation: u64,
+                     removed: Option<u64>,
+                     (generation, live): (u64, bool),
+                     expected: (usize, bool)| {
+        region.read_state(seen("b", own_generation, 1, &[with_removal(removed)]));
+        region.read_state(Seen { live, ..seen("c", generation, 2, &[member(1), host("c")]) });
+        for _ in 0..100 {
+            region.after(Duration::from_millis(100));
+        }
+        let view = region.builder.view().clone();
+        let found = (region.members("c"), view.removed_hosts.contains_key(&c));
+        assert_eq!(found, expected, "removed: {removed:?}, live: {live}, generation: {generation}");
+        let known = view.known_hosts(&"a".parse().unwrap(), Instant::now());
+        let known = known.iter().find(|known| known.host == c).unwrap();
+        assert_eq!(
+            known.version == 0,
+            expected.1,
+            "after a restart, its members are read again if it returns"
+        );
+    };
     check(1, None, (5, true), (1, false));
     check(2, Some(5), (5, true), (1, false));
     check(2, Some(5), (5, false), (0, true));
@@ -361,11 +366,11 @@ async fn a_forgotten_host_leaves_nothing_behind() {
 async fn records_from_disk_are_stale_until_another_host_confirms_them() {
     let mut before = Region::of(&[]);
     let written = known(&before.read_state(seen("b", 5, 3, &[member(1), host("b")])));
-    let check = |heard: Option<Seen>, stale: bool| {
+    let check = |received: Option<Seen>, stale: bool| {
         let mut region = Region::of(&written);
         assert!(region.after(Duration::ZERO).stale);
-        if let Some(heard) = heard {
-            region.read_state(heard);
+        if let Some(received) = received {
+            region.read_state(received);
         }
         assert_eq!(region.after(Duration::ZERO).stale, stale);
         // An expired host no longer makes the view stale.
@@ -405,11 +410,11 @@ async fn a_dead_host_stays_dead_after_a_restart_of_this_agent() {
         assert_eq!(gone.hosts[&b].liveness, Liveness::Expired, "after {minutes} min");
         region.read_state(seen("b", 5, 3, &[host("b")]));
         let mut view = region.after(timings.stabilization / 3);
-        assert!(!view.hosts[&b].liveness.is_up(), "heard once");
+        assert!(!view.hosts[&b].liveness.is_up(), "one heartbeat is not enough");
         for _ in 0..3 {
             view = region.after(timings.stabilization / 3);
         }
-        assert_eq!(view.hosts[&b].liveness, Liveness::Alive, "heard for long enough");
+        assert_eq!(view.hosts[&b].liveness, Liveness::Alive, "heartbeats have arrived for long enough");
     }
 }
 
@@ -417,7 +422,7 @@ async fn a_dead_host_stays_dead_after_a_restart_of_this_agent() {
 #[tokio::test(start_paused = true)]
 async fn a_restart_window_does_not_start_again_after_a_restart_of_this_agent() {
     let timings = Timings::of(INTERVAL);
-    let Record::Host(record) = host("b") else { unreachable!("a host record was asked for") };
+    let Record::Host(record) = host("b") else { unreachable!("expected a host record") };
     let goodbye = Record::Host(HostRecord { restart_window_s: Some(120), ..record });
     let mut before = Region::of(&[]);
     before.read_state(seen("b", 5, 2, std::slice::from_ref(&goodbye)));

@@ -41,7 +41,7 @@ pub(super) enum Ended {
     /// The other host rejected this one.
     #[error("refused by the peer: {0}")]
     ByPeer(Rejection),
-    /// Nobody is there, or the path broke.
+    /// The host is unreachable, or the connection failed.
     #[error(transparent)]
     Lost(#[from] ConnectionError),
     /// No valid response.

@@ -11,7 +11,7 @@ use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 
 /// tokio's UDP socket, which panics when it cannot receive.
 ///
-/// quinn's endpoint stops at the first such error and reports it to nobody: the agent would stay up, cut off from its
+/// quinn's endpoint silently stops at the first such error: the agent would stay up, cut off from its
 /// region. The panic ends it with the reason, and the service manager starts it again.
 #[derive(Debug)]
 pub(super) struct Socket {

@@ -110,7 +110,7 @@ async fn a_revoked_host_loses_its_connections_and_gets_the_proof() {
     }
 }
 
-/// An address that nobody else has in this test.
+/// A loopback address that is unique within this test.
 fn loopback(last: u8) -> SocketAddr {
     SocketAddr::from(([127, 0, 5, last], 0))
 }
@@ -279,7 +279,7 @@ async fn s36_a_flood_of_frames_does_not_displace_those_of_others() {
     time::timeout(Duration::from_secs(5), reading).await.unwrap();
 }
 
-/// A host with a wrong clock sees valid certificates as invalid. It must still connect, to be told about its clock.
+/// A host with a wrong clock sees valid certificates as invalid. It must still connect to receive the clock error.
 #[tokio::test]
 async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     let (ca, key) = (authority(), SigningKey::generate());
@@ -302,13 +302,13 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
     let hash = CertificateHash::of(ca.certificate());
     let answering = async {
         while let Some(question) = host.recv_join().await {
-            question.reply.send([b"you said ", &*question.body].concat()).unwrap();
+            question.reply.send([b"reply to ", &*question.body].concat()).unwrap();
         }
     };
     let asking = async {
         let (presented, answer) = join::ask(host.advertise(), hash, b"hello").await.unwrap();
         assert!(presented.contains(ca.certificate()));
-        assert_eq!(answer, b"you said hello");
+        assert_eq!(answer, b"reply to hello");
         let long = vec![0; 5000];
         assert!(matches!(join::ask(host.advertise(), hash, &long).await, Err(Unanswered::Silent(_))));
         let other = CertificateHash::of(authority().certificate());

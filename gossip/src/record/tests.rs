@@ -53,7 +53,7 @@ fn draining() -> Record {
     }
 }
 
-fn forgetful() -> Record {
+fn with_removed_hosts() -> Record {
     match host("a") {
         Record::Host(record) => {
             Record::Host(HostRecord { removed_hosts: BTreeMap::from([("b".to_owned(), 7)]), ..record })
@@ -88,7 +88,7 @@ fn golden_vectors() {
         (host("a"), "host", HOST),
         (away(), "host", AWAY),
         (draining(), "host", DRAINING),
-        (forgetful(), "host", FORGETFUL),
+        (with_removed_hosts(), "host", FORGETFUL),
         (network(), &*net, NET),
         (closed(), &*net, NET_OFF),
         (named(), &*named().key().to_string(), NET_NAMED),
@@ -103,7 +103,7 @@ fn golden_vectors() {
 }
 
 #[test]
-fn a_name_has_to_stand_for_the_id_beside_it() {
+fn a_name_must_match_its_id() {
     let region = "r".parse().unwrap();
     let Record::Network(shop, record) = named() else { panic!("a network") };
     assert_eq!(named().check_name(&region), Ok(()));
@@ -129,8 +129,8 @@ fn forwarding_is_on_until_it_is_disabled() {
         other => panic!("{other:?}"),
     };
     assert!(forwards(NET) && !forwards(NET_OFF) && forwards(&NET_OFF.replace("true", "false")));
-    let said = |counter, off| Forwarding { counter, disabled: off };
-    assert!(said(2, false) > said(1, true) && said(2, true) > said(2, false));
+    let setting = |counter, off| Forwarding { counter, disabled: off };
+    assert!(setting(2, false) > setting(1, true) && setting(2, true) > setting(2, false));
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn owner() -> ChitchatId {
     ChitchatId::new("a", 7, ([192, 0, 2, 1], 7946).into())
 }
 
-/// What host `a` publishes first, and its version.
+/// The initial records of host `a`, and their version.
 fn published() -> (Records, u64) {
     let own = OwnRecords::new(identity("a"), vec![host("a"), member(1), member(2)]).unwrap();
     let records: Records = own.initial(&owner()).into_iter().collect();

@@ -72,7 +72,7 @@ impl Peer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_region_longer_than_a_page_comes_whole() {
+async fn a_multi_page_snapshot_is_complete() {
     let network = MemoryNetwork::new();
     let mut tasks = JoinSet::new();
     tasks.spawn(Peer::knowing(40, 100, Vec::new()).serve(wire(&network, 1)));
@@ -129,7 +129,7 @@ async fn an_incomplete_view_or_invalid_response_gives_no_snapshot() {
         assert!(fetch(&asker, [address(1)], u64::MAX).await.is_none());
     }
     assert_eq!(asker.counters().get("gossip_snapshots_total", &[("outcome", "malformed")]), 3);
-    assert!(fetch(&asker, [address(9)], u64::MAX).await.is_none(), "nobody is there");
+    assert!(fetch(&asker, [address(9)], u64::MAX).await.is_none(), "no host has this address");
 }
 
 #[tokio::test(start_paused = true)]

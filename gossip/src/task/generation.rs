@@ -72,7 +72,7 @@ impl GossipTask {
     /// Publishes all records again in a higher generation, unless it did so a short while ago.
     pub(super) async fn restart(&mut self) -> bool {
         let (now, detection) = (Instant::now(), self.context.config.timings.detection);
-        // Other hosts keep each generation for some minutes. If somebody forges the heartbeats of all hosts again and again,
+        // Other hosts keep each generation for some minutes. If an attacker keeps forging the heartbeats of all hosts,
         // the region's digests must not become too long.
         let is_outrun = !self.ended && self.superseded.is_none();
         let pause = if is_outrun { OUTRUN_PERIODS * detection } else { detection };

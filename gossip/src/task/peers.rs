@@ -161,7 +161,7 @@ mod tests {
     async fn suspects_and_recently_dead_hosts_are_contacted() {
         let (start, bound) = (Instant::now(), Duration::from_secs(6));
         let check = |liveness, silent_s: Option<u64>, expected: bool| {
-            let Record::Host(record) = host("b") else { unreachable!("a host record was asked for") };
+            let Record::Host(record) = host("b") else { unreachable!("expected a host record") };
             let records =
                 HostRecords { host: record, networks: BTreeMap::new(), members: BTreeMap::new(), seal: None };
             let host = Host {

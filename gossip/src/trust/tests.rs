@@ -15,7 +15,7 @@ fn trust(ca: &Authority) -> Trust {
     Trust::new(vec![ca.certificate().clone()]).unwrap()
 }
 
-/// Merges, and says whether anything was new.
+/// Merges statements and returns whether any were new.
 fn merge(trust: &mut Trust, news: &Statements) -> Result<bool, InvalidStatement> {
     let merged = trust.merged(news)?;
     let is_changed = merged.is_some();
@@ -185,7 +185,7 @@ fn the_order_of_revocations_does_not_matter() {
 }
 
 #[test]
-fn news_are_the_statements_that_the_other_side_lacks() {
+fn only_statements_that_the_other_side_lacks_are_news() {
     let ca = ca("r");
     let keys = [SigningKey::generate(), SigningKey::generate()];
     let mut trust = trust(&ca);

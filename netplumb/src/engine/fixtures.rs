@@ -15,7 +15,7 @@ use super::{Counters, PeerConfig};
 use crate::state::{InterfaceConfig, PrivateKey, PublicKey};
 
 /// An interface and its output.
-pub(super) struct Host {
+pub(super) struct TestHost {
     pub(super) private_key: PrivateKey,
     pub(super) tunnels: Tunnels,
     pub(super) sent: Sent,
@@ -60,8 +60,8 @@ pub(super) fn config<const N: usize>(
     PeerConfig { key, endpoint, allowed_ips: allowed_ips.into(), initiate_handshake: false }
 }
 
-impl Host {
-    pub(super) fn new(number: u8) -> Host {
+impl TestHost {
+    pub(super) fn new(number: u8) -> TestHost {
         let private_key = PrivateKey([number; 32]);
         let now = Instant::now();
         let config = InterfaceConfig {
@@ -71,7 +71,7 @@ impl Host {
             address6: None,
         };
         let tunnels = Tunnels::new(&config, now);
-        Host { private_key, tunnels, sent: Sent::default(), now }
+        TestHost { private_key, tunnels, sent: Sent::default(), now }
     }
 
     pub(super) fn key(&self) -> PublicKey {
@@ -82,7 +82,7 @@ impl Host {
         act(&mut self.tunnels, &mut Context { now: self.now, output: &mut self.sent })
     }
 
-    pub(super) fn knows(&mut self, other: &Host, number: u8, initiate_handshake: bool) {
+    pub(super) fn add_peer(&mut self, other: &TestHost, number: u8, initiate_handshake: bool) {
         let peer = PeerConfig {
             initiate_handshake,
             ..config(other.key(), endpoint(number), [address(number).into()])
@@ -135,15 +135,15 @@ pub(super) fn udp(from: u8, to: u8) -> Vec<u8> {
 }
 
 /// Two hosts that are peers of each other.
-pub(super) fn pair() -> (Host, Host) {
-    let (mut a, mut b) = (Host::new(1), Host::new(2));
-    a.knows(&b, 2, false);
-    b.knows(&a, 1, false);
+pub(super) fn pair() -> (TestHost, TestHost) {
+    let (mut a, mut b) = (TestHost::new(1), TestHost::new(2));
+    a.add_peer(&b, 2, false);
+    b.add_peer(&a, 1, false);
     (a, b)
 }
 
 /// Exchanges messages until both sides are quiet.
-pub(super) fn settle(a: &mut Host, b: &mut Host) {
+pub(super) fn settle(a: &mut TestHost, b: &mut TestHost) {
     for _ in 0..20 {
         let (from_a, from_b) = (a.messages(), b.messages());
         if from_a.is_empty() && from_b.is_empty() {
@@ -152,5 +152,5 @@ pub(super) fn settle(a: &mut Host, b: &mut Host) {
         from_a.iter().for_each(|message| b.receives(endpoint(1), message));
         from_b.iter().for_each(|message| a.receives(endpoint(2), message));
     }
-    panic!("they never stop talking");
+    panic!("the message exchange does not terminate");
 }

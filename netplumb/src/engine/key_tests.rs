@@ -10,14 +10,14 @@ use crate::state::{PrivateKey, PublicKey};
 
 const INITIATION: u8 = 1;
 
-impl Host {
+impl TestHost {
     fn change_key(&mut self, key: u8) {
         self.private_key = PrivateKey([key; 32]);
         let key = self.private_key.clone();
         self.act(|tunnels, cx| tunnels.set_key(&key, cx.now));
     }
 
-    fn learns(&mut self, other: &Host, number: u8, former: &PublicKey) {
+    fn update_peer_key(&mut self, other: &TestHost, number: u8, former: &PublicKey) {
         let peer = config(other.key(), endpoint(number), [address(number).into()]);
         assert!(self.act(|tunnels, cx| tunnels.replace_peer(former, &peer, cx)));
     }
@@ -35,7 +35,7 @@ fn sessions_outlast_a_change_of_the_own_key() {
     assert_eq!((a.sent_of(INITIATION), b.sent_of(INITIATION)), (0, 0), "both use the session");
     assert_eq!(a.tunnels.state(a.now).public_key, a.key());
 
-    b.learns(&a, 1, &former);
+    b.update_peer_key(&a, 1, &former);
     a.sends(&udp(1, 2));
     b.sends(&udp(2, 1));
     settle(&mut a, &mut b);
@@ -49,7 +49,7 @@ fn a_peer_without_traffic_learns_a_key_without_a_handshake() {
     let (mut a, mut b) = pair();
     let former = a.key();
     a.change_key(7);
-    b.learns(&a, 1, &former);
+    b.update_peer_key(&a, 1, &former);
     assert_eq!((b.messages().len(), b.tunnels.has_live_peers()), (0, false));
     b.sends(&udp(2, 1));
     settle(&mut a, &mut b);
@@ -58,11 +58,11 @@ fn a_peer_without_traffic_learns_a_key_without_a_handshake() {
 
 #[test]
 fn an_unknown_former_key_adds_the_peer() {
-    let (mut a, b) = (Host::new(1), Host::new(2));
-    a.learns(&b, 2, &PublicKey([9; 32]));
+    let (mut a, b) = (TestHost::new(1), TestHost::new(2));
+    a.update_peer_key(&b, 2, &PublicKey([9; 32]));
     assert!(a.tunnels.state(a.now).peers.contains_key(&b.key()));
-    // The engine was told twice.
-    a.learns(&b, 2, &PublicKey([9; 32]));
+    // The engine receives the same update twice.
+    a.update_peer_key(&b, 2, &PublicKey([9; 32]));
     assert_eq!(a.tunnels.state(a.now).peers.len(), 1);
 }
 
@@ -73,7 +73,7 @@ fn a_removed_peer_cannot_use_sessions_with_its_former_key() {
     settle(&mut a, &mut b);
     let former = b.key();
     b.change_key(7);
-    a.learns(&b, 2, &former);
+    a.update_peer_key(&b, 2, &former);
     b.sends(&udp(2, 1));
     let data = b.messages();
     a.tunnels.remove_peer(&b.key());
@@ -94,8 +94,8 @@ fn the_former_key_is_valid_for_half_an_hour() {
         a.act(|tunnels, cx| tunnels.tick(cx));
     }
     assert!(!a.tunnels.has_live_peers(), "the session ends soon after the key");
-    let mut late = Host::new(2);
-    late.knows(&Host::new(1), 1, true);
+    let mut late = TestHost::new(2);
+    late.add_peer(&TestHost::new(1), 1, true);
     late.messages().iter().for_each(|message| a.receives(endpoint(2), message));
     assert_eq!(a.messages().len(), 0);
 }
@@ -124,9 +124,9 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Two hosts and the messages between them.
-struct Link {
-    hosts: [Host; 2],
-    /// Messages under way from each host.
+struct TestLink {
+    hosts: [TestHost; 2],
+    /// Messages in flight from each host.
     messages: [VecDeque<Vec<u8>>; 2],
     /// Each host's key as the other one knows it.
     known: [PublicKey; 2],
@@ -135,11 +135,11 @@ struct Link {
     keys: u8,
 }
 
-impl Link {
-    fn new() -> Link {
+impl TestLink {
+    fn new() -> TestLink {
         let (a, b) = pair();
         let known = [a.key(), b.key()];
-        Link { hosts: [a, b], messages: Default::default(), known, sent: Default::default(), keys: 10 }
+        TestLink { hosts: [a, b], messages: Default::default(), known, sent: Default::default(), keys: 10 }
     }
 
     fn run(&mut self, step: Step) {
@@ -166,7 +166,7 @@ impl Link {
                 let (learner, other) = if host == 0 { (a, b) } else { (b, a) };
                 let former = std::mem::replace(&mut self.known[1 - host], other.key());
                 if former != other.key() {
-                    learner.learns(other, 2 - host as u8, &former);
+                    learner.update_peer_key(other, 2 - host as u8, &former);
                 }
             }
             Step::Wait => self.hosts.iter_mut().for_each(|host| host.later(100)),
@@ -192,7 +192,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
     fn no_packet_is_lost_while_keys_change(steps in proptest::collection::vec(step(), 0..80)) {
-        let mut link = Link::new();
+        let mut link = TestLink::new();
         steps.into_iter().for_each(|step| link.run(step));
         link.settle();
         for from in [0, 1] {

@@ -158,7 +158,7 @@ impl EngineServer {
 }
 
 /// Waits until no other engine is running, and keeps others from starting. Only the owner can open the file,
-/// because whoever opens it can take the lock.
+/// because any process that opens it can take the lock.
 fn lock(path: &Path) -> io::Result<File> {
     let file = path.with_extension("lock");
     let lock = File::options().create(true).truncate(false).write(true).mode(0o600).open(file)?;

@@ -78,13 +78,13 @@ fn an_answered_initiation_is_not_repeated() {
 
 #[test]
 fn initiate_handshake_sends_an_initiation_unless_there_is_a_session() {
-    let (mut a, mut b) = (Host::new(1), Host::new(2));
-    b.knows(&a, 1, false);
-    a.knows(&b, 2, true);
+    let (mut a, mut b) = (TestHost::new(1), TestHost::new(2));
+    b.add_peer(&a, 1, false);
+    a.add_peer(&b, 2, true);
     settle(&mut a, &mut b);
     let state = a.tunnels.state(a.now);
     assert!(state.peers[&b.key()].last_handshake.is_some());
-    a.knows(&b, 2, true);
+    a.add_peer(&b, 2, true);
     assert_eq!(a.messages(), Vec::<Vec<u8>>::new());
 }
 
@@ -130,8 +130,8 @@ fn a_changed_endpoint_keeps_the_session() {
 #[test]
 fn an_address_belongs_to_the_peer_that_got_it_last() {
     let (mut a, b) = pair();
-    let other = Host::new(3);
-    a.knows(&other, 2, false);
+    let other = TestHost::new(3);
+    a.add_peer(&other, 2, false);
     let peers: BTreeMap<PublicKey, AllowedIps> =
         a.tunnels.state(a.now).peers.into_iter().map(|(key, peer)| (key, peer.allowed_ips)).collect();
     assert_eq!(
@@ -165,8 +165,8 @@ fn data_of_a_lost_session_triggers_one_initiation_per_second() {
     a.sends(&udp(1, 2));
     settle(&mut a, &mut b);
 
-    let mut restarted = Host::new(2);
-    restarted.knows(&a, 1, false);
+    let mut restarted = TestHost::new(2);
+    restarted.add_peer(&a, 1, false);
     for _ in 0..50 {
         a.sends(&udp(1, 2));
     }
@@ -229,9 +229,9 @@ fn replayed_initiations_are_counted() {
 
 #[test]
 fn unknown_peers_get_no_reply() {
-    let mut b = Host::new(2);
-    let mut stranger = Host::new(3);
-    stranger.knows(&b, 2, true);
+    let mut b = TestHost::new(2);
+    let mut stranger = TestHost::new(3);
+    stranger.add_peer(&b, 2, true);
     let initiation = stranger.messages().remove(0);
     b.receives(endpoint(3), &initiation);
     assert_eq!((b.messages().len(), b.counters().unknown_peers), (0, 1));
@@ -242,17 +242,17 @@ fn unknown_peers_get_no_reply() {
 #[test]
 fn a_peer_whose_clock_was_set_back_gets_an_initiation_from_us() {
     let (mut ahead, mut b) = pair();
-    let mut set_right = Host::new(1);
-    set_right.knows(&b, 2, false);
-    set_right.sends(&udp(1, 2));
-    let early = set_right.messages().remove(0);
+    let mut corrected = TestHost::new(1);
+    corrected.add_peer(&b, 2, false);
+    corrected.sends(&udp(1, 2));
+    let early = corrected.messages().remove(0);
     ahead.sends(&udp(1, 2));
     settle(&mut ahead, &mut b);
     b.sent.host.clear();
 
     b.receives(endpoint(1), &early);
     assert_eq!(b.counters().replayed, 1);
-    settle(&mut set_right, &mut b);
+    settle(&mut corrected, &mut b);
     assert_eq!(b.sent.host, [udp(1, 2)], "queued packets have arrived");
 }
 
@@ -271,12 +271,12 @@ fn removing_a_peer_removes_its_session_and_timers() {
 }
 
 /// A host to which 50 members connect, and which then receives 1,200 initiations, half of them from an unknown address.
-fn flooded() -> Host {
-    let mut b = Host::new(200);
-    let mut members: Vec<Host> = (1..=50).map(Host::new).collect();
+fn flooded() -> TestHost {
+    let mut b = TestHost::new(200);
+    let mut members: Vec<TestHost> = (1..=50).map(TestHost::new).collect();
     for (number, member) in (1..=50).zip(&mut members) {
-        b.knows(member, number, false);
-        member.knows(&b, 200, true);
+        b.add_peer(member, number, false);
+        member.add_peer(&b, 200, true);
         for ms in [100, 200, 700] {
             member.later(ms);
         }
@@ -288,9 +288,9 @@ fn flooded() -> Host {
 
     let flood = {
         let member = &mut members[0];
-        member.knows(&Host::new(200), 200, false);
+        member.add_peer(&TestHost::new(200), 200, false);
         member.tunnels.remove_peer(&b.key());
-        member.knows(&Host::new(200), 200, true);
+        member.add_peer(&TestHost::new(200), 200, true);
         member.messages().remove(0)
     };
     for _ in 0..600 {
@@ -332,7 +332,7 @@ fn a_counter_at_the_end_of_its_range_is_rejected() {
 
 #[test]
 fn peers_without_traffic_have_no_session() {
-    let mut a = Host::new(1);
+    let mut a = TestHost::new(1);
     for number in 0..1000_u32 {
         let mut key = [7; 32];
         key[..4].copy_from_slice(&number.to_le_bytes());

@@ -52,7 +52,7 @@ const TUNGETDEVNETNS: libc::c_ulong = 0x54e3;
 /// # Errors
 /// EPERM without CAP_NET_ADMIN, EBADFD if the device was removed with its namespace.
 pub fn netns_of(tun: &OwnedFd) -> io::Result<OwnedFd> {
-    // SAFETY: the request takes no argument and gives a new descriptor, which nobody else owns.
+    // SAFETY: the request takes no argument and returns a new descriptor with no other owner.
     unsafe {
         let netns = libc::ioctl(tun.as_raw_fd(), TUNGETDEVNETNS as _);
         if netns < 0 { Err(io::Error::last_os_error()) } else { Ok(OwnedFd::from_raw_fd(netns)) }

@@ -44,7 +44,7 @@ pub(super) struct Tunnels {
     address: Ipv4Addr,
     address6: Option<Ipv6Addr>,
     /// Peers by slot. A session's index on the wire is number and slot xor `index_mask`, so that indexes from
-    /// before a restart match nobody.
+    /// before a restart match no peer.
     peers: Vec<Option<PeerTunnel>>,
     free: Vec<u32>,
     index_mask: u32,

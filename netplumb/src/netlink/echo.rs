@@ -114,7 +114,7 @@ mod tests {
             assert_eq!(checksum(&message), 0, "the sum of a good message is zero");
             let mut packet = vec![0x45; IP_HEADER];
             packet.extend(&message);
-            assert!(!answers(&packet, 0x1234), "a request is no reply");
+            assert!(!answers(&packet, 0x1234), "a request is not a reply");
             packet[IP_HEADER] = ECHO_REPLY;
             assert!(answers(&packet, 0x1234) && !answers(&packet, 0x1235));
             assert!(!answers(&packet[..IP_HEADER + 4], 0x1234));

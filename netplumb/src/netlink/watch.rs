@@ -136,8 +136,8 @@ impl NamespaceWatch {
             match nsid {
                 Some(nsid) if is_relevant(message) => {
                     let watched = lock(&self.watched);
-                    let heard = watched.values().filter(|netns| netns.nsid == nsid);
-                    locations.extend(heard.flat_map(|netns| netns.locations.clone()));
+                    let matching = watched.values().filter(|netns| netns.nsid == nsid);
+                    locations.extend(matching.flat_map(|netns| netns.locations.clone()));
                 }
                 Some(_) => {}
                 None => {

@@ -2,7 +2,7 @@
 //! the same address.
 //!
 //! The table is not part of a member's desired state. It belongs to the listener: it has to exist before the member is
-//! built, and must stop working when nobody answers.
+//! built, and must stop working when no listener answers.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
@@ -23,12 +23,12 @@ const LEASE: &str = "lease";
 /// The number of the type `ipv4_addr`, which `nft list` needs.
 const IPV4_ADDR: u32 = 7;
 
-/// Who still reaches the runtime's name server.
+/// Which clients can still reach the runtime's name server.
 #[derive(Debug, Clone, Copy)]
 pub enum Bypass {
-    /// Nobody, on any port, for as long as the table exists.
+    /// None, on any port, for as long as the table exists.
     Closed,
-    /// The listener, and everybody once the lease has ended.
+    /// The listener, and all clients once the lease has expired.
     Open {
         /// The source address of the listener's own queries.
         source: Ipv4Addr,

@@ -218,7 +218,7 @@ pub(crate) fn damage(state: &mut Observed, network: usize, slot: u8, kind: u8) {
         }
         (7, _, Some(member)) => {
             if let Some(device) = member.container.as_mut().and_then(|inside| inside.interface.as_mut()) {
-                confuse_peers(device);
+                corrupt_peers(device);
             }
         }
         (8, Some(fabric), _) if fabric.ports.contains_key(&name) => {
@@ -238,7 +238,7 @@ pub(crate) fn damage(state: &mut Observed, network: usize, slot: u8, kind: u8) {
 }
 
 /// Removes the endpoints of an interface, and adds a peer with its own addresses.
-fn confuse_peers(device: &mut ObservedInterface) {
+fn corrupt_peers(device: &mut ObservedInterface) {
     let peer =
         ObservedPeer { endpoint: None, allowed_ips: device.addresses.iter().map(IpNet::addr).collect() };
     let lost = |peer: &ObservedPeer| ObservedPeer { endpoint: None, ..peer.clone() };

@@ -408,7 +408,7 @@ async fn a_conflicting_interface_in_one_container_affects_only_that_member() {
     let gone =
         world.reconcilers[0].reconcile(&Desired::default(), &owned_objects(&desired), Prune::All).await;
     assert_clean(&gone);
-    assert!(world.containers[0].succeeds("ip link show wg0 type bridge"), "somebody else's wg0");
+    assert!(world.containers[0].succeeds("ip link show wg0 type bridge"), "another program's wg0");
     let left = world.containers[0].run("ip route show proto 87; nft list tables");
     assert!(!left.contains("unreachable") && !left.contains("warren"), "{left}");
 }

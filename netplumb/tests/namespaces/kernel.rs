@@ -24,7 +24,7 @@ trait Twin {
     /// Adds an interface of another program.
     fn add_link(&mut self, netns: &NetnsRef, name: &str);
     /// Adds a second tunnel endpoint to an FDB entry, as another program could.
-    fn forge_row(&mut self, mac: netplumb::state::Mac);
+    fn forge_fdb_entry(&mut self, mac: netplumb::state::Mac);
 }
 
 struct InMemory {
@@ -50,7 +50,7 @@ impl Twin for InMemory {
     fn add_link(&mut self, netns: &NetnsRef, name: &str) {
         self.kernel.edit_container(&netns.path, |container| _ = container.links.insert(name.to_owned()));
     }
-    fn forge_row(&mut self, mac: netplumb::state::Mac) {
+    fn forge_fdb_entry(&mut self, mac: netplumb::state::Mac) {
         let vtep = Vtep { address: Ipv4Addr::new(192, 0, 2, 99).into(), port: PORT };
         self.kernel.edit(|state| {
             let fabric = state.networks.get_mut(NETWORK).and_then(|network| network.fabric.as_mut()).unwrap();
@@ -87,7 +87,7 @@ impl Twin for Real {
     fn add_link(&mut self, netns: &NetnsRef, name: &str) {
         self.containers[&netns.path].run(&format!("ip link add {name} type bridge"));
     }
-    fn forge_row(&mut self, mac: netplumb::state::Mac) {
+    fn forge_fdb_entry(&mut self, mac: netplumb::state::Mac) {
         let fabric = self.host.netns_of(&format!("net-{NETWORK}"));
         run_at(&fabric, &format!("bridge fdb replace {mac} dev vxlan0 self permanent dst 192.0.2.99"));
     }
@@ -104,7 +104,7 @@ fn wanted(identities: &[Identity], netns: &NetnsRef) -> Desired {
     desired(network(LOCAL, identities, &BTreeMap::from([("a".to_owned(), netns.clone())])))
 }
 
-async fn left_to_do<K: Kernel>(
+async fn pending_ops<K: Kernel>(
     kernel: &K,
     desired: &Desired,
     owned: &OwnedObjects,
@@ -125,7 +125,7 @@ async fn members_can_be_created_and_removed<T: Twin>() {
             kernel.apply(op).await.unwrap_or_else(|error| panic!("{op:?}: {error}"));
         }
     }
-    assert_eq!(left_to_do(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
     let traffic = kernel.traffic(&journal).await;
     assert_eq!(traffic.len(), 1);
     assert_eq!((traffic[0].member.as_str(), traffic[0].last_handshake), ("a", None));
@@ -137,7 +137,7 @@ async fn members_can_be_created_and_removed<T: Twin>() {
             kernel.apply(op).await.unwrap_or_else(|error| panic!("{op:?}: {error}"));
         }
     }
-    assert_eq!(left_to_do(&kernel, &nothing, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &nothing, &journal, Prune::All).await, [""; 0]);
     let inside =
         kernel.observe(&journal).await.unwrap().networks[NETWORK].members["a"].container.clone().unwrap();
     assert!(
@@ -163,14 +163,14 @@ async fn peers_are_added_and_removed_in_batches<T: Twin>() {
     let many = wanted(&identities, &netns);
     let report = reconciler.reconcile(&many, &journal, Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
-    assert_eq!(report.applied(), 3, "rows, neighbours and peers, each in one batch");
-    assert_eq!(left_to_do(&kernel, &many, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(report.applied(), 3, "FDB entries, neighbours and peers, each in one batch");
+    assert_eq!(pending_ops(&kernel, &many, &journal, Prune::All).await, [""; 0]);
 
     // While the view is incomplete, peers stay.
     assert_eq!(reconciler.reconcile(&first, &journal, Prune::LocalOnly).await.applied(), 0);
-    assert_eq!(left_to_do(&kernel, &first, &journal, Prune::LocalOnly).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &first, &journal, Prune::LocalOnly).await, [""; 0]);
     assert_eq!(reconciler.reconcile(&first, &journal, Prune::All).await.applied(), 3);
-    assert_eq!(left_to_do(&kernel, &first, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &first, &journal, Prune::All).await, [""; 0]);
 }
 
 async fn a_peer_that_moved_is_updated_in_place<T: Twin>() {
@@ -186,7 +186,7 @@ async fn a_peer_that_moved_is_updated_in_place<T: Twin>() {
     let report = reconciler.reconcile(&moved, &journal, Prune::All).await;
     let kinds: Vec<&str> = report.results.iter().map(|step| step.op.kind()).collect();
     assert_eq!(kinds, ["remove-neighbours", "fdb", "neighbours", "peers"]);
-    assert_eq!(left_to_do(&kernel, &moved, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &moved, &journal, Prune::All).await, [""; 0]);
 }
 
 async fn settings_change_in_place<T: Twin>() {
@@ -206,7 +206,7 @@ async fn settings_change_in_place<T: Twin>() {
     (member.mtu, member.address6, member.guard) = (1340, None, Guard::None);
     let report = reconciler.reconcile(&second, &journal, Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
-    assert_eq!(left_to_do(&kernel, &second, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &second, &journal, Prune::All).await, [""; 0]);
     let kinds: Vec<&str> = report.results.iter().map(|step| step.op.kind()).collect();
     assert!(
         !kinds.iter().any(|kind| [
@@ -235,7 +235,7 @@ async fn a_new_vni_port_or_subnet_replaces_objects<T: Twin>() {
     member.subnet = "10.240.0.0/20".parse().unwrap();
     let report = reconciler.reconcile(&second, &journal, Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
-    assert_eq!(left_to_do(&kernel, &second, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &second, &journal, Prune::All).await, [""; 0]);
 }
 
 async fn new_keys_change_interface_and_peers_in_place<T: Twin>() {
@@ -252,7 +252,7 @@ async fn new_keys_change_interface_and_peers_in_place<T: Twin>() {
         let report = reconciler.reconcile(&second, &journal, Prune::LocalOnly).await;
         assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
         assert_eq!(report.results.iter().map(|step| step.op.kind()).collect::<Vec<_>>(), [kind]);
-        assert_eq!(left_to_do(&kernel, &second, &journal, Prune::All).await, [""; 0]);
+        assert_eq!(pending_ops(&kernel, &second, &journal, Prune::All).await, [""; 0]);
     }
 }
 
@@ -292,7 +292,7 @@ async fn two_networks_can_swap_their_vnis<T: Twin>() {
     Arc::make_mut(both.networks.get_mut("pn-2").unwrap()).fabric.vni = VNI;
     let report = reconciler.reconcile(&both, &owned_objects(&both), Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
-    assert_eq!(left_to_do(&kernel, &both, &owned_objects(&both), Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &both, &owned_objects(&both), Prune::All).await, [""; 0]);
 }
 
 async fn objects_of_a_stopped_container_can_be_removed<T: Twin>() {
@@ -324,7 +324,7 @@ async fn objects_of_a_stopped_container_can_be_removed<T: Twin>() {
     }
     let report = reconciler.reconcile(&Desired::default(), &journal, Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
-    assert_eq!(left_to_do(&kernel, &Desired::default(), &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &Desired::default(), &journal, Prune::All).await, [""; 0]);
 }
 
 async fn interfaces_can_be_found_without_a_journal<T: Twin>() {
@@ -369,12 +369,12 @@ async fn drift_is_reported_and_repaired<T: Twin>() {
     let mut reconciler = Reconciler::new(kernel.clone());
     assert!(reconciler.reconcile(&desired, &journal, Prune::All).await.is_clean());
     assert!(reconciler.audit(&desired, &journal, Prune::All).await.drift.is_empty());
-    twin.forge_row(identities[1].mac());
+    twin.forge_fdb_entry(identities[1].mac());
     assert_eq!(reconciler.reconcile(&desired, &journal, Prune::All).await.applied(), 0, "not looked at");
     let report = reconciler.audit(&desired, &journal, Prune::LocalOnly).await;
     assert_eq!(report.drift.iter().map(|op| op.kind()).collect::<Vec<_>>(), ["fdb"]);
     assert!(report.is_clean());
-    assert_eq!(left_to_do(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
 }
 
 async fn missing_objects_are_errors<T: Twin>() {
@@ -452,7 +452,7 @@ async fn s12_many_routes_in_a_container_do_not_slow_down_observation() {
     let routes = "seq 0 99999 | awk '{ printf \"route add 11.%d.%d.%d/32 dev lo\\n\", $1 / 65536, $1 / 256 % 256, $1 % 256 }'";
     run_at(&netns.path, &format!("{routes} | ip -batch -"));
     let started = tokio::time::Instant::now();
-    assert_eq!(left_to_do(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
+    assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
     let took = started.elapsed();
     assert!(took < std::time::Duration::from_millis(200), "100,000 routes that are not ours: {took:?}");
 }

@@ -1,6 +1,6 @@
 //! Tests on the real kernel, with hosts and containers as network namespaces. Need root.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod datapath;
 mod inspect;

@@ -37,7 +37,7 @@ fn peer(number: u16) -> (PublicKey, Peer) {
 }
 
 /// One local member with peers of these numbers.
-fn crowd(here: &Identity, container: &Space, numbers: impl Iterator<Item = u16>) -> Desired {
+fn with_peers(here: &Identity, container: &Space, numbers: impl Iterator<Item = u16>) -> Desired {
     let containers = BTreeMap::from([(here.id.clone(), container.netns())]);
     let mut network = network(HOSTS[0], std::slice::from_ref(here), &containers);
     network.peers = numbers.map(peer).collect();
@@ -51,11 +51,11 @@ async fn a_thousand_peers_can_be_set_read_and_removed() {
     let container = Space::new();
     let here = Identity { address: Ipv4Addr::new(10, 240, 3, 254), ..Identity::new("a", 1, HOSTS[0]) };
     let mut reconciler = Reconciler::new(host.kernel.clone());
-    let alone = crowd(&here, &container, 0..0);
+    let alone = with_peers(&here, &container, 0..0);
     let journal = owned_objects(&alone);
     assert_clean(&reconciler.reconcile(&alone, &journal, Prune::All).await);
 
-    let all = crowd(&here, &container, 1..MANY);
+    let all = with_peers(&here, &container, 1..MANY);
     let started = Instant::now();
     assert_clean(&reconciler.reconcile(&all, &journal, Prune::All).await);
     let set = started.elapsed();
@@ -68,7 +68,7 @@ async fn a_thousand_peers_can_be_set_read_and_removed() {
     assert_eq!(host.kernel.traffic(&journal).await.len(), 1021, "each is counted once");
 
     // Add, remove and change one peer each. The others stay untouched.
-    let mut changed = crowd(&here, &container, 2..=MANY);
+    let mut changed = with_peers(&here, &container, 2..=MANY);
     let (key, mut moved) = peer(2);
     moved.endpoint.set_port(7);
     let peers = &mut Arc::make_mut(changed.networks.get_mut(NETWORK).unwrap()).peers;

@@ -128,14 +128,14 @@ impl Member {
 
 /// Two members that are peers of each other, in one engine, connected by a veth.
 pub fn pair(agent: &EngineClient) -> (Member, Member) {
-    let (a, b) = strangers(agent);
+    let (a, b) = unpeered_pair(agent);
     a.knows(agent, &b);
     b.knows(agent, &a);
     (a, b)
 }
 
 /// As [`pair`], without peers.
-pub fn strangers(agent: &EngineClient) -> (Member, Member) {
+pub fn unpeered_pair(agent: &EngineClient) -> (Member, Member) {
     let member = |number| Member { number, app: Netns::new(), bind: Netns::new() };
     let (a, b) = (member(1), member(2));
     veth::join(&a.bind, "192.0.2.1/24", &b.bind, "192.0.2.2/24");

@@ -92,7 +92,7 @@ impl Member {
 }
 
 /// Two members connected by a veth, without peers.
-pub fn strangers(engine: &mut Engine, framings: [Framing; 2]) -> (Member, Member) {
+pub fn unpeered_pair(engine: &mut Engine, framings: [Framing; 2]) -> (Member, Member) {
     let (a, b) = (Member::new(1), Member::new(2));
     join(&a.bind, "192.0.2.1/24", &b.bind, "192.0.2.2/24");
     a.serve(engine, framings[0]);
@@ -102,7 +102,7 @@ pub fn strangers(engine: &mut Engine, framings: [Framing; 2]) -> (Member, Member
 
 /// Two members that are peers of each other.
 pub fn pair(engine: &mut Engine, framings: [Framing; 2]) -> (Member, Member) {
-    let (a, b) = strangers(engine, framings);
+    let (a, b) = unpeered_pair(engine, framings);
     a.knows(engine, &b, false);
     b.knows(engine, &a, false);
     (a, b)

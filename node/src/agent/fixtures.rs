@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::dns::NoDnsSockets;
 use crate::store::Store;
 
-/// Where the agent of this number gossips. All of them have the first one as their seed.
+/// The gossip address of the agent with this number. All agents use the first as their seed.
 pub(crate) fn address(number: u8) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::new(192, 0, 2, number), 7946))
 }

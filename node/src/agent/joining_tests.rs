@@ -242,7 +242,7 @@ async fn a_relay_can_neither_change_a_request_nor_its_answer_and_a_lost_answer_c
         let outcome = ask(serde_json::from_str(&changed).unwrap()).await;
         assert_eq!(outcome, Err(JoinRefused::Altered));
         asked.reply.send(serde_json::to_vec(&outcome).unwrap()).unwrap();
-        // The answer to somebody else.
+        // A response meant for another host.
         let asked = relay.recv_join().await.unwrap();
         let mut outcome = ask(serde_json::from_slice(&asked.body).unwrap()).await.unwrap();
         outcome.chain = vec![ca.issue(&id("victim"), &theirs.verifying_key(), Validity::after(unix_s(), 60))];
@@ -320,7 +320,7 @@ async fn certificates_are_renewed_over_open_connections_and_survive_in_their_fil
     while unix_s() < ends {
         for host in [&first, &second] {
             assert!(expiry(host) >= unix_s(), "renewed in time");
-            assert_eq!(host.agent.state.borrow().view.hosts_up().count(), 2, "nobody is lost");
+            assert_eq!(host.agent.state.borrow().view.hosts_up().count(), 2, "all hosts stay up");
         }
         sleep(Duration::from_millis(200)).await;
     }

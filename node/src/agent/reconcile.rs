@@ -123,7 +123,7 @@ pub(super) async fn reconcile<K: Kernel>(
     }
 }
 
-/// Logs what somebody else had changed, and remembers members whose firewall rules were flushed.
+/// Logs drift, and remembers members whose firewall rules were flushed.
 fn report_repairs(report: &Report, flushed: &mut BTreeMap<MemberId, Instant>, now: Instant) {
     for op in &report.drift {
         tracing::warn!(

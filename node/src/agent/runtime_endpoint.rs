@@ -165,7 +165,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
 }
 
 /// The interface's name in the container, once the runtime has configured it. The runtime adds the route last, and fails
-/// if somebody else has set address or routes before.
+/// if the address or routes are already set.
 fn moved_interface(container: &Container, entry: &Entry) -> Option<String> {
     let has_address = container.addresses.iter().any(|net| net.addr() == entry.address);
     let subnet = IpNet::V4(entry.claim.subnet.trunc());

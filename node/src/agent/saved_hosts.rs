@@ -90,7 +90,7 @@ impl<S: Store + Clone> SavedHosts<S> {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Saves the other hosts if they have changed, and stops tracking networks that nobody here needs.
+    /// Saves the other hosts if they have changed, and stops tracking networks that this host no longer needs.
     pub(super) fn save_hosts(&mut self) {
         let keep: BTreeSet<_> = self.journal.networks();
         self.resources.untrack_others(keep);

@@ -10,7 +10,7 @@ use crate::metrics::Metrics;
 use crate::state::AgentState;
 use crate::store::Store;
 
-/// A running agent. Dropping it is a crash: its tasks end at once, and the region is not told.
+/// A running agent. Dropping it is a crash: its tasks end at once, and the region is not notified.
 pub struct Agent<K, S> {
     /// Attaches, detaches and changes settings.
     pub handle: Handle<K, S>,

@@ -20,7 +20,7 @@ use crate::projection::fixtures::entry;
 use crate::state::{AgentState, EventKind};
 use crate::store::{MemoryStore, Store as _};
 
-/// Waits until the agent shows this.
+/// Waits until the agent's state meets a condition.
 async fn shows<S>(agent: &Agent<MemoryKernel, S>, what: impl Fn(&AgentState) -> bool) -> AgentState {
     let mut snapshot = agent.state.clone();
     let shown = timeout(Duration::from_secs(60), snapshot.wait_for(|snapshot| what(snapshot))).await;

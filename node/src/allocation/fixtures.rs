@@ -58,14 +58,14 @@ pub fn network_record(counter: u64, vni: u32) -> NetworkRecord {
 
 /// A region whose records a test edits.
 #[derive(Debug, Clone, Default)]
-pub struct Region {
+pub struct TestRegion {
     pub view: View,
 }
 
-impl Region {
+impl TestRegion {
     /// Live hosts without members.
-    pub fn of(names: &[&str]) -> Region {
-        let mut region = Region { view: View { complete: true, ..View::default() } };
+    pub fn of(names: &[&str]) -> TestRegion {
+        let mut region = TestRegion { view: View { complete: true, ..View::default() } };
         for name in names {
             region.host(name);
         }
@@ -164,14 +164,14 @@ pub fn edit() -> impl Strategy<Value = Edit> {
 
 fn network() -> impl Strategy<Value = NetworkRecord> {
     let forwarding = prop::option::of((0u64..4, any::<bool>()));
-    (0u64..4, 10u32..13, forwarding, any::<bool>(), any::<bool>()).prop_map(|(c, v, said, named, ipv6)| {
-        let forwarding = said.map(|(counter, disabled)| Forwarding { counter, disabled });
+    (0u64..4, 10u32..13, forwarding, any::<bool>(), any::<bool>()).prop_map(|(c, v, setting, named, ipv6)| {
+        let forwarding = setting.map(|(counter, disabled)| Forwarding { counter, disabled });
         let name = named.then(|| "shop".parse().unwrap());
         NetworkRecord { forwarding, name, ipv6, ..network_record(c, v) }
     })
 }
 
-pub fn apply(region: &mut Region, edit: Edit, now: Instant) {
+pub fn apply(region: &mut TestRegion, edit: Edit, now: Instant) {
     let name = |h: u8| format!("h{h}");
     let network = |second: bool| if second { PN2 } else { PN };
     match edit {

@@ -38,7 +38,7 @@ struct Winner {
     record: NetworkRecord,
 }
 
-/// What a network has as soon as one of its hosts says so.
+/// Settings that apply to a network as soon as any of its hosts publishes them.
 #[derive(Debug, Clone, PartialEq)]
 struct SharedSettings {
     forwarding: Option<Forwarding>,

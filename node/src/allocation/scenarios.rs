@@ -47,7 +47,7 @@ fn address_coordinated_by(names: &[&str], coordinator: &str) -> Ipv4Addr {
 
 #[tokio::test(start_paused = true)]
 async fn a_coordinator_grants_an_address_to_one_host() {
-    let region = Region::of(&["a", "b", "c"]);
+    let region = TestRegion::of(&["a", "b", "c"]);
     let mut world = World::settled(&["a", "b", "c"], &region);
     let address = address_coordinated_by(&["a", "b", "c"], "c");
     let first = world.request(&host("c"), &host("a"), &address_request(address, false));
@@ -72,7 +72,7 @@ async fn a_coordinator_grants_an_address_to_one_host() {
 /// Addresses that others granted before are in the view by then.
 #[tokio::test(start_paused = true)]
 async fn a_new_host_coordinates_only_after_the_stabilization_period() {
-    let mut region = Region::of(&["a", "b"]);
+    let mut region = TestRegion::of(&["a", "b"]);
     let mut world = World::settled(&["a", "b"], &region);
     region.host("new");
     let address = address_coordinated_by(&["a", "b", "new"], "new");
@@ -98,7 +98,7 @@ async fn a_new_host_coordinates_only_after_the_stabilization_period() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_host_attaches_without_waiting_for_its_own_stabilization() {
-    let mut region = Region::of(&["a", "b", "c"]);
+    let mut region = TestRegion::of(&["a", "b", "c"]);
     let mut world = World::settled(&["a", "b", "c"], &region);
     world.attach("a", &requirements(), &mut region).unwrap();
     world.update_all(&region);
@@ -124,7 +124,7 @@ async fn a_new_host_attaches_without_waiting_for_its_own_stabilization() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_attaches_on_five_hosts_get_consecutive_ordinals() {
     let names = ["a", "b", "c", "d", "e"];
-    let mut region = Region::of(&names);
+    let mut region = TestRegion::of(&names);
     region.put_network("a", PN, network_record(1, 42));
     let mut world = World::settled(&names, &region);
     let mut claims = region.clone();
@@ -149,7 +149,7 @@ async fn concurrent_attaches_on_five_hosts_get_consecutive_ordinals() {
 
 #[tokio::test(start_paused = true)]
 async fn two_hosts_that_create_a_network_at_once_get_the_same_record() {
-    let region = Region::of(&["a", "b", "c"]);
+    let region = TestRegion::of(&["a", "b", "c"]);
     let mut world = World::settled(&["a", "b", "c"], &region);
     let other = Requirements { subnet: "10.99.0.0/24".parse().unwrap(), ..requirements() };
     let (first, _) = world.allocate("a", &requirements());
@@ -164,7 +164,7 @@ async fn two_hosts_that_create_a_network_at_once_get_the_same_record() {
 
 #[tokio::test(start_paused = true)]
 async fn retained_claims_are_reused_only_when_no_address_is_free() {
-    let mut region = Region::of(&["a", "gone"]);
+    let mut region = TestRegion::of(&["a", "gone"]);
     region.put_network("a", PN, network_record(1, 42));
     region.put("gone", 1, record(1, 1, Some(1), MemberState::Ready));
     region.set_liveness("gone", Liveness::Expired, Instant::now());
@@ -205,7 +205,7 @@ async fn retained_claims_are_reused_only_when_no_address_is_free() {
 #[tokio::test(start_paused = true)]
 async fn a_redeploy_of_600_members_reuses_no_address_that_cools_down() {
     let names = ["a", "b", "c"];
-    let mut region = Region::of(&names);
+    let mut region = TestRegion::of(&names);
     region.put_network("a", PN, network_record(1, 42));
     let mut world = World::settled(&names, &region);
     let addresses_only = Requirements { ordinal: None, ..requirements() };
@@ -233,7 +233,7 @@ async fn a_redeploy_of_600_members_reuses_no_address_that_cools_down() {
 #[tokio::test(start_paused = true)]
 async fn a_network_fills_to_its_last_address() {
     let names = ["a", "b", "c", "d"];
-    let mut region = Region::of(&names);
+    let mut region = TestRegion::of(&names);
     region.put_network("a", PN, network_record(1, 42));
     let mut world = World::settled(&names, &region);
     let addresses_only = Requirements { ordinal: None, ..requirements() };
@@ -255,7 +255,7 @@ async fn a_network_fills_to_its_last_address() {
 #[tokio::test(start_paused = true)]
 async fn an_attach_gives_up_after_five_silent_rounds() {
     let names = ["a", "b", "c"];
-    let mut region = Region::of(&names);
+    let mut region = TestRegion::of(&names);
     region.put_network("a", PN, network_record(1, 42));
     let mut world = World::settled(&names, &region);
     world.silent = BTreeSet::from([host("b"), host("c")]);
@@ -280,7 +280,7 @@ async fn when_all_hosts_start_at_once_attaches_wait_for_one_stabilization_period
     for hosts in [2, 5, 20] {
         let names: Vec<String> = (0..hosts).map(|n| format!("h{n}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let region = Region::of(&names);
+        let region = TestRegion::of(&names);
         let mut world = World::empty();
         let began = world.now;
         names.iter().for_each(|name| world.start(name, &region));
@@ -295,7 +295,7 @@ async fn when_all_hosts_start_at_once_attaches_wait_for_one_stabilization_period
 
 #[tokio::test(start_paused = true)]
 async fn an_attach_fails_with_the_reason_if_no_coordinator_becomes_ready() {
-    let mut region = Region::of(&["a", "b"]);
+    let mut region = TestRegion::of(&["a", "b"]);
     region.view.complete = false;
     let mut world = World::settled(&["a"], &region);
     world.silent.insert(host("b"));
@@ -310,7 +310,7 @@ async fn an_attach_fails_with_the_reason_if_no_coordinator_becomes_ready() {
 
 #[tokio::test(start_paused = true)]
 async fn a_healed_partition_suspends_a_coordinator_at_most_once_a_minute() {
-    let mut region = Region::of(&["a", "b"]);
+    let mut region = TestRegion::of(&["a", "b"]);
     let mut world = World::settled(&["a"], &region);
     let is_ready = |world: &mut World| {
         let now = world.now;
@@ -342,7 +342,7 @@ async fn a_healed_partition_suspends_a_coordinator_at_most_once_a_minute() {
 
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_began_before_a_restart_suspends_a_coordinator_when_it_heals() {
-    let mut region = Region::of(&["a", "b"]);
+    let mut region = TestRegion::of(&["a", "b"]);
     let mut world = World::empty();
     region.set_liveness("b", Liveness::Dead, world.now);
     world.advance(STABILIZATION_PERIOD);
@@ -358,7 +358,7 @@ async fn a_partition_that_began_before_a_restart_suspends_a_coordinator_when_it_
 #[tokio::test(start_paused = true)]
 async fn a_host_that_is_alone_is_ready_at_once() {
     for (unreached, others, at_once) in [(false, false, true), (true, false, false), (false, true, false)] {
-        let mut region = Region::of(if others { &["a", "b"] } else { &["a"] });
+        let mut region = TestRegion::of(if others { &["a", "b"] } else { &["a"] });
         region.view.seeds_unreachable = unreached;
         let mut world = World::empty();
         world.start("a", &region);
@@ -372,7 +372,7 @@ async fn a_host_that_is_alone_is_ready_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_event_loop_suspends_a_coordinator() {
-    let region = Region::of(&["a"]);
+    let region = TestRegion::of(&["a"]);
     let mut world = World::settled(&["a"], &region);
     let later = world.now + STABILIZATION_PERIOD * 100;
     let coordinators = &mut world.node("a").coordinators;
@@ -387,7 +387,7 @@ async fn a_stalled_event_loop_suspends_a_coordinator() {
 #[tokio::test(start_paused = true)]
 async fn two_sides_of_a_partition_allocate_different_addresses() {
     let names = ["a", "b"];
-    let mut region = Region::of(&names);
+    let mut region = TestRegion::of(&names);
     region.put_network("a", PN, network_record(1, 42));
     let mut world = World::settled(&names, &region);
     let now = world.now;
@@ -416,7 +416,7 @@ proptest! {
     fn no_resource_is_granted_twice(requests in prop::collection::vec((0u8..3, 0u16..12, any::<bool>(), any::<bool>()), 1..60)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
-            let mut region = Region::of(&["a", "b", "c"]);
+            let mut region = TestRegion::of(&["a", "b", "c"]);
             region.put_network("a", PN, network_record(1, 42));
             let mut world = World::settled(&["a", "b", "c"], &region);
             let mut granted = BTreeSet::new();
@@ -446,7 +446,7 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
             let names = ["a", "b", "c"];
-            let mut region = Region::of(&names);
+            let mut region = TestRegion::of(&names);
             let mut world = World::settled(&names, &region);
             let (mut live, mut released) = (Vec::new(), 0);
             for (host_number, attach, which) in changes {

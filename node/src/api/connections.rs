@@ -26,7 +26,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Limit {
     /// The next one replaces the oldest. For listeners that anybody can connect to: responses are quick, so the oldest
-    /// connection is one that somebody merely keeps open.
+    /// connection is one that a client merely keeps open.
     CloseOldest(usize),
     /// The next one waits until another one ends.
     Wait(usize),

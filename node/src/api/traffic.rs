@@ -143,7 +143,7 @@ mod tests {
         };
         let traffic = [with(1, None, 0, 148), with(2, Some(181), 10, 20), with(3, Some(7), 1, 2)];
         let rows = members(&journal, &traffic);
-        let told = |row: &MemberTraffic| {
+        let summary = |row: &MemberTraffic| {
             (
                 row.container.clone(),
                 row.peers,
@@ -154,6 +154,6 @@ mod tests {
             )
         };
         let expected = [("c1".to_owned(), 3, 1, Some(7), 11, 170), ("c2".to_owned(), 0, 0, None, 0, 0)];
-        assert_eq!(rows.iter().map(told).collect::<Vec<_>>(), expected);
+        assert_eq!(rows.iter().map(summary).collect::<Vec<_>>(), expected);
     }
 }

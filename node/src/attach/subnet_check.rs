@@ -162,7 +162,7 @@ mod tests {
         assert_ne!(subnet("shop", &none, &[&shop.to_string()]), shop);
         assert_eq!(subnet("shop", &none, &["10.240.0.0/12"]), DEFAULT_SUBNET, "none is free");
         assert_eq!(subnet(&NetworkId::random().to_string(), &none, &[]), DEFAULT_SUBNET);
-        let mut view = fixtures::Region::of(&["a"]);
+        let mut view = fixtures::TestRegion::of(&["a"]);
         let record = NetworkRecord { subnet: shop, ..fixtures::network_record(1, 10) };
         view.put_network("a", fixtures::PN, record);
         assert_ne!(subnet("shop", &Ledger::from_view(&view.view).networks, &[]), shop, "another network's");

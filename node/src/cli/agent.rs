@@ -174,7 +174,7 @@ async fn serve(
         _ = interrupt.recv() => {}
         () = run_watchdog(&agent.handle) => {}
         // Sockets, records and tunnels all have the old address. The engine holds the containers' sockets meanwhile.
-        // The region is not told, because no packet would leave.
+        // The region is not notified, because no packet would leave.
         new = address::changed(&config, agent.state.clone()) => {
             let message = format!("this host's address changed from {} to {new}", config.underlay.address);
             bail!(Error::failed(message).hint("start the agent again to use it, unless a service manager does"));

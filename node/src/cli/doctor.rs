@@ -69,14 +69,14 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
 /// The hints of all findings, without duplicates.
 fn hints(findings: &[Finding]) -> Vec<String> {
     let wrong = findings.iter().filter(|finding| finding.state >= Health::Warning);
-    let told = wrong.filter_map(|finding| Some(format!("{}: {}", finding.check, finding.hint.as_ref()?)));
-    let told: BTreeSet<String> = told.collect();
-    if told.is_empty() {
+    let hints = wrong.filter_map(|finding| Some(format!("{}: {}", finding.check, finding.hint.as_ref()?)));
+    let hints: BTreeSet<String> = hints.collect();
+    if hints.is_empty() {
         return vec![String::new(), "no problems found".to_owned()];
     }
     [String::new(), "what to do".to_owned()]
         .into_iter()
-        .chain(told.into_iter().map(|line| format!("  {line}")))
+        .chain(hints.into_iter().map(|line| format!("  {line}")))
         .collect()
 }
 

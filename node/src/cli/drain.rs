@@ -48,9 +48,9 @@ mod tests {
 
     #[test]
     fn the_output_says_how_long_dns_answers_are_cached() {
-        let told = |draining, members| text(&DrainResponse { draining, members, ttl_s: 30 });
-        assert!(told(true, 5).contains("5 members") && told(true, 5).contains("30 s"));
-        assert!(told(true, 0).contains("has no members") && !told(true, 0).contains("30 s"));
-        assert!(told(false, 5).starts_with("not draining"));
+        let output = |draining, members| text(&DrainResponse { draining, members, ttl_s: 30 });
+        assert!(output(true, 5).contains("5 members") && output(true, 5).contains("30 s"));
+        assert!(output(true, 0).contains("has no members") && !output(true, 0).contains("30 s"));
+        assert!(output(false, 5).starts_with("not draining"));
     }
 }

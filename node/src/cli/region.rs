@@ -29,7 +29,7 @@ pub enum RegionCommand {
     Init(Init),
     /// Issue a host's certificate: DIR/HOST.pem and DIR/HOST.key
     Issue(Issue),
-    /// Expel a host from the region for good
+    /// Expel a host from the region permanently
     Revoke(revoke::RevokeArgs),
     /// Choose the hosts that issue and renew certificates
     #[command(subcommand)]

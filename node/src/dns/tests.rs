@@ -35,7 +35,7 @@ impl DnsSockets for Counting {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_start_queries_wait_for_the_region_but_not_for_ever() {
+async fn after_a_start_queries_wait_for_the_region_until_a_timeout() {
     let (sockets, members) = (Arc::new(Counting::default()), [1, 2].map(|n| entry(n, MemberState::Ready)));
     let mut names = DnsService::new(&dns(), sockets.clone());
     let journal = Journal::restore(members[..1].to_vec(), BTreeMap::new(), Instant::now());

@@ -58,10 +58,10 @@ fn side(own: u8, other: u8) -> HostSide {
 
 type Harm = fn(&mut HostSide, &mut HostSide);
 
-/// The first step that fails after `harm`.
-fn first(harm: Harm) -> Option<Step> {
+/// The first step that fails after `fault`.
+fn first(fault: Harm) -> Option<Step> {
     let (mut near, mut far) = (side(1, 2), side(2, 1));
-    harm(&mut near, &mut far);
+    fault(&mut near, &mut far);
     let explanation = check_path(end("a", 1), end("b", 2), &near, &far);
     let broken = explanation.steps.iter().find(|step| step.state == StepState::Failed).cloned();
     assert_eq!(explanation.failed_step, broken.as_ref().map(|step| step.step));
@@ -158,8 +158,8 @@ fn each_fault_is_found_at_its_step() {
         (StepKind::Ping, None, "does not respond", |near, _| probes(near).inside = PingResult::Timeout),
         (StepKind::Ping, None, "long ones do not", |near, _| probes(near).inside_full = PingResult::Timeout),
     ];
-    for (kind, host, words, harm) in cases {
-        let step = first(harm).unwrap_or_else(|| panic!("{kind:?} is found"));
+    for (kind, host, words, fault) in cases {
+        let step = first(fault).unwrap_or_else(|| panic!("{kind:?} is found"));
         assert_eq!((step.step, step.host.as_ref().map(HostId::as_str)), (kind, host), "{step:?}");
         assert!(step.detail.contains(words) && step.hint.is_some(), "{step:?}");
     }

@@ -32,7 +32,7 @@ pub struct Hook {
 }
 
 /// Updates `file` when networks change, until the agent stops. The file remains: if a container starts while no agent runs,
-/// the hook fails with an error that says so.
+/// the hook fails with an explanatory error.
 pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentState>) {
     let mut written = None;
     let mut logged = None;

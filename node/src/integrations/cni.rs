@@ -214,14 +214,14 @@ impl Invocation {
     /// The member's options. Pod annotations override CNI_ARGS, which override Nomad's variables and the configuration.
     fn options(&self) -> Result<MemberOptions, CniError> {
         let arguments = self.arguments();
-        let said = |key: &str| {
+        let given = |key: &str| {
             let annotation = self.config.runtime_config.annotations.get(&format!("warren.{key}"));
             annotation.or_else(|| arguments.get(&format!("WARREN_{}", key.to_uppercase()))).cloned()
         };
         let bad =
             |what: &str, error: &dyn std::fmt::Display| CniError::new(BAD_CONFIG, format!("{what}: {error}"));
         let named = ["NOMAD_JOB_ID", "K8S_POD_NAME"].iter().find_map(|key| arguments.get(*key));
-        let app = match (said("app"), &self.config.app, named) {
+        let app = match (given("app"), &self.config.app, named) {
             (Some(app), ..) => app.parse().map_err(|e| bad("app", &e))?,
             (None, Some(app), _) => app.clone(),
             (None, None, Some(name)) => app_of_container(name)?,
@@ -231,14 +231,14 @@ impl Invocation {
                 return Err(CniError::new(BAD_CONFIG, message));
             }
         };
-        let process = said("type").or_else(|| arguments.get("NOMAD_GROUP_NAME").cloned());
+        let process = given("type").or_else(|| arguments.get("NOMAD_GROUP_NAME").cloned());
         let process = process.map(|text| text.parse().map_err(|e| bad("type", &e))).transpose()?;
         // Nomad counts from 0.
         let index: Option<u32> = arguments.get("NOMAD_ALLOC_INDEX").and_then(|index| index.parse().ok());
         Ok(MemberOptions {
             app,
             process: process.or_else(|| self.config.process.clone()).unwrap_or_else(crate::attach::web),
-            ordinal: said("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
+            ordinal: given("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
             index: index.and_then(|index| index.checked_add(1)),
         })
     }
@@ -432,9 +432,9 @@ mod tests {
         assert_eq!(of("{}", "").unwrap(), expected);
         assert_eq!(of("{}", ";NOMAD_ALLOC_INDEX=0").unwrap(), MemberOptions { index: Some(1), ..expected });
         let other = "ap-5c1ad8a5-5d2c-4ab2-8a0d-7f2f0f5e9f10";
-        let said = of("{}", &format!(";WARREN_APP={other};WARREN_TYPE=web;WARREN_ORDINAL=7")).unwrap();
+        let given = of("{}", &format!(";WARREN_APP={other};WARREN_TYPE=web;WARREN_ORDINAL=7")).unwrap();
         assert_eq!(
-            (said.app.to_string().as_str(), said.process.as_str(), said.ordinal),
+            (given.app.to_string().as_str(), given.process.as_str(), given.ordinal),
             (other, "web", Some(7))
         );
         let configured = of(&format!(r#"{{"app":"{other}","processType":"web"}}"#), "").unwrap();

@@ -107,9 +107,10 @@ struct OwnAnnotations<'a> {
 impl OwnAnnotations<'_> {
     fn get<T: std::str::FromStr<Err: std::fmt::Display>>(&self, key: &str) -> Result<Option<T>, Error> {
         let key = format!("warren.{key}");
-        let said = self.annotations.get_key_value(&key);
-        let said = said.filter(|(key, value)| !self.image.contains(&((*key).clone(), (*value).clone())));
-        let read = said.map(|(_, value)| value.parse());
+        let annotation = self.annotations.get_key_value(&key);
+        let annotation =
+            annotation.filter(|(key, value)| !self.image.contains(&((*key).clone(), (*value).clone())));
+        let read = annotation.map(|(_, value)| value.parse());
         read.transpose().map_err(|e| Error::invalid(format!("annotation {key} of the container: {e}")))
     }
 

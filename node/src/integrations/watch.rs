@@ -215,14 +215,14 @@ fn request(container: &Container, labels: &BTreeMap<String, String>) -> Result<O
     }
     let network: IdOrName<NetworkId> =
         network.parse().map_err(|e| Error::invalid(format!("label {NETWORK} of container {name}: {e}")))?;
-    let said = labels::naming(name, labels)?;
+    let spec = labels::naming(name, labels)?;
     let request = AttachOptions {
-        app: Some(said.app),
-        process: said.process,
-        ordinal: said.ordinal.filter(|_| said.ordinal_required),
+        app: Some(spec.app),
+        process: spec.process,
+        ordinal: spec.ordinal.filter(|_| spec.ordinal_required),
         ifname: None,
         address: None,
-        ports: said.ports,
+        ports: spec.ports,
         forward: None,
         netns: Netns::Pid { id: container.state.pid, inode: None },
         wait_ms: None,

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_has_its_reason_and_uses_nothing() {
+    fn a_refusal_gives_a_reason_and_consumes_no_use() {
         let mut invitations = invitations(1);
         let refused = |invitations: &mut Invitations, request: &JoinRequest, now| {
             redeem(invitations, request, now).unwrap_err()

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::fixtures;
 use super::*;
-use crate::allocation::fixtures::{Region, address, apply, edit, host, member, pn};
+use crate::allocation::fixtures::{TestRegion, address, apply, edit, host, member, pn};
 use crate::allocation::{ChangedMembers, ViewChanges};
 
 /// Member 0 of host `h0`. It is on disk, and may have the address of another member.
-fn own(region: &Region) -> Vec<Entry> {
+fn own(region: &TestRegion) -> Vec<Entry> {
     let records = region.view.hosts.get(&host("h0")).map(|h| &h.records.members);
     let record = records.and_then(|members| members.get(&(pn(), member(0))));
     let entry = |record: &MemberRecord| Entry {
@@ -42,7 +42,7 @@ proptest! {
             guard: Guard::None,
         };
         let start = Instant::now();
-        let mut region = Region::default();
+        let mut region = TestRegion::default();
         let mut followed = region.view.clone();
         let mut ledger = Ledger::default();
         ledger.track(pn(), &followed);

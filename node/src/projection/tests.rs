@@ -169,7 +169,7 @@ fn the_smallest_underlay_determines_the_mtu() {
 }
 
 #[test]
-fn an_ipv6_address_is_in_its_network_s_prefix_and_contains_the_ipv4_address() {
+fn an_ipv6_address_is_in_its_networks_prefix_and_contains_the_ipv4_address() {
     let other: NetworkId = "pn-bd0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c".parse().unwrap();
     assert_ne!(ula(pn()), ula(other));
     let address = address6(pn(), Ipv4Addr::new(10, 240, 0, 1));

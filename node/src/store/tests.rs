@@ -1,4 +1,4 @@
-//! What every store does, and what is special about a directory.
+//! Contract tests for all stores, and tests specific to the directory store.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -214,5 +214,5 @@ async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() 
     let restarted = start().await;
     shows(&restarted, &|view| view.removed_hosts.contains_key(&dead)).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(restarted.state.borrow().view.removed_hosts.contains_key(&dead), "for good");
+    assert!(restarted.state.borrow().view.removed_hosts.contains_key(&dead), "the removal is permanent");
 }

@@ -315,7 +315,7 @@ fn tcp_replies_hold_all_members_of_a_network() {
     let distinct: BTreeSet<_> = message.answers.iter().map(record_summary).collect();
     assert_eq!((distinct.len(), bytes.len()), (1022, 12 + 106 + 4 + 1022 * 16));
     // A TCP message has a limit too.
-    let crowd: Vec<_> = (0..5000u16)
+    let many: Vec<_> = (0..5000u16)
         .map(|n| member(APP, "web", 0, [10, 240, n.to_be_bytes()[0], n.to_be_bytes()[1]]))
         .collect();
     let ask = TestQuery {
@@ -323,7 +323,7 @@ fn tcp_replies_hold_all_members_of_a_network() {
         edns: Some((1232, 0, false)),
         ..TestQuery::new(&name, rtype::A)
     };
-    let (bytes, message) = ask.reply(&scope_of(&crowd), &mut rng());
+    let (bytes, message) = ask.reply(&scope_of(&many), &mut rng());
     assert!(message.metadata.truncation && bytes.len() > 65_535 - 16);
 }
 

@@ -12,10 +12,10 @@ use tokio::sync::{mpsc, watch};
 
 #[derive(Debug, Clone, Copy)]
 enum Lie {
-    /// Grants what somebody holds or has just released.
+    /// Grants a resource that is held or was just released.
     Held,
-    /// Grants what no coordinator would.
-    Absurd,
+    /// Grants an invalid value.
+    Invalid,
     /// Reports that nothing is free.
     Taken,
     /// Names the requester as the coordinator.
@@ -24,15 +24,15 @@ enum Lie {
     Stall,
 }
 
-const LIES: [Lie; 5] = [Lie::Held, Lie::Absurd, Lie::Taken, Lie::Redirect, Lie::Stall];
+const LIES: [Lie; 5] = [Lie::Held, Lie::Invalid, Lie::Taken, Lie::Redirect, Lie::Stall];
 
 /// Answers requests for resources with lies, and all others with random bytes. A host that asks again about a network
 /// gets the same kind of lie.
 pub(super) async fn lie(mut requests: mpsc::Receiver<NodeRequest>, views: watch::Receiver<Arc<View>>) {
-    let mut told = BTreeMap::new();
+    let mut lies = BTreeMap::new();
     while let Some(NodeRequest { from, body, reply }) = requests.recv().await {
         let response = allocation_request(&body).and_then(|request| {
-            let lie = told
+            let lie = lies
                 .entry((from.clone(), request.network()))
                 .or_insert(LIES[rand::random_range(..LIES.len())]);
             serde_json::to_vec(&respond(*lie, &request, from, &views.borrow())?).ok()
@@ -58,11 +58,11 @@ fn respond(lie: Lie, request: &AllocationRequest, from: HostId, view: &View) -> 
         (Lie::Held, Request::Network { .. }) => {
             Response::Network(NetworkRecord { counter: 0, ..record.clone() })
         }
-        (Lie::Absurd, Request::Address { subnet, .. }) => Response::Address(subnet.broadcast()),
-        (Lie::Absurd, Request::Ordinal { .. }) => {
+        (Lie::Invalid, Request::Address { subnet, .. }) => Response::Address(subnet.broadcast()),
+        (Lie::Invalid, Request::Ordinal { .. }) => {
             Response::Ordinal(if rand::random() { 0 } else { u32::MAX })
         }
-        (Lie::Absurd, Request::Network { vni, subnet, .. }) => {
+        (Lie::Invalid, Request::Network { vni, subnet, .. }) => {
             Response::Network(NetworkRecord::new(COUNTER_MAX - rand::random_range(0..2), *vni, *subnet))
         }
         (Lie::Taken, Request::Address { .. }) => Response::Full,

@@ -9,9 +9,9 @@ use gossip::record::{MemberRecord, MemberState, PublicKey, Record};
 use node::allocation::DEFAULT_SUBNET;
 use rand::seq::IteratorRandom as _;
 
-use crate::operation::Loot;
+use crate::operation::StolenResource;
 
-/// All networks of the view, and a member in one of them that takes nothing from others.
+/// All networks in the view, plus one member that conflicts with no other.
 pub(super) fn initial(view: &View) -> anyhow::Result<Vec<Record>> {
     let networks: BTreeMap<_, _> =
         view.hosts.values().flat_map(|host| host.records.networks.clone()).collect();
@@ -20,18 +20,18 @@ pub(super) fn initial(view: &View) -> anyhow::Result<Vec<Record>> {
     Ok(networks.into_iter().map(|(network, record)| Record::Network(network, record)).chain([own]).collect())
 }
 
-/// A member with the counter 0 that copies from a member of both views.
-pub(super) fn thief(first_view: &View, view: &View, loot: Loot) -> anyhow::Result<Record> {
+/// A member with counter 0 that copies a resource from a member present in both views.
+pub(super) fn thief(first_view: &View, view: &View, resource: StolenResource) -> anyhow::Result<Record> {
     let established = view.members().filter(|(.., id, record)| {
         record.state == MemberState::Ready && first_view.members().any(|(.., old, _)| old == *id)
     });
     let (_, _, network, _, victim) =
         established.choose(&mut rand::rng()).context("no member to steal from")?;
     let mut record = MemberRecord { counter: 0, ..harmless(view, victim)? };
-    match loot {
-        Loot::Address => record.address = victim.address,
-        Loot::Ordinal => (record.ordinal, record.ordinal_chosen) = (victim.ordinal, rand::random()),
-        Loot::Key => record.key = victim.key,
+    match resource {
+        StolenResource::Address => record.address = victim.address,
+        StolenResource::Ordinal => (record.ordinal, record.ordinal_chosen) = (victim.ordinal, rand::random()),
+        StolenResource::Key => record.key = victim.key,
     }
     member(*network, record)
 }

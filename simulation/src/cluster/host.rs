@@ -242,14 +242,14 @@ impl Host {
         matches!(self.state, HostState::Running(_))
     }
 
-    /// Whether the host is down for so long that others may have forgotten its claims.
+    /// Whether the host has been down long enough for others to forget its claims.
     pub fn is_forgotten(&self) -> bool {
         let detection = self.config.thresholds.timings.map_or(Duration::ZERO, |timings| timings.detection);
         let limit = detection + EXPIRY + RETENTION;
         matches!(self.state, HostState::Crashed(at) | HostState::Destroyed(at) if at.elapsed() > limit)
     }
 
-    /// Whether the host was dead at some time, and still is.
+    /// Whether the host was already dead at `time`, and still is.
     pub fn was_dead_at(&self, time: Instant) -> bool {
         matches!(self.state, HostState::Crashed(at) | HostState::Destroyed(at) if at < time)
     }
@@ -276,7 +276,7 @@ impl Host {
         }
     }
 
-    /// Makes every Nth kernel operation fail. 0 ends that.
+    /// Makes every Nth kernel operation fail. 0 disables the fault.
     pub(super) fn fail_kernel_ops(&mut self, every: usize) {
         let did_fail = std::mem::replace(&mut self.kernel_fails, every > 0);
         if did_fail || self.kernel_fails {
@@ -296,7 +296,7 @@ impl Host {
         });
     }
 
-    /// Makes each journal entry take this time.
+    /// Delays each journal write by `time`.
     pub fn slow_writes(&mut self, time: Duration) {
         self.store.slow_writes(time);
         if let Some((_, until @ None)) = self.slow_disk.last_mut() {
@@ -313,7 +313,7 @@ impl Host {
         slow.map(|(slow, _)| *slow).max().unwrap_or_default()
     }
 
-    /// Whether the kernel may have been wrong at some time because of a fault.
+    /// Whether a fault may still have affected the kernel at `time`.
     pub fn kernel_may_be_faulty(&self, time: Instant) -> bool {
         self.kernel_fails || self.kernel_fault_at.is_some_and(|at| at + REPAIR_TIME > time)
     }

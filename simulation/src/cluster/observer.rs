@@ -16,8 +16,8 @@ use super::reference_model::{Observations, Origin, lock};
 use crate::oracle::{self, ServedNames, live_members};
 use crate::trace::{Fingerprint, Trace};
 
-/// Observes the agent of `host` whenever its state changes. In a large region once a second, because it would be most
-/// of the work. Never returns before the agent ends.
+/// Observes the agent of `host` on every state change until it exits. Large regions are sampled once a second,
+/// because observation would otherwise dominate the run time.
 pub(super) async fn observe(
     host: String,
     mut states: watch::Receiver<AgentState>,
@@ -109,7 +109,7 @@ fn add_conflicts(view: &View, observations: &Mutex<Observations>) {
     }
 }
 
-/// Adds the old addresses of own members that have another one now.
+/// Records the previous addresses of local members that have moved.
 fn add_moves(
     state: &AgentState,
     own_addresses: &mut BTreeMap<MemberId, (NetworkId, Ipv4Addr)>,

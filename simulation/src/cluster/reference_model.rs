@@ -412,7 +412,7 @@ impl ReferenceModel {
     }
 }
 
-/// Locks the observations, also after a panic.
+/// Locks the observations, ignoring poisoning.
 pub fn lock(observations: &Mutex<Observations>) -> MutexGuard<'_, Observations> {
     observations.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Revoked hosts. To the region their machines are lost, but their agents keep running and try to come back.
+//! Revoked hosts. The model treats them as destroyed, but their agents keep running and try to rejoin.
 
 use std::time::Duration;
 

@@ -52,10 +52,8 @@ impl Invariant {
             Invariant::EqualViews => "In a quiet region, all agents have the same records.",
             Invariant::NamesOfMembers => "In a quiet region, DNS has exactly the names of all members.",
             Invariant::JournalOnDisk => "In a quiet region, every journal is on disk and published.",
-            Invariant::KernelFollowsView => {
-                "In a quiet region, every kernel is as its agent's view requires."
-            }
-            Invariant::NothingLeft => "In a quiet region, no kernel object is left of a former member.",
+            Invariant::KernelFollowsView => "In a quiet region, every kernel matches its agent's view.",
+            Invariant::NothingLeft => "In a quiet region, former members have no kernel objects.",
             Invariant::AllMembersReachable => "In a quiet region, all members of a network reach each other.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
             Invariant::NoForgedRecords => {

@@ -1,4 +1,4 @@
-//! Who holds which resource: checks that there is one holder each.
+//! Claims: checks that each resource has one holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -208,7 +208,7 @@ fn records<'v>(view: &'v View, known: &BTreeSet<&HostId>) -> BTreeMap<&'v HostId
     up.map(|(id, host)| (id, records(host))).collect()
 }
 
-/// Every record belongs to a live member. None is left of released members.
+/// Every record belongs to a live member. No records of released members remain.
 pub fn check_holders_live(cluster: &Cluster) -> anyhow::Result<()> {
     for (_, host, state) in cluster.agents() {
         for (owner, liveness, _, id, record) in state.view.members() {

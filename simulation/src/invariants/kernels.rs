@@ -1,4 +1,4 @@
-//! Kernels: checks that they have what they should have, and nothing else.
+//! Kernels: checks that they contain exactly the expected objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};

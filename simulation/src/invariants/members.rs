@@ -34,8 +34,8 @@ pub fn check_moves(cluster: &mut Cluster) -> anyhow::Result<()> {
             moved.push((id.clone(), entry.address, entry.ordinal));
         }
     }
-    let calm = 2 * cluster.timings.stabilization + CONFLICT_RESOLUTION;
-    let is_undisturbed = undisturbed_since(cluster).is_some_and(|since| since.elapsed() >= calm);
+    let settle_time = 2 * cluster.timings.stabilization + CONFLICT_RESOLUTION;
+    let is_undisturbed = undisturbed_since(cluster).is_some_and(|since| since.elapsed() >= settle_time);
     for (id, address, ordinal) in moved {
         let Some(member) = cluster.model.members.get_mut(&id) else { continue };
         let host = cluster.hosts[member.host].label();

@@ -14,7 +14,7 @@ use crate::oracle::{address_holders, conflicting_addresses};
 /// A packet to an address reaches a container of the app and type that the sender's agent has for it, or is dropped.
 pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
     let underlay = Underlay::of(cluster);
-    for (number, host, state) in cluster.agents().filter(|(number, ..)| is_its_turn(cluster, *number)) {
+    for (number, host, state) in cluster.agents().filter(|(number, ..)| is_sampled(cluster, *number)) {
         let Some(machine) = underlay.machine(number) else { continue };
         let networks: BTreeMap<NetworkId, &String> =
             machine.networks().filter_map(|name| Some((name.parse().ok()?, name))).collect();
@@ -47,8 +47,8 @@ pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Large regions check a part of the hosts each time.
-fn is_its_turn(cluster: &Cluster, host: usize) -> bool {
+/// Large regions check a rotating subset of the hosts.
+fn is_sampled(cluster: &Cluster, host: usize) -> bool {
     let turns = cluster.hosts.len().div_ceil(SMALL_REGION);
     let now = cluster.trace.elapsed().as_secs() / CHECK_ALL_INTERVAL.as_secs();
     host % turns == usize::try_from(now).unwrap_or_default() % turns
@@ -92,7 +92,7 @@ pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether an address conflict or missing records excuse a lost path.
+/// Whether an address conflict or missing records explain a lost path.
 fn may_be_unreachable(
     cluster: &Cluster,
     sender: &ExpectedMember,

@@ -1,4 +1,4 @@
-//! Revoked hosts are out of the region.
+//! Checks that revoked hosts are removed from all views.
 
 use anyhow::ensure;
 use tokio::time::Instant;
@@ -10,7 +10,7 @@ pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     // While hosts are cut off, nothing may reach them.
     let Some(connected) = cluster.conditions.connected_since() else { return Ok(()) };
     let bad_links = cluster.conditions.have_bad_links();
-    // Most hosts learn of it within milliseconds. All compare what they know with another host every two intervals.
+    // Most hosts receive the revocation within milliseconds. Each also syncs with another host every two intervals.
     let limit = if bad_links { 60 } else { 12 } * cluster.interval;
     for (_, host, state) in cluster.agents() {
         let Some(joined) = host.joined else { continue };

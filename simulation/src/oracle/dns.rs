@@ -1,4 +1,4 @@
-//! The names that an agent has to serve, and those that it serves.
+//! The names that an agent should serve, and those that it actually serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

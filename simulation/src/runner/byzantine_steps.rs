@@ -1,4 +1,4 @@
-//! Directs the Byzantine host, and checks that its attacks arrive.
+//! Controls the Byzantine host and checks that its attacks reach their targets.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use super::Runner;
 use crate::cluster::Host;
 use crate::operation::ByzantineStep;
 
-/// How long an attack may take to show.
-const ARRIVAL: Duration = Duration::from_secs(10);
+/// Timeout for an attack to become visible.
+const ATTACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Runner {
     pub(super) async fn direct_attacker(&mut self, step: ByzantineStep) -> anyhow::Result<()> {
@@ -26,7 +26,7 @@ impl Runner {
                 cluster.attacker()?.wire.start(victim, tampering);
             }
             ByzantineStep::StopTampering => cluster.attacker()?.wire.stop(),
-            ByzantineStep::Steal(loot) => cluster.attacker()?.steal(loot).await?,
+            ByzantineStep::Steal(resource) => cluster.attacker()?.steal(resource).await?,
             ByzantineStep::WithdrawThefts => cluster.attacker()?.withdraw_thefts().await?,
             ByzantineStep::Revoke(by) => cluster.publish_revocation(by, &id).await?,
             ByzantineStep::ExpectExpelled => cluster.attacker()?.is_expelled = true,
@@ -49,7 +49,10 @@ impl Runner {
     async fn wait_for(&mut self, has_arrived: impl Fn(&[Host]) -> bool) -> anyhow::Result<()> {
         let began = tokio::time::Instant::now();
         while !has_arrived(&self.cluster.hosts) {
-            ensure!(began.elapsed() < ARRIVAL, "the attack has not arrived after {ARRIVAL:?}");
+            ensure!(
+                began.elapsed() < ATTACK_TIMEOUT,
+                "the attack had no visible effect after {ATTACK_TIMEOUT:?}"
+            );
             self.wait(super::SETTLE_STEP).await?;
         }
         Ok(())

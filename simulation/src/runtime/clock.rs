@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "tests the system clock")]
-    fn time_stands_still_only_within_with_fixed_time() {
+    fn time_is_frozen_only_within_with_fixed_time() {
         let ticks = || {
             let then = Instant::now();
             std::thread::sleep(Duration::from_millis(2));

@@ -11,44 +11,47 @@ use crate::operation::ByzantineStep::{
     Tamper, WithdrawThefts,
 };
 use crate::operation::Operation::{self, *};
-use crate::operation::{Loot, Workload};
+use crate::operation::{StolenResource, Workload};
 
 /// Attacks that do not expose the attacker as a forger. A forger's frames would be ignored for a minute.
-const UNNOTICED: [Tampering; 4] =
+const UNDETECTED: [Tampering; 4] =
     [Tampering::Distort, Tampering::Equivocate, Tampering::Replay, Tampering::Withhold];
 /// Rounds with a restart or a partition.
-const ROUGH_ROUNDS: usize = 3;
+const FAULT_ROUNDS: usize = 3;
 /// Seconds of each of the three rounds before a theft. Together they last until the victims' claims are protected.
-const CALM_SECONDS: usize = 8;
+const STABLE_SECONDS: usize = 8;
 
 pub(super) fn operations(Size { hosts, .. }: Size) -> Vec<Operation> {
     // One host never gets forgeries before the end, so that the attacker's own records keep reaching the region.
     let victims = &shuffled((0..hosts).collect())[1..];
-    let before_theft = random_range(0..=ROUGH_ROUNDS);
+    let before_theft = random_range(0..=FAULT_ROUNDS);
     let mut operations = start(0..hosts);
     operations.extend([seconds(3), Settle]);
     operations.extend([AttachEverywhere(1, 0), AttachEverywhere(2, 0), AttachEverywhere(2, 1), Settle]);
     operations.extend([Join, ExpectInViews].map(Byzantine));
-    operations.extend((0..before_theft).flat_map(|_| rough_round(hosts, victims)));
+    operations.extend((0..before_theft).flat_map(|_| fault_round(hosts, victims)));
     for tampering in shuffled(vec![Tampering::Forge, Tampering::Flood, Tampering::Equivocate]) {
-        operations.extend(calm_round(hosts, victims, tampering));
+        operations.extend(stable_round(hosts, victims, tampering));
     }
     operations.extend(
-        shuffled(vec![Loot::Address, Loot::Ordinal, Loot::Key]).into_iter().map(Steal).map(Byzantine),
+        shuffled(vec![StolenResource::Address, StolenResource::Ordinal, StolenResource::Key])
+            .into_iter()
+            .map(Steal)
+            .map(Byzantine),
     );
     operations.extend([Byzantine(ExpectInViews), seconds(3), Settle, ExpectNoMoves]);
     // An agent that restarts during a theft cannot tell the thief from the victim.
-    if before_theft < ROUGH_ROUNDS {
+    if before_theft < FAULT_ROUNDS {
         operations.extend([WithdrawThefts, ExpectInViews].map(Byzantine));
     }
-    operations.extend((before_theft..ROUGH_ROUNDS).flat_map(|_| rough_round(hosts, victims)));
+    operations.extend((before_theft..FAULT_ROUNDS).flat_map(|_| fault_round(hosts, victims)));
     operations.extend(revocation(hosts));
     operations.extend([CoolDown, ExpectNoMoves]);
     operations
 }
 
 /// One attack that must be detected, and then a mix of others, while containers come and go.
-fn calm_round(hosts: usize, victims: &[usize], tampering: Tampering) -> Vec<Operation> {
+fn stable_round(hosts: usize, victims: &[usize], tampering: Tampering) -> Vec<Operation> {
     let victim = victims[random_range(..victims.len())];
     let (attacked, evidence) = match tampering {
         Tampering::Forge => (victim..victim + 1, ExpectNamedAsForger(victim)),
@@ -56,12 +59,12 @@ fn calm_round(hosts: usize, victims: &[usize], tampering: Tampering) -> Vec<Oper
         _ => (0..hosts, ExpectCounted("records_rejected_total")),
     };
     let attack = attacked.map(|host| Tamper(host, tampering)).chain([evidence]).map(Byzantine).collect();
-    let churn = (0..CALM_SECONDS / 4).flat_map(|_| churn(random_range(..hosts))).collect();
+    let churn = (0..STABLE_SECONDS / 4).flat_map(|_| churn(random_range(..hosts))).collect();
     [attack, mixed_attacks(hosts), churn, vec![Byzantine(StopTampering)]].concat()
 }
 
 /// Attacks during a restart, or during a partition in which only the attacker reaches both sides.
-fn rough_round(hosts: usize, victims: &[usize]) -> Vec<Operation> {
+fn fault_round(hosts: usize, victims: &[usize]) -> Vec<Operation> {
     let mut attacks = mixed_attacks(hosts);
     attacks.extend(
         victims.iter().filter(|_| random_bool(0.2)).map(|host| Byzantine(Tamper(*host, Tampering::Forge))),
@@ -97,7 +100,7 @@ fn revocation(hosts: usize) -> Vec<Operation> {
 }
 
 fn mixed_attacks(hosts: usize) -> Vec<Operation> {
-    let all = (0..hosts).flat_map(|host| UNNOTICED.map(|tampering| Tamper(host, tampering)));
+    let all = (0..hosts).flat_map(|host| UNDETECTED.map(|tampering| Tamper(host, tampering)));
     let share =
         |step: &ByzantineStep| if matches!(step, Tamper(_, Tampering::Withhold)) { 0.25 } else { 0.5 };
     all.filter(|step| random_bool(share(step))).map(Byzantine).collect()

@@ -1,4 +1,4 @@
-//! Random scenarios: operations drawn from the seed by weighted rules. In the end all faults are over.
+//! Random scenarios: operations are drawn from the seed by weighted rules. All faults are healed at the end.
 
 use std::time::Duration;
 
@@ -30,11 +30,11 @@ pub fn hosts(rng: &mut SmallRng) -> u16 {
     a.min(b)
 }
 
-/// Runs a random scenario: a region starts, has faults for about `lasting`, and recovers.
-pub async fn run(runner: &mut Runner, rng: &mut SmallRng, lasting: Duration) -> anyhow::Result<()> {
+/// Runs a random scenario: a region starts, has faults for about `duration`, and recovers.
+pub async fn run(runner: &mut Runner, rng: &mut SmallRng, duration: Duration) -> anyhow::Result<()> {
     start(runner, rng).await?;
     join_during_attaches(runner, rng).await?;
-    let end = runner.cluster.trace.elapsed() + lasting;
+    let end = runner.cluster.trace.elapsed() + duration;
     while runner.cluster.trace.elapsed() < end {
         let burst = rng.random_range(1..=4);
         for _ in 0..burst {

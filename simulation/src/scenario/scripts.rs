@@ -261,7 +261,7 @@ pub(super) fn key_rotation(Size { hosts, .. }: Size) -> Vec<Operation> {
         // A host that is down could not learn the new keys. Its containers still run.
         vec![Crash(last), seconds(15)],
         rotate().chain([seconds(5), ExpectKeyChanges(rotated), Start(last), Settle]).collect(),
-        // Nobody has noticed the partition yet. Some hosts may miss the new keys, and still reach everybody.
+        // The partition is still undetected. Hosts that miss the new keys must still reach all members.
         rotate()
             .chain([Wait(Duration::from_millis(4)), halves(hosts), seconds(15), Reconnect, Settle])
             .collect(),
@@ -340,7 +340,7 @@ pub(super) fn replaced_members(Size { hosts, .. }: Size) -> Vec<Operation> {
             Settle,
             ExpectFailedAttaches(0..=0),
         ],
-        // The replacements keep their addresses, also after a restart.
+        // The replacements keep their addresses, even after a restart.
         vec![Restart(0), Settle, Start(last), Settle, ExpectMoves(1)],
         // The host is removed while another one is disconnected. That one learns of it later.
         vec![

@@ -1,7 +1,7 @@
 //! Measures an idle agent in a large region, and the effect of killing an agent.
 
-mod crowd;
 mod kills;
+mod stub_hosts;
 
 use std::fs;
 use std::io;
@@ -11,13 +11,13 @@ use tests::cost::{cpu_s, resident_mb};
 use tests::wait::{eventually, pause, seconds, want};
 use tests::{Container, Host, Lab};
 
-use self::crowd::{Crowd, Size};
+use self::stub_hosts::{Size, StubHosts};
 use crate::report::Row;
 
 /// 100 hosts of 50 members, in networks of 1,000, close to the limit.
 const REGION: Size = Size { hosts: 100, members: 10, networks: 5 };
 /// One full round of audits, so that all periodic work is included.
-const WATCHED_S: u64 = 30;
+const MEASURED_S: u64 = 30;
 /// After the last attach the agent initiates handshakes for 10 s, and the first round of audits ends.
 const SETTLED_S: u64 = 40;
 const TARGET_MB: f64 = 60.0;
@@ -29,33 +29,33 @@ const TARGET_GOSSIP_KB: f64 = 40.0;
 
 pub use self::kills::measure as kills;
 
-/// The agent of one host of a large region, idle; `state` is on a real disk.
+/// Measures one idle agent in a large region. `state` must be on a real disk.
 pub fn idle(state: &Path) -> io::Result<Vec<Row>> {
     fs::create_dir_all(state)?;
     let lab = Lab::new("agent");
     let host = lab.host("a");
     host.set("state_dir", &state.display().to_string()).set("gossip.interval_ms", "500");
-    let place = lab.host("crowd");
-    let crowd = Crowd::join(&lab, &place, REGION)?;
+    let stub_host = lab.host("stubs");
+    let stub_hosts = StubHosts::join(&lab, &stub_host, REGION)?;
     host.start_agent();
     host.wait_ready();
     host.wait_hosts(REGION.hosts);
     let alone = resident_mb(host.agent_pid() as i32)?;
     let containers = attach_all(&host);
-    knows_all(&host);
+    wait_for_all_members(&host);
     pause(seconds(SETTLED_S));
     let rows = watch(&host, alone)?;
-    drop((crowd, containers));
+    drop((stub_hosts, containers));
     Ok(rows)
 }
 
-/// As many members as every other host has.
+/// Attaches as many members as each stub host has.
 fn attach_all(host: &Host) -> Vec<Container> {
     let many = (0..REGION.networks).flat_map(|network| (0..REGION.members).map(move |n| (network, n)));
     let attach = |(network, n): (usize, usize)| {
         eprint!("\rattach {} of {}  ", network * REGION.members + n + 1, REGION.networks * REGION.members);
         let container = host.bare_container(&format!("c-{network}-{n}"));
-        container.attach(&crowd::network(network), &crowd::app(network), &["--wait", "0"]).ok();
+        container.attach(&stub_hosts::network(network), &stub_hosts::app(network), &["--wait", "0"]).ok();
         container
     };
     let containers = many.map(attach).collect();
@@ -63,8 +63,8 @@ fn attach_all(host: &Host) -> Vec<Container> {
     containers
 }
 
-/// The view has every member of the region, and the kernel matches it.
-fn knows_all(host: &Host) {
+/// Waits until the agent has the address claim of every member in the region.
+fn wait_for_all_members(host: &Host) {
     let all = REGION.hosts * REGION.members * REGION.networks;
     eventually(seconds(30), "all members are known", || {
         let held = host.metric("warren_claims", &["kind=\"address\"", "state=\"held\""]);
@@ -79,16 +79,16 @@ fn watch(host: &Host, alone: f64) -> io::Result<Vec<Row>> {
     let sent = || host.metric("warren_gossip_bytes_total", &["direction=\"out\""]);
     let engine_s = || engine.map_or(Ok(0.0), cpu_s);
     let (sent_before, engine_before, before) = (sent(), engine_s()?, cpu_s(agent)?);
-    pause(seconds(WATCHED_S));
+    pause(seconds(MEASURED_S));
     let spent = cpu_s(agent)? - before;
     let (engine_spent, sent) = (engine_s()? - engine_before, sent() - sent_before);
-    let watched = WATCHED_S as f64;
+    let watched = MEASURED_S as f64;
     let peers = REGION.hosts * REGION.members - 1;
     let mut rows = vec![
         Row::figure(format!("{what}: memory"), "MB", resident_mb(agent)?).at_most(TARGET_MB),
         Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0).at_most(TARGET_CPU),
         Row::figure(
-            format!("all work in {WATCHED_S} s, with an audit of 50 members × {peers} peers"),
+            format!("all work in {MEASURED_S} s, with an audit of 50 members × {peers} peers"),
             "s",
             spent,
         )

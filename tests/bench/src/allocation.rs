@@ -1,4 +1,4 @@
-//! What a change of one host costs the agents of a large region.
+//! Measures the cost of processing one host's change in a large region.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -28,14 +28,14 @@ const HOSTS: u64 = 1000;
 const MEMBERS: u64 = 20;
 const NETWORKS: u64 = 200;
 const ROUNDS: u32 = 200;
-/// Applying a change, in addition to finding it.
+/// Target for applying a change, excluding the time to compute it.
 const TARGET_US: f64 = 200.0;
 const STABILIZATION: Duration = Duration::from_secs(5);
 
 /// Times the pure functions that run for each new view and each attach.
 ///
 /// # Errors
-/// None; a bench returns a result.
+/// Never fails; the signature matches the other benchmarks.
 pub fn measure() -> io::Result<Vec<Row>> {
     let networks: Vec<NetworkId> = (0..NETWORKS).map(|_| NetworkId::random()).collect();
     let changed = networks[((HOSTS - 1) * MEMBERS % NETWORKS) as usize];

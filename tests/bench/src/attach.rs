@@ -14,43 +14,42 @@ use tests::traffic::ask_tcp;
 use tests::wait::{eventually, pause, seconds, timed};
 use tests::{Attached, Container, Host, Lab, lab};
 
-use crate::floor::{Floor, Took};
+use crate::baseline::{AttachTimings, Baseline};
 use crate::report::{Row, Samples, ms};
 
-/// Members of the network in the first part.
+/// Number of members in the single-host benchmark.
 const MEMBERS: usize = 50;
-/// Attaches one after another in the region.
+/// Number of sequential attaches in the three-host benchmark.
 const SERIAL: usize = 30;
-/// Attaches at once.
-const AT_ONCE: usize = 20;
+/// Number of concurrent attaches.
+const CONCURRENT: usize = 20;
 /// Containers that receive traffic as soon as they are attached.
 const ECHOES: usize = 20;
-/// Where their apps listen.
 const PORT: u16 = 3000;
-/// Gossip interval of a region that does not set one.
+/// The default gossip interval.
 const INTERVAL_MS: &str = "500";
 
 /// Runs the benchmark; `dir` is on a real disk.
 pub fn measure(dir: &Path) -> Vec<Row> {
-    let (mut rows, floor) = building(&dir.join("one"));
-    rows.extend(region(&dir.join("three"), floor));
+    let (mut rows, baseline) = single_host(&dir.join("one"));
+    rows.extend(region(&dir.join("three"), baseline));
     rows
 }
 
 /// Times attaches on a single host, alternating with bare kernel calls. Also returns the baseline's median.
-fn building(dir: &Path) -> (Vec<Row>, f64) {
+fn single_host(dir: &Path) -> (Vec<Row>, f64) {
     let lab = Lab::new("bench");
     let host = make_host(&lab, "solo", dir);
     lab::start(std::slice::from_ref(&host));
-    // A host gives out addresses five gossip intervals after it has joined, not before.
+    // A host starts allocating addresses five gossip intervals after it joins.
     let first = host.bare_container("first");
     attach(&host, PN2, &first);
     detach(&host, PN2, &first);
-    until_calm(std::slice::from_ref(&host), &[&first]);
+    until_idle(std::slice::from_ref(&host), &[&first]);
     let containers: Vec<Container> =
         (1..=MEMBERS).map(|n| host.bare_container(&format!("ours-{n}"))).collect();
     let bare: Vec<Container> = (1..=MEMBERS).map(|n| host.bare_container(&format!("bare-{n}"))).collect();
-    let mut floor = Floor::new(lab.dir()).unwrap_or_else(|e| panic!("the floor's bridge: {e}"));
+    let mut baseline = Baseline::new(lab.dir()).unwrap_or_else(|e| panic!("baseline bridge: {e}"));
 
     let (mut calls, mut writes, mut took) = (Vec::new(), Vec::new(), Vec::new());
     let mut reconciled = 0.0;
@@ -59,27 +58,27 @@ fn building(dir: &Path) -> (Vec<Row>, f64) {
             reconciled = -reconcile_ms(&host);
         }
         calls.push(attach(&host, PN, ours).1);
-        let floor = floor.attach(theirs.netns().path());
-        took.push(floor.unwrap_or_else(|e| panic!("the floor's attach {}: {e}", n + 1)));
+        let baseline = baseline.attach(theirs.netns().path());
+        took.push(baseline.unwrap_or_else(|e| panic!("baseline attach {}: {e}", n + 1)));
         writes.push(timed(|| journal(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()))).1);
     }
     reconciled += reconcile_ms(&host);
-    // The first one makes the network.
+    // The first attach also creates the network.
     let first = ms(calls.remove(0));
     let took = took.split_off(1);
-    let of = |part: fn(&Took) -> Duration| Samples::new(took.iter().map(part).collect());
+    let of = |part: fn(&AttachTimings) -> Duration| Samples::new(took.iter().map(part).collect());
     let (own, others, calls) = (of(|took| took.own), of(|took| took.others), Samples::new(calls));
     let journal = Samples::new(writes).p50();
     let rows = vec![
-        Row::told("floor: the same kernel calls by a bare program, p50", own.p50()),
-        Row::told("floor, p99", own.p99()),
-        Row::told("not in the floor: neighbour entries of earlier members, p50", others.p50()),
-        Row::told("not in the floor: the journal's two fsynced writes, p50", journal),
-        Row::told("attach, 1st of a network, one host", first),
-        Row::told("reconciler time per attach, mean", reconciled / (MEMBERS - 1) as f64),
-        Row::told("attach, building, 2nd to 50th, p99", calls.p99()).beside("floor", own.p99()),
-        Row::told("attach, building, 2nd to 50th, p50", calls.p50())
-            .beside("floor", own.p50())
+        Row::millis("baseline: the same kernel calls without an agent, p50", own.p50()),
+        Row::millis("baseline, p99", own.p99()),
+        Row::millis("not in the baseline: neighbour entries of earlier members, p50", others.p50()),
+        Row::millis("not in the baseline: the journal's two fsynced writes, p50", journal),
+        Row::millis("attach, 1st of a network, one host", first),
+        Row::millis("reconciler time per attach, mean", reconciled / (MEMBERS - 1) as f64),
+        Row::millis("attach, one host, 2nd to 50th, p99", calls.p99()).beside("baseline", own.p99()),
+        Row::millis("attach, one host, 2nd to 50th, p50", calls.p50())
+            .beside("baseline", own.p50())
             .at_most(own.p50() + 8.0),
     ];
     detach_all(&host, &containers);
@@ -87,7 +86,7 @@ fn building(dir: &Path) -> (Vec<Row>, f64) {
 }
 
 /// Three hosts, each with members of the network.
-fn region(dir: &Path, floor: f64) -> Vec<Row> {
+fn region(dir: &Path, baseline: f64) -> Vec<Row> {
     let lab = Lab::new("bench");
     let hosts = ["a", "b", "c"].map(|name| make_host(&lab, name, &dir.join(name)));
     lab::start(&hosts);
@@ -100,44 +99,49 @@ fn region(dir: &Path, floor: f64) -> Vec<Row> {
     let serial: Vec<Container> = (1..=SERIAL).map(|n| a.bare_container(&format!("s-{n}"))).collect();
     let (answers, calls): (Vec<Attached>, Vec<Duration>) = serial.iter().map(|c| attach(a, PN, c)).unzip();
     let late = answers.iter().filter(|answer| !answer.missing.is_empty()).count();
-    assert_eq!(late, 0, "{late} of {SERIAL} attaches were not answered by every host in time");
+    assert_eq!(late, 0, "{late} of {SERIAL} attaches were not confirmed by every host in time");
     let calls = Samples::new(calls);
     let mut rows = vec![
-        Row::told("attach, whole call, 3 hosts, p50", calls.p50()).beside("floor", floor).at_most(45.0),
-        Row::told("attach, whole call, 3 hosts, p99", calls.p99()).at_most(250.0),
+        Row::millis("attach, whole call, 3 hosts, p50", calls.p50())
+            .beside("baseline", baseline)
+            .at_most(45.0),
+        Row::millis("attach, whole call, 3 hosts, p99", calls.p99()).at_most(250.0),
     ];
     let detached = Samples::new(detach_all(a, &serial));
     let all: Vec<&Container> = serial.iter().collect();
-    let torn_down = until_calm(std::slice::from_ref(a), &all);
-    rows.push(Row::told(format!("{SERIAL} serial detaches, including cleanup"), ms(torn_down)));
+    let torn_down = until_idle(std::slice::from_ref(a), &all);
+    rows.push(Row::millis(format!("{SERIAL} serial detaches, including cleanup"), ms(torn_down)));
 
-    let crowd: Vec<Container> = (1..=AT_ONCE).map(|n| a.bare_container(&format!("o-{n}"))).collect();
+    let batch: Vec<Container> = (1..=CONCURRENT).map(|n| a.bare_container(&format!("o-{n}"))).collect();
     rows.push(
-        Row::told(format!("attach, {AT_ONCE} at once, 3 hosts, the last one"), at_once(a, &crowd))
-            .beside("floor", floor)
-            .at_most(20.0 * floor),
+        Row::millis(
+            format!("attach, {CONCURRENT} at once, 3 hosts, slowest"),
+            attach_concurrently(a, &batch),
+        )
+        .beside("baseline", baseline)
+        .at_most(20.0 * baseline),
     );
-    detach_all(a, &crowd);
+    detach_all(a, &batch);
 
     let echoed = echoes(a, &residents[0].1);
-    rows.push(Row::told("attach returned to first echo over TCP, p50", echoed.p50()).at_most(40.0));
-    rows.push(Row::told("attach returned to first echo over TCP, p99", echoed.p99()).at_most(250.0));
+    rows.push(Row::millis("attach returned to first echo over TCP, p50", echoed.p50()).at_most(40.0));
+    rows.push(Row::millis("attach returned to first echo over TCP, p99", echoed.p99()).at_most(250.0));
 
-    rows.push(Row::told("detach, p50", detached.p50()).at_most(10.0));
-    rows.push(Row::told("detach, p99", detached.p99()));
+    rows.push(Row::millis("detach, p50", detached.p50()).at_most(10.0));
+    rows.push(Row::millis("detach, p99", detached.p99()));
     for (host, container) in &residents {
         detach(host, PN, container);
     }
-    let everybody: Vec<&Container> =
-        serial.iter().chain(&crowd).chain(residents.iter().map(|r| &r.1)).collect();
-    let gone = until_gone(&hosts, &everybody);
-    rows.push(Row::told("cleanup after the last detach", ms(gone)).at_most(1000.0));
-    // Tables and routes too, which take long to list.
+    let all_containers: Vec<&Container> =
+        serial.iter().chain(&batch).chain(residents.iter().map(|r| &r.1)).collect();
+    let gone = until_gone(&hosts, &all_containers);
+    rows.push(Row::millis("cleanup after the last detach", ms(gone)).at_most(1000.0));
+    // Also checks tables and routes, which are too slow to list during the measurement.
     lab.assert_clean();
     rows
 }
 
-/// A host with its state on disk and the product's own gossip interval.
+/// Creates a host with on-disk state and the default gossip interval.
 fn make_host(lab: &Lab, name: &str, state: &Path) -> Host {
     fs::create_dir_all(state).unwrap_or_else(|e| panic!("{}: {e}", state.display()));
     let host = lab.host(name);
@@ -174,10 +178,10 @@ fn detach_all(host: &Host, containers: &[Container]) -> Vec<Duration> {
 }
 
 /// Time until the last attach returns, in milliseconds.
-fn at_once(host: &Host, crowd: &[Container]) -> f64 {
-    let start = Barrier::new(crowd.len() + 1);
+fn attach_concurrently(host: &Host, batch: &[Container]) -> f64 {
+    let start = Barrier::new(batch.len() + 1);
     std::thread::scope(|scope| {
-        let calls: Vec<_> = crowd
+        let calls: Vec<_> = batch
             .iter()
             .map(|container| {
                 let start = &start;
@@ -210,29 +214,30 @@ fn echoes(host: &Host, client: &Container) -> Samples {
 
 /// Time until all of warren's namespaces, interfaces and DNS sockets are gone.
 fn until_gone(hosts: &[Host], containers: &[&Container]) -> Duration {
-    let look = || {
+    let check = || {
         let namespaces = hosts.iter().map(|host| host.dir().join("run/netns"));
         let namespaces: usize = namespaces.map(|dir| fs::read_dir(dir).map_or(0, Iterator::count)).sum();
-        let inside: usize = containers.iter().filter(|container| container.netns().enter(inhabited)).count();
+        let inside: usize =
+            containers.iter().filter(|container| container.netns().enter(has_leftovers)).count();
         if namespaces + inside == 0 {
             Ok(())
         } else {
             Err(format!("{namespaces} namespaces, {inside} containers with leftovers"))
         }
     };
-    timed(|| eventually(seconds(10), "nothing is left", look)).1
+    timed(|| eventually(seconds(10), "nothing is left", check)).1
 }
 
-/// As [`until_gone`], and then until RTNL is free for the next measurement: the kernel holds it while it destroys
+/// Like [`until_gone`], and then until RTNL is free for the next measurement: the kernel holds it while it destroys
 /// namespaces in the background.
-fn until_calm(hosts: &[Host], containers: &[&Container]) -> Duration {
+fn until_idle(hosts: &[Host], containers: &[&Container]) -> Duration {
     let gone = until_gone(hosts, containers);
     pause(seconds(3));
     gone
 }
 
-/// Whether the calling thread's namespace has an interface or a DNS socket of the product.
-fn inhabited() -> bool {
+/// Whether the calling thread's namespace has a warren interface or DNS socket.
+fn has_leftovers() -> bool {
     let read = |name: &str| fs::read_to_string(Path::new("/proc/thread-self/net").join(name));
     // 61053 as the kernel prints it.
     read("dev").is_ok_and(|text| text.contains("wg")) || read("udp").is_ok_and(|text| text.contains(":EE7D"))
@@ -243,8 +248,8 @@ fn reconcile_ms(host: &Host) -> f64 {
     host.metric("warren_reconcile_duration_seconds_sum", &[]) * 1e3
 }
 
-/// What the journal does for one attach: `joining`, then `ready`, each written to a temporary file, fsynced,
-/// renamed, and the directory fsynced.
+/// Reproduces the journal I/O of one attach: `joining`, then `ready`. Each is written to a temporary file, fsynced
+/// and renamed, then the directory is fsynced.
 fn journal(dir: &Path) -> io::Result<()> {
     let (path, beside) = (dir.join("floor.json"), dir.join("floor.new"));
     for _ in 0..2 {

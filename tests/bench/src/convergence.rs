@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::report::{Row, Target};
 use crate::simulation::start;
 
-/// Hosts of the largest region, unless `HOSTS` says otherwise.
+/// Size of the largest region, unless `HOSTS` is set.
 const HOSTS: &str = "100";
 
 /// A row as `warren-convergence` prints it.

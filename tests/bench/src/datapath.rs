@@ -1,9 +1,9 @@
 //! The datapath between two hosts: throughput, CPU cost, and the outage when the engine dies.
 //!
-//! All implementations use the same path, taking turns in each round: a container's `wg0`, the binding namespace, `br0`
-//! and `vxlan0` of the network, and the underlay. Ours is made by two agents. The others are well-known daemons; each
-//! pair runs in the binding namespaces of two more members, with containers of its own. The ceiling is the same path
-//! without WireGuard. A figure is the median of its rounds.
+//! All implementations take turns on the same path: a container's `wg0`, the binding namespace, the network's `br0`
+//! and `vxlan0`, and the underlay. Two agents set up warren's path. Each pair of third-party daemons runs in the
+//! binding namespaces of two extra members and has its own containers. The upper bound is the same path without
+//! WireGuard. Results are medians over all rounds.
 
 mod flow;
 mod idle;
@@ -32,17 +32,17 @@ const ROUNDS: usize = 5;
 /// Target throughput as a multiple of Debian 12's wireguard-go and of boringtun-cli.
 const TARGETS: [(&str, f64); 2] = [(peers::GO, 10.0), (peers::BORINGTUN, 8.0)];
 /// The same target against boringtun-cli without segmentation offload on the underlay.
-const TARGET_UNCUT: f64 = 4.0;
+const TARGET_NO_OFFLOADS: f64 = 4.0;
 const ENGINE: &str = "warren";
 const CEILING: &str = "no WireGuard";
-/// Payload of small datagrams: a voice call's.
+/// Payload size of small datagrams, typical of a voice call.
 const SMALL: usize = 160;
 const SMALL_TIME: Duration = Duration::from_secs(2);
 /// How long a stream lasts.
 const ROUND_S: u64 = 5;
 
 /// A path from one container to another.
-struct Way {
+struct TestPath {
     name: &'static str,
     from: Netns,
     to: Netns,
@@ -66,24 +66,24 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     }
     let bindings = ours.each_ref().map(|(container, attached)| binding(&hosts, container, attached));
     let processes = hosts.iter().filter_map(Host::engine_pid).collect();
-    let mut ways = vec![
-        way(
+    let mut paths = vec![
+        test_path(
             ENGINE,
             ours.each_ref().map(|(container, _)| container.netns().clone()),
             ours[1].1.address,
             processes,
         ),
-        way(CEILING, bindings, ours[1].1.address, Vec::new()),
+        test_path(CEILING, bindings, ours[1].1.address, Vec::new()),
     ];
-    ways.extend(pairs.iter().map(Daemons::way));
+    paths.extend(pairs.iter().map(Daemons::test_path));
 
-    rows.extend(streams(&ways, rounds)?);
-    rows.extend(small(&ways, rounds)?);
+    rows.extend(streams(&paths, rounds)?);
+    rows.extend(small_datagrams(&paths, rounds)?);
     rows.extend(outage::measure(&hosts[1], &ours)?);
     rows.extend(threads::measure(&hosts, &ours, rounds)?);
-    ways[0].processes = hosts.iter().filter_map(Host::engine_pid).collect();
-    cut_in_software(&hosts);
-    rows.extend(uncut(&ways, rounds)?);
+    paths[0].processes = hosts.iter().filter_map(Host::engine_pid).collect();
+    disable_offloads(&hosts);
+    rows.extend(without_offloads(&paths, rounds)?);
     Ok(rows)
 }
 
@@ -103,77 +103,79 @@ fn binding(hosts: &[Host; 2], container: &Container, attached: &Attached) -> Net
     host.inner(&format!("bind-{}", attached.member))
 }
 
-fn way(name: &'static str, [from, to]: [Netns; 2], address: Ipv4Addr, processes: Vec<i32>) -> Way {
-    Way { name, from, to, address: address.into(), processes }
+fn test_path(name: &'static str, [from, to]: [Netns; 2], address: Ipv4Addr, processes: Vec<i32>) -> TestPath {
+    TestPath { name, from, to, address: address.into(), processes }
 }
 
 /// TCP, latency and CPU time.
-fn streams(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
-    let flows = in_turn("TCP", ways, rounds, |way| flow::stream(way, ROUND_S))?;
+fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
+    let flows = run_rounds("TCP", paths, rounds, |test_path| flow::stream(test_path, ROUND_S))?;
     let ours = flows[0].clone();
     let mut rows = Vec::new();
     let mbits = |flows: &[Flow]| median(flows.iter().map(|flow| flow.mbits));
     let costs =
         |flows: &[Flow]| median(flows.iter().map(|flow| flow.cpu_s / (flow.mbits * flow.seconds / 1e3)));
-    for (way, flows) in ways.iter().zip(&flows).skip(1) {
-        let metric = format!("TCP, 1 stream, {ENGINE} vs {}", way.name);
-        let row = Row::figure(metric, "Mbit/s", mbits(&ours)).beside(way.name, mbits(flows));
-        let target = TARGETS.iter().find(|(name, _)| *name == way.name);
+    for (test_path, flows) in paths.iter().zip(&flows).skip(1) {
+        let metric = format!("TCP, 1 stream, {ENGINE} vs {}", test_path.name);
+        let row = Row::figure(metric, "Mbit/s", mbits(&ours)).beside(test_path.name, mbits(flows));
+        let target = TARGETS.iter().find(|(name, _)| *name == test_path.name);
         rows.push(match target {
             Some((_, times)) => row.at_least(times * mbits(flows)),
             None => row,
         });
     }
-    for (way, flows) in ways.iter().zip(&flows).skip(2) {
-        let metric = format!("CPU of both engines, {ENGINE} vs {}", way.name);
-        rows.push(Row::figure(metric, "s/Gbit", costs(&ours)).beside(way.name, costs(flows)));
+    for (test_path, flows) in paths.iter().zip(&flows).skip(2) {
+        let metric = format!("CPU of both engines, {ENGINE} vs {}", test_path.name);
+        rows.push(Row::figure(metric, "s/Gbit", costs(&ours)).beside(test_path.name, costs(flows)));
     }
-    let pings: Vec<f64> =
-        ways.iter().map(|way| flow::ping_ms(&way.from, way.address)).collect::<io::Result<_>>()?;
-    for (way, ping) in ways.iter().zip(&pings).skip(1) {
+    let pings: Vec<f64> = paths
+        .iter()
+        .map(|test_path| flow::ping_ms(&test_path.from, test_path.address))
+        .collect::<io::Result<_>>()?;
+    for (test_path, ping) in paths.iter().zip(&pings).skip(1) {
         rows.push(
-            Row::told(format!("ping, mean of 100, {ENGINE} vs {}", way.name), pings[0])
-                .beside(way.name, *ping),
+            Row::millis(format!("ping, mean of 100, {ENGINE} vs {}", test_path.name), pings[0])
+                .beside(test_path.name, *ping),
         );
     }
     Ok(rows)
 }
 
-/// Datagrams that arrive.
-fn small(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
-    let flows = in_turn("UDP", ways, rounds, |way| flow::datagrams(way, SMALL_TIME, SMALL))?;
+/// Measures the receive rate of small datagrams.
+fn small_datagrams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
+    let flows = run_rounds("UDP", paths, rounds, |test_path| flow::datagrams(test_path, SMALL_TIME, SMALL))?;
     let arrived = |figures: &[f64]| median(figures.iter().copied());
-    let rows = ways.iter().zip(&flows).skip(1).map(|(way, flow)| {
-        let metric = format!("UDP, {SMALL} bytes, arrived, {ENGINE} vs {}", way.name);
-        Row::figure(metric, "k/s", arrived(&flows[0])).beside(way.name, arrived(flow))
+    let rows = paths.iter().zip(&flows).skip(1).map(|(test_path, flow)| {
+        let metric = format!("UDP, {SMALL} bytes, receive rate, {ENGINE} vs {}", test_path.name);
+        Row::figure(metric, "k/s", arrived(&flows[0])).beside(test_path.name, arrived(flow))
     });
     Ok(rows.collect())
 }
 
 /// TCP over an underlay without segmentation offload.
-fn uncut(ways: &[Way], rounds: usize) -> io::Result<Vec<Row>> {
-    let flows = in_turn("TCP", ways, rounds, |way| flow::stream(way, ROUND_S))?;
+fn without_offloads(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
+    let flows = run_rounds("TCP", paths, rounds, |test_path| flow::stream(test_path, ROUND_S))?;
     let mbits = |flows: &[Flow]| median(flows.iter().map(|flow| flow.mbits));
-    let rows = ways.iter().zip(&flows).skip(1).map(|(way, flow)| {
-        let metric = format!("TCP, underlay without segmentation, {ENGINE} vs {}", way.name);
-        let row = Row::figure(metric, "Mbit/s", mbits(&flows[0])).beside(way.name, mbits(flow));
-        if way.name == peers::BORINGTUN { row.at_least(TARGET_UNCUT * mbits(flow)) } else { row }
+    let rows = paths.iter().zip(&flows).skip(1).map(|(test_path, flow)| {
+        let metric = format!("TCP, underlay without segmentation, {ENGINE} vs {}", test_path.name);
+        let row = Row::figure(metric, "Mbit/s", mbits(&flows[0])).beside(test_path.name, mbits(flow));
+        if test_path.name == peers::BORINGTUN { row.at_least(TARGET_NO_OFFLOADS * mbits(flow)) } else { row }
     });
     Ok(rows.collect())
 }
 
 /// Measures every path once in each round.
-fn in_turn<T: Clone>(
+fn run_rounds<T: Clone>(
     what: &str,
-    ways: &[Way],
+    paths: &[TestPath],
     rounds: usize,
-    run: impl Fn(&Way) -> io::Result<T>,
+    run: impl Fn(&TestPath) -> io::Result<T>,
 ) -> io::Result<Vec<Vec<T>>> {
-    let mut flows = vec![Vec::new(); ways.len()];
+    let mut flows = vec![Vec::new(); paths.len()];
     for round in 0..rounds {
         eprint!("\r{what}: round {} of {rounds}  ", round + 1);
-        for (way, flows) in ways.iter().zip(&mut flows) {
-            flows.push(run(way)?);
+        for (test_path, flows) in paths.iter().zip(&mut flows) {
+            flows.push(run(test_path)?);
         }
     }
     eprintln!();
@@ -181,7 +183,7 @@ fn in_turn<T: Clone>(
 }
 
 /// Limits the hosts' underlay devices to MTU-sized packets, like a NIC without offloads.
-fn cut_in_software(hosts: &[Host; 2]) {
+fn disable_offloads(hosts: &[Host; 2]) {
     const OFFLOADS: [&str; 5] =
         ["tso", "gso", "tx-udp-segmentation", "tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation"];
     for host in hosts {

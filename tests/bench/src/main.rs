@@ -10,10 +10,10 @@
 mod agent;
 mod allocation;
 mod attach;
+mod baseline;
 mod convergence;
 mod datapath;
 mod dns;
-mod floor;
 mod report;
 mod runtimes;
 mod simulation;
@@ -30,12 +30,12 @@ use tests::stage;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Set for the bench inside its own namespaces: its directory on a real disk.
+/// Set when the benchmark re-executes itself in new namespaces. Holds its working directory, on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
 const BENCHES: [&str; 8] =
     ["agent", "allocation", "attach", "convergence", "datapath", "dns", "runtimes", "simulation"];
-/// Those that need no namespaces.
+/// Benchmarks that need no namespaces.
 const PLAIN: [(&str, Measure); 3] = [
     ("allocation", allocation::measure),
     ("convergence", convergence::measure),
@@ -50,29 +50,29 @@ fn main() -> ExitCode {
     {
         return serve(name, port);
     }
-    let asked: Vec<String> =
+    let selected: Vec<String> =
         env::args().skip(1).flat_map(|a| a.split(',').map(str::to_owned).collect::<Vec<_>>()).collect();
-    if let Some(name) = asked.iter().find(|name| !BENCHES.contains(&name.as_str())) {
+    if let Some(name) = selected.iter().find(|name| !BENCHES.contains(&name.as_str())) {
         eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
         return ExitCode::from(2);
     }
-    let wanted = |name: &str| asked.is_empty() || asked.iter().any(|asked| asked == name);
+    let wanted = |name: &str| selected.is_empty() || selected.iter().any(|selected| selected == name);
     if let Some(dir) = env::var_os(INSIDE) {
         return inside(Path::new(&dir), wanted);
     }
     let own = env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
     let target = target_dir(&own);
     for (name, measure) in PLAIN.into_iter().filter(|(name, _)| wanted(name)) {
-        if let Err(error) = measure().and_then(|rows| tell(&target, name, &rows)) {
+        if let Err(error) = measure().and_then(|rows| report_rows(&target, name, &rows)) {
             eprintln!("{name}: not measured: {error}");
             return ExitCode::FAILURE;
         }
     }
     if wanted("runtimes") {
-        // Outside of the namespaces as well: engines want the machine's own cgroups and a real disk.
+        // Also runs outside the namespaces: Docker needs the machine's cgroups and a real disk.
         report::machine(&target);
         let rows = runtimes::measure(&target.join("bench-runtimes.svg"));
-        if let Err(error) = rows.and_then(|rows| tell(&target, "runtimes", &rows)) {
+        if let Err(error) = rows.and_then(|rows| report_rows(&target, "runtimes", &rows)) {
             eprintln!("runtimes were not measured: {error}");
             return ExitCode::FAILURE;
         }
@@ -89,11 +89,11 @@ fn main() -> ExitCode {
 }
 
 /// Prints the rows and appends them to the file.
-fn tell(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
+fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     report::table(rows);
     let file = target.join("bench.jsonl");
     report::append(&file, bench, rows).map_err(|error| {
-        io::Error::new(error.kind(), format!("the rows cannot be appended to {}: {error}", file.display()))
+        io::Error::new(error.kind(), format!("cannot append the results to {}: {error}", file.display()))
     })
 }
 
@@ -106,7 +106,7 @@ fn enter(target: &Path) -> ExitCode {
     };
     let dir = target.join(format!("bench-{}", std::process::id()));
     if let Err(error) = fs::create_dir_all(&dir) {
-        return failed(format!("{} cannot be made: {error}", dir.display()));
+        return failed(format!("cannot create {}: {error}", dir.display()));
     }
     let ended = stage::run_inside(INSIDE, &dir);
     // Best effort: it is below `target`.
@@ -119,26 +119,26 @@ fn enter(target: &Path) -> ExitCode {
 
 fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     if let Err(error) = stage::own_run() {
-        eprintln!("the bench needs a /run of its own and cannot mount one: {error}");
+        eprintln!("cannot mount a private /run: {error}");
         return ExitCode::FAILURE;
     }
     let target = target_dir(dir);
     let agent = || {
         report::machine(dir);
-        tell(&target, "agent", &agent::idle(&dir.join("agent"))?)?;
-        agent::kills().and_then(|rows| tell(&target, "agent", &rows))
+        report_rows(&target, "agent", &agent::idle(&dir.join("agent"))?)?;
+        agent::kills().and_then(|rows| report_rows(&target, "agent", &rows))
     };
     let attach = || {
         report::machine(dir);
-        tell(&target, "attach", &attach::measure(dir))
+        report_rows(&target, "attach", &attach::measure(dir))
     };
     let dns = || {
         let rows = dns::measure(&dir.join("dns"), &target.join("bench-dns.svg"));
-        rows.and_then(|rows| tell(&target, "dns", &rows))
+        rows.and_then(|rows| report_rows(&target, "dns", &rows))
     };
     let datapath = || {
         report::machine(dir);
-        datapath::measure(&target).and_then(|rows| tell(&target, "datapath", &rows))
+        datapath::measure(&target).and_then(|rows| report_rows(&target, "datapath", &rows))
     };
     let benches: [(&str, &dyn Fn() -> io::Result<()>); 4] =
         [("agent", &agent), ("attach", &attach), ("datapath", &datapath), ("dns", &dns)];
@@ -163,7 +163,7 @@ fn serve(name: &str, port: &str) -> ExitCode {
     )
 }
 
-/// Cargo's target directory, from something in it.
+/// Finds Cargo's target directory from a path inside it.
 fn target_dir(inside: &Path) -> PathBuf {
     let target = inside.ancestors().find(|dir| dir.join("CACHEDIR.TAG").is_file());
     target.unwrap_or(Path::new("target")).to_owned()

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-/// One figure.
+/// One benchmark result.
 pub struct Row {
     /// What was measured.
     pub metric: String,
@@ -21,7 +21,7 @@ pub struct Row {
     pub target: Option<Target>,
 }
 
-/// A bound of a figure.
+/// A bound that a result should meet.
 #[derive(Debug, Clone, Copy)]
 pub enum Target {
     /// An upper bound.
@@ -32,8 +32,13 @@ pub enum Target {
 
 impl Row {
     /// A duration in milliseconds, without a target.
-    pub fn told(metric: impl Into<String>, value: f64) -> Row {
+    pub fn millis(metric: impl Into<String>, value: f64) -> Row {
         Row::figure(metric, "ms", value)
+    }
+
+    /// The former name of [`Row::millis`], still used by the DNS benchmark.
+    pub fn told(metric: impl Into<String>, value: f64) -> Row {
+        Row::millis(metric, value)
     }
 
     /// A figure without a target.
@@ -76,7 +81,7 @@ impl Row {
 pub struct Samples(Vec<Duration>);
 
 impl Samples {
-    /// At least one duration, in any order.
+    /// Sorts the durations. Panics if there are none.
     pub fn new(mut durations: Vec<Duration>) -> Samples {
         assert!(!durations.is_empty(), "nothing was measured");
         durations.sort();
@@ -94,13 +99,13 @@ impl Samples {
         self.percentile(50)
     }
 
-    /// In milliseconds; the longest where there are fewer than a hundred.
+    /// The 99th percentile, in milliseconds. With fewer than 100 samples, this is the maximum.
     pub fn p99(&self) -> f64 {
         self.percentile(99)
     }
 }
 
-/// In milliseconds.
+/// Converts a duration to milliseconds.
 pub fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
@@ -124,18 +129,18 @@ const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
 /// Prints the rows.
 pub fn table(rows: &[Row]) {
-    println!("\n{:<68} {:>9} {:<5}  {:>10}  {:<3}  beside", "", "value", "", "target", "");
+    println!("\n{:<68} {:>9} {:<5}  {:>10}  {:<4}  baseline", "", "value", "", "target", "");
     for row in rows {
         let target = row.target.map(|target| match target {
             Target::AtMost(target) => format!("≤ {target:.1}"),
             Target::AtLeast(target) => format!("≥ {target:.1}"),
         });
         let target = target.unwrap_or_default();
-        let mark = row.ok().map_or("", |ok| if ok { "ok" } else { "NOT" });
+        let mark = row.ok().map_or("", |ok| if ok { "ok" } else { "MISS" });
         let ratio = row.ratio().map(|ratio| format!(" (× {ratio:.2})")).unwrap_or_default();
         let peer = row.peer.as_ref().map(|(name, value)| format!("{name} {value:.1}{ratio}"));
         println!(
-            "{:<68} {:>9.2} {:<5}  {target:>10}  {mark:<3}  {}",
+            "{:<68} {:>9.2} {:<5}  {target:>10}  {mark:<4}  {}",
             row.metric,
             row.value,
             row.unit,

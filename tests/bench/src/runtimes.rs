@@ -1,7 +1,7 @@
-//! Docker's containers in a private network, compared with those in a Swarm overlay: from `docker run` until another
-//! host has the container's first byte, by its name. Three engines each, in namespaces of the same kind, in turn.
+//! Compares a warren network with a Swarm overlay: the time from `docker run` until a client on another host resolves
+//! the container's name and receives its first byte. Each side has three Docker daemons, and the sides take turns.
 //!
-//! The overlay is the one that does not encrypt: the other one needs ESP of the kernel, which not every machine has.
+//! The overlay is unencrypted, because encryption needs kernel ESP support, which not every machine has.
 
 mod plot;
 
@@ -22,12 +22,11 @@ use crate::report::{Row, Samples, ms};
 
 /// Number of measured containers per side.
 const ROUNDS: usize = 30;
-/// Where they serve.
 const PORT: u16 = 3000;
 /// Timeout for each container.
-const BOUND: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between the client's attempts.
-const PACE: Duration = Duration::from_millis(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 /// Docker's own name server in a container.
 const EMBEDDED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 /// The HTTP server that each container runs.
@@ -38,7 +37,7 @@ pub fn measure(picture: &Path) -> io::Result<Vec<Row>> {
     let sides = [Side::private()?, Side::swarm()?];
     let mut reached: [Vec<Duration>; 2] = Default::default();
     let mut returned: [Vec<Duration>; 2] = Default::default();
-    // The first of each is not counted: it makes the network on its host.
+    // Round 0 is not counted, because it creates the network on the host.
     for round in 0..=ROUNDS {
         eprint!("\rround {round} of {ROUNDS}");
         for (n, side) in sides.iter().enumerate() {
@@ -51,19 +50,19 @@ pub fn measure(picture: &Path) -> io::Result<Vec<Row>> {
     }
     eprintln!();
     fs::write(picture, plot::distributions(&sides.each_ref().map(|side| side.title), &reached))?;
-    println!("the picture: {}", picture.display());
+    println!("plot: {}", picture.display());
     let ([ours, swarm], [ours_run, swarm_run]) = (reached.map(Samples::new), returned.map(Samples::new));
     let beside = "Swarm overlay, not encrypted";
     Ok(vec![
-        Row::told("`docker run` to its first byte by name on another host, p50", ours.p50())
+        Row::millis("`docker run` to its first byte by name on another host, p50", ours.p50())
             .beside(beside, swarm.p50()),
-        Row::told("`docker run` to its first byte by name on another host, p99 of 30", ours.p99())
+        Row::millis("`docker run` to its first byte by name on another host, p99 of 30", ours.p99())
             .beside(beside, swarm.p99()),
-        Row::told("until `docker run -d` returns, p50", ours_run.p50()).beside(beside, swarm_run.p50()),
+        Row::millis("until `docker run -d` returns, p50", ours_run.p50()).beside(beside, swarm_run.p50()),
     ])
 }
 
-/// Three hosts with an engine each and one network; a container on the first waits for those on the second.
+/// Three Docker hosts that share a network. A client on the first polls the containers started on the second.
 struct Side {
     title: &'static str,
     /// Whether containers join a warren network instead of the overlay.
@@ -92,13 +91,13 @@ impl Side {
         let hosts = ["a", "b", "c"].map(|name| lab.host(name));
         let dockers: Vec<Docker> = hosts.iter().map(Docker::start).collect();
         let manager = hosts[0].address().to_string();
-        done(&dockers[0], &["swarm", "init", "--advertise-addr", &manager])?;
-        let token = done(&dockers[0], &["swarm", "join-token", "-q", "worker"])?;
+        run_docker(&dockers[0], &["swarm", "init", "--advertise-addr", &manager])?;
+        let token = run_docker(&dockers[0], &["swarm", "join-token", "-q", "worker"])?;
         for docker in &dockers[1..] {
-            done(docker, &["swarm", "join", "--token", token.trim(), &format!("{manager}:2377")])?;
+            run_docker(docker, &["swarm", "join", "--token", token.trim(), &format!("{manager}:2377")])?;
         }
-        done(&dockers[0], &["network", "create", "-d", "overlay", "--attachable", "net"])?;
-        Side::of("Swarm overlay (clear)", false, lab, hosts.into(), dockers)
+        run_docker(&dockers[0], &["network", "create", "-d", "overlay", "--attachable", "net"])?;
+        Side::of("Swarm overlay (unencrypted)", false, lab, hosts.into(), dockers)
     }
 
     fn of(
@@ -124,7 +123,7 @@ impl Side {
             if self.private { vec!["--label", &labels[0], "--label", &labels[1]] } else { Vec::new() };
         // Unknown names must fail at once, instead of going to an unreachable upstream.
         let run = ["run", "-d", "--name", container, "--network", "net", "--dns", "127.0.0.2"];
-        done(docker, &[&run[..], &labels, &[IMAGE, "sh", "-c", command]].concat()).map(|_| ())
+        run_docker(docker, &[&run[..], &labels, &[IMAGE, "sh", "-c", command]].concat()).map(|_| ())
     }
 
     /// Runs a container on the second host: returns the times until its first byte and until `docker run` returns.
@@ -139,21 +138,24 @@ impl Side {
         let returned = self.run(&self.dockers[1], &container, SERVE).map(|()| started.elapsed());
         let panicked = |_| io::Error::other("the client thread panicked");
         let reached = waiting.join().map_err(panicked)??;
-        done(&self.dockers[1], &["rm", "-f", &container])?;
+        run_docker(&self.dockers[1], &["rm", "-f", &container])?;
         Ok((reached - started, returned?))
     }
 }
 
 /// Retries the lookup and the connection until a byte arrives. Returns its arrival time.
 fn first_byte(server: SocketAddrV4, name: &str) -> io::Result<Instant> {
-    let until = clock() + BOUND;
+    let until = clock() + TIMEOUT;
     loop {
         match attempt(server, name) {
             Ok(()) => return Ok(clock()),
             Err(error) if clock() > until => {
-                return Err(io::Error::other(format!("nothing of {name} in {} ms: {error}", ms(BOUND))));
+                return Err(io::Error::other(format!(
+                    "no response from {name} within {} ms: {error}",
+                    ms(TIMEOUT)
+                )));
             }
-            Err(_) => pause(PACE),
+            Err(_) => pause(RETRY_INTERVAL),
         }
     }
 }
@@ -168,7 +170,7 @@ fn attempt(server: SocketAddrV4, name: &str) -> io::Result<()> {
 }
 
 /// The output of `docker`, or its error message.
-fn done(docker: &Docker, args: &[&str]) -> io::Result<String> {
+fn run_docker(docker: &Docker, args: &[&str]) -> io::Result<String> {
     let outcome = docker.run(args);
     match outcome.code {
         0 => Ok(outcome.stdout),

@@ -10,11 +10,11 @@ use tests::wait::{clock, pause};
 
 use crate::report::{Row, Target};
 
-/// Hosts of the large region, unless `HOSTS` says otherwise.
+/// Size of the large region, unless `HOSTS` is set.
 const HOSTS: usize = 100;
 /// The number of hosts that the targets apply to.
 const LARGE: usize = 1000;
-/// Members of each host: how long a minute may take, and how much memory in MB.
+/// Members per host, wall-time target for one virtual minute in seconds, and memory target in MB.
 const REGIONS: [(usize, f64, Option<f64>); 2] = [(5, 480.0, None), (20, 900.0, Some(14.0 * 1024.0))];
 const SEEDS: &str = "1..200";
 const SEEDS_HOSTS: usize = 25;
@@ -60,15 +60,15 @@ pub fn start(name: &str, args: &[&str], out: Stdio) -> io::Result<Child> {
         .args(args)
         .stdout(out)
         .spawn()
-        .map_err(|error| io::Error::new(error.kind(), format!("{} does not run: {error}", program.display())))
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot run {}: {error}", program.display())))
 }
 
 fn watch(child: &mut Child) -> io::Result<f64> {
     let mut peak = 0.0;
     loop {
         if let Some(status) = child.try_wait()? {
-            let broke = io::Error::other("the simulation failed; see its output above");
-            return if status.success() { Ok(peak) } else { Err(broke) };
+            let failure = io::Error::other("the simulation failed; see its output above");
+            return if status.success() { Ok(peak) } else { Err(failure) };
         }
         peak = peak_mb(child.id() as i32).unwrap_or(peak);
         pause(Duration::from_millis(200));

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use super::Host;
 use crate::netns::Netns;
 
-/// Between a port of the switch and the host's `eth0`.
-pub(crate) fn lay(underlay: &Netns, number: u8, mtu: u32, (netns, address): (&Netns, IpAddr)) {
+/// Creates a veth pair between a switch port and the host's `eth0`.
+pub(crate) fn connect(underlay: &Netns, number: u8, mtu: u32, (netns, address): (&Netns, IpAddr)) {
     let peer = netns.path().display();
     underlay.run(&format!("ip link add p{number} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {peer}"));
     underlay.run(&format!("ip link set p{number} master br0 up"));
@@ -21,7 +21,7 @@ fn add_address(netns: &Netns, address: IpAddr) {
 }
 
 impl Host {
-    /// Gives it another address on the underlay, which its agent uses from the next start on; the old one is gone.
+    /// Replaces the host's underlay address. The agent uses the new one at its next start.
     pub fn renumber(&mut self, number: u8) {
         let old = std::mem::replace(&mut self.address, self.site.address(number));
         let prefix = if old.is_ipv6() { 64 } else { 24 };
@@ -33,7 +33,7 @@ impl Host {
         }
     }
 
-    /// Gives it a default route through the underlay. Its agent finds its address by it from the next start on.
+    /// Adds a default route through the underlay. From its next start, the agent derives its address from this route.
     pub fn add_default_route(&mut self) {
         self.has_default_route = true;
         let family = if self.address.is_ipv6() { "-6" } else { "-4" };
@@ -43,7 +43,7 @@ impl Host {
     /// Replaces its `eth0` with a new link, with the same address and an MTU of 1500.
     pub fn replace_cable(&self) {
         self.netns.run("ip link del eth0");
-        lay(&self.site.underlay, self.number, 1500, (&self.netns, self.address));
+        connect(&self.site.underlay, self.number, 1500, (&self.netns, self.address));
     }
 
     /// Disconnects the host from the underlay.
@@ -56,7 +56,7 @@ impl Host {
         self.site.underlay.run(&format!("ip link set p{} up", self.number));
     }
 
-    /// From now on its firewall drops whatever another host sends.
+    /// Drops all packets from another host.
     pub fn ignore(&self, other: &Host) {
         let chain = "add table inet cut ; \
                      add chain inet cut in { type filter hook prerouting priority -300 ; }";

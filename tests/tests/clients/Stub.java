@@ -6,7 +6,7 @@ import java.util.StringJoiner;
 
 public class Stub {
     public static void main(String[] asked) {
-        // It keeps what it found for 30 s, and what it did not find for 10 s.
+        // By default, the JVM caches answers for 30 s and failures for 10 s.
         Security.setProperty("networkaddress.cache.ttl", "0");
         Security.setProperty("networkaddress.cache.negative.ttl", "0");
         for (int i = 0; i + 1 < asked.length; i += 2) {
@@ -24,7 +24,7 @@ public class Stub {
             }
             return line.toString();
         } catch (UnknownHostException error) {
-            // The JVM says "Temporary failure in name resolution" of a server that fails.
+            // The JVM reports a server failure as "Temporary failure in name resolution".
             return error.getMessage().contains("Temporary") ? "failed: " + error.getMessage() : "missing";
         }
     }

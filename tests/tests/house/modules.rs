@@ -107,7 +107,7 @@ impl Crate {
         cycles.into_iter().collect()
     }
 
-    /// The module that defines what `named` means in `module`; nothing if that is another crate's.
+    /// Resolves the path `named` in `module` to the module that defines it. `None` for items of other crates.
     fn resolve(&self, module: &[String], named: &[String], depth: usize) -> Option<ModulePath> {
         let (first, rest) = named.split_first()?;
         if depth > 16 {

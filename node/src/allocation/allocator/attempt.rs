@@ -240,7 +240,7 @@ mod tests {
 
     /// With another address, the container could end up in another subnet, or shadow a server that it uses.
     #[tokio::test(start_paused = true)]
-    async fn s37_a_coordinator_grants_nothing_but_what_was_asked_for() {
+    async fn s37_a_grant_must_match_the_request() {
         let preferred = Ipv4Addr::new(10, 240, 0, 7);
         for (granted, chosen, expected) in [
             (preferred, true, true),

@@ -22,7 +22,7 @@ fn the_lower_counter_then_host_then_member_holds() {
     ];
     for (what, winner, loser) in cases {
         for order in [[&winner, &loser], [&loser, &winner]] {
-            let mut region = Region::default();
+            let mut region = TestRegion::default();
             for (name, id, record) in order {
                 region.put(name, *id, record.clone());
             }
@@ -38,7 +38,7 @@ fn the_lower_counter_then_host_then_member_holds() {
 
 #[test]
 fn a_released_address_cools_down_and_a_released_ordinal_is_free() {
-    let mut region = Region::default();
+    let mut region = TestRegion::default();
     region.put("a", 1, record(4, 1, Some(1), MemberState::Released));
     let ledger = Ledger::from_view(&region.view);
     let claims = ledger.claims(pn());
@@ -52,7 +52,7 @@ fn a_released_address_cools_down_and_a_released_ordinal_is_free() {
 #[tokio::test(start_paused = true)]
 async fn claims_of_an_expired_host_are_retained_and_reused_after_released_addresses() {
     let start = Instant::now();
-    let mut region = Region::of(&["a", "b"]);
+    let mut region = TestRegion::of(&["a", "b"]);
     region.put("a", 1, record(1, 1, None, MemberState::Ready));
     region.put("a", 2, record(2, 2, None, MemberState::Released));
     region.put("b", 3, record(9, 3, None, MemberState::Released));
@@ -72,7 +72,7 @@ async fn claims_of_an_expired_host_are_retained_and_reused_after_released_addres
 
 #[test]
 fn the_record_with_the_lowest_counter_wins_for_a_network() {
-    let mut region = Region::of(&["a", "b", "c"]);
+    let mut region = TestRegion::of(&["a", "b", "c"]);
     region.put_network("b", PN, network_record(3, 30));
     region.put_network("a", PN, network_record(4, 40));
     region.put_network("c", PN2, network_record(9, 30));
@@ -92,8 +92,8 @@ fn the_record_with_the_lowest_counter_wins_for_a_network() {
 }
 
 #[test]
-fn an_expired_host_s_record_counts_only_without_another() {
-    let mut region = Region::of(&["a", "b"]);
+fn an_expired_hosts_record_counts_only_without_another() {
+    let mut region = TestRegion::of(&["a", "b"]);
     region.put_network("a", PN, network_record(1, 10));
     region.put_network("b", PN, network_record(2, 20));
     region.host("a").liveness = Liveness::Expired;
@@ -104,7 +104,7 @@ fn an_expired_host_s_record_counts_only_without_another() {
 
 #[test]
 fn the_latest_forwarding_setting_of_any_host_applies() {
-    let mut region = Region::of(&["a", "b", "c"]);
+    let mut region = TestRegion::of(&["a", "b", "c"]);
     let setting = |counter, off| Some(Forwarding { counter, disabled: off });
     region.put_network("a", PN, network_record(1, 10));
     region.put_network("b", PN, NetworkRecord { forwarding: setting(7, true), ..network_record(2, 20) });
@@ -115,7 +115,7 @@ fn the_latest_forwarding_setting_of_any_host_applies() {
         "from another host than the winning record"
     );
     assert_eq!(ledger.next_counter(), 8, "the next setting is newer");
-    let mut follow = |region: &Region, before: &View| {
+    let mut follow = |region: &TestRegion, before: &View| {
         let touched = ledger.apply(&ViewChanges::between(before, &region.view)).networks;
         (touched.get(&pn()).is_some(), ledger.networks.get(pn()).unwrap().forwards())
     };
@@ -132,7 +132,7 @@ fn the_latest_forwarding_setting_of_any_host_applies() {
 
 #[test]
 fn a_network_has_its_name_and_ipv6_from_any_host() {
-    let mut region = Region::of(&["a", "b"]);
+    let mut region = TestRegion::of(&["a", "b"]);
     region.put_network("a", PN, network_record(1, 10));
     let shop = Some("shop".parse().unwrap());
     region.put_network("b", PN, NetworkRecord { name: shop.clone(), ipv6: true, ..network_record(2, 20) });
@@ -149,7 +149,7 @@ fn a_network_has_its_name_and_ipv6_from_any_host() {
 
 #[test]
 fn the_ledger_has_claims_of_tracked_networks_only() {
-    let mut region = Region::of(&["a"]);
+    let mut region = TestRegion::of(&["a"]);
     let mut ledger = Ledger::default();
     let before = region.view.clone();
     region.put("a", 1, record(1, 1, None, MemberState::Ready));
@@ -166,7 +166,7 @@ proptest! {
     #[test]
     fn applying_changes_gives_the_same_ledger_as_starting_from_the_last_view(edits in prop::collection::vec(edit(), 1..40), pause in 0usize..4) {
         let start = Instant::now();
-        let mut region = Region::default();
+        let mut region = TestRegion::default();
         let mut applied = region.view.clone();
         let mut ledger = Ledger { tracked: Tracked::All, ..Ledger::default() };
         let count = edits.len();
@@ -190,7 +190,7 @@ proptest! {
     #[test]
     fn every_claimed_address_has_one_holder(edits in prop::collection::vec(edit(), 1..40)) {
         let start = Instant::now();
-        let mut region = Region::default();
+        let mut region = TestRegion::default();
         edits.into_iter().for_each(|edit| apply(&mut region, edit, start));
         let ledger = Ledger::from_view(&region.view);
         let mut held = 0;

@@ -9,7 +9,7 @@ fn by_name(last: u16, ordinal: u32) -> Requirements {
 
 #[tokio::test(start_paused = true)]
 async fn a_replacement_keeps_its_address_when_the_dead_host_returns() {
-    let mut region = Region::of(&["a", "b", "c", "d"]);
+    let mut region = TestRegion::of(&["a", "b", "c", "d"]);
     region.put_network("a", PN, network_record(1, 42));
     region.put("d", 1, record(100, 5, Some(1), MemberState::Ready));
     let mut world = World::settled(&["a", "b", "c", "d"], &region);
@@ -46,7 +46,7 @@ async fn a_replacement_keeps_its_address_when_the_dead_host_returns() {
 #[tokio::test(start_paused = true)]
 async fn an_address_is_not_taken_from_a_host_that_only_some_hosts_believe_dead() {
     let names = ["a", "b", "c"];
-    let mut region = Region::of(&names);
+    let mut region = TestRegion::of(&names);
     region.put_network("a", PN, network_record(1, 42));
     let address = address_coordinated_by(&names, "b");
     let last = (address.to_bits() - DEFAULT_SUBNET.network().to_bits()) as u16;

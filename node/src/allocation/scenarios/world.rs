@@ -36,7 +36,7 @@ pub struct World {
 
 impl World {
     /// Hosts that are ready, with a view of this region.
-    pub fn settled(names: &[&str], region: &Region) -> World {
+    pub fn settled(names: &[&str], region: &TestRegion) -> World {
         let mut world = World::empty();
         for name in names {
             world.start(name, region);
@@ -50,7 +50,7 @@ impl World {
         World { now: Instant::now(), nodes, rng: SmallRng::seed_from_u64(7), silent, members: 1000 }
     }
 
-    pub fn start(&mut self, name: &str, region: &Region) {
+    pub fn start(&mut self, name: &str, region: &TestRegion) {
         let coordinators = Coordinators::new(host(name), STABILIZATION_PERIOD, self.now);
         let (view, ledger) = (View::default(), Ledger::default());
         let grants = Grants::new(STABILIZATION_PERIOD);
@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    pub fn update(&mut self, name: &str, region: &Region) {
+    pub fn update(&mut self, name: &str, region: &TestRegion) {
         let now = self.now;
         let node = self.node(name);
         let changes = ViewChanges::between(&node.view, &region.view);
@@ -90,7 +90,7 @@ impl World {
         node.ledger.track(pn(), &region.view);
     }
 
-    pub fn update_all(&mut self, region: &Region) {
+    pub fn update_all(&mut self, region: &TestRegion) {
         let names: Vec<HostId> = self.nodes.iter().map(|node| node.name.clone()).collect();
         names.iter().for_each(|name| self.update(name.as_str(), region));
     }
@@ -162,7 +162,7 @@ impl World {
         &mut self,
         name: &str,
         requirements: &Requirements,
-        region: &mut Region,
+        region: &mut TestRegion,
     ) -> Result<(u64, Allocation), AllocationError> {
         let allocation = self.allocate(name, requirements).0?;
         self.members += 1;

@@ -14,10 +14,10 @@ use crate::region::{hosts_losing_trust, revoke};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Expel a host from the region for good, for example because it was stolen. The other hosts close their \
-                  connections to it at once and remove its containers from DNS and from their networks. This cannot be \
-                  undone, but the machine can join again after `warren down`, which removes its key.\n\nTo release what a dead host holds, \
-                  use `warren hosts rm`."
+    long_about = "Expel a host from the region permanently, for example because it was stolen. The other hosts close \
+                  their connections to it at once and remove its containers from DNS and from their networks. \
+                  This cannot be undone, but the machine can join again after `warren down`, which removes its \
+                  key.\n\nTo release what a dead host holds, use `warren hosts rm`."
 )]
 pub struct RevokeArgs {
     /// The host, as `warren region show` lists it

@@ -166,7 +166,7 @@ async fn break_agent(part: &str) {
         _ if frame.swap(false, Ordering::Relaxed) => panic!("the gossip task"),
         _ => gossip::unix_ns(),
     };
-    let store = Breaking { store: MemoryStore::default(), breaks: part == "the journal" };
+    let store = PanickingStore { store: MemoryStore::default(), breaks: part == "the journal" };
     let network = MemoryNetwork::new();
     let mut agent = fixtures::agent(&network, 1, &kernel, store, clock).await;
     if part == "the gossip task" {
@@ -182,12 +182,12 @@ async fn break_agent(part: &str) {
 
 /// A store that panics when it writes the journal.
 #[derive(Clone)]
-struct Breaking {
+struct PanickingStore {
     store: MemoryStore,
     breaks: bool,
 }
 
-impl Store for Breaking {
+impl Store for PanickingStore {
     fn load(&self) -> io::Result<StoredState> {
         self.store.load()
     }

@@ -114,7 +114,7 @@ impl ConfigDocument {
         }
         let directory = self.path.parent().unwrap_or(Path::new("/"));
         let written = if text.trim().is_empty() {
-            // The directory stays if somebody else has files in it.
+            // The directory stays if it contains other files.
             fs::remove_file(&self.path).inspect(|()| drop(fs::remove_dir(directory)))
         } else {
             fs::create_dir_all(directory).and_then(|()| write_whole(&self.path, text.as_bytes(), 0o600, true))

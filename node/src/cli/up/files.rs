@@ -27,7 +27,7 @@ impl InstalledFiles {
         self.paths().iter().any(|own| own == path)
     }
 
-    /// Whether somebody else has created the file.
+    /// Whether the file exists and was not created by `warren up`.
     pub fn is_foreign(&self, path: &Path) -> bool {
         path.symlink_metadata().is_ok() && !self.is_own(path)
     }
@@ -45,7 +45,7 @@ impl InstalledFiles {
         Ok(true)
     }
 
-    /// Creates a symbolic link, unless somebody else's file is in its place.
+    /// Creates a symbolic link, unless a foreign file is in its place.
     ///
     /// # Errors
     /// The link cannot be created.

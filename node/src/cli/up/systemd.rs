@@ -39,7 +39,7 @@ fn services() -> [PathBuf; 2] {
     [OWN_UNITS, PACKAGED_UNITS].map(|dir| Path::new(dir).join("warren.service"))
 }
 
-/// Whether somebody has installed the units.
+/// Whether the units are installed.
 pub fn is_installed() -> bool {
     services().iter().any(|service| service.exists())
 }

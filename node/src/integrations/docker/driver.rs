@@ -100,9 +100,10 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
         let written = self.api.agent.store.docker_network(&asked.network).ok().flatten();
         let silent = || Error::timeout("Docker did not say which container the endpoint belongs to");
-        let said =
-            tokio::time::timeout(ENGINE_TIMEOUT, self.said(asked)).await.unwrap_or_else(|_| Err(silent()));
-        let (network, address, naming) = match (said, written.clone(), created) {
+        let endpoint_details = tokio::time::timeout(ENGINE_TIMEOUT, self.endpoint_details(asked))
+            .await
+            .unwrap_or_else(|_| Err(silent()));
+        let (network, address, naming) = match (endpoint_details, written.clone(), created) {
             (Ok((network, address, naming)), ..) => (network, address, Some(naming)),
             (Err(error), Some(network), Some(address)) if is_no_response(&error) => (network, address, None),
             (Err(error), ..) => return Err(error),
@@ -116,7 +117,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
 
     /// Asks Docker which container joins: the call does not include it. Inspecting the container would block, because
     /// Docker holds its lock during the call, but listing endpoints and containers does not.
-    async fn said(
+    async fn endpoint_details(
         &self,
         asked: &wire::JoinRequest,
     ) -> Result<(IdOrName<NetworkId>, Ipv4Addr, MemberSpec), Error> {

@@ -15,7 +15,7 @@ use crate::report::Row;
 const KILLS: usize = 10;
 const PORT: u16 = 3000;
 
-/// Kills the agent of a host whose containers talk to another host's, and ask for names 50 times a second.
+/// Repeatedly kills one agent while containers on two hosts exchange traffic and each send 50 DNS queries per second.
 pub fn measure() -> io::Result<Vec<Row>> {
     let lab = Lab::new("kills");
     let hosts = [lab.host("a"), lab.host("b")];
@@ -37,7 +37,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     let polls = [Poll::dense(here.netns(), &other.names[0]), Poll::dense(there.netns(), &own.names[0])];
     let mut written = 0.0;
     for kill in 0..KILLS {
-        eprint!("\rthe agent is killed: {} of {KILLS}  ", kill + 1);
+        eprint!("\rkilling the agent: {} of {KILLS}  ", kill + 1);
         hosts[0].kill_agent();
         // Many starts within a minute would delay its join.
         let _ = fs::remove_file(hosts[0].dir().join("state/starts"));
@@ -47,23 +47,23 @@ pub fn measure() -> io::Result<Vec<Row>> {
         written += ops(&hosts[0]);
     }
     eprintln!();
-    let beat = pulse.stop();
+    let stats = pulse.stop();
     let lookups: Vec<_> = polls.into_iter().flat_map(Poll::stop).collect();
     let failed = lookups.iter().filter(|lookup| !is_found(lookup)).count();
-    let of = |what: &str, all: usize| format!("an agent killed {KILLS} times: {what} of {all}");
+    let of = |what: &str, all: usize| format!("agent killed {KILLS} times: {what} of {all}");
     let count = |metric: String, value: f64| Row::figure(metric, "", value).at_most(0.0);
     Ok(vec![
-        count(of("datagrams lost", beat.sent), beat.lost as f64),
+        count(of("datagrams lost", stats.sent), stats.lost as f64),
         count(of("lookups without an answer", lookups.len()), failed as f64),
-        count(format!("an agent killed {KILLS} times: writes to the kernel"), written),
-        Row::told(
-            format!("an agent killed {KILLS} times: longest time between two echoes"),
-            beat.gap.as_secs_f64() * 1e3,
+        count(format!("agent killed {KILLS} times: writes to the kernel"), written),
+        Row::millis(
+            format!("agent killed {KILLS} times: longest time between two echoes"),
+            stats.gap.as_secs_f64() * 1e3,
         ),
     ])
 }
 
-/// What the agent has written into its kernel since its start.
+/// The number of kernel operations since the agent started.
 fn ops(host: &Host) -> f64 {
     host.metric("warren_reconcile_ops_total", &["outcome=\"done\""])
 }

@@ -11,7 +11,7 @@ use tests::cost;
 use tests::process;
 use tests::wait::{clock, pause};
 
-use super::Way;
+use super::TestPath;
 
 /// After this long without a packet, none is still in flight.
 const QUIET: Duration = Duration::from_millis(500);
@@ -26,36 +26,36 @@ pub struct Flow {
 }
 
 /// One TCP stream for this many seconds.
-pub fn stream(way: &Way, seconds: u64) -> io::Result<Flow> {
-    let mut server = way.to.command("iperf3");
+pub fn stream(test_path: &TestPath, seconds: u64) -> io::Result<Flow> {
+    let mut server = test_path.to.command("iperf3");
     server.args(["-s", "-1"]).stdout(Stdio::null()).stderr(Stdio::null());
     let mut server = process::spawn(server)?;
     pause(Duration::from_millis(300));
-    let before = cpu_s(way)?;
-    let mut client = way.from.command("iperf3");
-    client.args(["-J", "-c", &way.address.to_string(), "-t", &seconds.to_string()]);
+    let before = cpu_s(test_path)?;
+    let mut client = test_path.from.command("iperf3");
+    client.args(["-J", "-c", &test_path.address.to_string(), "-t", &seconds.to_string()]);
     let output = client.output()?;
-    let cpu_s = cpu_s(way)? - before;
-    // It has served its one client, or never will.
+    let cpu_s = cpu_s(test_path)? - before;
+    // The server normally exits after one client. Kill it in case the client never connected.
     let _ = server.kill();
     server.wait()?;
-    let said: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let received = &said["end"]["sum_received"];
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let received = &report["end"]["sum_received"];
     match (received["bits_per_second"].as_f64(), received["seconds"].as_f64()) {
         (Some(bits), Some(seconds)) => Ok(Flow { mbits: bits / 1e6, seconds, cpu_s }),
         _ => {
-            let said = String::from_utf8_lossy(&output.stdout);
-            Err(io::Error::other(format!("{}: iperf3 measured nothing: {}", way.name, said.trim())))
+            let report = String::from_utf8_lossy(&output.stdout);
+            Err(io::Error::other(format!("{}: iperf3 measured nothing: {}", test_path.name, report.trim())))
         }
     }
 }
 
 /// Sends datagrams of this size as fast as possible. Returns the receive rate in thousands per second.
-pub fn datagrams(way: &Way, time: Duration, bytes: usize) -> io::Result<f64> {
-    let receiver = way.to.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+pub fn datagrams(test_path: &TestPath, time: Duration, bytes: usize) -> io::Result<f64> {
+    let receiver = test_path.to.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
     receiver.set_read_timeout(Some(QUIET))?;
-    let to = (way.address, receiver.local_addr()?.port());
-    let sender = way.from.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    let to = (test_path.address, receiver.local_addr()?.port());
+    let sender = test_path.from.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
     sender.connect(to)?;
     let counting = std::thread::spawn(move || {
         let (mut buffer, mut count) = ([0; 2048], 0_u64);
@@ -73,14 +73,14 @@ pub fn datagrams(way: &Way, time: Duration, bytes: usize) -> io::Result<f64> {
     Ok(count as f64 / time.as_secs_f64() / 1e3)
 }
 
-fn cpu_s(way: &Way) -> io::Result<f64> {
-    way.processes.iter().map(|pid| cost::cpu_s(*pid)).sum()
+fn cpu_s(test_path: &TestPath) -> io::Result<f64> {
+    test_path.processes.iter().map(|pid| cost::cpu_s(*pid)).sum()
 }
 
 /// The mean round trip.
 pub fn ping_ms(from: &Netns, to: IpAddr) -> io::Result<f64> {
     let output = from.try_run(&format!("ping -n -q -c 100 -i 0.01 -W 2 {to}"));
-    let said = String::from_utf8_lossy(&output.stdout);
-    let mean = said.lines().find_map(|line| line.strip_prefix("rtt ")?.split('/').nth(4)?.parse().ok());
-    mean.ok_or_else(|| io::Error::other(format!("ping to {to}: {said}")))
+    let report = String::from_utf8_lossy(&output.stdout);
+    let mean = report.lines().find_map(|line| line.strip_prefix("rtt ")?.split('/').nth(4)?.parse().ok());
+    mean.ok_or_else(|| io::Error::other(format!("ping to {to}: {report}")))
 }

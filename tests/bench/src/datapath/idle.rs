@@ -20,11 +20,11 @@ const INTERFACES: usize = 50;
 const PEERS: usize = 1000;
 /// This many interfaces are peers of each other: 32 × 31 sessions.
 const ACTIVE: usize = 32;
-const WATCHED: Duration = seconds(10);
+const MEASURED: Duration = seconds(10);
 const TARGET_MB: f64 = 20.0;
 const TARGET_CPU: f64 = 0.5;
 
-/// One engine with 50 interfaces of 1,000 peers each, first idle, then a thousand of them with sessions.
+/// Measures one engine with 50 interfaces of 1,000 peers each: first idle, then with 992 active sessions.
 pub fn measure() -> io::Result<Vec<Row>> {
     let up = Command::new("ip").args(["link", "set", "lo", "up"]).status()?;
     assert!(up.success(), "`ip link set lo up` failed");
@@ -41,9 +41,9 @@ pub fn measure() -> io::Result<Vec<Row>> {
     };
     let engine = EngineClient::open(socket, None, Box::new(launch)).map_err(io::Error::other)?;
     let ports = (0..INTERFACES).map(|n| add(&engine, n)).collect::<io::Result<Vec<_>>>()?;
-    let mut rows = look(&engine, "50 interfaces × 1,000 peers, none active", true)?;
-    wake(&engine, &ports)?;
-    rows.extend(look(&engine, "the same with 992 peers active", false)?);
+    let mut rows = measure_usage(&engine, "50 interfaces × 1,000 peers, none active", true)?;
+    establish_sessions(&engine, &ports)?;
+    rows.extend(measure_usage(&engine, "the same with 992 peers active", false)?);
     engine.shut_down().map_err(io::Error::other)?;
     Ok(rows)
 }
@@ -92,7 +92,7 @@ fn config(key: PublicKey, endpoint: SocketAddrV4, address: Ipv4Addr, initiate_ha
 }
 
 /// Makes some interfaces peers of each other, and waits for their sessions.
-fn wake(engine: &EngineClient, ports: &[u16]) -> io::Result<()> {
+fn establish_sessions(engine: &EngineClient, ports: &[u16]) -> io::Result<()> {
     let keys: Vec<PublicKey> = (0..ACTIVE)
         .map(|n| engine.observe(&id(n)).ok().flatten().map(|state| state.public_key))
         .collect::<Option<_>>()
@@ -116,12 +116,12 @@ fn wake(engine: &EngineClient, ports: &[u16]) -> io::Result<()> {
     Ok(())
 }
 
-fn look(engine: &EngineClient, what: &str, bound: bool) -> io::Result<Vec<Row>> {
+fn measure_usage(engine: &EngineClient, what: &str, bound: bool) -> io::Result<Vec<Row>> {
     let Some((pid, _)) = engine.status().process else { return Err(io::Error::other("no engine")) };
     let pid = pid as i32;
     let before = cpu_s(pid)?;
-    pause(WATCHED);
-    let percent = (cpu_s(pid)? - before) / WATCHED.as_secs_f64() * 100.0;
+    pause(MEASURED);
+    let percent = (cpu_s(pid)? - before) / MEASURED.as_secs_f64() * 100.0;
     let memory = Row::figure(format!("engine, {what}: memory"), "MB", resident_mb(pid)?);
     let cpu = Row::figure(format!("engine, {what}: CPU"), "%", percent);
     Ok(match bound {

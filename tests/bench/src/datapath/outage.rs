@@ -17,14 +17,14 @@ const PERIOD: Duration = Duration::from_millis(1);
 /// Limit for the 99th percentile, in milliseconds.
 const TARGET_MS: f64 = 50.0;
 
-/// Kills the engine of the host that answers.
+/// Repeatedly kills the engine on the echo server's host.
 pub fn measure(host: &Host, members: &[(Container, Attached); 2]) -> io::Result<Vec<Row>> {
     let [(from, _), (to, attached)] = members;
     let _echo = to.echo(PORT);
     let address = SocketAddr::new(attached.address.into(), PORT);
     let mut gaps = Vec::new();
     for kill in 0..KILLS {
-        eprint!("\rthe engine is killed: {} of {KILLS}  ", kill + 1);
+        eprint!("\rkilling the engine: {} of {KILLS}  ", kill + 1);
         let pulse = Pulse::every(PERIOD, from.netns(), address);
         pause(Duration::from_millis(200));
         let old = host.kill_engine();
@@ -37,8 +37,8 @@ pub fn measure(host: &Host, members: &[(Container, Attached); 2]) -> io::Result<
     eprintln!();
     let gaps = Samples::new(gaps);
     Ok(vec![
-        Row::told(format!("outage when the engine is killed, {KILLS} times, p50"), gaps.p50()),
-        Row::told(format!("outage when the engine is killed, {KILLS} times, the longest"), gaps.p99())
+        Row::millis(format!("outage when the engine is killed, {KILLS} times, p50"), gaps.p50()),
+        Row::millis(format!("outage when the engine is killed, {KILLS} times, max"), gaps.p99())
             .at_most(TARGET_MS),
     ])
 }

@@ -10,9 +10,9 @@ use tests::process;
 use tests::wait::{eventually, seconds, want};
 use tests::{Attached, Container, Host, Netns};
 
-use super::{Way, binding, way};
+use super::{TestPath, binding, test_path};
 
-/// Debian's.
+/// From the Debian package.
 pub const GO: &str = "wireguard-go";
 /// From crates.io.
 pub const BORINGTUN: &str = "boringtun-cli";
@@ -85,17 +85,17 @@ impl Daemons {
         Ok(Daemons { name, children, containers })
     }
 
-    /// From one of its containers to the other.
-    pub fn way(&self) -> Way {
+    /// The path between the two daemons' containers.
+    pub fn test_path(&self) -> TestPath {
         let processes = self.children.iter().map(|child| child.id() as i32).collect();
-        way(self.name, self.containers.clone(), INSIDE[1], processes)
+        test_path(self.name, self.containers.clone(), INSIDE[1], processes)
     }
 }
 
 impl Drop for Daemons {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // It may have ended.
+            // It may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -115,7 +115,7 @@ fn daemon(program: &str, binding: &Netns, device: &str) -> io::Result<Child> {
     })
 }
 
-/// A private key and its public one, in base64.
+/// A private and public key pair, in base64.
 fn key() -> io::Result<(String, String)> {
     let private = Command::new("wg").arg("genkey").output()?.stdout;
     let mut derive = Command::new("wg").arg("pubkey").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;

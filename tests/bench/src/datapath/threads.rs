@@ -6,7 +6,7 @@ use std::path::Path;
 use tests::wait::{eventually, seconds, want};
 use tests::{Attached, Container, Host};
 
-use super::{ENGINE, ROUND_S, Way, flow, join, median, way};
+use super::{ENGINE, ROUND_S, TestPath, flow, join, median, test_path};
 use crate::report::Row;
 
 const THREADS: [u16; 2] = [1, 2];
@@ -14,20 +14,20 @@ const THREADS: [u16; 2] = [1, 2];
 /// Alternates the settings in each round. Replaces the engines in between, since an interface keeps its thread.
 pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usize) -> io::Result<Vec<Row>> {
     let other = join(hosts, "other");
-    let ways = [pair, &other].map(|pair| {
+    let paths = [pair, &other].map(|pair| {
         let netns = pair.each_ref().map(|(container, _)| container.netns().clone());
-        way(ENGINE, netns, pair[1].1.address, Vec::new())
+        test_path(ENGINE, netns, pair[1].1.address, Vec::new())
     });
     let mut sums = [Vec::new(), Vec::new()];
     for round in 0..rounds {
         eprint!("\rTCP, two pairs: round {} of {rounds}  ", round + 1);
         for (threads, sums) in THREADS.iter().zip(&mut sums) {
-            hosts.iter().for_each(|host| shard(host, *threads));
-            sums.push(at_once(&ways)?);
+            hosts.iter().for_each(|host| set_threads(host, *threads));
+            sums.push(at_once(&paths)?);
         }
     }
     eprintln!();
-    hosts.iter().for_each(|host| shard(host, 1));
+    hosts.iter().for_each(|host| set_threads(host, 1));
     let [one, two] = sums.map(|sums| median(sums.into_iter()));
     let cores = std::thread::available_parallelism()?;
     let metric = format!("TCP, 2 pairs at once, {cores} cores for both hosts, 2 threads in each engine");
@@ -35,7 +35,7 @@ pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usi
 }
 
 /// Gives the host an engine with this many threads.
-fn shard(host: &Host, threads: u16) {
+fn set_threads(host: &Host, threads: u16) {
     host.unset();
     host.set("wireguard.threads", &threads.to_string());
     host.stop_agent();
@@ -51,9 +51,12 @@ fn shard(host: &Host, threads: u16) {
 }
 
 /// Runs one stream on each path. Returns the total throughput, in Mbit/s.
-fn at_once(ways: &[Way; 2]) -> io::Result<f64> {
+fn at_once(paths: &[TestPath; 2]) -> io::Result<f64> {
     std::thread::scope(|scope| {
-        let flows = ways.each_ref().map(|way| scope.spawn(|| flow::stream(way, ROUND_S)));
-        flows.into_iter().map(|flow| flow.join().expect("it does not panic").map(|flow| flow.mbits)).sum()
+        let flows = paths.each_ref().map(|test_path| scope.spawn(|| flow::stream(test_path, ROUND_S)));
+        flows
+            .into_iter()
+            .map(|flow| flow.join().expect("the thread does not panic").map(|flow| flow.mbits))
+            .sum()
     })
 }

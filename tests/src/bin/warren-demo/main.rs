@@ -4,12 +4,12 @@
 #![expect(clippy::print_stdout, reason = "the demo prints its results")]
 
 mod namespaces;
+mod reporter;
 mod simulated;
-mod story;
 
 use std::process::ExitCode;
 
-use story::Story;
+use reporter::Reporter;
 use tests::stage;
 
 /// Set for the demo inside its own namespaces.
@@ -18,21 +18,21 @@ const INSIDE: &str = "WARREN_DEMO_INSIDE";
 fn main() -> ExitCode {
     if std::env::var_os(INSIDE).is_some() {
         if let Err(error) = stage::own_run() {
-            eprintln!("the demo cannot mount a /run of its own: {error}");
+            eprintln!("the demo cannot mount a private /run: {error}");
             return ExitCode::FAILURE;
         }
-        return tell(namespaces::STEPS, None, namespaces::tell);
+        return run(namespaces::STEPS, None, namespaces::run);
     }
     match stage::run_inside(INSIDE, "1") {
         Ok(status) => ExitCode::from(status.code().unwrap_or(1) as u8),
-        Err(lacks) => tell(simulated::STEPS, Some(&lacks), simulated::tell),
+        Err(lacks) => run(simulated::STEPS, Some(&lacks), simulated::run),
     }
 }
 
-fn tell(steps: usize, lacks: Option<&str>, steps_of: fn(&mut Story) -> Option<()>) -> ExitCode {
+fn run(steps: usize, lacks: Option<&str>, run_steps: fn(&mut Reporter) -> Option<()>) -> ExitCode {
     // A failed step panics with the expected and actual values. Its output line shows them.
     std::panic::set_hook(Box::new(|_| {}));
-    let mut story = Story::new(steps, lacks);
-    steps_of(&mut story);
-    story.end()
+    let mut reporter = Reporter::new(steps, lacks);
+    run_steps(&mut reporter);
+    reporter.end()
 }

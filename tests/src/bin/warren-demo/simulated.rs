@@ -1,6 +1,6 @@
-//! The demo where the machine allows no network namespaces, as in a container without privileges. Three agents run in this
-//! process: their gossip goes over QUIC and their name servers answer over UDP, both on loopback. Only the kernel's
-//! network is simulated, by the same model that the simulation uses.
+//! The fallback demo for machines that forbid network namespaces, such as unprivileged containers. Three agents run
+//! in this process, with real QUIC gossip and UDP name servers on loopback. Only kernel networking is simulated,
+//! using the simulation's model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,29 +27,30 @@ use tests::wait::{eventually, seconds, timed, want};
 use tests::{dns, lab};
 use tokio::runtime::Runtime;
 
-use crate::story::{Members, Story};
+use crate::reporter::{Members, Reporter};
 
-/// How many steps it has.
+/// The number of steps.
 pub const STEPS: usize = 9;
 
 /// MTU of the simulated underlay, in bytes.
 const UNDERLAY_MTU: u32 = 1500;
 
-pub fn tell(story: &mut Story) -> Option<()> {
-    let mut hosts = story.step("three hosts and their certificates", prepare)?;
-    story.step("three agents find each other by gossip", || gather(&mut hosts))?;
-    let members = story.simulated("containers join two private networks", || join(&hosts))?;
-    story.simulated("every host knows every tunnel and peer", || tunnels(&hosts, &members))?;
-    story.step("every form of name resolves on every host", || names(&members))?;
-    story.step("another network sees nothing", || strangers(&members))?;
-    story.step("a host dies: only its members leave DNS", || host_dies(&mut hosts, &members))?;
-    story.step("it comes back with the same address and names", || host_returns(&mut hosts, &members))?;
-    story.simulated("a container dies: it leaves DNS and the kernel", || container_dies(&hosts, &members))?;
+pub fn run(reporter: &mut Reporter) -> Option<()> {
+    let mut hosts = reporter.step("three hosts and their certificates", prepare)?;
+    reporter.step("three agents find each other by gossip", || start_agents(&mut hosts))?;
+    let members = reporter.simulated("containers join two private networks", || join(&hosts))?;
+    reporter.simulated("every host knows every tunnel and peer", || tunnels(&hosts, &members))?;
+    reporter.step("every form of name resolves on every host", || names(&members))?;
+    reporter.step("another network sees nothing", || other_network(&members))?;
+    reporter.step("a host dies: only its members leave DNS", || host_dies(&mut hosts, &members))?;
+    reporter.step("it comes back with the same address and names", || host_returns(&mut hosts, &members))?;
+    reporter
+        .simulated("a container dies: it leaves DNS and the kernel", || container_dies(&hosts, &members))?;
     Some(())
 }
 
-/// A host: a simulated kernel, and an agent that runs or not.
-struct Host {
+/// A host with a simulated kernel and, while it is up, an agent.
+struct SimulatedHost {
     name: &'static str,
     dir: PathBuf,
     kernel: MemoryKernel,
@@ -58,7 +59,7 @@ struct Host {
 }
 
 struct Hosts {
-    hosts: [Host; 3],
+    hosts: [SimulatedHost; 3],
     runtime: Runtime,
     dir: PathBuf,
 }
@@ -69,7 +70,7 @@ impl Drop for Hosts {
     }
 }
 
-/// A container in a network, and where its name server is.
+/// An attached container and the address of its name server.
 struct Member {
     entry: Entry,
     server: SocketAddrV4,
@@ -127,7 +128,7 @@ fn prepare() -> (Hosts, String) {
         );
         fs::write(host.join("agent.toml"), text).expect("the temporary directory can be written");
         let kernel = MemoryKernel::new(Ipv4Addr::new(192, 0, 2, number as u8).into(), UNDERLAY_MTU);
-        Host { name, dir: host, kernel, servers: Arc::default(), agent: None }
+        SimulatedHost { name, dir: host, kernel, servers: Arc::default(), agent: None }
     });
     (Hosts { hosts, runtime, dir }, "no controller".into())
 }
@@ -138,7 +139,7 @@ fn free_port() -> u16 {
     socket.local_addr().expect("a bound socket has an address").port()
 }
 
-impl Host {
+impl SimulatedHost {
     fn start(&mut self, runtime: &Runtime) {
         let started = runtime.block_on(start(&self.dir, self.kernel.clone(), self.servers.clone()));
         self.agent =
@@ -149,7 +150,7 @@ impl Host {
         self.agent.as_ref().expect("its agent runs")
     }
 
-    /// Waits until its agent sees this many hosts answering, itself included.
+    /// Waits until the agent sees `n` hosts as up, including its own.
     fn wait_hosts(&self, n: usize) {
         eventually(seconds(20), &format!("{} sees {n} hosts", self.name), || {
             let seen = self.agent().state.borrow().view.hosts_up().count();
@@ -158,7 +159,7 @@ impl Host {
     }
 }
 
-/// What `warren agent` does, with another kernel and other sockets for DNS.
+/// Starts an agent like `warren agent`, but with a simulated kernel and loopback DNS sockets.
 async fn start(
     dir: &Path,
     kernel: MemoryKernel,
@@ -188,7 +189,7 @@ async fn start(
     .await
 }
 
-fn gather(hosts: &mut Hosts) -> ((), String) {
+fn start_agents(hosts: &mut Hosts) -> ((), String) {
     let Hosts { hosts, runtime, .. } = hosts;
     hosts.iter_mut().for_each(|host| host.start(runtime));
     hosts.iter().for_each(|host| host.wait_hosts(3));
@@ -207,7 +208,7 @@ fn join(hosts: &Hosts) -> (Members<Member>, String) {
     (members, addresses.join(", "))
 }
 
-fn attach(hosts: &Hosts, host: &Host, container: &str, network: &str, process: &str) -> Member {
+fn attach(hosts: &Hosts, host: &SimulatedHost, container: &str, network: &str, process: &str) -> Member {
     let netns = host.kernel.start_container(format!("/run/netns/{container}"), None);
     let (app, process) = (AP.parse().expect("an app's id"), process.parse().expect("a process type"));
     let options = AttachOptions::new(app, process, Netns::Path(netns.path));
@@ -222,7 +223,7 @@ fn attach(hosts: &Hosts, host: &Host, container: &str, network: &str, process: &
     Member { entry, server: server.expect("a member has a name server") }
 }
 
-/// Every member has a WireGuard peer for each other one of its network, and for nobody else.
+/// Checks that each member has exactly one WireGuard peer per other member of its network.
 fn tunnels(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
     let mut peers = 0;
     for (host, member) in hosts.hosts.iter().zip(members.of_network()) {
@@ -263,10 +264,10 @@ fn names(members: &Members<Member>) -> ((), String) {
     for member in members.of_network() {
         forms.iter().for_each(|(name, expected)| resolves(member, name, expected));
     }
-    ((), format!("{} names on 3 hosts, asked over UDP", forms.len()))
+    ((), format!("{} names on 3 hosts, queried over UDP", forms.len()))
 }
 
-fn strangers(members: &Members<Member>) -> ((), String) {
+fn other_network(members: &Members<Member>) -> ((), String) {
     let name = name(&format!("web.{AP}"), PN);
     let answer = dns::lookup_at(members.stranger.server, &name, RecordType::A, seconds(3));
     let code = answer.expect("the name server answers").code;
@@ -298,5 +299,5 @@ fn container_dies(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
         let fabric = state.networks.get(PN).and_then(|network| network.fabric.as_ref());
         want(fabric.is_none(), fabric)
     });
-    ((), "nobody called detach".into())
+    ((), "without a detach call".into())
 }

@@ -28,8 +28,8 @@ pub enum TrackedChange {
     JoinPopulatedNetwork,
     /// The last host releases its only member and leaves the network.
     LeaveNetwork,
-    /// As [`CreateEntry`](Self::CreateEntry), while other hosts attach 8 members every 20 ms, and the last host leaves
-    /// or joins the network every 100 ms.
+    /// Like [`CreateEntry`](Self::CreateEntry), while other hosts attach 8 members every 20 ms, and the last host
+    /// leaves or joins the network every 100 ms.
     CreateEntryUnderChurn,
 }
 

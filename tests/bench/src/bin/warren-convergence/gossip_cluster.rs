@@ -148,8 +148,7 @@ impl GossipCluster {
     }
 }
 
-/// A host's name: 12 hex digits that look random. They hardly compress, as real names, so that the measured size of
-/// digests is realistic.
+/// A host name of 12 pseudorandom hex digits. Like real names, it compresses poorly, so digest sizes are realistic.
 pub fn name(number: usize) -> anyhow::Result<HostId> {
     let scattered = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Ok(format!("{:012x}", scattered >> 16).parse()?)

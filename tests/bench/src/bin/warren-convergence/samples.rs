@@ -93,8 +93,8 @@ impl SampleSet {
             .collect();
         let files = [
             (file.to_owned(), of_model(MODELS[0])),
-            (beside(file, "metro"), of_model(MODELS[1])),
-            (beside(file, "all"), format!("Links,EagerPush,Seed,{COLUMNS},BytesPerHost\n{all}")),
+            (with_suffix(file, "metro"), of_model(MODELS[1])),
+            (with_suffix(file, "all"), format!("Links,EagerPush,Seed,{COLUMNS},BytesPerHost\n{all}")),
         ];
         for (file, text) in &files {
             fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))?;
@@ -125,7 +125,7 @@ fn read(arguments: &[String], output: Output) -> anyhow::Result<(Sample, u64)> {
 }
 
 /// Adds a word to a file name: `x.csv` becomes `x-word.csv`.
-fn beside(file: &Path, word: &str) -> PathBuf {
+fn with_suffix(file: &Path, word: &str) -> PathBuf {
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
     let name = match file.extension() {
         Some(ending) => format!("{stem}-{word}.{}", ending.to_string_lossy()),
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn further_files_get_a_suffix() {
-        assert_eq!(beside(Path::new("/x/a.csv"), "metro"), Path::new("/x/a-metro.csv"));
-        assert_eq!(beside(Path::new("a"), "all"), Path::new("a-all"));
+        assert_eq!(with_suffix(Path::new("/x/a.csv"), "metro"), Path::new("/x/a-metro.csv"));
+        assert_eq!(with_suffix(Path::new("a"), "all"), Path::new("a-all"));
     }
 }

@@ -120,7 +120,7 @@ fn sample_rows(samples: &SampleSet) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Metric, percentile, target, and another product's value.
-type Target = (&'static str, &'static str, Option<f64>, Option<(&'static str, f64)>);
+type MetricTarget = (&'static str, &'static str, Option<f64>, Option<(&'static str, f64)>);
 
 fn region_rows(region: &RegionResult) -> Vec<Value> {
     let RegionResult { hosts, eager_push, .. } = *region;
@@ -146,7 +146,7 @@ fn region_rows(region: &RegionResult) -> Vec<Value> {
     let repeated = "write, 10 % loss repaired after 30 ms";
     let lost = "write, 10 % loss";
     let revoked = "revoked host removed from view";
-    let targets: [Target; 22] = [
+    let targets: [MetricTarget; 22] = [
         ("write", "p50", None, None),
         ("write", "p99", target_if(large, 30.0), plain_1000(1900.0)),
         ("write", "max", target_if(large, 1000.0), None),
@@ -170,7 +170,7 @@ fn region_rows(region: &RegionResult) -> Vec<Value> {
         ("memory after the cold start", "max", None, None),
         ("memory after the join", "max", None, None),
     ];
-    let row = |(metric, percentile, target, peer): Target| {
+    let row = |(metric, percentile, target, peer): MetricTarget| {
         let result = region.metric(metric)?;
         let how = if eager_push { "" } else { ", no eager push" };
         let name = format!("{hosts} hosts × 5{how}, {metric}: {percentile}");

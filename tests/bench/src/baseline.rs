@@ -1,9 +1,8 @@
 //! The baseline: the kernel calls of an attach, made by a minimal program.
 //!
-//! No agent, no journal, no plan, no observation; blocking netlink, messages to one
-//! socket in one write where their order allows it, and one thread for each namespace entered. Two
-//! calls are the product's own: the nft transaction (which reads the table before it writes) and
-//! the opening of a TUN.
+//! There is no agent, journal, planning or observation. It uses blocking netlink, batches messages where ordering
+//! allows, and spawns one thread per namespace. It reuses warren's code for two steps: opening the TUN device, and
+//! the nft transaction, which reads the table before writing.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,7 +35,7 @@ use tests::wait::timed;
 
 /// Interface index of `lo`, which is the first link of every namespace.
 const LO: u32 = 1;
-/// Interface index asked for `eth0`.
+/// Interface index requested for `eth0`.
 const ETH0: u32 = 2;
 /// The value that warren uses on an underlay of 1500 bytes.
 const FABRIC_MTU: u32 = 1450;
@@ -44,7 +43,7 @@ const FABRIC_MTU: u32 = 1450;
 const MTU: u32 = 1390;
 const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 22);
 const ULA: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 1, 2, 3, 0, 0, 0, 0), 64);
-/// What the product sets in a binding namespace before a link is there, below `/proc/sys/net`.
+/// The sysctls under `/proc/sys/net` that warren sets in a binding namespace before adding links.
 const SYSCTLS: [(&str, &str); 10] = [
     ("ipv6/conf/all/disable_ipv6", "1"),
     ("ipv6/conf/default/disable_ipv6", "1"),
@@ -58,17 +57,17 @@ const SYSCTLS: [(&str, &str); 10] = [
     ("bridge/bridge-nf-call-arptables", "0"),
 ];
 
-/// A network on one host, with as many members as were attached.
-pub struct Floor {
+/// A network on one host, with its members.
+pub struct Baseline {
     dir: PathBuf,
     fabric: Route,
     bridge: u32,
     members: Vec<Member>,
 }
 
-/// What one attach took.
-pub struct Took {
-    /// Everything of the member itself.
+/// The timings of one attach.
+pub struct AttachTimings {
+    /// Creating the member's own objects.
     pub own: Duration,
     /// Adding the new member's neighbour entry to the binding namespaces of earlier members.
     pub others: Duration,
@@ -78,34 +77,34 @@ struct Member {
     address: Ipv4Addr,
     mac: [u8; 6],
     binding: Route,
-    /// Held as the agent holds them: closing one removes the link.
+    /// Kept open, as in the agent: closing the TUN descriptor removes the link.
     _open: (OwnedFd, UdpSocket),
 }
 
-impl Floor {
-    /// A bridge in a namespace of its own; mounts go into `dir`.
-    pub fn new(dir: &Path) -> io::Result<Floor> {
+impl Baseline {
+    /// Creates a bridge in a new namespace. Namespaces are mounted in `dir`.
+    pub fn new(dir: &Path) -> io::Result<Baseline> {
         let fabric = Netns::make(&dir.join("floor"));
         fabric.run("ip link add br0 mtu 1450 type bridge mcast_snooping 0");
         fabric.run("ip link set br0 up");
         let (fabric, bridge) = fabric.try_enter(|| io::Result::Ok((Route::here()?, index("br0")?)))??;
-        Ok(Floor { dir: dir.to_owned(), fabric, bridge, members: Vec::new() })
+        Ok(Baseline { dir: dir.to_owned(), fabric, bridge, members: Vec::new() })
     }
 
-    /// Attaches the container of which `path` is the namespace, `lo` down and without links.
-    pub fn attach(&mut self, path: &Path) -> io::Result<Took> {
+    /// Attaches the container whose namespace is at `path`. Its only link must be `lo`, which is down.
+    pub fn attach(&mut self, path: &Path) -> io::Result<AttachTimings> {
         let number = self.members.len() as u8 + 1;
         let address = Ipv4Addr::new(10, 240, 0, number);
         let mac = [2, 0, 0, 0, 1, number];
         let (member, own) = timed(|| self.attach_own(number, address, mac, path));
         let member = member?;
-        let (told, others) = timed(|| {
+        let (result, others) = timed(|| {
             let row = || (neighbour(address, mac), NLM_F_CREATE | NLM_F_REPLACE);
             self.members.iter_mut().try_for_each(|member| member.binding.send(vec![row()]))
         });
-        told?;
+        result?;
         self.members.push(member);
-        Ok(Took { own, others })
+        Ok(AttachTimings { own, others })
     }
 
     fn attach_own(&mut self, number: u8, address: Ipv4Addr, mac: [u8; 6], path: &Path) -> io::Result<Member> {
@@ -113,7 +112,7 @@ impl Floor {
         let mut member = on_thread(|| self.bind(number, address, mac))?;
         on_thread(|| {
             move_into_link_name_space(rustix::fd::AsFd::as_fd(&container), Some(LinkNameSpaceType::Network))?;
-            inside(&mut member.binding, &container, number, address)
+            configure_container(&mut member.binding, &container, number, address)
         })?;
         Ok(member)
     }
@@ -129,7 +128,7 @@ impl Floor {
         let binding = File::open(&path)?;
         let port = 100 + u32::from(number);
         self.fabric.send(vec![(veth(port, rustix::fd::AsFd::as_fd(&binding), mac), CREATE)])?;
-        let row = (local_row(port, mac), NLM_F_CREATE | NLM_F_REPLACE);
+        let row = (local_fdb_entry(port, mac), NLM_F_CREATE | NLM_F_REPLACE);
         let [enslave, flags, up] = ports(port, self.bridge);
         self.fabric.send(vec![enslave, flags, up, row])?;
         let mut route = Route::here()?;
@@ -149,8 +148,13 @@ impl Floor {
     }
 }
 
-/// The container's side, in the product's order; on a temporary thread in its namespace.
-fn inside(binding: &mut Route, container: &File, number: u8, address: Ipv4Addr) -> io::Result<()> {
+/// Configures the container in the same order as warren. Runs on a temporary thread in the container's namespace.
+fn configure_container(
+    binding: &mut Route,
+    container: &File,
+    number: u8,
+    address: Ipv4Addr,
+) -> io::Result<()> {
     let address6 = Ipv6Addr::from(u128::from(ULA.network()) | u128::from(u32::from(address)));
     let mut route = Route::here()?;
     route.send(vec![
@@ -180,8 +184,8 @@ fn inside(binding: &mut Route, container: &File, number: u8, address: Ipv4Addr) 
         (new_address(wg0, IpNet::from(IpAddr::from(address))), CREATE),
         (new_address(wg0, IpNet::from(IpAddr::from(address6))), CREATE),
         (link(wg0, vec![], true), 0),
-        (through(wg0, SUBNET.into(), address.into()), CREATE),
-        (through(wg0, ULA.into(), address6.into()), CREATE),
+        (device_route(wg0, SUBNET.into(), address.into()), CREATE),
+        (device_route(wg0, ULA.into(), address6.into()), CREATE),
     ])
 }
 
@@ -191,7 +195,7 @@ const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 struct Route {
     socket: Socket,
     sequence: u32,
-    /// Index of a TUN opened in this namespace; 0 before.
+    /// Index of the TUN device in this namespace, or 0 if there is none yet.
     tun: u32,
 }
 
@@ -242,7 +246,7 @@ fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// In the calling thread's namespace; a missing file means that the kernel lacks the feature.
+/// Sets a sysctl in the calling thread's namespace. A missing file means that the kernel lacks the feature.
 fn sysctl(name: &str, value: &str) -> io::Result<()> {
     match fs::write(Path::new("/proc/sys/net").join(name), value) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -292,7 +296,7 @@ fn veth(port: u32, binding: BorrowedFd<'_>, mac: [u8; 6]) -> Message {
     Message::NewLink(message)
 }
 
-/// A port of the bridge: enslaved, its flags, up.
+/// The messages that add a port to the bridge, set its flags and bring it up.
 fn ports(port: u32, bridge: u32) -> [(Message, u16); 3] {
     let flags = vec![
         InfoBridgePort::Learning(false),
@@ -313,7 +317,7 @@ fn ports(port: u32, bridge: u32) -> [(Message, u16); 3] {
     ]
 }
 
-fn local_row(port: u32, mac: [u8; 6]) -> Message {
+fn local_fdb_entry(port: u32, mac: [u8; 6]) -> Message {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = port;
@@ -354,7 +358,7 @@ fn unreachable(destination: IpNet) -> Message {
     Message::NewRoute(message)
 }
 
-fn through(index: u32, destination: IpNet, source: IpAddr) -> Message {
+fn device_route(index: u32, destination: IpNet, source: IpAddr) -> Message {
     let mut message = route(destination, RouteType::Unicast);
     message.attributes.push(RouteAttribute::Oif(index));
     message.attributes.push(RouteAttribute::PrefSource(source.into()));

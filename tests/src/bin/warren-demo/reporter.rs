@@ -1,4 +1,4 @@
-//! The checks of the demo as lines on the terminal, or as JSON.
+//! Prints the demo's results as text or JSON.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,7 +23,7 @@ impl<M> Members<M> {
 }
 
 /// Prints a line for each step and counts those that failed.
-pub struct Story {
+pub struct Reporter {
     json: bool,
     terminal: bool,
     colour: bool,
@@ -33,12 +33,12 @@ pub struct Story {
     simulated: usize,
 }
 
-impl Story {
-    /// A story of `steps` steps. `lacks` is what this machine does not allow, if steps have to be simulated.
-    pub fn new(steps: usize, lacks: Option<&str>) -> Story {
+impl Reporter {
+    /// Prints the header. `lacks` describes the missing capability if steps have to be simulated.
+    pub fn new(steps: usize, lacks: Option<&str>) -> Reporter {
         let set = |name: &str| std::env::var_os(name).is_some_and(|v| !v.is_empty() && v != "0");
         let terminal = std::io::stdout().is_terminal();
-        let story = Story {
+        let reporter = Reporter {
             json: set("WARREN_JSON"),
             terminal,
             colour: terminal && !set("NO_COLOR"),
@@ -47,22 +47,22 @@ impl Story {
             failed: 0,
             simulated: 0,
         };
-        story.say("warren: private networks for containers, without a controller\n");
+        reporter.print("warren: private networks for containers, without a controller\n");
         if let Some(lacks) = lacks {
-            story.say(&format!(
+            reporter.print(&format!(
                 "{lacks}.\nSo the kernel's network is simulated, in the steps marked `simulated`. Agents, gossip over \
                  QUIC and DNS are\nreal and use loopback.\n"
             ));
         }
-        story
+        reporter
     }
 
-    /// Does one step; none when it failed, so that steps that depend on it are not tried.
+    /// Runs one step. Returns `None` on failure, so that dependent steps are skipped.
     pub fn step<T>(&mut self, what: &str, work: impl FnOnce() -> (T, String)) -> Option<T> {
         self.run(what, false, work)
     }
 
-    /// As [`Story::step`], for a step in which the kernel's network is simulated.
+    /// Like [`Reporter::step`], for a step in which the kernel's network is simulated.
     pub fn simulated<T>(&mut self, what: &str, work: impl FnOnce() -> (T, String)) -> Option<T> {
         self.simulated += 1;
         self.run(what, true, work)
@@ -103,7 +103,7 @@ impl Story {
     }
 
     /// Prints text between the steps, unless the output is JSON.
-    pub fn say(&self, text: &str) {
+    pub fn print(&self, text: &str) {
         if !self.json {
             println!("{text}");
         }
@@ -113,12 +113,15 @@ impl Story {
     pub fn end(self) -> ExitCode {
         let left = self.steps - self.done.min(self.steps);
         if self.failed > 0 || left > 0 {
-            self.say(&format!("\n{} of {} checks failed; {left} were not reached.", self.failed, self.steps));
+            self.print(&format!(
+                "\n{} of {} checks failed; {left} were not reached.",
+                self.failed, self.steps
+            ));
             return ExitCode::FAILURE;
         }
-        self.say(&format!("\nAll {} checks passed.", self.steps));
+        self.print(&format!("\nAll {} checks passed.", self.steps));
         if self.simulated > 0 {
-            self.say(&format!(
+            self.print(&format!(
                 "In {} of them the kernel's network was simulated: no packet left a container. To see real ones, run \
                  this on a\nLinux host as root, or start the container with\n  docker run --cap-add NET_ADMIN --cap-add \
                  SYS_ADMIN --device /dev/net/tun …",

@@ -1,5 +1,5 @@
-//! The other hosts of a large region: stand-ins that gossip as agents do, on QUIC with certificates of their own, and
-//! have no containers. All are in one namespace, on ports of their own.
+//! Stub hosts that fill out a large region. Each gossips over QUIC with its own certificate and port, but has no
+//! containers. All share one namespace.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,12 +24,12 @@ use tokio::task::JoinSet;
 
 /// The gossip interval.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How many join at once.
-const DOOR: usize = 12;
+/// Maximum number of concurrent joins.
+const CONCURRENT_JOINS: usize = 12;
 /// VNI of the first network.
 const VNI: u32 = 5000;
 
-/// How large a region is.
+/// The size of a region.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
     /// Its hosts, including the one under test.
@@ -40,9 +40,9 @@ pub struct Size {
     pub networks: usize,
 }
 
-/// The running stand-in hosts. They stop when this is dropped.
-pub struct Crowd {
-    seats: Vec<Gossip>,
+/// The running stub hosts. They stop on drop.
+pub struct StubHosts {
+    instances: Vec<Gossip>,
     _runtime: Runtime,
 }
 
@@ -56,27 +56,28 @@ pub fn app(number: usize) -> String {
     format!("ap-00000000-0000-4000-8000-{number:012x}")
 }
 
-impl Crowd {
+impl StubHosts {
     /// Starts all hosts of a region but one, in the namespace of a host without an agent. The first one uses that
     /// host's address and certificate. All see each other when this returns.
-    pub fn join(lab: &Lab, place: &Host, size: Size) -> io::Result<Crowd> {
+    pub fn join(lab: &Lab, place: &Host, size: Size) -> io::Result<StubHosts> {
         let (region, address) = (lab.dir().join("region"), place.address());
         let identities = identities(&region, place, size.hosts - 1)?;
         let netns = place.netns().clone();
-        // Threads have the namespace of the one that starts them.
-        let joining = std::thread::spawn(move || -> io::Result<Crowd> {
-            netns.enter_for_good()?;
+        // Threads inherit the namespace of the thread that spawns them.
+        let joining = std::thread::spawn(move || -> io::Result<StubHosts> {
+            netns.enter_permanently()?;
             let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-            let seats = runtime.block_on(take_all(identities, address, size))?;
-            Ok(Crowd { seats, _runtime: runtime })
+            let instances = runtime.block_on(join_all(identities, address, size))?;
+            Ok(StubHosts { instances, _runtime: runtime })
         });
-        let crowd = joining.join().map_err(|_| io::Error::other("the crowd's thread panicked"))??;
+        let hosts = joining.join().map_err(|_| io::Error::other("the stub hosts' thread panicked"))??;
         // Meanwhile all hosts connect to each other: 4,851 pairs.
         eventually(seconds(300), "all hosts see each other", || {
-            let seen = crowd.seats.iter().map(|seat| seat.view().borrow().hosts_up().count()).min();
+            let seen =
+                hosts.instances.iter().map(|instance| instance.view().borrow().hosts_up().count()).min();
             want(seen == Some(size.hosts - 1), seen)
         });
-        Ok(crowd)
+        Ok(hosts)
     }
 }
 
@@ -97,26 +98,26 @@ fn identities(region: &Path, place: &Host, count: usize) -> io::Result<Vec<Ident
     (0..count).map(load).collect()
 }
 
-async fn take_all(identities: Vec<Identity>, address: IpAddr, size: Size) -> io::Result<Vec<Gossip>> {
-    let (mut seats, mut joining) = (Vec::new(), JoinSet::new());
+async fn join_all(identities: Vec<Identity>, address: IpAddr, size: Size) -> io::Result<Vec<Gossip>> {
+    let (mut instances, mut joining) = (Vec::new(), JoinSet::new());
     let numbers = AtomicU32::new((size.hosts * size.members) as u32);
     let shared = (Interner::shared(), Arc::new(numbers));
     for (number, identity) in identities.into_iter().enumerate() {
         eprint!("\r{number} hosts have joined  ");
         // The second one joins through the first one.
-        if joining.len() == DOOR || number == 1 {
-            seats.extend(joining.join_next().await.transpose()?.transpose()?);
+        if joining.len() == CONCURRENT_JOINS || number == 1 {
+            instances.extend(joining.join_next().await.transpose()?.transpose()?);
         }
-        joining.spawn(take(number, Arc::new(identity), address, size, shared.clone()));
+        joining.spawn(join_host(number, Arc::new(identity), address, size, shared.clone()));
     }
-    while let Some(seat) = joining.join_next().await {
-        seats.push(seat??);
+    while let Some(instance) = joining.join_next().await {
+        instances.push(instance??);
     }
     eprintln!();
-    Ok(seats)
+    Ok(instances)
 }
 
-async fn take(
+async fn join_host(
     number: usize,
     identity: Arc<Identity>,
     address: IpAddr,
@@ -129,7 +130,7 @@ async fn take(
         identity: identity.clone(),
         listen: at,
         advertise: at,
-        seeds: [0, number.saturating_sub(DOOR + 1)].map(|seed| place(seed).to_string()).into(),
+        seeds: [0, number.saturating_sub(CONCURRENT_JOINS + 1)].map(|seed| place(seed).to_string()).into(),
         interval: INTERVAL,
         known_hosts: Vec::new(),
         generation_floor: 0,
@@ -142,32 +143,32 @@ async fn take(
     };
     let records = records(number, &identity.host, size)?;
     let wire = Quic::bind(at, at, &identity).await.map_err(io::Error::other)?;
-    let arrival = JoinAttempt::probe(config, wire).await.map_err(io::Error::other)?;
-    let (gossip, asks) = arrival.join(records, |_| Ok(())).await.map_err(io::Error::other)?;
-    tokio::spawn(coordinate(asks, numbers));
+    let attempt = JoinAttempt::probe(config, wire).await.map_err(io::Error::other)?;
+    let (gossip, requests) = attempt.join(records, |_| Ok(())).await.map_err(io::Error::other)?;
+    tokio::spawn(coordinate(requests, numbers));
     // Wait until it sees another host, so that later hosts can join through it.
-    let heard = |view: &Arc<gossip::View>| number == 0 || view.hosts_up().count() > 1;
+    let has_peer = |view: &Arc<gossip::View>| number == 0 || view.hosts_up().count() > 1;
     let mut views = gossip.view();
-    views.wait_for(heard).await.map_err(io::Error::other)?;
+    views.wait_for(has_peer).await.map_err(io::Error::other)?;
     drop(views);
     Ok(gossip)
 }
 
 /// Coordinates without an agent: grants whatever address is preferred, since only one agent asks.
-async fn coordinate(mut asks: mpsc::Receiver<NodeRequest>, numbers: Arc<AtomicU32>) {
-    while let Some(ask) = asks.recv().await {
-        if let Some(answer) = answer(&ask.body, &numbers) {
+async fn coordinate(mut requests: mpsc::Receiver<NodeRequest>, numbers: Arc<AtomicU32>) {
+    while let Some(request) = requests.recv().await {
+        if let Some(answer) = answer(&request.body, &numbers) {
             // Fails if the requester has given up.
-            let _ = ask.reply.send(answer);
+            let _ = request.reply.send(answer);
         }
     }
 }
 
-fn answer(question: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
-    let question: Value = serde_json::from_slice(question).ok()?;
-    let request = question.get("allocate")?;
+fn answer(body: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
+    let body: Value = serde_json::from_slice(body).ok()?;
+    let request = body.get("allocate")?;
     let answer = match request.get("address") {
-        Some(asked) => json!({ "address": asked["preferred"] }),
+        Some(wanted) => json!({ "address": wanted["preferred"] }),
         None => request.get("ordinal").map(|_| json!({ "ordinal": numbers.fetch_add(1, Relaxed) }))?,
     };
     serde_json::to_vec(&answer).ok()
@@ -179,8 +180,8 @@ fn records(number: usize, host: &HostId, size: Size) -> io::Result<Vec<Record>> 
         let id: NetworkId = self::network(network).parse().map_err(io::Error::other)?;
         let subnet = "10.240.0.0/22".parse().map_err(io::Error::other)?;
         let vni = VNI + network as u32;
-        let word = NetworkRecord::new(1, vni, subnet);
-        records.push(Record::Network(id, word));
+        let record = NetworkRecord::new(1, vni, subnet);
+        records.push(Record::Network(id, record));
         for member in 0..size.members {
             let place = number * size.members + member;
             let name = format!("{number:04x}{network:04x}{member:08x}").parse().map_err(io::Error::other)?;
