@@ -16,14 +16,14 @@ use crate::report::Row;
 
 /// 100 hosts of 50 members, in networks of 1,000, close to the limit.
 const REGION: Size = Size { hosts: 100, members: 10, networks: 5 };
-/// One full round of audits, so that all periodic work is included.
+/// One audit period, so that all periodic work is included.
 const MEASURED_S: u64 = 30;
-/// After the last attach the agent initiates handshakes for 10 s, and the first round of audits ends.
-const SETTLED_S: u64 = 40;
-const TARGET_MB: f64 = 60.0;
-const TARGET_CPU: f64 = 1.0;
-/// Time budget for one round of audits, in seconds: 50 members with 1,022 peers.
-const TARGET_AUDIT_S: f64 = 1.0;
+/// After the last attach the agent initiates handshakes for 10 s, and raises the DNS TTL after 60 s.
+const SETTLED_S: u64 = 65;
+const TARGET_MB: f64 = 40.0;
+const TARGET_CPU: f64 = 0.5;
+/// Time budget for one audit, in seconds.
+const TARGET_AUDIT_S: f64 = 0.1;
 /// Gossip sent per second at 100 hosts.
 const TARGET_GOSSIP_KB: f64 = 40.0;
 
@@ -78,6 +78,8 @@ fn watch(host: &Host, alone: f64) -> io::Result<Vec<Row>> {
     let engine = host.engine_pid();
     let sent = || host.metric("warren_gossip_bytes_total", &["direction=\"out\""]);
     let engine_s = || engine.map_or(Ok(0.0), cpu_s);
+    let reconciled = || host.metric("warren_reconcile_duration_seconds_sum", &[]);
+    let reconciled_before = reconciled();
     let (sent_before, engine_before, before) = (sent(), engine_s()?, cpu_s(agent)?);
     pause(seconds(MEASURED_S));
     let spent = cpu_s(agent)? - before;
@@ -88,9 +90,9 @@ fn watch(host: &Host, alone: f64) -> io::Result<Vec<Row>> {
         Row::figure(format!("{what}: memory"), "MB", resident_mb(agent)?).at_most(TARGET_MB),
         Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0).at_most(TARGET_CPU),
         Row::figure(
-            format!("all work in {MEASURED_S} s, with an audit of 50 members × {peers} peers"),
+            format!("audits in {MEASURED_S} s, 50 members × {peers} peers"),
             "s",
-            spent,
+            reconciled() - reconciled_before,
         )
         .at_most(TARGET_AUDIT_S),
         Row::figure(format!("{what}: gossip sent"), "kB/s", sent / watched / 1e3).at_most(TARGET_GOSSIP_KB),

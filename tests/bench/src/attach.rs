@@ -70,7 +70,8 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
     let (own, others, calls) = (of(|took| took.own), of(|took| took.others), Samples::new(calls));
     let journal = Samples::new(writes).p50();
     let rows = vec![
-        Row::millis("baseline: the same kernel calls without an agent, p50", own.p50()),
+        Row::millis("baseline: kernel calls without an agent, TUN device moved, p50", own.p50()),
+        Row::millis("baseline without the move, p50", of(|took| took.own - took.tun_move).p50()),
         Row::millis("baseline, p99", own.p99()),
         Row::millis("not in the baseline: neighbour entries of earlier members, p50", others.p50()),
         Row::millis("not in the baseline: the journal's two fsynced writes, p50", journal),
@@ -79,7 +80,7 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
         Row::millis("attach, one host, 2nd to 50th, p99", calls.p99()).beside("baseline", own.p99()),
         Row::millis("attach, one host, 2nd to 50th, p50", calls.p50())
             .beside("baseline", own.p50())
-            .at_most(own.p50() + 8.0),
+            .at_most(own.p50() + 5.0),
     ];
     detach_all(&host, &containers);
     (rows, own.p50())
@@ -119,7 +120,7 @@ fn region(dir: &Path, baseline: f64) -> Vec<Row> {
             attach_concurrently(a, &batch),
         )
         .beside("baseline", baseline)
-        .at_most(20.0 * baseline),
+        .at_most(15.0 * baseline),
     );
     detach_all(a, &batch);
 

@@ -69,6 +69,8 @@ pub struct Baseline {
 pub struct AttachTimings {
     /// Creating the member's own objects.
     pub own: Duration,
+    /// The part of `own` that moves the TUN device. warren creates the device in the container instead.
+    pub tun_move: Duration,
     /// Adding the new member's neighbour entry to the binding namespaces of earlier members.
     pub others: Duration,
 }
@@ -97,24 +99,30 @@ impl Baseline {
         let address = Ipv4Addr::new(10, 240, 0, number);
         let mac = [2, 0, 0, 0, 1, number];
         let (member, own) = timed(|| self.attach_own(number, address, mac, path));
-        let member = member?;
+        let (member, tun_move) = member?;
         let (result, others) = timed(|| {
             let row = || (neighbour(address, mac), NLM_F_CREATE | NLM_F_REPLACE);
             self.members.iter_mut().try_for_each(|member| member.binding.send(vec![row()]))
         });
         result?;
         self.members.push(member);
-        Ok(AttachTimings { own, others })
+        Ok(AttachTimings { own, tun_move, others })
     }
 
-    fn attach_own(&mut self, number: u8, address: Ipv4Addr, mac: [u8; 6], path: &Path) -> io::Result<Member> {
+    fn attach_own(
+        &mut self,
+        number: u8,
+        address: Ipv4Addr,
+        mac: [u8; 6],
+        path: &Path,
+    ) -> io::Result<(Member, Duration)> {
         let container = File::open(path)?;
         let mut member = on_thread(|| self.bind(number, address, mac))?;
-        on_thread(|| {
+        let tun_move = on_thread(|| {
             move_into_link_name_space(rustix::fd::AsFd::as_fd(&container), Some(LinkNameSpaceType::Network))?;
             configure_container(&mut member.binding, &container, number, address)
         })?;
-        Ok(member)
+        Ok((member, tun_move))
     }
 
     /// Creates the binding namespace and its contents, on a temporary thread.
@@ -149,12 +157,13 @@ impl Baseline {
 }
 
 /// Configures the container in the same order as warren. Runs on a temporary thread in the container's namespace.
+/// Returns how long the move of the TUN device took.
 fn configure_container(
     binding: &mut Route,
     container: &File,
     number: u8,
     address: Ipv4Addr,
-) -> io::Result<()> {
+) -> io::Result<Duration> {
     let address6 = Ipv6Addr::from(u128::from(ULA.network()) | u128::from(u32::from(address)));
     let mut route = Route::here()?;
     route.send(vec![
@@ -176,7 +185,8 @@ fn configure_container(
         LinkAttribute::IfName("wg0".to_owned()),
         LinkAttribute::Mtu(MTU),
     ];
-    binding.send(vec![(link(binding.tun, moved, false), 0)])?;
+    let (sent, tun_move) = timed(|| binding.send(vec![(link(binding.tun, moved, false), 0)]));
+    sent?;
     sysctl("ipv6/conf/wg0/addr_gen_mode", "1")?;
     sysctl("ipv6/conf/wg0/disable_ipv6", "0")?;
     let wg0 = index("wg0")?;
@@ -186,7 +196,8 @@ fn configure_container(
         (link(wg0, vec![], true), 0),
         (device_route(wg0, SUBNET.into(), address.into()), CREATE),
         (device_route(wg0, ULA.into(), address6.into()), CREATE),
-    ])
+    ])?;
+    Ok(tun_move)
 }
 
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;

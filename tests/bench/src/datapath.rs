@@ -29,8 +29,13 @@ use crate::report::Row;
 
 /// Number of rounds unless `ROUNDS` is set.
 const ROUNDS: usize = 5;
-/// Target throughput as a multiple of Debian 12's wireguard-go and of boringtun-cli.
-const TARGETS: [(&str, f64); 2] = [(peers::GO, 10.0), (peers::BORINGTUN, 8.0)];
+/// Targets for one TCP stream: Mbit/s, and CPU seconds of both engines per Gbit.
+const TARGET_MBITS: f64 = 4000.0;
+const TARGET_CPU_S: f64 = 0.25;
+/// Target for small datagrams, in thousands per second.
+const TARGET_DATAGRAMS: f64 = 150.0;
+/// Target throughput as a multiple of boringtun-cli.
+const TARGET_BORINGTUN: f64 = 8.0;
 /// The same target against boringtun-cli without segmentation offload on the underlay.
 const TARGET_NO_OFFLOADS: f64 = 4.0;
 const ENGINE: &str = "warren";
@@ -60,10 +65,10 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     let hosts = [lab.host("a"), lab.host("b")];
     lab::start(&hosts);
     let ours = join(&hosts, "ours");
-    let mut pairs = vec![Daemons::start(peers::GO, "wireguard-go", &hosts, &join(&hosts, "go"))?];
-    if let Some(program) = peers::boringtun(target) {
-        pairs.push(Daemons::start(peers::BORINGTUN, &program, &hosts, &join(&hosts, "bt"))?);
-    }
+    let pairs = [
+        Daemons::start(peers::GO, target, &hosts, &join(&hosts, "go"))?,
+        Daemons::start(peers::BORINGTUN, target, &hosts, &join(&hosts, "bt"))?,
+    ];
     let bindings = ours.each_ref().map(|(container, attached)| binding(&hosts, container, attached));
     let processes = hosts.iter().filter_map(Host::engine_pid).collect();
     let mut paths = vec![
@@ -118,15 +123,16 @@ fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     for (test_path, flows) in paths.iter().zip(&flows).skip(1) {
         let metric = format!("TCP, 1 stream, {ENGINE} vs {}", test_path.name);
         let row = Row::figure(metric, "Mbit/s", mbits(&ours)).beside(test_path.name, mbits(flows));
-        let target = TARGETS.iter().find(|(name, _)| *name == test_path.name);
-        rows.push(match target {
-            Some((_, times)) => row.at_least(times * mbits(flows)),
-            None => row,
-        });
+        let is_boringtun = test_path.name == peers::BORINGTUN;
+        rows.push(row.at_least(if is_boringtun { TARGET_BORINGTUN * mbits(flows) } else { TARGET_MBITS }));
     }
     for (test_path, flows) in paths.iter().zip(&flows).skip(2) {
         let metric = format!("CPU of both engines, {ENGINE} vs {}", test_path.name);
-        rows.push(Row::figure(metric, "s/Gbit", costs(&ours)).beside(test_path.name, costs(flows)));
+        rows.push(
+            Row::figure(metric, "s/Gbit", costs(&ours))
+                .beside(test_path.name, costs(flows))
+                .at_most(TARGET_CPU_S),
+        );
     }
     let pings: Vec<f64> = paths
         .iter()
@@ -147,7 +153,9 @@ fn small_datagrams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     let arrived = |figures: &[f64]| median(figures.iter().copied());
     let rows = paths.iter().zip(&flows).skip(1).map(|(test_path, flow)| {
         let metric = format!("UDP, {SMALL} bytes, receive rate, {ENGINE} vs {}", test_path.name);
-        Row::figure(metric, "k/s", arrived(&flows[0])).beside(test_path.name, arrived(flow))
+        Row::figure(metric, "k/s", arrived(&flows[0]))
+            .beside(test_path.name, arrived(flow))
+            .at_least(TARGET_DATAGRAMS)
     });
     Ok(rows.collect())
 }

@@ -79,7 +79,11 @@ fn main() -> ExitCode {
     }
     if wanted("datapath") {
         // Outside of the namespaces, which have no network.
-        datapath::install(&target);
+        let installed = datapath::install(&target);
+        if let Err(error) = installed {
+            eprintln!("datapath: not measured: {error}");
+            return ExitCode::FAILURE;
+        }
     }
     if ["agent", "attach", "datapath", "dns"].into_iter().any(wanted) {
         enter(&target)
@@ -90,6 +94,7 @@ fn main() -> ExitCode {
 
 /// Prints the rows and appends them to the file.
 fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
+    report::check_comparisons(rows)?;
     report::table(rows);
     let file = target.join("bench.jsonl");
     report::append(&file, bench, rows).map_err(|error| {

@@ -173,3 +173,31 @@ pub fn append(file: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// If two compared figures differ by more than this factor, one of the programs did not work.
+const RATIO_MAX: f64 = 100.0;
+
+/// Rejects comparisons with a program that did not work. They would look like a success.
+pub fn check_comparisons(rows: &[Row]) -> io::Result<()> {
+    for Row { metric, value, unit, peer, .. } in rows {
+        if let Some((name, other)) = peer
+            && !(1.0 / RATIO_MAX..=RATIO_MAX).contains(&(value / other))
+        {
+            let figures = format!("{metric}: {value:.1} {unit}, but {other:.1} for {name}");
+            return Err(io::Error::other(format!("{figures}. One of them did not work: check its setup")));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_that_does_not_work_is_an_error() {
+        let check = |peer| check_comparisons(&[Row::figure("TCP", "Mbit/s", 2500.0).beside("peer", peer)]);
+        assert!(check(400.0).is_ok());
+        assert!([0.1, 0.0, f64::NAN, f64::INFINITY].into_iter().all(|peer| check(peer).is_err()));
+    }
+}

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use tests::process;
-use tests::wait::{eventually, seconds, want};
+use tests::wait::{eventually, pause, seconds, want};
 use tests::{Attached, Container, Host, Netns};
 
 use super::{TestPath, binding, test_path};
 
-/// From the Debian package.
+/// From Debian unstable. The version in Debian 12 has no segmentation offloads.
 pub const GO: &str = "wireguard-go";
 /// From crates.io.
 pub const BORINGTUN: &str = "boringtun-cli";
@@ -22,24 +22,32 @@ const PORT: u16 = 51821;
 const MTU: u32 = 1390;
 const INSIDE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 200, 0, 1), Ipv4Addr::new(10, 200, 0, 2)];
 
-/// Builds boringtun-cli below `target`, once. If the build fails, the benchmark reports it and omits those rows.
-pub fn install(target: &Path) {
-    if boringtun(target).is_some() {
-        return;
-    }
-    eprintln!("building boringtun-cli {BORINGTUN_VERSION}, once");
+/// Installs both daemons below `target`, once.
+pub fn install(target: &Path) -> io::Result<()> {
+    let mut extract = Command::new("mmdebstrap");
+    // Snapshot mirrors serve an expired index. apt still verifies its signature.
+    extract.arg("--aptopt=Acquire::Check-Valid-Until \"false\"");
+    extract.args(["--quiet", "--variant=extract", "--include", GO, "unstable"]).arg(tools(target).join(GO));
     let mut cargo = Command::new("cargo");
     cargo.args(["install", "--locked", "--quiet", BORINGTUN, "--version", BORINGTUN_VERSION, "--root"]);
-    let ended = cargo.arg(tools(target)).status();
-    if !ended.is_ok_and(|ended| ended.success()) {
-        eprintln!("NOT MEASURED: boringtun-cli is unavailable; skipping its rows and targets");
+    cargo.arg(tools(target).join(BORINGTUN).join("usr"));
+    for (name, mut command) in [(GO, extract), (BORINGTUN, cargo)] {
+        if program(target, name).is_file() {
+            continue;
+        }
+        eprintln!("installing {name}, once");
+        // An earlier attempt may have left files.
+        let _ = fs::remove_dir_all(tools(target).join(name));
+        fs::create_dir_all(tools(target))?;
+        if !command.status()?.success() {
+            return Err(io::Error::other(format!("cannot install {name}: {command:?} failed")));
+        }
     }
+    Ok(())
 }
 
-/// boringtun-cli, if it was built.
-pub fn boringtun(target: &Path) -> Option<String> {
-    let program = tools(target).join("bin").join(BORINGTUN);
-    program.is_file().then(|| program.display().to_string())
+fn program(target: &Path, name: &str) -> PathBuf {
+    tools(target).join(name).join("usr/bin").join(name)
 }
 
 fn tools(target: &Path) -> PathBuf {
@@ -54,13 +62,14 @@ pub struct Daemons {
 }
 
 impl Daemons {
-    /// Starts `program` twice, and gives each one a container and the other one as its peer.
+    /// Starts the daemon `name` twice, and gives each one a container and the other one as its peer.
     pub fn start(
         name: &'static str,
-        program: &str,
+        target: &Path,
         hosts: &[Host; 2],
         members: &[(Container, Attached); 2],
     ) -> io::Result<Daemons> {
+        let program = &program(target, name).display().to_string();
         let keys = [key()?, key()?];
         let mut children = Vec::new();
         let containers =
@@ -71,6 +80,10 @@ impl Daemons {
             children.push(daemon(program, &binding, &device)?);
             let up = || binding.try_run(&format!("ip link show {device}")).status.success();
             eventually(seconds(10), "the daemon's device", || want(up(), program));
+            // wireguard-go misses MTU changes in other namespaces. It would pad packets beyond the path's MTU, and the
+            // kernel would reject its batches.
+            binding.run(&format!("ip link set {device} mtu {MTU}"));
+            pause(seconds(1));
             let inside = containers[n].netns();
             binding.run(&format!("ip link set {device} netns {}", inside.path().display()));
             let file = hosts[n].dir().join(format!("{device}.key"));
@@ -78,7 +91,7 @@ impl Daemons {
             let other = (keys[1 - n].1.as_str(), INSIDE[1 - n], members[1 - n].1.address);
             configure(&device, &file, other)?;
             inside.run(&format!("ip address add {}/24 dev {device}", INSIDE[n]));
-            inside.run(&format!("ip link set {device} mtu {MTU} up"));
+            inside.run(&format!("ip link set {device} up"));
         }
         let children = children.try_into().map_err(|_| io::Error::other("a daemon on each host"))?;
         let containers = containers.map(|container| container.netns().clone());
