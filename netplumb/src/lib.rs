@@ -5,6 +5,7 @@
 //! ([`state::OwnedObjects`]). A [`reconciler::Reconciler`] changes the kernel until both agree. This crate
 //! knows nothing about gossip.
 
+mod dump;
 pub mod engine;
 pub mod error;
 pub mod kernel;
@@ -17,6 +18,7 @@ pub mod op;
 pub mod plan;
 pub mod reconciler;
 pub mod state;
+pub mod traffic;
 
 pub use error::Error;
 pub use kernel::{

@@ -7,6 +7,7 @@
 //!
 //! All functions work in the calling thread's network namespace.
 
+pub mod flows;
 pub mod redirect;
 mod rule;
 mod socket;
@@ -28,6 +29,8 @@ use crate::state::GuardRules;
 const TABLE: &str = "warren";
 const READ: &str = "read firewall rules";
 const MEMBER: &str = "member-";
+/// The prefix of the tables of [`flows`].
+const FLOWS: &str = "warren-flows-";
 const DNS: &str = "dns";
 const MEMBER_HOOK: InetHookNumber = InetHookNumber::PreRouting;
 const DNS_HOOK: InetHookNumber = InetHookNumber::LocalOut;
@@ -72,12 +75,13 @@ pub fn remove(member: &str) -> Result<(), NftError> {
     let chain = chain_of(member)?;
     let removed = open().and_then(|mut socket| {
         let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-        match removal(&chain, &table) {
-            requests if requests.is_empty() => Ok(()),
-            requests => socket
-                .batch(requests, BatchEnd::Commit)
-                .map_err(|error| nft_error("remove firewall rules", error)),
+        let (mut requests, flows) = (removal(&chain, &table), format!("{FLOWS}{member}"));
+        if requests.is_empty() && !table.flow_tables.contains(&flows) {
+            return Ok(());
         }
+        // Even if it was not listed: it may be installed at this moment.
+        requests.extend(discard_table(&flows));
+        socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove firewall rules", error))
     });
     match removed {
         // A kernel without nf_tables has no rules.
@@ -90,12 +94,12 @@ pub fn remove(member: &str) -> Result<(), NftError> {
 pub fn remove_table() -> Result<(), NftError> {
     match open().and_then(|mut socket| {
         let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-        if !table.exists {
+        let mut requests = if table.exists { delete_tables() } else { Vec::new() };
+        requests.extend(table.flow_tables.iter().flat_map(|flows| discard_table(flows)));
+        if requests.is_empty() {
             return Ok(());
         }
-        socket
-            .batch(delete_tables(), BatchEnd::Commit)
-            .map_err(|error| nft_error("remove the nft table", error))
+        socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove the nft table", error))
     }) {
         Err(NftError::Unsupported(_)) => Ok(()),
         cleared => cleared,
@@ -138,6 +142,8 @@ struct Table {
     exists: bool,
     dormant: bool,
     chains: BTreeMap<String, Chain>,
+    /// The names of the tables of [`flows`] beside it.
+    flow_tables: Vec<String>,
 }
 
 #[derive(Default)]
@@ -165,9 +171,12 @@ impl Table {
     }
 
     fn add_table(&mut self, found: NfTablesMessage) {
-        if let NfTablesMessage::NewTable(TableMessage { attributes }) = found
-            && attributes.contains(&TableAttribute::Name(TABLE.to_owned()))
-        {
+        let NfTablesMessage::NewTable(TableMessage { attributes }) = found else { return };
+        self.flow_tables.extend(attributes.iter().filter_map(|attribute| match attribute {
+            TableAttribute::Name(name) if name.starts_with(FLOWS) => Some(name.clone()),
+            _ => None,
+        }));
+        if attributes.contains(&TableAttribute::Name(TABLE.to_owned())) {
             self.exists = true;
             self.dormant = attributes.iter().any(|attribute| {
                 matches!(attribute, TableAttribute::Flags(flags) if flags.contains(TableFlags::Dormant))
@@ -273,6 +282,11 @@ fn create_table(table: &str) -> NfTablesMessage {
 
 fn delete_table(table: &str) -> NfTablesMessage {
     NfTablesMessage::DeleteTable(TableMessage { attributes: vec![TableAttribute::Name(table.to_owned())] })
+}
+
+/// Creates the table first, because deleting a missing one would fail the batch.
+fn discard_table(table: &str) -> Vec<NfTablesMessage> {
+    vec![create_table(table), delete_table(table)]
 }
 
 fn create(table: &str, chain: &str, hook: InetHookNumber) -> NfTablesMessage {

@@ -14,7 +14,7 @@ use netlink_packet_netfilter::nftables::{
 
 use super::socket::BatchEnd;
 use super::{
-    DNS, DNS_HOOK, NftError, append, create, create_table, delete_table, flush, nft_error, open, rule,
+    DNS, DNS_HOOK, NftError, append, create, create_table, discard_table, flush, nft_error, open, rule,
 };
 
 const TABLE: &str = "warren-dns";
@@ -56,9 +56,8 @@ pub fn remove() -> Result<(), NftError> {
     open()?.batch(removal(), BatchEnd::Commit).map_err(|error| nft_error("remove the DNS redirect", error))
 }
 
-/// Creates the table first, because deleting a missing one would fail the batch.
 pub(super) fn removal() -> Vec<NfTablesMessage> {
-    vec![create_table(TABLE), delete_table(TABLE)]
+    discard_table(TABLE)
 }
 
 /// Empties the set first: before Linux 6.12, adding an existing element does not change its timeout.

@@ -19,27 +19,27 @@ pub(super) type Rule = Vec<Vec<ExpressionAttribute>>;
 /// Before conntrack and before other programs' rules (NF_IP_PRI_RAW).
 const PRIORITY_RAW: u32 = -300_i32 as u32;
 const NF_DROP: u32 = 0;
-const NF_ACCEPT: u32 = 1;
-const NFPROTO_IPV4: u8 = 2;
-const NFPROTO_IPV6: u8 = 10;
-const NETWORK_HEADER: u32 = 1;
-const TRANSPORT_HEADER: u32 = 2;
+pub(super) const NF_ACCEPT: u32 = 1;
+pub(super) const NFPROTO_IPV4: u8 = 2;
+pub(super) const NFPROTO_IPV6: u8 = 10;
+pub(super) const NETWORK_HEADER: u32 = 1;
+pub(super) const TRANSPORT_HEADER: u32 = 2;
 const IFNAMSIZ: usize = 16;
 const DNS_PORT: u16 = 53;
 
 /// Offset of an address in the network header.
-const SOURCE4: u32 = 12;
-const DESTINATION4: u32 = 16;
-const SOURCE6: u32 = 8;
-const DESTINATION6: u32 = 24;
+pub(super) const SOURCE4: u32 = 12;
+pub(super) const DESTINATION4: u32 = 16;
+pub(super) const SOURCE6: u32 = 8;
+pub(super) const DESTINATION6: u32 = 24;
 
 /// Offset of a port in the transport header.
-const SOURCE_PORT: u32 = 0;
-const DESTINATION_PORT: u32 = 2;
+pub(super) const SOURCE_PORT: u32 = 0;
+pub(super) const DESTINATION_PORT: u32 = 2;
 
 /// A protocol's number, and the offset of its checksum.
-const UDP: (u8, u32) = (17, 6);
-const TCP: (u8, u32) = (6, 16);
+pub(super) const UDP: (u8, u32) = (17, 6);
+pub(super) const TCP: (u8, u32) = (6, 16);
 
 /// Positions of comparisons in a rule.
 const GUARD_IFNAME: usize = 1;
@@ -118,7 +118,7 @@ pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
         compare(Operator::Equal, listener.ip().octets().to_vec()),
         load(TRANSPORT_HEADER, DESTINATION_PORT, 2),
         compare(Operator::NotEqual, listener.port().to_be_bytes().to_vec()),
-        drop_packet(),
+        verdict(NF_DROP),
     ]);
     rules
 }
@@ -164,7 +164,7 @@ fn drop_unless_from(ifname: &str, offset: u32, address: IpAddr, length: u8) -> R
         rule.push(mask(bytes.len(), length));
     }
     rule.push(compare(Operator::Equal, bytes));
-    rule.push(drop_packet());
+    rule.push(verdict(NF_DROP));
     rule
 }
 
@@ -192,15 +192,15 @@ fn rewrite(
     ]
 }
 
-fn expression(name: &str, data: Expressions) -> Vec<ExpressionAttribute> {
+pub(super) fn expression(name: &str, data: Expressions) -> Vec<ExpressionAttribute> {
     vec![ExpressionAttribute::Name(name.to_owned()), ExpressionAttribute::Data(data)]
 }
 
-fn meta(key: MetaKey) -> Vec<ExpressionAttribute> {
+pub(super) fn meta(key: MetaKey) -> Vec<ExpressionAttribute> {
     expression("meta", Expressions::Meta(vec![Meta::Key(key), Meta::DestinationRegister(Register::Reg1)]))
 }
 
-fn compare(operator: Operator, value: Vec<u8>) -> Vec<ExpressionAttribute> {
+pub(super) fn compare(operator: Operator, value: Vec<u8>) -> Vec<ExpressionAttribute> {
     expression(
         "cmp",
         Expressions::Cmp(vec![
@@ -211,11 +211,20 @@ fn compare(operator: Operator, value: Vec<u8>) -> Vec<ExpressionAttribute> {
     )
 }
 
-fn load(base: u32, offset: u32, length: usize) -> Vec<ExpressionAttribute> {
+pub(super) fn load(base: u32, offset: u32, length: usize) -> Vec<ExpressionAttribute> {
+    load_into(Register::Reg1, base, offset, length)
+}
+
+pub(super) fn load_into(
+    register: Register,
+    base: u32,
+    offset: u32,
+    length: usize,
+) -> Vec<ExpressionAttribute> {
     expression(
         "payload",
         Expressions::Payload(vec![
-            Payload::DestinationRegister(Register::Reg1),
+            Payload::DestinationRegister(register),
             Payload::Base(base),
             Payload::Offset(offset),
             Payload::Len(length as u32),
@@ -239,7 +248,11 @@ fn store(offset: u32, length: u32, checksum: u32) -> Vec<ExpressionAttribute> {
 
 fn mask(bytes: usize, length: u8) -> Vec<ExpressionAttribute> {
     let mask = (u128::MAX << (128 - u32::from(length.max(1)))).to_be_bytes();
-    let mask = if length == 0 { vec![0; bytes] } else { mask[..bytes].to_vec() };
+    and(if length == 0 { vec![0; bytes] } else { mask[..bytes].to_vec() })
+}
+
+pub(super) fn and(mask: Vec<u8>) -> Vec<ExpressionAttribute> {
+    let bytes = mask.len();
     expression(
         "bitwise",
         Expressions::Bitwise(vec![
@@ -262,8 +275,8 @@ fn immediate(value: Vec<u8>) -> Vec<ExpressionAttribute> {
     )
 }
 
-fn drop_packet() -> Vec<ExpressionAttribute> {
-    let verdict = VerdictAttribute::Code(Verdict::Other(NF_DROP));
+pub(super) fn verdict(code: u32) -> Vec<ExpressionAttribute> {
+    let verdict = VerdictAttribute::Code(Verdict::Other(code));
     expression(
         "immediate",
         Expressions::Immediate(vec![
@@ -273,7 +286,7 @@ fn drop_packet() -> Vec<ExpressionAttribute> {
     )
 }
 
-fn padded_name(name: &str) -> Vec<u8> {
+pub(super) fn padded_name(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize(IFNAMSIZ, 0);
     bytes

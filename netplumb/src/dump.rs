@@ -1,0 +1,48 @@
+//! Netlink dumps whose size a container controls.
+
+use std::io;
+
+use netlink_packet_core::{
+    NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
+};
+use netlink_sys::Socket;
+
+/// The length of `struct nlmsghdr`.
+const HEADER_BYTES: usize = 16;
+/// The kernel's largest datagram in a dump.
+const DATAGRAM_BYTES: usize = 32 * 1024;
+
+/// Passes the payload of each reply to `each`. Returns false if it stopped after `bytes_max`; the socket is then unusable.
+pub(crate) fn dump(
+    socket: &Socket,
+    request: impl NetlinkSerializable,
+    bytes_max: usize,
+    mut each: impl FnMut(&[u8]),
+) -> io::Result<bool> {
+    let mut request = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
+    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    request.finalize();
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
+    socket.send(&bytes, 0)?;
+    let (mut datagram, mut received) = (Vec::with_capacity(DATAGRAM_BYTES), 0);
+    while received < bytes_max {
+        datagram.clear();
+        received += socket.recv(&mut datagram, libc::MSG_DONTWAIT)?.max(HEADER_BYTES);
+        let mut rest = datagram.as_slice();
+        while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
+            let (length, kind) = (u32::from_ne_bytes([a, b, c, d]) as usize, u16::from_ne_bytes([e, f]));
+            let payload = rest.get(HEADER_BYTES..length).ok_or(io::ErrorKind::InvalidData)?;
+            if kind == NLMSG_DONE || kind == NLMSG_ERROR {
+                return match payload.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code)) {
+                    0.. => Ok(true),
+                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+                };
+            }
+            each(payload);
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+    Ok(false)
+}
