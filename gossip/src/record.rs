@@ -137,7 +137,10 @@ pub struct NetworkRecord {
     pub ipv6: bool,
     /// The last setting for names outside of the network's zone. By default, they are forwarded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub forwarding: Option<Forwarding>,
+    pub forwarding: Option<Toggle>,
+    /// The last setting for observing HTTP requests. By default, they are not observed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<Toggle>,
     /// Fields of newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -147,12 +150,26 @@ impl NetworkRecord {
     /// A network with default settings, and without a name.
     pub fn new(counter: u64, vni: u32, subnet: Ipv4Net) -> NetworkRecord {
         let unknown = BTreeMap::new();
-        NetworkRecord { counter, vni, subnet, name: None, ipv6: false, forwarding: None, unknown }
+        NetworkRecord {
+            counter,
+            vni,
+            subnet,
+            name: None,
+            ipv6: false,
+            forwarding: None,
+            requests: None,
+            unknown,
+        }
     }
 
     /// Whether queries for names outside of the zone are forwarded.
     pub fn forwards(&self) -> bool {
         self.forwarding.is_none_or(|said| !said.disabled)
+    }
+
+    /// Whether agents observe the HTTP requests to the network's members.
+    pub fn observes_requests(&self) -> bool {
+        self.requests.is_some_and(|setting| !setting.disabled)
     }
 
     /// Checks VNI and subnet.
@@ -165,19 +182,19 @@ impl NetworkRecord {
 
     /// The highest counter in it.
     pub fn counter_max(&self) -> u64 {
-        self.forwarding.map_or(0, |said| said.counter).max(self.counter)
+        self.forwarding.max(self.requests).map_or(0, |said| said.counter).max(self.counter)
     }
 }
 
-/// Whether DNS queries for names outside of the network's zone are forwarded.
+/// A setting of a network that any of its hosts can turn on or off.
 ///
 /// The order resolves conflicts: the setting with the highest counter wins, and "disabled" wins a tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Forwarding {
+pub struct Toggle {
     /// The Lamport counter of the setting.
     #[serde(rename = "c")]
     pub counter: u64,
-    /// Whether forwarding is disabled.
+    /// Whether it is off.
     pub disabled: bool,
 }
 

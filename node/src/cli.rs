@@ -14,6 +14,7 @@ mod explain;
 mod hosts;
 mod invite;
 mod log;
+mod map;
 mod members;
 mod network;
 pub(crate) mod output;
@@ -110,6 +111,10 @@ enum RootCommand {
     Ping(ping::PingArgs),
     /// Show live traffic of this host's members
     Top(top::TopArgs),
+    /// Show which apps talk to each other
+    Map(map::MapArgs),
+    /// Show the latest HTTP requests to an app
+    Requests(map::RequestsArgs),
     /// Show recent events on this host
     Events(show::EventsArgs),
     /// Print the agent's metrics in OpenMetrics format
@@ -193,6 +198,8 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Explain(args) => explain::run(&client, &args, &out),
         RootCommand::Ping(args) => ping::run(&client, &args, &out),
         RootCommand::Top(args) => top::run(&client, &args, &out),
+        RootCommand::Map(args) => map::map(&client, &args, &out),
+        RootCommand::Requests(args) => map::requests(&client, &args, &out),
         RootCommand::Events(args) => show::events(&client, &args, &out),
         RootCommand::Env(args) => members::env(&client, args, &out),
         RootCommand::Dns(command) => dns::run(&client, command, &out),

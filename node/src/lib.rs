@@ -27,3 +27,4 @@ mod schema;
 pub mod state;
 pub mod store;
 mod text;
+pub mod traffic;

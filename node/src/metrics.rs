@@ -187,7 +187,8 @@ impl Metrics {
         }
         if let Some(counters) = self.resolver.get() {
             counters.each(&mut |name, labels, value| samples.add(name, labels, value as f64));
-            samples.dns_durations = Some(counters.durations());
+            let durations = counters.durations();
+            samples.add_histogram("dns_query_duration_seconds", &[], durations.sum_s, &durations.buckets);
         }
         let mut out = String::new();
         let mut sampled = Registry::with_prefix("warren");
@@ -204,8 +205,13 @@ impl Metrics {
 pub struct Samples {
     /// Network names by id, for use in metric labels.
     networks: BTreeMap<String, String>,
-    families: Vec<(&'static families::Family, Vec<(Labels, f64)>)>,
-    dns_durations: Option<resolver::Histogram>,
+    families: Vec<(&'static families::Family, Vec<(Labels, SampleValue)>)>,
+}
+
+#[derive(Debug)]
+enum SampleValue {
+    Number(f64),
+    Histogram { sum: f64, count: u64, buckets: Vec<(f64, u64)> },
 }
 
 impl Samples {
@@ -216,6 +222,25 @@ impl Samples {
 
     /// Adds a sample of a metric in `families`.
     pub fn add(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
+        self.push(name, labels, SampleValue::Number(value));
+    }
+
+    /// Adds a histogram. `cumulative` has upper bounds, each with the number of values up to it.
+    pub fn add_histogram(
+        &mut self,
+        name: &str,
+        labels: &[(&str, &str)],
+        sum: f64,
+        cumulative: &[(f64, u64)],
+    ) {
+        let mut count = 0;
+        // The encoder expects counts per bucket and adds them up.
+        let own = |&(bound, total): &(f64, u64)| (bound, total - std::mem::replace(&mut count, total));
+        let buckets = cumulative.iter().map(own).collect();
+        self.push(name, labels, SampleValue::Histogram { sum, count, buckets });
+    }
+
+    fn push(&mut self, name: &str, labels: &[(&str, &str)], value: SampleValue) {
         let family = families::by_name(name);
         debug_assert!(labels.iter().map(|(label, _)| label).eq(family.labels), "{name} has other labels");
         let shown = |label: &str, value: &str| match self.networks.get(value) {
@@ -236,28 +261,22 @@ impl Collector for Samples {
             let name = family.name.trim_end_matches("_total");
             let mut encoded = encoder.encode_descriptor(name, family.help, None, family.kind)?;
             for (labels, value) in samples {
-                let sample = encoded.encode_family(labels)?;
-                match family.kind {
-                    MetricType::Counter => ConstCounter::new(*value).encode(sample)?,
-                    _ => ConstGauge::new(*value).encode(sample)?,
+                match value {
+                    SampleValue::Number(value) if matches!(family.kind, MetricType::Counter) => {
+                        ConstCounter::new(*value).encode(encoded.encode_family(labels)?)?
+                    }
+                    SampleValue::Number(value) => {
+                        ConstGauge::new(*value).encode(encoded.encode_family(labels)?)?
+                    }
+                    // Avoids empty braces after the names of sum and count.
+                    SampleValue::Histogram { sum, count, buckets } if labels.is_empty() => {
+                        encoded.encode_histogram::<Labels>(*sum, *count, buckets, None)?
+                    }
+                    SampleValue::Histogram { sum, count, buckets } => encoded
+                        .encode_family(labels)?
+                        .encode_histogram::<Labels>(*sum, *count, buckets, None)?,
                 }
             }
-        }
-        if let Some(durations) = &self.dns_durations {
-            let mut before = 0;
-            // The encoder expects counts per bucket and adds them up.
-            let buckets: Vec<(f64, u64)> = durations
-                .buckets
-                .iter()
-                .map(|(bound, total)| {
-                    let own = total - before;
-                    before = *total;
-                    (if bound.is_finite() { *bound } else { f64::MAX }, own)
-                })
-                .collect();
-            let family = families::by_name("dns_query_duration_seconds");
-            let mut one = encoder.encode_descriptor(family.name, family.help, None, family.kind)?;
-            one.encode_histogram::<Labels>(durations.sum_s, before, &buckets, None)?;
         }
         Ok(())
     }

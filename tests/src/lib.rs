@@ -24,6 +24,7 @@ pub mod http;
 pub mod ids;
 pub mod lab;
 pub mod machine;
+pub mod map;
 pub mod netns;
 pub mod podman;
 pub mod process;

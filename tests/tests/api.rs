@@ -97,6 +97,7 @@ impl Description {
 fn filled(template: &str, operation: &Value, to: &str) -> String {
     let value = |name: &str| match name {
         "network" => PN.to_owned(),
+        "app" => AP.to_owned(),
         "id" | "from" => "c-a".to_owned(),
         "to" => to.to_owned(),
         "name" => format!("{AP}.{PN}.private-network.internal"),
@@ -119,6 +120,7 @@ fn responses_match_the_openapi_description() {
     let hosts = lab.region(&["a", "b"]);
     hosts[0].make_issuer();
     let webs: Vec<_> = hosts.iter().map(Host::web).collect();
+    hosts[0].warren(&["network", "update", PN, "--requests", "on"]).ok();
     let description = Description::of(&hosts[0]);
     let mut asked = BTreeSet::new();
     let mut wrong = Vec::new();

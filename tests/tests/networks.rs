@@ -40,7 +40,7 @@ fn inside(container: &Container) -> String {
     let lines = [
         "ip route show table all proto 87",
         "ip -6 route show table all proto 87",
-        "nft list ruleset",
+        "nft list table inet warren",
         "ip -o address show scope global",
     ];
     let netns = container.netns();

@@ -169,6 +169,13 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
         runs(host, &current, &current);
         region_works(&hosts, &webs, &format!("engine{upgraded}"));
         if upgraded == 1 {
+            // An old agent that does not know the request is a gap in the map.
+            let map = &host.warren(&["map", NETWORK, "-o", "json"]).json()[0];
+            assert!(
+                map["gaps"].as_array().unwrap().iter().all(|gap| gap["host"] == hosts[2].name()),
+                "{map}"
+            );
+            assert!(map["edges"][0].is_object(), "{map}");
             // The last old agent joins through new ones.
             replace_agent(&hosts[2], &previous, &webs);
         }

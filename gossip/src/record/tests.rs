@@ -20,7 +20,7 @@ fn network() -> Record {
 fn closed() -> Record {
     match network() {
         Record::Network(id, record) => {
-            let forwarding = Some(Forwarding { counter: 9, disabled: true });
+            let forwarding = Some(Toggle { counter: 9, disabled: true });
             Record::Network(id, NetworkRecord { forwarding, ..record })
         }
         other => other,
@@ -129,7 +129,7 @@ fn forwarding_is_on_until_it_is_disabled() {
         other => panic!("{other:?}"),
     };
     assert!(forwards(NET) && !forwards(NET_OFF) && forwards(&NET_OFF.replace("true", "false")));
-    let said = |counter, off| Forwarding { counter, disabled: off };
+    let said = |counter, off| Toggle { counter, disabled: off };
     assert!(said(2, false) > said(1, true) && said(2, true) > said(2, false));
 }
 

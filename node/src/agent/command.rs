@@ -72,8 +72,13 @@ pub(super) enum Command {
     ),
     /// Remove a network that was created here.
     RemoveNetwork(IdOrName<NetworkId>, oneshot::Sender<Result<(), Error>>),
-    /// Turn forwarding of other DNS names on or off for a network.
-    SetForwarding(IdOrName<NetworkId>, bool, oneshot::Sender<Result<(), Error>>),
+    /// Change the settings of a network.
+    UpdateNetwork {
+        network: IdOrName<NetworkId>,
+        forward: Option<bool>,
+        requests: Option<bool>,
+        reply: oneshot::Sender<Result<(), Error>>,
+    },
     /// Start or stop draining this host.
     SetDraining(bool, oneshot::Sender<()>),
     /// Leave the region when the agent stops.
@@ -218,8 +223,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Command::RemoveNetwork(network, reply) => {
                 self.change(reply, |agent| agent.remove_network(&network)).await;
             }
-            Command::SetForwarding(network, forward, reply) => {
-                self.change(reply, |agent| agent.set_forwarding(&network, forward)).await;
+            Command::UpdateNetwork { network, forward, requests, reply } => {
+                self.change(reply, |agent| agent.update_network(&network, forward, requests)).await;
             }
             Command::SetDraining(draining, reply) => {
                 self.change(reply, |agent| agent.set_draining(draining)).await;

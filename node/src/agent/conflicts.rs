@@ -98,6 +98,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             self.events.add(EventKind::SubnetChanged, what);
             self.metrics.conflict("subnet");
         }
+        if new.observes_requests() != old.observes_requests() {
+            self.report_requests(network, new.observes_requests());
+        }
         if new.forwards() != old.forwards() {
             self.report_forwarding(network, new.forwards());
         }

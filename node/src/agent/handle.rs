@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::model::ItemId;
 use crate::state::{JournalStatus, KernelStatus};
 use crate::store::Store;
+use crate::traffic::Observer;
 
 /// Time limit of an attach. The wait for other hosts is not part of it.
 pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -41,6 +42,8 @@ pub struct Handle<K, S> {
     pub(super) certificates: Option<Certificates>,
     /// Attaches in progress.
     pub pending_attaches: PendingAttaches,
+    /// The traffic of this host's members.
+    pub traffic: Arc<Observer>,
     /// The region, for the ids of its networks.
     pub(super) region: Region,
 }
@@ -56,6 +59,7 @@ impl<K, S: Clone> Clone for Handle<K, S> {
             unguarded: self.unguarded,
             certificates: self.certificates.clone(),
             pending_attaches: self.pending_attaches.clone(),
+            traffic: self.traffic.clone(),
             region: self.region.clone(),
         }
     }
@@ -105,10 +109,15 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
     }
 
-    /// Turns forwarding of other DNS names on or off for a network.
-    pub async fn set_forwarding(self, network: IdOrName<NetworkId>, forward: bool) -> Result<(), Error> {
+    /// Turns forwarding of other DNS names, or observation of requests, on or off for a network.
+    pub async fn update_network(
+        self,
+        network: IdOrName<NetworkId>,
+        forward: Option<bool>,
+        requests: Option<bool>,
+    ) -> Result<(), Error> {
         let id = network.id(&self.region);
-        self.send(|reply| Command::SetForwarding(network, forward, reply)).await??;
+        self.send(|reply| Command::UpdateNetwork { network, forward, requests, reply }).await??;
         self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
     }
 

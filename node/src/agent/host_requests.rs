@@ -16,6 +16,7 @@ use super::EventLoop;
 use crate::allocation::{AllocationRequest, AllocationResponse, Attempt};
 use crate::explain::{PathQuery, ProbeRequest};
 use crate::store::Store;
+use crate::traffic::LogQuery;
 
 /// What one agent asks another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,7 +66,7 @@ pub(super) struct ConfirmationRequest {
     pub(super) is_new: bool,
 }
 
-/// What `warren explain` and `warren doctor` ask a host.
+/// What `warren explain`, `doctor`, `map` and `requests` ask a host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiagnosticRequest {
@@ -78,6 +79,10 @@ pub enum DiagnosticRequest {
     Drift,
     /// Your time in milliseconds since 1970.
     Clock,
+    /// The traffic of your members in a network: a [`crate::traffic::HostReport`].
+    Traffic(NetworkId),
+    /// The latest HTTP requests to your members of an app: a [`crate::traffic::LogPage`].
+    Requests(LogQuery),
 }
 
 /// A member as another host has it in its view.
@@ -107,6 +112,16 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Ok(HostRequest::Diagnose(DiagnosticRequest::Drift)) => self.report_drift(request.reply),
             Ok(HostRequest::Diagnose(DiagnosticRequest::Clock)) => {
                 respond(&self.events.now_ms(), request.reply);
+            }
+            Ok(HostRequest::Diagnose(DiagnosticRequest::Traffic(network))) => {
+                let (handle, state) = (self.handle.clone(), self.state.borrow().clone());
+                self.tasks.spawn(async move {
+                    respond(&handle.traffic.report(network, &state, &handle.kernel).await, request.reply);
+                });
+            }
+            Ok(HostRequest::Diagnose(DiagnosticRequest::Requests(query))) => {
+                let traffic = self.handle.traffic.clone();
+                self.tasks.spawn(async move { respond(&traffic.log_page(&query).await, request.reply) });
             }
             Ok(HostRequest::Certificate(asked)) => self.issue_certificate(asked, request.reply),
             Err(error) => tracing::debug!(from = %request.from, "unknown request: {error}"),

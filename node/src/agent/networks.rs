@@ -3,7 +3,7 @@
 use std::iter;
 
 use gossip::id::{HostId, IdOrName, NetworkId};
-use gossip::record::{Forwarding, MemberState, NetworkRecord};
+use gossip::record::{MemberState, NetworkRecord, Toggle};
 use gossip::view::Host;
 use ipnet::Ipv4Net;
 use netplumb::kernel::Kernel;
@@ -114,20 +114,27 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.view.hosts.iter().filter(has_created).map(|(host, _)| host.clone()).collect()
     }
 
-    /// Turns forwarding of other DNS names on or off for a network that was created here or has members here.
-    pub(super) fn set_forwarding(
+    /// Changes the settings of a network that was created here or has members here.
+    pub(super) fn update_network(
         &mut self,
         written: &IdOrName<NetworkId>,
-        forward: bool,
+        forward: Option<bool>,
+        requests: Option<bool>,
     ) -> Result<(), Error> {
         let network = written.id(&self.here.region);
         let own = self.journal.live().find(|e| e.network == network).map(|e| &e.claim);
         let record = own.or(self.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
             Error::not_found(format!("{written} has no member on this host")).hint(
-                "run the command on a host with a member of this network (see `warren ps --all`), or pass `--forward` to the first attach",
+                "run the command on a host with a member of this network (see `warren ps --all`), or on the host that created it",
             )
         })?;
-        self.with_forwarding(network, record, Some(forward));
+        let mut record = self.with_forwarding(network, record, forward);
+        if let Some(observe) = requests.filter(|observe| *observe != record.observes_requests()) {
+            record.requests =
+                Some(Toggle { counter: self.resources.ledger.next_counter(), disabled: !observe });
+            self.replace_network_record(network, &record);
+            self.report_requests(network, observe);
+        }
         Ok(())
     }
 
@@ -140,7 +147,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     ) -> NetworkRecord {
         let Some(forward) = forward.filter(|forward| *forward != record.forwards()) else { return record };
         record.forwarding =
-            Some(Forwarding { counter: self.resources.ledger.next_counter(), disabled: !forward });
+            Some(Toggle { counter: self.resources.ledger.next_counter(), disabled: !forward });
+        self.replace_network_record(network, &record);
+        self.report_forwarding(network, forward);
+        record
+    }
+
+    fn replace_network_record(&mut self, network: NetworkId, record: &NetworkRecord) {
         let own: Vec<Entry> = self.journal.live().filter(|e| e.network == network).cloned().collect();
         for entry in own {
             self.change_entry(Entry { claim: record.clone(), ..entry });
@@ -148,8 +161,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if self.journal.created_networks().contains_key(&network) {
             self.journal_mut().create_network(network, record.clone());
         }
-        self.report_forwarding(network, forward);
-        record
+    }
+
+    pub(super) fn report_requests(&mut self, network: NetworkId, observe: bool) {
+        let what = if observe { "observed" } else { "not observed" };
+        tracing::info!(%network, observe, "request observation changed");
+        let network = self.resources.ledger.networks.written(network);
+        self.events.add(EventKind::RequestsChanged, format!("{network}: HTTP requests are {what}"));
     }
 
     pub(super) fn report_forwarding(&mut self, network: NetworkId, forward: bool) {

@@ -108,6 +108,7 @@ where
         unguarded: config.unguarded,
         certificates: certificates.clone(),
         pending_attaches: PendingAttaches::default(),
+        traffic: Arc::default(),
         region: config.region.clone(),
     };
     if let Some(certificates) = certificates {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{Forwarding, HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey};
+use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Toggle};
 use gossip::view::{Host, HostRecords, RecordSource, VanishedMember};
 use proptest::prelude::*;
 use tokio::time::Instant;
@@ -165,7 +165,7 @@ pub fn edit() -> impl Strategy<Value = Edit> {
 fn network() -> impl Strategy<Value = NetworkRecord> {
     let forwarding = prop::option::of((0u64..4, any::<bool>()));
     (0u64..4, 10u32..13, forwarding, any::<bool>(), any::<bool>()).prop_map(|(c, v, said, named, ipv6)| {
-        let forwarding = said.map(|(counter, disabled)| Forwarding { counter, disabled });
+        let forwarding = said.map(|(counter, disabled)| Toggle { counter, disabled });
         let name = named.then(|| "shop".parse().unwrap());
         NetworkRecord { forwarding, name, ipv6, ..network_record(c, v) }
     })

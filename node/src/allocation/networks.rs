@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gossip::View;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{Forwarding, NetworkRecord};
+use gossip::record::{NetworkRecord, Toggle};
 use gossip::view::Host;
 
 use super::resource::vni_candidate;
@@ -14,7 +14,7 @@ use super::view_changes::each_change;
 /// The networks of the region.
 ///
 /// Several hosts publish a record of the same network. The record with the lowest (counter, host) wins, together with the
-/// latest forwarding setting of any host, and with a name and IPv6 if any host has them. If two networks have the same VNI, the one with the lower (counter, network)
+/// latest settings of any host, and with a name and IPv6 if any host has them. If two networks have the same VNI, the one with the lower (counter, network)
 /// keeps it, and the other takes its next candidate.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Networks {
@@ -41,26 +41,28 @@ struct Winner {
 /// What a network has as soon as one of its hosts says so.
 #[derive(Debug, Clone, PartialEq)]
 struct SharedSettings {
-    forwarding: Option<Forwarding>,
+    forwarding: Option<Toggle>,
+    requests: Option<Toggle>,
     name: Option<Name>,
     ipv6: bool,
 }
 
 impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
-        let NetworkRecord { forwarding, name, ipv6, .. } = record;
-        SharedSettings { forwarding: *forwarding, name: name.clone(), ipv6: *ipv6 }
+        let NetworkRecord { forwarding, requests, name, ipv6, .. } = record;
+        SharedSettings { forwarding: *forwarding, requests: *requests, name: name.clone(), ipv6: *ipv6 }
     }
 
-    /// The latest forwarding setting of both. Names do not differ, because a network's id follows from its name.
+    /// The latest settings of both. Names do not differ, because a network's id follows from its name.
     fn merge(self, other: SharedSettings) -> SharedSettings {
         let forwarding = self.forwarding.max(other.forwarding);
-        SharedSettings { forwarding, name: self.name.or(other.name), ipv6: self.ipv6 || other.ipv6 }
+        let requests = self.requests.max(other.requests);
+        SharedSettings { forwarding, requests, name: self.name.or(other.name), ipv6: self.ipv6 || other.ipv6 }
     }
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
-        let SharedSettings { forwarding, name, ipv6 } = self;
-        NetworkRecord { forwarding, name, ipv6, ..record }
+        let SharedSettings { forwarding, requests, name, ipv6 } = self;
+        NetworkRecord { forwarding, requests, name, ipv6, ..record }
     }
 }
 
@@ -118,9 +120,11 @@ fn is_lost(
 ) -> bool {
     let (Some(all), Some(before)) = (all, before) else { return false };
     let forwarding = after.and_then(|after| after.forwarding);
+    let requests = after.and_then(|after| after.requests);
     let has_name = after.is_some_and(|after| after.name.is_some());
     let has_ipv6 = after.is_some_and(|after| after.ipv6);
     (before.forwarding == all.forwarding && forwarding < all.forwarding)
+        || (before.requests == all.requests && requests < all.requests)
         || (before.name.is_some() && !has_name)
         || (before.ipv6 && !has_ipv6)
 }
@@ -131,6 +135,11 @@ impl Networks {
         let record = &self.winners.get(&network)?.record;
         let vni = self.replaced_vnis.get(&network).copied().unwrap_or(record.vni);
         Some(NetworkRecord { vni, ..record.clone() })
+    }
+
+    /// A network's record with the settings of all hosts, without the cost of a ledger. Its VNI may have lost a conflict.
+    pub fn settings(view: &View, network: NetworkId) -> Option<NetworkRecord> {
+        Winner::of(view, network).map(|winner| winner.record)
     }
 
     /// Whether the names of a network have AAAA records.

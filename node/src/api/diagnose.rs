@@ -151,7 +151,7 @@ async fn remote_host<K: Kernel, S: Store + Clone>(
     RemoteHost { host: host.clone(), clock_ahead_ms, response_us, vxlan }
 }
 
-async fn ask<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
+pub(super) async fn ask<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
     api: &ApiState<K, S>,
     host: HostId,
     request: DiagnosticRequest,

@@ -1,7 +1,5 @@
 //! Metrics of the agent's state, sampled at each scrape.
 
-use std::fmt;
-
 use gossip::record::MemberState;
 use netplumb::engine::EngineStatus;
 use netplumb::kernel::Traffic;
@@ -11,12 +9,8 @@ use crate::allocation::Ledger;
 use crate::metrics::{Metrics, Samples};
 use crate::state::AgentState;
 
-/// All metrics as OpenMetrics text.
-pub(super) fn encode(
-    metrics: &Metrics,
-    state: &AgentState,
-    traffic: &[Traffic],
-) -> Result<String, fmt::Error> {
+/// The metrics of the agent, its members and the engine.
+pub(super) fn sample(metrics: &Metrics, state: &AgentState, traffic: &[Traffic]) -> Samples {
     let ledger = state.ledger();
     let names =
         ledger.networks.iter().filter_map(|(id, record)| Some((id.to_string(), record.name?.to_string())));
@@ -28,7 +22,7 @@ pub(super) fn encode(
     if let Some(status) = metrics.engine() {
         engine(&mut samples, &status);
     }
-    metrics.encode(samples)
+    samples
 }
 
 fn agent(samples: &mut Samples, state: &AgentState) {

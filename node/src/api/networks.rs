@@ -42,6 +42,9 @@ pub struct NetworkRow {
     pub hosts: usize,
     /// Whether its containers can resolve public names.
     pub forward: bool,
+    /// Whether agents observe its HTTP requests.
+    #[serde(default)]
+    pub requests: bool,
     /// Whether its names have AAAA records.
     pub ipv6: bool,
 }
@@ -84,8 +87,12 @@ pub struct NetworkRequest {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSettings {
-    /// Whether the network's containers can resolve public names.
-    pub forward: bool,
+    /// Whether the network's containers can resolve public names. Default: unchanged.
+    #[serde(default)]
+    pub forward: Option<bool>,
+    /// Whether agents observe the HTTP requests in the network. Default: unchanged.
+    #[serde(default)]
+    pub requests: Option<bool>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -116,6 +123,7 @@ fn rows<K, S: Clone>(api: &ApiState<K, S>) -> Vec<NetworkRow> {
             local_members: state.view.hosts.get(&api.config.host).map_or(0, members),
             hosts: state.view.hosts.values().filter(|host| members(host) > 0).count(),
             forward: record.forwards(),
+            requests: record.observes_requests(),
             ipv6: record.ipv6,
         }
     });
@@ -138,7 +146,7 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
         request.subnet.as_deref().map(allocation::parse_subnet).transpose().map_err(Error::invalid)?;
     api.agent.clone().create_network(network.clone(), subnet, request.ipv6).await?;
     if let Some(forward) = request.forward {
-        api.agent.clone().set_forwarding(network.clone(), forward).await?;
+        api.agent.clone().update_network(network.clone(), Some(forward), None).await?;
     }
     api.runtime_networks.update().await;
     Ok(Json(detail(&api, &network)?))
@@ -149,7 +157,7 @@ pub(super) async fn update<K: netplumb::Kernel, S: Store + Clone>(
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
 ) -> Result<Json<NetworkDetail>, Error> {
-    api.agent.clone().set_forwarding(network.clone(), update.forward).await?;
+    api.agent.clone().update_network(network.clone(), update.forward, update.requests).await?;
     Ok(Json(detail(&api, &network)?))
 }
 

@@ -58,8 +58,9 @@ pub(super) async fn metrics<K: netplumb::Kernel, S: Store + Clone>(
 ) -> Result<([(HeaderName, &'static str); 1], String), Error> {
     let state = api.state.borrow().clone();
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(state.journal.durable())).await;
-    let text = super::metrics::encode(&api.metrics, &state, &traffic);
-    let text = text.map_err(|error| Error::failed(error.to_string()))?;
+    let mut samples = super::metrics::sample(&api.metrics, &state, &traffic);
+    api.agent.traffic.sample(&mut samples, &state, &api.agent.kernel).await;
+    let text = api.metrics.encode(samples).map_err(|error| Error::failed(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text))
 }
 

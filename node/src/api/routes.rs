@@ -10,7 +10,7 @@ use netplumb::Kernel;
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, page, ready};
 use super::{
-    ApiState, diagnose, drain, hosts, invitations, members, names, networks, openapi, region, reset,
+    ApiState, diagnose, drain, hosts, invitations, map, members, names, networks, openapi, region, reset,
     rotate_keys, status, traffic,
 };
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
@@ -33,6 +33,7 @@ pub(super) fn private<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>
         .merge(network_routes::<K, S>())
         .merge(region_routes::<K, S>())
         .merge(trust_routes::<K, S>())
+        .merge(traffic_routes::<K, S>())
         .merge(host_routes::<K, S>())
         .api_route("/metrics", get_with(metrics::<K, S>, metrics_operation))
         .api_route(
@@ -190,6 +191,19 @@ fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
                 operation("ping", "Pings a container from a container of this host, once.", &[NotFound]),
             ),
         )
+}
+
+fn traffic_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+    let map =
+        operation("map", "Returns which apps talk to each other in each network, on all hosts.", &[NotFound]);
+    let requests = operation(
+        "listRequests",
+        "Lists the latest HTTP requests to an app, on all hosts. Its network must allow that.",
+        &[NotFound, Conflict],
+    );
+    ApiRouter::new()
+        .api_route("/v1/map", get_with(map::map::<K, S>, map))
+        .api_route("/v1/requests", get_with(map::requests::<K, S>, requests))
 }
 
 fn host_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {

@@ -179,7 +179,7 @@ async fn serve(
     Ok(())
 }
 
-/// Starts the Docker plugin, the watchers of containers and the CDI file. They stop when the result is
+/// Starts the Docker plugin, the watchers of containers and traffic, and the CDI file. They stop when the result is
 /// dropped.
 fn start_integrations(
     api: &ApiState<NetlinkKernel, DirStore>,
@@ -192,6 +192,7 @@ fn start_integrations(
         plugin.inspect_err(|error| tracing::error!("cannot start the Docker plugin: {error:#}")).ok()
     });
     let mut tasks = JoinSet::new();
+    tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
     let docker = plugin.as_ref().map(|_| &config.docker.socket);
     for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {
         tasks.spawn(watch::follow(api.clone(), socket.clone()));

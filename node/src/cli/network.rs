@@ -48,12 +48,16 @@ enum NetworkCommand {
         network: IdOrName<NetworkId>,
     },
     /// Update a network on all of its hosts; this host must have members of it
+    #[command(visible_alias = "set", group = clap::ArgGroup::new("settings").required(true).multiple(true))]
     Update {
         /// The private network, by name or id
         network: IdOrName<NetworkId>,
         /// Whether its containers can resolve public names
-        #[arg(long)]
-        forward: Switch,
+        #[arg(long, group = "settings")]
+        forward: Option<Switch>,
+        /// Whether agents observe its HTTP requests, for `warren requests`, the map and the metrics
+        #[arg(long, group = "settings")]
+        requests: Option<Switch>,
     },
     /// Remove a network that was created on this host and has no members
     Rm {
@@ -78,8 +82,9 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
             show(&client.put(&path(network), &request)?, out);
         }
         Some(NetworkCommand::Inspect { network }) => show(&client.get(&path(network))?, out),
-        Some(NetworkCommand::Update { network, forward }) => {
-            let change = NetworkSettings { forward: *forward == Switch::On };
+        Some(NetworkCommand::Update { network, forward, requests }) => {
+            let [forward, requests] = [forward, requests].map(|switch| switch.map(|on| on == Switch::On));
+            let change = NetworkSettings { forward, requests };
             show(&client.patch(&path(network), &change)?, out);
         }
         Some(NetworkCommand::Rm { network }) => {
@@ -133,6 +138,7 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
         format!("ula        {ula}"),
         format!("created    {created}"),
         format!("forward    {}", switch(row.forward)),
+        format!("requests   {}", switch(row.requests)),
         format!("ipv6       {}", switch(row.ipv6)),
         format!("members    {}", if by_host.is_empty() { "none".to_owned() } else { by_host.join(", ") }),
         format!("addresses  {}", addresses(claims)),

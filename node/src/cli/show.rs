@@ -70,6 +70,11 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
 
 /// A time in milliseconds since 1970 in the local time zone, to the second.
 fn local(at_ms: u64) -> String {
+    rfc3339(at_ms / 1000 * 1000, local_offset(at_ms))
+}
+
+/// The offset of this machine's time zone at that time.
+pub fn local_offset(at_ms: u64) -> UtcOffset {
     let seconds = libc::time_t::try_from(at_ms / 1000).unwrap_or_default();
     let mut local = std::mem::MaybeUninit::<libc::tm>::zeroed();
     // SAFETY: an all-zero `tm` is valid, and both pointers are valid during the call.
@@ -77,8 +82,7 @@ fn local(at_ms: u64) -> String {
         libc::localtime_r(&raw const seconds, local.as_mut_ptr());
         local.assume_init()
     };
-    let ahead = UtcOffset::from_whole_seconds(local.tm_gmtoff as i32).unwrap_or(UtcOffset::UTC);
-    rfc3339(at_ms / 1000 * 1000, ahead)
+    UtcOffset::from_whole_seconds(local.tm_gmtoff as i32).unwrap_or(UtcOffset::UTC)
 }
 
 pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Error> {

@@ -149,7 +149,7 @@ fn short<Id: Display>(written: &IdOrName<Id>) -> String {
 }
 
 /// A rate with its unit.
-fn rate(bytes: u64) -> String {
+pub fn rate(bytes: u64) -> String {
     let units = [(1_000_000_000, "GB/s"), (1_000_000, "MB/s"), (1_000, "kB/s")];
     match units.iter().find(|(size, _)| bytes >= *size) {
         Some((size, unit)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
@@ -158,7 +158,7 @@ fn rate(bytes: u64) -> String {
 }
 
 /// Escape sequences that replace the previous lines, cut to the size of the terminal.
-fn in_place(text: &[String], (lines, width): (usize, usize)) -> String {
+pub fn in_place(text: &[String], (lines, width): (usize, usize)) -> String {
     // The last line is for the cursor.
     let shown = text.iter().take(lines.saturating_sub(1));
     let shown: String =
@@ -167,7 +167,7 @@ fn in_place(text: &[String], (lines, width): (usize, usize)) -> String {
 }
 
 /// The lines and columns of the terminal.
-fn size() -> (usize, usize) {
+pub fn size() -> (usize, usize) {
     let found = rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0);
     found.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()))
 }

@@ -2,7 +2,7 @@ use super::zones::{RECENT, RECENT_TTL_S};
 use super::*;
 use crate::projection::fixtures::{entry, pn, view};
 use gossip::Liveness;
-use gossip::record::Forwarding;
+use gossip::record::Toggle;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 
@@ -67,7 +67,7 @@ async fn a_container_forwards_other_names_only_if_all_its_networks_do() {
     let dns = Dns { upstreams: Some(Vec::new()), ..Dns::default() };
     let mut names = DnsService::new(&dns, Arc::new(NoDnsSockets));
     let other: NetworkId = "pn-5e1b5a3c-9d41-4b0e-8f5e-0b6f2b7f1c22".parse().unwrap();
-    let setting = |disabled| Some(Forwarding { counter: 1, disabled });
+    let setting = |disabled| Some(Toggle { counter: 1, disabled });
     for (first, second, forwards) in
         [(None, setting(false), true), (None, setting(true), false), (setting(true), None, false)]
     {

@@ -22,9 +22,43 @@ const fn family(
     Family { name, kind, labels, help }
 }
 
+const APP: &[&str] = &["network", "app", "type"];
+const EDGE: &[&str] = &["network", "from_app", "from_type", "app", "type"];
+
 /// Every metric by name.
 pub(crate) const FAMILIES: &[Family] = &[
     family("addresses", Gauge, &["network", "state"], "Addresses of a network by state"),
+    family(
+        "app_connections_active",
+        Gauge,
+        APP,
+        "Established TCP connections to an app's members on this host",
+    ),
+    family(
+        "app_connections_refused_total",
+        Counter,
+        APP,
+        "TCP connections that an app's members on this host refused",
+    ),
+    family(
+        "app_connections_total",
+        Counter,
+        APP,
+        "TCP connections that an app's members on this host accepted",
+    ),
+    family("app_members", Gauge, APP, "Ready members on this host, of an app that has had clients"),
+    family(
+        "app_request_duration_seconds",
+        Histogram,
+        APP,
+        "Time from an HTTP request to the first byte of its response, in seconds",
+    ),
+    family(
+        "app_requests_total",
+        Counter,
+        &["network", "app", "type", "status"],
+        "HTTP requests to an app's members on this host, by status: 1xx to 5xx, or none",
+    ),
     family("attach_duration_seconds", Histogram, &["source"], "Duration of attaches, in seconds"),
     family("attach_failures_total", Counter, &[], "Attaches that failed"),
     family("build_info", Gauge, &["version"], "The running version"),
@@ -58,6 +92,15 @@ pub(crate) const FAMILIES: &[Family] = &[
         &["kind"],
         "Kernel objects that another program changed and the agent repaired",
     ),
+    family(
+        "edge_bytes_total",
+        Counter,
+        &["network", "from_app", "from_type", "app", "type", "direction"],
+        "Bytes that servers on this host received from their clients (in) or sent to them (out)",
+    ),
+    family("edge_connections_refused_total", Counter, EDGE, "Refused TCP connections, by client and server"),
+    family("edge_connections_total", Counter, EDGE, "Accepted TCP connections, by client and server"),
+    family("edge_requests_total", Counter, EDGE, "HTTP requests, by client and server"),
     family("engine_objects", Gauge, &["kind"], "Interfaces and DNS listeners that the engine holds"),
     family("engine_restarts_total", Counter, &[], "Restarts of the engine"),
     family("engine_up", Gauge, &[], "1 while the engine answers"),
@@ -110,6 +153,12 @@ pub(crate) const FAMILIES: &[Family] = &[
         "Malformed records of other hosts that were skipped",
     ),
     family("records_unpublished", Gauge, &[], "Records of this host that could not be published"),
+    family(
+        "traffic_approximate",
+        Gauge,
+        &["network"],
+        "1 if some traffic of the last minute may not be counted",
+    ),
     family(
         "wireguard_handshake_age_seconds",
         Gauge,

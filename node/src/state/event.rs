@@ -36,6 +36,8 @@ pub enum EventKind {
     SubnetChanged,
     /// Forwarding of other DNS names was turned on or off for a network.
     ForwardingChanged,
+    /// Observation of HTTP requests was turned on or off for a network.
+    RequestsChanged,
     /// A drain of this host started or ended.
     Draining,
     /// A dead host was removed from the region through this one.
@@ -86,6 +88,7 @@ impl EventKind {
             EventKind::VniChanged => "vni-changed",
             EventKind::SubnetChanged => "subnet-changed",
             EventKind::ForwardingChanged => "forwarding-changed",
+            EventKind::RequestsChanged => "requests-changed",
             EventKind::Draining => "draining",
             EventKind::HostRemoved => "host-removed",
             EventKind::HostAdmitted => "host-admitted",
@@ -129,6 +132,7 @@ mod tests {
             EventKind::VniChanged,
             EventKind::SubnetChanged,
             EventKind::ForwardingChanged,
+            EventKind::RequestsChanged,
             EventKind::Draining,
             EventKind::HostRemoved,
             EventKind::HostAdmitted,

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use gossip::record::{Forwarding, NetworkRecord};
+use gossip::record::{NetworkRecord, Toggle};
 use proptest::prelude::*;
 
 use super::super::fixtures::*;
@@ -105,7 +105,7 @@ fn an_expired_host_s_record_counts_only_without_another() {
 #[test]
 fn the_latest_forwarding_setting_of_any_host_applies() {
     let mut region = Region::of(&["a", "b", "c"]);
-    let setting = |counter, off| Some(Forwarding { counter, disabled: off });
+    let setting = |counter, off| Some(Toggle { counter, disabled: off });
     region.put_network("a", PN, network_record(1, 10));
     region.put_network("b", PN, NetworkRecord { forwarding: setting(7, true), ..network_record(2, 20) });
     let mut ledger = Ledger::from_view(&region.view);

@@ -1,0 +1,213 @@
+//! `/v1/map` and `/v1/requests`: ask the hosts of a network for its traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::future::join_all;
+use futures::{StreamExt as _, stream};
+use gossip::View;
+use gossip::id::{AppId, HostId, IdOrName, NetworkId};
+use gossip::liveness::Liveness;
+use gossip::record::{MemberState, NetworkRecord};
+use netplumb::Kernel;
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::ApiState;
+use super::diagnose::ask;
+use super::input::Query;
+use crate::agent::DiagnosticRequest;
+use crate::allocation::networks::Networks;
+use crate::error::Error;
+use crate::schema;
+use crate::store::Store;
+use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
+
+/// How long a host may take for two readings, a second apart.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How many networks are mapped at a time.
+const NETWORKS_AT_ONCE: usize = 16;
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct MapQuery {
+    /// The network. Default: all networks with members.
+    #[serde(default)]
+    #[schemars(with = "Option<schema::Network>")]
+    network: Option<IdOrName<NetworkId>>,
+}
+
+pub(super) async fn map<K: Kernel, S: Store + Clone>(
+    State(api): State<ApiState<K, S>>,
+    Query(query): Query<MapQuery>,
+) -> Result<Json<Vec<TrafficMap>>, Error> {
+    let view = api.state.borrow().view.clone();
+    let networks = match &query.network {
+        Some(written) => BTreeSet::from([find_network(&api, written)?.0]),
+        None => networks_of(&view, None),
+    };
+    let maps = stream::iter(networks).map(|network| network_map(&api, network));
+    let mut maps: Vec<TrafficMap> = maps.buffered(NETWORKS_AT_ONCE).collect().await;
+    maps.sort_by(|a, b| a.network_name.cmp(&b.network_name));
+    Ok(Json(maps))
+}
+
+/// Asks every host of a network for its traffic.
+pub(super) async fn network_map<K: Kernel, S: Store + Clone>(
+    api: &ApiState<K, S>,
+    network: NetworkId,
+) -> TrafficMap {
+    let view = api.state.borrow().view.clone();
+    let directory = Directory::new(&view, network);
+    let reports = directory
+        .hosts(None)
+        .into_iter()
+        .map(|host| ask_host(api, host, DiagnosticRequest::Traffic(network)));
+    let (edges, gaps) = merge(&directory, join_all(reports).await);
+    let record = Networks::settings(&view, network);
+    let requests = record.as_ref().is_some_and(NetworkRecord::observes_requests);
+    TrafficMap { network, network_name: record.and_then(|record| record.name), requests, edges, gaps }
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RequestsQuery {
+    /// The app that serves the requests.
+    #[schemars(with = "schema::App")]
+    app: IdOrName<AppId>,
+    /// The app's network. Default: the only one that it is in.
+    #[serde(default)]
+    #[schemars(with = "Option<schema::Network>")]
+    network: Option<IdOrName<NetworkId>>,
+    /// The `cursor` of an earlier response, to get only newer requests.
+    after: Option<String>,
+}
+
+/// The latest HTTP requests to an app.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RequestLog {
+    /// The app's network.
+    #[schemars(with = "schema::NetworkId")]
+    pub network: NetworkId,
+    /// At most 1,000 requests from each host, the oldest first.
+    pub requests: Vec<LoggedRequest>,
+    /// Requests since `after` that the hosts no longer have.
+    pub skipped: u64,
+    /// Hosts whose requests are missing or incomplete.
+    pub gaps: Vec<Gap>,
+    /// The value of `after` for the next call.
+    pub cursor: String,
+}
+
+pub(super) async fn requests<K: Kernel, S: Store + Clone>(
+    State(api): State<ApiState<K, S>>,
+    Query(query): Query<RequestsQuery>,
+) -> Result<Json<RequestLog>, Error> {
+    let view = api.state.borrow().view.clone();
+    let network = observed_network(&api, &view, &query)?;
+    let app = query.app.id(network);
+    let mut positions = parse_cursor(query.after.as_deref().unwrap_or_default())
+        .ok_or_else(|| Error::invalid("`after` is not the cursor of an earlier response"))?;
+    let directory = Directory::new(&view, network);
+    let pages = directory.hosts(Some(app)).into_iter().map(|host| {
+        let query = LogQuery { network, app, after: positions.get(host).copied() };
+        ask_host(&api, host, DiagnosticRequest::Requests(query))
+    });
+    let (mut requests, mut gaps, mut skipped) = (Vec::new(), Vec::new(), 0_u64);
+    for (host, page) in join_all(pages).await {
+        match page.map(LogPage::checked) {
+            Ok(page) => {
+                requests.extend(page.requests);
+                skipped = skipped.saturating_add(page.skipped);
+                gaps.extend(page.problem.map(|why| Gap::new(&host, &why)));
+                positions.insert(host, page.end);
+            }
+            Err(why) => gaps.push(Gap::new(&host, &why)),
+        }
+    }
+    requests.sort_by_key(|request| request.at_ms);
+    let cursor = positions.iter().map(|(host, at)| format!("{host}:{}:{},", at.log, at.requests)).collect();
+    Ok(Json(RequestLog { network, requests, skipped, gaps, cursor }))
+}
+
+fn parse_cursor(cursor: &str) -> Option<BTreeMap<HostId, LogPosition>> {
+    let parse = |part: &str| {
+        let (host, position) = part.split_once(':')?;
+        let (log, requests) = position.split_once(':')?;
+        Some((host.parse().ok()?, LogPosition { log: log.parse().ok()?, requests: requests.parse().ok()? }))
+    };
+    cursor.split_terminator(',').map(parse).collect()
+}
+
+/// The app's network, if it allows observing requests.
+fn observed_network<K, S>(
+    api: &ApiState<K, S>,
+    view: &View,
+    query: &RequestsQuery,
+) -> Result<NetworkId, Error> {
+    let (app, networks) = (&query.app, networks_of(view, Some(&query.app)));
+    let not_found = || {
+        Error::not_found(format!("app {app} not found"))
+            .hint("`warren ps --all` lists the apps of each network")
+    };
+    let (network, record) = match &query.network {
+        Some(written) => find_network(api, written)?,
+        None if networks.len() > 1 => {
+            return Err(Error::invalid(format!("app {app} is in {} networks", networks.len()))
+                .hint(format!("name one of them: `warren requests NETWORK/{app}`")));
+        }
+        None => find_network(api, &IdOrName::Id(*networks.first().ok_or_else(not_found)?))?,
+    };
+    // An app that is being followed may have no members for a while.
+    if query.after.is_none() && !networks.contains(&network) {
+        return Err(not_found());
+    }
+    if !record.observes_requests() {
+        let written = IdOrName::new(network, record.name);
+        return Err(Error::conflict(format!(
+            "requests in {written} are not observed, because paths can be private"
+        ))
+        .hint(format!("allow it with `warren network update {written} --requests on`")));
+    }
+    Ok(network)
+}
+
+/// The networks with live members, of one app or of any.
+fn networks_of(view: &View, app: Option<&IdOrName<AppId>>) -> BTreeSet<NetworkId> {
+    let live = view.members().filter(|(.., record)| record.state != MemberState::Released);
+    live.filter(|(_, _, network, _, record)| app.is_none_or(|app| app.id(**network) == record.app))
+        .map(|(_, _, network, ..)| *network)
+        .collect()
+}
+
+fn find_network<K, S>(
+    api: &ApiState<K, S>,
+    written: &IdOrName<NetworkId>,
+) -> Result<(NetworkId, NetworkRecord), Error> {
+    let network = written.id(&api.config.region);
+    let not_found = || {
+        Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks")
+    };
+    Ok((network, Networks::settings(&api.state.borrow().view, network).ok_or_else(not_found)?))
+}
+
+/// Does not wait for a host that is known to be down.
+async fn ask_host<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
+    api: &ApiState<K, S>,
+    host: &HostId,
+    request: DiagnosticRequest,
+) -> (HostId, Result<T, String>) {
+    let liveness = api.state.borrow().view.hosts.get(host).map(|host| host.liveness);
+    let response = match liveness {
+        Some(liveness @ (Liveness::Dead | Liveness::Restarting)) => {
+            Err(format!("its agent is {}", liveness.as_str()))
+        }
+        _ => ask(api, host.clone(), request, REPORT_TIMEOUT)
+            .await
+            .map_err(|why| format!("{why}; check that its agent runs and is up to date")),
+    };
+    (host.clone(), response)
+}

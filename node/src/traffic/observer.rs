@@ -1,0 +1,229 @@
+//! Sets up counters and captures for this host's members, and reads the counters on demand. It has no timer.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::record::MemberState;
+use netplumb::Kernel;
+use netplumb::nft::flows::{self, Flows};
+use netplumb::state::InterfaceRef;
+use netplumb::traffic::tcp_sockets;
+use tokio::sync::{Mutex, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::directory::{Directory, Party};
+use super::log::{LogPage, LogQuery};
+use super::report::HostReport;
+use super::tally::{MemberReading, SocketSummary, Tally};
+use super::tap::Tap;
+use crate::metrics::Samples;
+use crate::model::Entry;
+use crate::projection;
+use crate::state::AgentState;
+
+/// How long a reading is reused, however many ask.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Rates cover this much time at most.
+const INTERVAL_MAX: Duration = Duration::from_secs(15);
+/// Listing a member's sockets walks the whole host's table. The lists are reused this long for each member of the host.
+const SOCKET_REUSE: Duration = Duration::from_millis(100);
+const SOCKET_REUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The traffic of this host's members. It is empty unless [`follow`](Self::follow) runs.
+#[derive(Default)]
+pub struct Observer {
+    networks: Mutex<BTreeMap<NetworkId, ObservedNetwork>>,
+}
+
+#[derive(Clone)]
+struct ObservedNetwork {
+    tally: Arc<Mutex<Tally>>,
+    /// When the sockets were last listed. Locked during a reading.
+    reading: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Observer {
+    /// Observes each member from when it is ready until it leaves. Ends with the agent.
+    pub async fn follow(self: Arc<Self>, host: HostId, mut states: watch::Receiver<AgentState>) {
+        // Dropping a sender closes the capture, which would keep its namespace alive.
+        let mut taps: BTreeMap<MemberId, oneshot::Sender<()>> = BTreeMap::new();
+        let (turn, mut journal) = (Arc::default(), Weak::new());
+        while let Ok(state) = states
+            .wait_for(|state| Arc::as_ptr(&state.journal) != journal.as_ptr())
+            .await
+            .map(|state| state.clone())
+        {
+            journal = Arc::downgrade(&state.journal);
+            let ready = state.journal.active().filter(|entry| entry.state == MemberState::Ready);
+            let ready: BTreeMap<&MemberId, &Entry> = ready.map(|entry| (&entry.member, entry)).collect();
+            taps.retain(|member, _| ready.get(member).is_some_and(|entry| entry.claim.observes_requests()));
+            for entry in ready.values() {
+                let tally = self.network(entry.network, &state).await.tally;
+                tally.lock().await.allow_requests(entry.claim.observes_requests());
+                if !tally.lock().await.has_member(&entry.member) {
+                    let own = (*entry).clone();
+                    // The next reading tries again, and reports a failure.
+                    let earlier =
+                        spawn_blocking(move || own.netns.enter(|| read_flows(&own)).ok()?.ok()?).await;
+                    tally.lock().await.add_member(party(&host, entry), earlier.ok().flatten());
+                }
+                if entry.claim.observes_requests() && !taps.contains_key(&entry.member) {
+                    let interface = InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() };
+                    let tap = Tap {
+                        server: party(&host, entry),
+                        interface,
+                        tally,
+                        state: states.clone(),
+                        turn: Arc::clone(&turn),
+                    };
+                    let (sender, stop) = oneshot::channel();
+                    tokio::spawn(tap.run(stop));
+                    taps.insert(entry.member.clone(), sender);
+                }
+            }
+            for (id, network) in self.all().await {
+                if !network.tally.lock().await.retain_members(|member| ready.contains_key(member)) {
+                    self.networks.lock().await.remove(&id);
+                }
+            }
+        }
+    }
+
+    /// This host's part of a network's map. Takes a second if there is no recent reading to compute rates from.
+    pub async fn report<K: Kernel>(
+        &self,
+        network: NetworkId,
+        state: &AgentState,
+        kernel: &Arc<K>,
+    ) -> HostReport {
+        let Some(network) = self.networks.lock().await.get(&network).cloned() else {
+            return HostReport::default();
+        };
+        network.refresh(state, kernel).await;
+        if network.tally.lock().await.interval.is_none_or(|interval| interval > INTERVAL_MAX) {
+            sleep(INTERVAL_MIN).await;
+            network.refresh(state, kernel).await;
+        }
+        network.tally.lock().await.report(Instant::now())
+    }
+
+    /// The latest requests to an app's members on this host.
+    pub async fn log_page(&self, query: &LogQuery) -> LogPage {
+        let Some(network) = self.networks.lock().await.get(&query.network).cloned() else {
+            return LogPage::default();
+        };
+        network.tally.lock().await.log_page(query, Instant::now())
+    }
+
+    /// Adds the metrics of all networks.
+    pub async fn sample<K: Kernel>(&self, samples: &mut Samples, state: &AgentState, kernel: &Arc<K>) {
+        for network in self.all().await.values() {
+            network.refresh(state, kernel).await;
+            network.tally.lock().await.sample(samples, Instant::now());
+        }
+    }
+
+    async fn all(&self) -> BTreeMap<NetworkId, ObservedNetwork> {
+        self.networks.lock().await.clone()
+    }
+
+    async fn network(&self, network: NetworkId, state: &AgentState) -> ObservedNetwork {
+        let new = || ObservedNetwork {
+            tally: Arc::new(Mutex::new(Tally::new(&state.view, network, Instant::now()))),
+            reading: Arc::default(),
+        };
+        self.networks.lock().await.entry(network).or_insert_with(new).clone()
+    }
+}
+
+impl ObservedNetwork {
+    /// Reads the counters, unless the last reading is recent.
+    async fn refresh<K: Kernel>(&self, state: &AgentState, kernel: &Arc<K>) {
+        let mut sockets_at = self.reading.clone().lock_owned().await;
+        let mut tally = self.tally.lock().await;
+        if tally.read_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
+            return;
+        }
+        tally.set_view(&state.view);
+        let entries: Vec<Entry> =
+            state.journal.live().filter(|entry| tally.has_member(&entry.member)).cloned().collect();
+        let directory = tally.directory.clone();
+        drop(tally);
+        let reuse = SOCKET_REUSE_MAX.min(SOCKET_REUSE * state.journal.live().count() as u32);
+        let with_sockets = sockets_at.is_none_or(|at| at.elapsed() >= reuse);
+        let (tally, kernel) = (self.tally.clone(), kernel.clone());
+        // In a task of its own, so that clients who hang up cannot start more readings.
+        let reading = tokio::spawn(async move {
+            let readings = read_members(entries, directory, with_sockets, &*kernel).await;
+            tally.lock().await.add_readings(readings, Instant::now());
+            if with_sockets {
+                *sockets_at = Some(Instant::now());
+            }
+        });
+        let _ = reading.await;
+    }
+}
+
+fn party(host: &HostId, entry: &Entry) -> Arc<Party> {
+    Arc::new(Party::new(host, &entry.member, &entry.record()))
+}
+
+async fn read_members(
+    entries: Vec<Entry>,
+    directory: Arc<Directory>,
+    with_sockets: bool,
+    kernel: &impl Kernel,
+) -> Vec<MemberReading> {
+    let owned = projection::owned_objects(&entries);
+    let read = move |entry: &Entry| {
+        let flows = read_flows(entry);
+        let sockets = with_sockets
+            .then(|| read_sockets(entry, flows.as_ref().ok().and_then(Option::as_ref), &directory));
+        (flows, sockets)
+    };
+    let read_all = move || -> BTreeMap<String, MemberReading> {
+        let readings = entries.into_iter().map(|entry| {
+            let unreachable = |_| {
+                (
+                    Err("cannot enter the container; it may have ended".to_owned()),
+                    Some(SocketSummary::default()),
+                )
+            };
+            let (flows, sockets) = entry.netns.enter(|| read(&entry)).unwrap_or_else(unreachable);
+            (
+                entry.member.to_string(),
+                MemberReading { member: entry.member, flows, sockets, bytes: BTreeMap::new() },
+            )
+        });
+        readings.collect()
+    };
+    let mut readings = spawn_blocking(read_all).await.unwrap_or_default();
+    // After the flows, so that every client in them has sent bytes.
+    for traffic in kernel.traffic(&owned).await {
+        if let Some(reading) = readings.get_mut(&traffic.member) {
+            reading.bytes.insert(traffic.peer, (traffic.received, traffic.sent));
+        }
+    }
+    readings.into_values().collect()
+}
+
+fn read_flows(entry: &Entry) -> Result<Option<Flows>, String> {
+    flows::read_or_install(entry.member.as_str(), &entry.ifname)
+        .map_err(|error| format!("cannot use flow counters: {error}"))
+}
+
+fn read_sockets(entry: &Entry, flows: Option<&Flows>, directory: &Directory) -> SocketSummary {
+    let (sockets, problem) = match tcp_sockets() {
+        Ok((sockets, true)) => (sockets, None),
+        Ok((sockets, false)) => (sockets, Some("too many active connections to count them all".to_owned())),
+        Err(error) => {
+            (Vec::new(), Some(format!("cannot list connections: {error}; load the module tcp_diag")))
+        }
+    };
+    let mut summary = SocketSummary::new(&sockets, flows, &entry.member, directory);
+    summary.problem = problem;
+    summary
+}

@@ -1,0 +1,113 @@
+//! Captures the HTTP requests to one member, and adds them to the tally.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, mem};
+
+use netplumb::state::InterfaceRef;
+use netplumb::traffic::Capture;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::{Mutex, oneshot, watch};
+use tokio::task::{spawn_blocking, yield_now};
+use tokio::time::{Instant, sleep};
+
+use super::directory::Party;
+use super::exchanges::Exchanges;
+use super::tally::Tally;
+use crate::state::AgentState;
+
+/// The pause between two batches. The kernel stamps the segments, so waiting does not change durations.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Segments in a batch. With the pause, this limits a member to less than 25,000 counted requests per second.
+const BATCH_SEGMENTS: usize = 512;
+const RETRY: Duration = Duration::from_secs(1);
+/// A larger change of the wall clock against the monotonic clock is a jump.
+const JUMP_US: u64 = 50_000;
+
+/// The capture of one member.
+pub(super) struct Tap {
+    pub server: Arc<Party>,
+    pub interface: InterfaceRef,
+    pub tally: Arc<Mutex<Tally>>,
+    pub state: watch::Receiver<AgentState>,
+    /// Shared by all taps, so that together they use one thread at most.
+    pub turn: Arc<Mutex<()>>,
+}
+
+impl Tap {
+    /// Captures until the sender of `stop` is dropped. Reopens the socket if the interface is replaced.
+    pub async fn run(self, mut stop: oneshot::Receiver<()>) {
+        let mut exchanges = Exchanges::default();
+        loop {
+            let mut socket = None;
+            let error = tokio::select! {
+                _ = &mut stop => None,
+                Err(error) = self.capture(&mut socket, &mut exchanges) => Some(error),
+            };
+            spawn_blocking(move || drop(socket));
+            let Some(error) = error else { break };
+            let problem = format!("cannot capture requests: {error}");
+            self.tally.lock().await.set_capture_problem(&self.server.member, Some(problem));
+            exchanges.is_approximate = true;
+            tokio::select! {
+                _ = &mut stop => break,
+                () = sleep(RETRY) => {}
+            }
+        }
+        let unanswered = exchanges.finish(wall_clock_us());
+        self.tally.lock().await.add_requests(&self.server, unanswered, false, Instant::now());
+    }
+
+    async fn capture(
+        &self,
+        socket: &mut Option<AsyncFd<Capture>>,
+        exchanges: &mut Exchanges,
+    ) -> io::Result<Infallible> {
+        let InterfaceRef { netns, ifname } = self.interface.clone();
+        let turn = self.turn.lock().await;
+        let opened = spawn_blocking(move || netns.enter(|| Capture::open(&ifname))).await?;
+        drop(turn);
+        let capture = opened.map_err(io::Error::other)??;
+        // SAFETY: the capture owns its descriptor, and closes it only when it is dropped.
+        let socket = socket.insert(unsafe { AsyncFd::register_with_interest(capture, Interest::READABLE) }?);
+        self.tally.lock().await.set_capture_problem(&self.server.member, None);
+        let started = Instant::now();
+        let clock_offset = || wall_clock_us().saturating_sub(started.elapsed().as_micros() as u64);
+        let mut offset = clock_offset();
+        loop {
+            let mut ready = socket.ready(Interest::READABLE | Interest::ERROR).await?;
+            let turn = self.turn.lock().await;
+            let mut tally = self.tally.lock().await;
+            let mut ended = Vec::new();
+            let received =
+                socket.get_ref().receive(BATCH_SEGMENTS, |segment| ended.extend(exchanges.handle(&segment)));
+            let is_empty = matches!(received, Ok(true));
+            if clock_offset().abs_diff(offset) > JUMP_US {
+                exchanges.clock_jumped(&mut ended);
+            }
+            if is_empty {
+                // No segment from before a jump is left.
+                offset = clock_offset();
+                ready.clear_ready();
+            }
+            let is_approximate = socket.get_ref().has_dropped() | mem::take(&mut exchanges.is_approximate);
+            if is_approximate || !ended.is_empty() {
+                let view = self.state.borrow().view.clone();
+                tally.set_view(&view);
+                tally.add_requests(&self.server, ended, is_approximate, Instant::now());
+            }
+            drop(tally);
+            received?;
+            // Lets the agent's other tasks run before the next tap.
+            yield_now().await;
+            drop(turn);
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+fn wall_clock_us() -> u64 {
+    gossip::unix_ns() / 1000
+}
