@@ -7,6 +7,7 @@
 
 mod flow;
 mod idle;
+mod observation;
 mod outage;
 mod peers;
 mod threads;
@@ -51,11 +52,15 @@ struct Way {
     processes: Vec<i32>,
 }
 
-/// Runs the benchmark. Its tools are installed under `target`.
+/// Runs the benchmark. Its tools are installed under `target`. `PART=observation` runs only that part.
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "wireguard-go", "wg"]);
     let rounds = env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
-    let mut rows = idle::measure()?;
+    let mut rows = observation::measure(rounds)?;
+    if env::var("PART").is_ok_and(|part| part == "observation") {
+        return Ok(rows);
+    }
+    rows.extend(idle::measure()?);
     let lab = Lab::new("bench");
     let hosts = [lab.host("a"), lab.host("b")];
     lab::start(&hosts);
