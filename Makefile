@@ -8,7 +8,7 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos clients bench sim fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients bench sim fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -59,11 +59,16 @@ clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dn
 	@.ci/deps clients
 	$(CARGO) test --workspace --test clients -- --include-ignored
 
+map-check: ## compare the traffic map with nginx and ApacheBench in Docker containers
+	@.ci/deps test
+	$(BUILD) --bin warren
+	$(CARGO) test --workspace --test map_nginx -- --ignored --nocapture
+
 sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## measure against the targets: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5]
+bench: ## measure against the targets: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5] [PART=observation]
 	@.ci/deps bench
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	target/release/warren-bench $(ONLY)

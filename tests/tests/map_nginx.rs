@@ -1,0 +1,185 @@
+//! Compares the map, the request log and the metrics with what ApacheBench reports and nginx logs, on three hosts and in
+//! two networks.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+use std::{fs, thread};
+
+use tests::docker::{Docker, image_of};
+use tests::map::{edge, map, requests, wait_observed};
+use tests::wait::{patience, pause};
+use tests::{Host, Lab, Netns, Outcome, eventually, process, seconds, want};
+
+/// Network, app and host of each container. The first three are servers.
+const CONTAINERS: [(&str, &str, usize); 5] =
+    [("shop", "api", 1), ("shop", "api", 2), ("blog", "api", 2), ("shop", "web", 0), ("blog", "web", 0)];
+/// For each server: its client, the number of requests, and whether the client keeps connections alive.
+const LOADS: [(usize, u64, bool); 3] = [(3, 120, true), (3, 100, false), (4, 80, true)];
+const CONCURRENCY: u64 = 8;
+const NGINX: &str = "daemon off; master_process off; user root; pid nginx.pid; events {}
+    http {
+        client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+        log_format timed '$status $request_time';
+        access_log access.log timed;
+        server { listen 80; location / { proxy_pass http://unix:DIR/app.sock; } }
+    }";
+
+/// Makes the command for a program in one of the containers.
+type Exec<'a> = &'a (dyn Fn(usize, &str) -> Command + Sync);
+
+/// The app behind nginx: one request in 7 fails, and one in 25 is slow.
+fn serve_app(listener: &UnixListener, requests: u64) {
+    for (number, stream) in (1..=requests).zip(listener.incoming()) {
+        thread::spawn(move || {
+            let mut stream = stream.unwrap();
+            assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
+            pause(patience(Duration::from_millis(if number % 25 == 0 { 700 } else { 150 + number % 40 })));
+            let status = if number % 7 == 0 { 503 } else { 200 };
+            stream
+                .write_all(format!("HTTP/1.0 {status} X\r\ncontent-length: 2\r\n\r\nok").as_bytes())
+                .unwrap();
+        });
+    }
+}
+
+fn start_nginx(dir: &Path, server: usize, netns: &Netns, exec: Exec<'_>) -> Child {
+    fs::create_dir_all(dir).unwrap();
+    fs::write(dir.join("nginx.conf"), NGINX.replace("DIR", dir.to_str().unwrap())).unwrap();
+    let listener = UnixListener::bind(dir.join("app.sock")).unwrap();
+    thread::spawn(move || serve_app(&listener, LOADS[server].1));
+    let mut nginx = exec(server, "nginx");
+    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
+    let nginx = process::spawn(nginx).unwrap();
+    eventually(seconds(10), "nginx listens", || want(netns.run("ss -Hltn").contains(":80 "), ()));
+    nginx
+}
+
+/// The requests and errors that ApacheBench reports.
+fn load(server: usize, containers: &[Netns], exec: Exec<'_>) -> [u64; 2] {
+    let (client, count, keeps_alive) = LOADS[server];
+    let addresses = containers[server].run("ip -4 -brief address show wg0");
+    let address = addresses.split_whitespace().nth(2).unwrap().split('/').next().unwrap();
+    containers[client].run(&format!("ping -c 1 -w 20 {address}"));
+    let arguments = format!("-n {count} -c {CONCURRENCY} http://{address}/{}?secret", CONTAINERS[server].0);
+    let output =
+        exec(client, "ab").args(keeps_alive.then_some("-k")).args(arguments.split(' ')).output().unwrap();
+    let report = Outcome::of("ab".into(), &output).ok().stdout.clone();
+    ["Complete requests:", "Non-2xx responses:"]
+        .map(|name| report.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap())
+}
+
+/// Seconds and status of the requests in access logs, the fastest first.
+fn access_logs(dirs: &[PathBuf]) -> Vec<(f64, u16)> {
+    let text: String = dirs.iter().map(|dir| fs::read_to_string(dir.join("access.log")).unwrap()).collect();
+    let fields = text.lines().map(|line| line.split_once(' ').unwrap());
+    let mut logged: Vec<(f64, u16)> =
+        fields.map(|(status, time)| (time.parse().unwrap(), status.parse().unwrap())).collect();
+    logged.sort_by(|a, b| a.0.total_cmp(&b.0));
+    logged
+}
+
+fn compare(hosts: &[Host], network: &str, dirs: &[PathBuf], reports: &[[u64; 2]]) {
+    let [count, errors] = [0, 1].map(|column| reports.iter().map(|report| report[column]).sum::<u64>());
+    let listed = requests(&hosts[0], &format!("{network}/api"), count as usize);
+    assert!(listed.iter().all(|request| request.path == Some(format!("/{network}"))));
+    assert_eq!(listed.iter().filter(|request| request.status == Some(503)).count() as u64, errors);
+    assert_eq!(map(&hosts[0], network).edges.len(), 1);
+    let logged = access_logs(dirs);
+    assert_eq!(
+        [logged.len(), logged.iter().filter(|(_, status)| *status == 503).count()],
+        [count as usize, errors as usize]
+    );
+    for host in hosts {
+        let edge = edge(host, network, ["web", "api"], |edge| !edge.approximate);
+        let http = edge.http.unwrap();
+        assert_eq!((http.requests, http.errors), (count, errors));
+        for (percent, ours) in [(50, http.p50_us), (99, http.p99_us)] {
+            let (ours, theirs) =
+                (ours.unwrap() as f64 / 1e6, logged[(logged.len() * percent).div_ceil(100) - 1].0);
+            eprintln!(
+                "{network}: {count} requests, {errors} errors, p{percent} {ours} s; nginx has {theirs} s"
+            );
+            assert!((ours / theirs - 1.0).abs() <= 0.1);
+        }
+    }
+    let label = format!("network=\"{network}\"");
+    let sum = |name, more| hosts.iter().map(|host| host.metric(name, &[&label, more])).sum::<f64>();
+    assert_eq!(sum("warren_app_requests_total", ""), count as f64);
+    assert_eq!(sum("warren_app_requests_total", "5xx"), errors as f64);
+    assert_eq!(sum("warren_app_request_duration_seconds_bucket", "+Inf"), count as f64);
+    let total_s: f64 = logged.iter().map(|(time, _)| time).sum();
+    assert!((sum("warren_app_request_duration_seconds_sum", "") / total_s - 1.0).abs() <= 0.1);
+}
+
+fn prove(dir: &Path, hosts: &[Host], containers: &[Netns], exec: Exec<'_>) {
+    containers.iter().for_each(|container| wait_observed(container, 1, 1));
+    let dirs = [0, 1, 2].map(|server| dir.join(server.to_string()));
+    let servers = [0, 1, 2].map(|server| start_nginx(&dirs[server], server, &containers[server], exec));
+    let reports = thread::scope(|scope| {
+        let loads = [0, 1, 2].map(|server| scope.spawn(move || load(server, containers, exec)));
+        eprintln!("{}", hosts[1].warren(&["map"]).ok().stdout);
+        loads.map(|load| load.join().unwrap())
+    });
+    compare(hosts, "shop", &dirs[..2], &reports[..2]);
+    compare(hosts, "blog", &dirs[2..], &reports[2..]);
+    for mut server in servers {
+        server.kill().unwrap();
+        server.wait().unwrap();
+    }
+}
+
+fn create_networks(host: &Host) {
+    process::need(&["nginx", "ab"]);
+    for network in ["shop", "blog"] {
+        host.warren(&["network", "create", network]).ok();
+        host.warren(&["network", "update", network, "--requests", "on"]).ok();
+    }
+}
+
+#[test]
+#[ignore = "starts three Docker daemons: make map-check"]
+fn the_numbers_agree_with_nginx_and_ab_in_docker() {
+    let lab = Lab::new("proof");
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    let dockers = hosts.each_ref().map(Docker::start);
+    tests::lab::start(&hosts);
+    create_networks(&hosts[0]);
+    let image =
+        image_of(lab.dir(), &["/usr/sbin/nginx", "/usr/bin/ab", "/etc/passwd", "/etc/group"], |_| Ok(()));
+    dockers.iter().for_each(|docker| _ = docker.run(&["import", image.to_str().unwrap(), "proof"]).ok());
+    let dir = lab.dir().join("nginx");
+    let containers = CONTAINERS.map(|(network, app, host)| {
+        let (docker, dir) = (&dockers[host], dir.display());
+        eventually(seconds(10), "Docker has the network", || want(docker.run(&["network", "inspect", network]).code == 0, ()));
+        let run = format!("run -d --name {network} --network {network} --label warren.app={app} -v {dir}:{dir} proof sleep 600");
+        docker.run(&run.split(' ').collect::<Vec<_>>()).ok();
+        docker.container(network)
+    });
+    let sockets = dockers.each_ref().map(|docker| format!("unix://{}", docker.socket().display()));
+    prove(&dir, &hosts, &containers, &|container, program| {
+        let (name, _, host) = CONTAINERS[container];
+        let mut command = Command::new("docker");
+        command.args(["-H", &sockets[host], "exec", name, program]);
+        command
+    });
+    CONTAINERS.iter().for_each(|(name, _, host)| _ = dockers[*host].run(&["rm", "-f", name]).ok());
+}
+
+#[test]
+fn the_numbers_agree_with_nginx_and_ab_in_namespaces() {
+    let lab = Lab::new("proof-ns");
+    let hosts = lab.region(&["a", "b", "c"]);
+    create_networks(&hosts[0]);
+    let containers = CONTAINERS.map(|(network, app, host)| {
+        let container = hosts[host].container(&format!("{network}{host}"));
+        container.join(network, app, "web");
+        container
+    });
+    let containers = containers.each_ref().map(|container| container.netns().clone());
+    prove(lab.dir(), &hosts, &containers, &|container, program| containers[container].command(program));
+}
