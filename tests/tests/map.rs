@@ -143,7 +143,8 @@ fn requests_are_observed_only_where_allowed_and_paths_stay_private() {
     for part in ["POST /cut", "/up HTTP/1.1\r\n", "cookie: ", &"x".repeat(65_536), "\r\n\r\n"] {
         connection.pass(0, part);
     }
-    connection.pass(1, &format!("HTTP/1.1 503 Busy\r\nx: {}\r\n\r\n", "x".repeat(65_536)));
+    connection.pass(1, "HTTP/1.1 ");
+    connection.pass(1, &format!("503 Busy\r\nx: {}\r\n\r\n", "x".repeat(65_536)));
     requests(&hosts[1], "shop/api", 3);
     connection.pass(0, "DELETE /crash HTTP/1.1\r\n\r\n");
     drop(connection);

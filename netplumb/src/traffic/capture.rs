@@ -175,10 +175,17 @@ fn filter() -> Vec<SockFilter> {
         program.extend(
             words.iter().flat_map(|word| [jump(BPF_JEQ, u32::from_be_bytes(**word), 0, 1), accept()]),
         );
-        program.push(reject());
         program
     };
-    let (outgoing, incoming) = (select(FIN | RST, &[b"HTTP"]), select(RST, &METHODS));
+    let (mut outgoing, mut incoming) = (select(FIN | RST, &[b"HTTP"]), select(RST, &METHODS));
+    // About three digits and a space: a status that is sent apart from the version.
+    outgoing.extend([
+        op(BPF_ALU | BPF_AND, 0xf8f0_f0ff),
+        jump(BPF_JEQ, u32::from_be_bytes(*b"000 "), 0, 1),
+        accept(),
+        reject(),
+    ]);
+    incoming.push(reject());
     let headers = [
         // Loads the length of the IP header into X, and the next protocol into A.
         ancillary(libc::SKF_AD_PROTOCOL),

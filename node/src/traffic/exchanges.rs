@@ -46,6 +46,8 @@ struct WaitingRequest {
     line: (String, String),
     /// Whether the request line was complete. Otherwise only a response shows that this is HTTP.
     is_http: bool,
+    /// Whether the server has sent the version of its response, and no more. BusyBox does that for CGI.
+    awaits_status: bool,
 }
 
 /// The latest sequence numbers of a connection, which identify retransmissions.
@@ -125,21 +127,26 @@ impl Exchanges {
     }
 
     fn response(&mut self, key: ConnectionKey, segment: &CapturedSegment<'_>) -> Option<Exchange> {
-        let mut response = httparse::Response::new(&mut []);
-        // The status is set even though there is no room for headers.
-        let _ = response.parse(segment.payload);
         let request =
             self.waiting.get_mut(&key).filter(|request| request.response_sequence == segment.sequence);
-        let Some(status) = response.code.filter(|code| (100..600).contains(code)) else {
+        let next_sequence = segment.sequence.wrapping_add(segment.payload.len() as u32);
+        if matches!(segment.payload, b"HTTP/1.0 " | b"HTTP/1.1 ") {
+            self.is_approximate |= request.is_none();
+            let request = request?;
+            (request.response_sequence, request.awaits_status) = (next_sequence, true);
+            return None;
+        }
+        let awaits_status = request.as_ref().is_some_and(|request| request.awaits_status);
+        let Some(status) = parse_status(segment.payload, awaits_status) else {
             // Unless the server only closes the connection, it has responded with a status that cannot be read.
-            if request.is_none() || !segment.payload.is_empty() {
+            if request.is_none() || awaits_status || !segment.payload.is_empty() {
                 self.is_approximate |= self.waiting.remove(&key)?.is_http;
             }
             return None;
         };
         if status < 200 && status != 101 {
             // The final response follows an interim one.
-            request?.response_sequence = segment.sequence.wrapping_add(segment.payload.len() as u32);
+            request?.response_sequence = next_sequence;
             return None;
         }
         let is_paired = request.is_some();
@@ -190,8 +197,21 @@ fn parse_request(segment: &CapturedSegment<'_>) -> Option<(WaitingRequest, bool)
         response_sequence: segment.acknowledged,
         line: (method.to_owned(), path),
         is_http: request.version.is_some(),
+        awaits_status: false,
     };
     Some((request, is_followed))
+}
+
+fn parse_status(payload: &[u8], follows_version: bool) -> Option<u16> {
+    let status = if follows_version {
+        str::from_utf8(payload.get(..3)?).ok()?.parse().ok()
+    } else {
+        let mut response = httparse::Response::new(&mut []);
+        // The status is set even though there is no room for headers.
+        let _ = response.parse(payload);
+        response.code
+    };
+    status.filter(|status| (100..600).contains(status))
 }
 
 /// None if the headers do not tell.
