@@ -52,12 +52,12 @@ struct Way {
     processes: Vec<i32>,
 }
 
-/// Runs the benchmark. Its tools are installed under `target`. `PART=observation` runs only that part.
+/// Runs the benchmark. Its tools are installed under `target`.
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "wireguard-go", "wg"]);
     let rounds = env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
     let mut rows = observation::measure(rounds)?;
-    if env::var("PART").is_ok_and(|part| part == "observation") {
+    if is_observation_only() {
         return Ok(rows);
     }
     rows.extend(idle::measure()?);
@@ -90,6 +90,11 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     cut_in_software(&hosts);
     rows.extend(uncut(&ways, rounds)?);
     Ok(rows)
+}
+
+/// Whether `PART=observation` selects only the cost of observing traffic, which needs no other implementation.
+pub fn is_observation_only() -> bool {
+    env::var("PART").is_ok_and(|part| part == "observation")
 }
 
 /// A member on each host.

@@ -77,7 +77,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if wanted("datapath") {
+    if wanted("datapath") && !datapath::is_observation_only() {
         // Outside of the namespaces, which have no network.
         datapath::install(&target);
     }
