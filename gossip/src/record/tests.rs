@@ -20,7 +20,7 @@ fn network() -> Record {
 fn closed() -> Record {
     match network() {
         Record::Network(id, record) => {
-            let forwarding = Some(Forwarding { counter: 9, disabled: true });
+            let forwarding = Some(Toggle { counter: 9, disabled: true });
             Record::Network(id, NetworkRecord { forwarding, ..record })
         }
         other => other,
@@ -129,7 +129,7 @@ fn forwarding_is_on_until_it_is_disabled() {
         other => panic!("{other:?}"),
     };
     assert!(forwards(NET) && !forwards(NET_OFF) && forwards(&NET_OFF.replace("true", "false")));
-    let setting = |counter, off| Forwarding { counter, disabled: off };
+    let setting = |counter, off| Toggle { counter, disabled: off };
     assert!(setting(2, false) > setting(1, true) && setting(2, true) > setting(2, false));
 }
 

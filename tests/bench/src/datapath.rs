@@ -7,6 +7,7 @@
 
 mod flow;
 mod idle;
+mod observation;
 mod outage;
 mod peers;
 mod threads;
@@ -60,7 +61,11 @@ struct TestPath {
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "wireguard-go", "wg"]);
     let rounds = env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
-    let mut rows = idle::measure()?;
+    let mut rows = observation::measure(rounds)?;
+    if is_observation_only() {
+        return Ok(rows);
+    }
+    rows.extend(idle::measure()?);
     let lab = Lab::new("bench");
     let hosts = [lab.host("a"), lab.host("b")];
     lab::start(&hosts);
@@ -90,6 +95,11 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     disable_offloads(&hosts);
     rows.extend(without_offloads(&paths, rounds)?);
     Ok(rows)
+}
+
+/// Whether `PART=observation` selects only the cost of observing traffic, which needs no other implementation.
+pub fn is_observation_only() -> bool {
+    env::var("PART").is_ok_and(|part| part == "observation")
 }
 
 /// A member on each host.
