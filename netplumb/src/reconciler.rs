@@ -12,6 +12,8 @@ use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 
 /// An audit takes members until it has compared this many peers, which takes about 10 ms.
 const AUDIT_PEERS: usize = 1000;
+/// It takes more if this many audits would not cover all members.
+const AUDITS_PER_CYCLE_MAX: usize = 30;
 /// Comparing a member's other objects costs about as much as this many peers.
 const AUDIT_PEERS_PER_MEMBER: usize = 20;
 
@@ -154,7 +156,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Repairs changes that the kernel does not report. Checks the firewall rules of all members, and compares as many
-    /// members completely as a fixed budget allows. Successive calls go through all members.
+    /// members completely as its budget allows. Successive calls go through all members.
     pub async fn audit(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
         let (mut all, mut due) = (Vec::new(), BTreeSet::new());
         for (network, members) in &owned.networks {
@@ -170,12 +172,14 @@ impl<K: Kernel> Reconciler<K> {
         }
         let next = all.partition_point(|location| Some(location) <= self.audited.as_ref());
         all.rotate_left(next);
-        let mut spent = 0;
+        let cost = |location: &Location| {
+            AUDIT_PEERS_PER_MEMBER + desired.networks.get(&location.network).map_or(0, |n| n.peers.len())
+        };
+        let mut budget = all.iter().map(cost).sum::<usize>().div_ceil(AUDITS_PER_CYCLE_MAX).max(AUDIT_PEERS);
         for location in all {
-            spent +=
-                AUDIT_PEERS_PER_MEMBER + desired.networks.get(&location.network).map_or(0, |n| n.peers.len());
+            budget = budget.saturating_sub(cost(&location));
             due.insert(self.audited.insert(location).clone());
-            if spent >= AUDIT_PEERS {
+            if budget == 0 {
                 break;
             }
         }

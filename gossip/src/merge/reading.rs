@@ -159,10 +159,12 @@ impl ViewBuilder {
                 }
                 _ => {}
             }
-            let record = Record::decode(node_id, key, value).and_then(|record| match record {
-                Record::Member(..) if members.len() >= MEMBERS_MAX => Err(MalformedRecord::TooManyMembers),
-                _ => record.check_name(&self.region).map(|()| record),
-            });
+            let record = if members.len() >= MEMBERS_MAX && key.starts_with("mem/") {
+                Err(MalformedRecord::TooManyMembers)
+            } else {
+                Record::decode(node_id, key, value)
+                    .and_then(|record| record.check_name(&self.region).map(|()| record))
+            };
             match record {
                 Ok(Record::Host(record)) => host = Some(record),
                 Ok(Record::Network(network, record)) => _ = networks.insert(network, record),

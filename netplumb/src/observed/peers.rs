@@ -24,7 +24,7 @@ impl PeerTable {
     }
 
     /// All peers, sorted by key.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&PublicKey, &ObservedPeer)> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&PublicKey, &ObservedPeer)> {
         self.0.iter().map(|(key, peer)| (key, peer))
     }
 

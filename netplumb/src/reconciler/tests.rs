@@ -150,3 +150,41 @@ fn a_new_interface_does_not_initiate_handshakes() {
         block_on(member.0.reconcile(&Desired::default(), &all_owned(), Prune::All));
     }
 }
+
+#[test]
+fn in_a_large_network_an_audit_checks_every_guard_and_the_peers_of_one_member() {
+    let mut network = two_members();
+    let (first, peer) =
+        (network.members[&member_id(0)].clone(), network.peers.values().next().unwrap().clone());
+    network.members.insert(
+        member_id(1),
+        crate::state::Member { netns: netns(0, 1), mac: crate::state::Mac([2; 6]), ..first },
+    );
+    network.peers.extend((0..1000_u16).map(u16::to_be_bytes).map(|[high, low]| {
+        let address = std::net::Ipv4Addr::new(10, 241, high, low);
+        let (endpoint, allowed_ips) = (std::net::SocketAddrV4::new(address, 1), [address.into()].into());
+        (
+            PublicKey(std::array::from_fn(|at| [high, low, 7][at.min(2)])),
+            crate::state::Peer { endpoint, allowed_ips, ..peer.clone() },
+        )
+    }));
+    let (kernel, desired, mut owned) = (kernel(), one_network(network), all_owned());
+    owned.networks.retain(|name, _| name == NETWORKS[0]);
+    owned
+        .networks
+        .values_mut()
+        .for_each(|members| members.retain(|id, _| [0, 1].map(member_id).contains(id)));
+    let mut reconciler = Reconciler::new(kernel.clone());
+    assert!(block_on(reconciler.reconcile(&desired, &owned, Prune::All)).is_clean());
+    let mut repaired_after = |damage: fn(&mut crate::observed::ObservedContainer)| {
+        kernel.edit(|state| {
+            let members = state.networks.values_mut().flat_map(|network| network.members.values_mut());
+            members.filter_map(|member| member.container.as_mut()).for_each(damage);
+        });
+        let report = block_on(reconciler.audit(&desired, &owned, Prune::All));
+        report.drift.iter().filter_map(Op::member).collect::<BTreeSet<_>>().len()
+    };
+    assert_eq!(repaired_after(|container| container.guard = None), 2);
+    assert_eq!(repaired_after(|container| container.interface.as_mut().unwrap().peers.clear()), 1);
+    assert_eq!([repaired_after(|_| ()), repaired_after(|_| ())], [1, 0]);
+}

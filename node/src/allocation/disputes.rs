@@ -296,11 +296,15 @@ impl Disputes {
         self.late_claims.iter().filter(|dispute| dispute.rival_may_win(&self.view))
     }
 
-    /// Removes the hosts with late claims from a view. An agent that read those claims from disk would accept them.
+    /// Removes the members with late claims from a view. An agent that read those claims from disk would accept them.
     pub fn without_rivals(&self, mut view: Arc<View>) -> Arc<View> {
-        let rivals = self.late_claims.iter().map(|dispute| &dispute.rival.0);
-        for host in rivals.chain(self.late_subnets.iter().map(|(host, _)| host)) {
-            Arc::make_mut(&mut view).hosts.remove(host);
+        for Dispute { rival: (host, network, member), .. } in &self.late_claims {
+            let Some(host) = Arc::make_mut(&mut view).hosts.get_mut(host) else { continue };
+            // With a lower version and no signature, gossip replaces these records, and no snapshot passes them on.
+            host.version = host.version.saturating_sub(1).max(1);
+            let records = Arc::make_mut(&mut host.records);
+            records.members.remove(&(*network, member.clone()));
+            records.seal.iter_mut().for_each(|seal| seal.signature = None);
         }
         view
     }

@@ -173,5 +173,6 @@ fn s45_a_withdrawn_claim_does_not_come_back_from_disk() {
     let mut observer = Observer::established("v");
     observer.receive(region(victim(), &[thief()]));
     let saved = observer.disputes.without_rivals(observer.disputes.view.clone());
+    assert_eq!(saved.hosts.len(), 3);
     assert_eq!(Observer::new("v", View::clone(&saved)).holder(), Some("v"));
 }

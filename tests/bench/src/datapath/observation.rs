@@ -9,7 +9,7 @@ use tests::ids::PN;
 use tests::wait::pause;
 use tests::{Attached, Container, Host, Lab, eventually, lab, process, seconds, want};
 
-use super::{ENGINE, SMALL, SMALL_TIME, Way, flow, join, median, way};
+use super::{ENGINE, SMALL, SMALL_TIME, TestPath, flow, join, median, test_path};
 use crate::report::Row;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -42,14 +42,14 @@ pub fn measure(rounds: usize) -> io::Result<Vec<Row>> {
     let hosts = [lab.host("a"), lab.host("b")];
     lab::start(&hosts);
     let ours = join(&hosts, "ours");
-    let way = way(
+    let path = test_path(
         ENGINE,
         ours.each_ref().map(|(container, _)| container.netns().clone()),
         ours[1].1.address,
         Vec::new(),
     );
     fs::write(lab.dir().join("nginx.conf"), NGINX)?;
-    let mut nginx = way.to.command("nginx");
+    let mut nginx = path.to.command("nginx");
     nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(lab.dir()).stdin(Stdio::null());
     let mut nginx = process::spawn(nginx)?;
     let mut figures = vec![[[0.0; LOADS.len()]; TURNS.len()]; rounds];
@@ -58,10 +58,10 @@ pub fn measure(rounds: usize) -> io::Result<Vec<Row>> {
         for turn in (0..TURNS.len()).map(|turn| (turn + round) % TURNS.len()) {
             switch(TURNS[turn].0, &hosts[0], &ours);
             figures[turn] = [
-                flow::stream(&way, LOAD_S)?.mbits,
-                flow::datagrams(&way, SMALL_TIME, SMALL)?,
-                requests_per_s(&way, "-qk")?,
-                requests_per_s(&way, "-q")?,
+                flow::stream(&path, LOAD_S)?.mbits,
+                flow::datagrams(&path, SMALL_TIME, SMALL)?,
+                requests_per_s(&path, "-qk")?,
+                requests_per_s(&path, "-q")?,
             ];
         }
     }
@@ -110,8 +110,8 @@ fn switch(level: Level, host: &Host, members: &[(Container, Attached); 2]) {
     pause(Duration::from_millis(200));
 }
 
-fn requests_per_s(way: &Way, flags: &str) -> io::Result<f64> {
-    let output = way.from.run(&format!("ab {flags} -c 32 -t {LOAD_S} -n 1000000 http://{}/", way.address));
+fn requests_per_s(path: &TestPath, flags: &str) -> io::Result<f64> {
+    let output = path.from.run(&format!("ab {flags} -c 32 -t {LOAD_S} -n 1000000 http://{}/", path.address));
     let rate = output
         .lines()
         .find_map(|line| line.strip_prefix("Requests per second:")?.split_whitespace().next()?.parse().ok());
