@@ -33,6 +33,8 @@ pub struct GossipCluster {
     pub network: MemoryNetwork,
     /// The gossip instances by host number. `None` for hosts that are down.
     pub instances: Vec<Option<GossipInstance>>,
+    /// Hosts of each cell: consecutive ones, with seeds of their own. By default, all hosts are in one cell.
+    pub cell_hosts: usize,
     region: Region,
     parsed: Interner,
     settings: Settings,
@@ -43,9 +45,11 @@ pub struct GossipCluster {
 pub struct GossipInstance {
     /// The host's name.
     pub id: HostId,
-    identity: Arc<Identity>,
+    /// Its certificate, and the region's statements.
+    pub identity: Arc<Identity>,
     gossip: Gossip,
-    views: watch::Receiver<Arc<View>>,
+    /// Notifies of each new view.
+    pub views: watch::Receiver<Arc<View>>,
 }
 
 impl GossipInstance {
@@ -85,6 +89,7 @@ impl GossipCluster {
         Ok(GossipCluster {
             network,
             instances: (0..hosts).map(|_| None).collect(),
+            cell_hosts: hosts,
             region: "simulated".parse()?,
             parsed: Interner::shared(),
             settings,
@@ -101,17 +106,19 @@ impl GossipCluster {
         let id = name(number)?;
         let address = address_of(number as u16);
         let identity = gossip::memory::identity(&self.region, &id);
+        let first = (number - number % self.cell_hosts) as u16;
         let config = Config {
             identity: identity.clone(),
             listen: address,
             advertise: address,
-            seeds: (0..SEEDS).map(|seed| address_of(seed).to_string()).collect(),
+            seeds: (0..SEEDS).map(|seed| address_of(first + seed).to_string()).collect(),
             interval: self.settings.interval,
             known_hosts: Vec::new(),
             generation_floor: 0,
             timings: Timings::of(self.settings.interval),
             eager_push: self.settings.eager_push,
-            uncompressed_digests: false,
+            // Saves time with many cells. Traffic is still counted as compressed.
+            uncompressed_digests: self.cell_hosts < self.instances.len(),
             interner: self.parsed.clone(),
             now_ns: self.clock.clone(),
         };

@@ -6,6 +6,8 @@
 //!
 //! A program of its own, because the simulation replaces a process's randomness.
 
+mod cell_watch;
+mod cells;
 mod change;
 mod gossip_cluster;
 mod measure;
@@ -30,7 +32,7 @@ use simulation::{runtime, seeds};
 use change::TrackedChange;
 use measure::Measurement;
 use model::{Links, Model};
-use region::RegionMeasurement;
+use region::{Metric, RegionMeasurement};
 use sample::COLUMNS;
 use samples::SampleSet;
 use statistics::percentile;
@@ -66,6 +68,9 @@ struct Arguments {
     /// Members of each host of a region
     #[arg(long, value_name = "M", default_value_t = 5)]
     members: usize,
+    /// Hosts of each cell, for `cells`
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(5..=1000))]
+    cell_hosts: u16,
     /// Write the samples to FILE, with NetworkDB's columns
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
@@ -83,6 +88,8 @@ enum Selection {
     One(TrackedChange),
     /// A large region.
     Region,
+    /// The prototype of a region that is divided into cells.
+    Cells,
     /// Everything that has a target.
     Targets,
 }
@@ -92,6 +99,7 @@ impl Selection {
         match name {
             "all" => Ok(Selection::All),
             "region" => Ok(Selection::Region),
+            "cells" => Ok(Selection::Cells),
             "targets" => Ok(Selection::Targets),
             name => TrackedChange::find(name).map(Selection::One).ok_or_else(Selection::list),
         }
@@ -102,6 +110,7 @@ impl Selection {
         let names = [
             ("targets", "everything that has a target, as JSON lines"),
             ("region", "a large region: changes, idle traffic, dead hosts and a new host"),
+            ("cells", "the prototype of docs/design/large-regions.md"),
             ("all", "all of the following, compared with NetworkDB"),
         ];
         let lines: Vec<_> =
@@ -113,7 +122,7 @@ impl Selection {
         match self {
             Selection::All | Selection::Targets => change::ALL.to_vec(),
             Selection::One(one) => vec![one],
-            Selection::Region => Vec::new(),
+            Selection::Region | Selection::Cells => Vec::new(),
         }
     }
 }
@@ -130,7 +139,15 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         (Selection::Region, hosts) => {
             let region = RegionMeasurement { hosts: hosts.unwrap_or(1000).into(), members, eager_push };
-            runtime::run_seed(seed, move || measure_region(region))
+            runtime::run_seed(seed, move || async move {
+                region.measure(metric_printer(region.hosts)).await.map(|()| ExitCode::SUCCESS)
+            })
+        }
+        (Selection::Cells, hosts) => {
+            let (hosts, cell_hosts) = (hosts.unwrap_or(1000).into(), arguments.cell_hosts.into());
+            runtime::run_seed(seed, move || async move {
+                cells::measure(hosts, cell_hosts, metric_printer(hosts)).await.map(|()| ExitCode::SUCCESS)
+            })
         }
         _ => measure_all(&arguments),
     }
@@ -143,22 +160,17 @@ async fn measure_change(change: TrackedChange, hosts: usize, model: Model) -> an
     Ok(ExitCode::SUCCESS)
 }
 
-/// Measures a region and prints its metrics as JSON lines.
-async fn measure_region(region: RegionMeasurement) -> anyhow::Result<ExitCode> {
+/// Returns a function that prints the metrics of a region as JSON lines.
+fn metric_printer(hosts: usize) -> impl Fn(&Metric) -> anyhow::Result<()> {
     #[expect(clippy::disallowed_methods, reason = "progress is in real time")]
     let began = std::time::Instant::now();
-    let print = |metric: &region::Metric| {
+    move |metric| {
         let (name, unit) = (metric.name, metric.unit);
         let [p50, p99, max] = [50, 99, 100].map(|at| percentile(&metric.values, at));
         let elapsed = began.elapsed().as_secs_f64();
-        eprintln!(
-            "{elapsed:>6.0} s  {} hosts, {name}: p50 {p50:.1}, p99 {p99:.1}, max {max:.1} {unit}",
-            region.hosts
-        );
+        eprintln!("{elapsed:>6.0} s  {hosts} hosts, {name}: p50 {p50:.1}, p99 {p99:.1}, max {max:.1} {unit}");
         Ok(writeln!(io::stdout(), "{}", metric.json())?)
-    };
-    region.measure(print).await?;
-    Ok(ExitCode::SUCCESS)
+    }
 }
 
 /// Takes all samples, prints them next to NetworkDB's, and writes the files.

@@ -71,7 +71,8 @@ pub struct Metric {
 }
 
 impl Metric {
-    fn new(name: &'static str, unit: &'static str, values: impl IntoIterator<Item = f64>) -> Metric {
+    /// Sorts the values.
+    pub fn new(name: &'static str, unit: &'static str, values: impl IntoIterator<Item = f64>) -> Metric {
         Metric { name, unit, values: sorted(values.into_iter()) }
     }
 
