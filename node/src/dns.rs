@@ -250,12 +250,12 @@ impl DnsService {
         }
         let before = self.containers.len() + self.redirects.len();
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
-        self.redirects
-            .extract_if(.., |cookie, _| !wanted.contains_key(cookie))
-            .for_each(|(_, ended)| ended.remove());
+        let ended: Vec<_> = self.redirects.extract_if(.., |cookie, _| !wanted.contains_key(cookie)).collect();
         if self.containers.len() + self.redirects.len() < before {
             self.sockets.retain(&wanted.keys().copied().collect());
         }
+        // After the stored copies: closing the last one blocks, and must not happen in the event loop.
+        ended.into_iter().for_each(|(_, redirect)| redirect.remove());
         for (cookie, (visible, entry)) in wanted {
             if let Some(redirect) = self.redirects.get(&cookie) {
                 redirect.set_forwarding(self.dns.forward && visible.forward);

@@ -182,7 +182,10 @@ fn without_an_agent_docker_answers_alone_unless_forwarding_is_off() {
     });
 
     host.kill_agent();
-    wait_for_answer(&client, PUBLIC_NAME, PUBLIC_ADDRESS);
+    assert!(
+        dig(&client, &format!("+time=3 +tries=2 {PUBLIC_NAME}")).contains(PUBLIC_ADDRESS),
+        "one retry is enough"
+    );
     assert_eq!(dig(&client, "+tcp client"), shop.address("client", "net"));
     assert_eq!(leaks(), [false; 3]);
     host.start_agent();

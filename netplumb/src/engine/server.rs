@@ -23,9 +23,9 @@ use super::protocol::{self, HELLO_BYTES, Reply, Request, VERSION};
 use super::{Engine, EngineError, Interface, PeerConfig, uapi};
 use crate::state::InterfaceConfig;
 
-/// How long to keep stored descriptors without an agent. DNS sockets keep a container's namespace alive, and
-/// no resolver waits longer for an answer.
-const STORED_FDS_TTL: Duration = Duration::from_secs(60);
+/// How long to keep stored descriptors without an agent. DNS queries wait in them during a restart. Afterwards they go
+/// to the container's other name servers, in time for musl, which repeats a query only once, after 2.5 s.
+const STORED_FDS_TTL: Duration = Duration::from_secs(2);
 /// How long an engine without interfaces waits for its first agent.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an engine without an agent checks whether it should exit.
@@ -143,7 +143,10 @@ impl EngineServer {
                 "no agent connected for {} s: closing stored DNS sockets",
                 STORED_FDS_TTL.as_secs()
             );
-            state.stored_fds.clear();
+            // In parallel: closing a socket that owns an nft table blocks for some milliseconds.
+            for descriptors in std::mem::take(&mut state.stored_fds).into_values() {
+                let _ = std::thread::Builder::new().spawn(move || drop(descriptors));
+            }
         }
         if state.is_empty() && (ever_connected || alone >= FIRST_AGENT_TIMEOUT) {
             tracing::info!("no interfaces and no agent: exiting");

@@ -1,23 +1,26 @@
-//! The nft table `inet warren-dns`: it redirects queries for a runtime's own name server to a listener on another port of
-//! the same address.
+//! Redirects queries for a runtime's own name server to a listener on another port of the same address.
 //!
-//! The table is not part of a member's desired state. It belongs to the listener: it has to exist before the member is
-//! built, and must stop working when no listener answers.
+//! These tables are not part of a member's desired state. They belong to the listener: they have to exist before the
+//! member is built, and must stop working when nobody answers.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use netlink_packet_netfilter::nftables::{
     DataAttribute, ListAttribute, NfTablesMessage, SetAttribute, SetElementAttribute, SetElementList,
-    SetElementMessage, SetFlags, SetMessage,
+    SetElementMessage, SetFlags, SetMessage, TableAttribute, TableFlags, TableMessage,
 };
 
-use super::socket::BatchEnd;
+use super::socket::{BatchEnd, NftSocket};
 use super::{
     DNS, DNS_HOOK, NftError, append, create, create_table, delete_table, flush, nft_error, open, rule,
 };
 
-const TABLE: &str = "warren-dns";
+/// The table for [`Bypass::Open`]. The kernel deletes it when the last copy of its owner's socket is closed.
+const TABLE: &str = "warren-redirect";
+/// The table for [`Bypass::Closed`]. It has no owner.
+const CLOSED_TABLE: &str = "warren-dns";
 /// The set that contains the name server's address until the lease ends.
 const LEASE: &str = "lease";
 /// The number of the type `ipv4_addr`, which `nft list` needs.
@@ -28,7 +31,7 @@ const IPV4_ADDR: u32 = 7;
 pub enum Bypass {
     /// None, on any port, for as long as the table exists.
     Closed,
-    /// The listener, and all clients once the lease has expired.
+    /// The listener, and everybody once the lease has ended or the [`RedirectOwner`] is closed.
     Open {
         /// The source address of the listener's own queries.
         source: Ipv4Addr,
@@ -37,28 +40,57 @@ pub enum Bypass {
     },
 }
 
-/// Redirects port 53 of the listener's address to the listener. Replaces an earlier redirect in one transaction.
-pub fn install(listener: SocketAddrV4, bypass: Bypass) -> Result<(), NftError> {
-    let mut requests = vec![create_table(TABLE), create(TABLE, DNS, DNS_HOOK), flush(TABLE, DNS)];
-    let rules = match bypass {
-        Bypass::Closed => rule::exclusive_dns(listener),
-        Bypass::Open { source, lease } => {
-            requests.extend(renewal(*listener.ip(), lease));
-            rule::leased_dns(listener, source, LEASE)
-        }
-    };
-    requests.extend(rules.into_iter().map(|rule| append(TABLE, DNS, rule)));
-    open()?.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("redirect DNS queries", error))
+/// The netlink socket that owns the redirect in one namespace. It keeps the namespace alive, and works from any thread.
+/// Closing its last copy blocks for some milliseconds.
+pub struct RedirectOwner(NftSocket);
+
+impl RedirectOwner {
+    /// Opens one in the calling thread's namespace.
+    pub fn open() -> Result<RedirectOwner, NftError> {
+        open().map(RedirectOwner)
+    }
+
+    /// Redirects port 53 of the listener's address to the listener. Replaces an earlier redirect in one transaction.
+    pub fn install(&mut self, listener: SocketAddrV4, bypass: Bypass) -> Result<(), NftError> {
+        let (table, mut requests, rules) = match bypass {
+            Bypass::Closed => (CLOSED_TABLE, vec![create_table(CLOSED_TABLE)], rule::exclusive_dns(listener)),
+            Bypass::Open { source, lease } => {
+                let requests = [removal(), vec![create_owned_table()], renewal(*listener.ip(), lease).into()];
+                (TABLE, requests.concat(), rule::leased_dns(listener, source, LEASE))
+            }
+        };
+        requests.extend([create(table, DNS, DNS_HOOK), flush(table, DNS)]);
+        requests.extend(rules.into_iter().map(|rule| append(table, DNS, rule)));
+        self.0.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("redirect DNS queries", error))
+    }
+
+    /// Removes the redirect, if it exists.
+    pub fn remove(&mut self) -> Result<(), NftError> {
+        let requests = [removal(), vec![create_owned_table(), delete_table(TABLE)]].concat();
+        self.0.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove the DNS redirect", error))
+    }
 }
 
-/// Removes the redirect, if it exists.
-pub fn remove() -> Result<(), NftError> {
-    open()?.batch(removal(), BatchEnd::Commit).map_err(|error| nft_error("remove the DNS redirect", error))
+impl AsFd for RedirectOwner {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
 }
 
-/// Creates the table first, because deleting a missing one would fail the batch.
+impl From<OwnedFd> for RedirectOwner {
+    fn from(copy: OwnedFd) -> RedirectOwner {
+        RedirectOwner(NftSocket::adopt(copy))
+    }
+}
+
+fn create_owned_table() -> NfTablesMessage {
+    let attributes = vec![TableAttribute::Name(TABLE.to_owned()), TableAttribute::Flags(TableFlags::Owner)];
+    NfTablesMessage::NewTable(TableMessage { attributes })
+}
+
+/// Removes the table without an owner. Creates it first, because deleting a missing one would fail the batch.
 pub(super) fn removal() -> Vec<NfTablesMessage> {
-    vec![create_table(TABLE), delete_table(TABLE)]
+    vec![create_table(CLOSED_TABLE), delete_table(CLOSED_TABLE)]
 }
 
 /// Empties the set first: before Linux 6.12, adding an existing element does not change its timeout.

@@ -1,6 +1,7 @@
 //! A netfilter netlink socket with dumps and atomic batches (include/uapi/linux/netfilter/nfnetlink.h).
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
@@ -37,6 +38,12 @@ pub(super) struct NftSocket {
     sequence: u32,
 }
 
+impl AsFd for NftSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
 impl NftSocket {
     pub(super) fn open() -> io::Result<NftSocket> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
@@ -46,6 +53,14 @@ impl NftSocket {
         // Otherwise the kernel adds the request to each error.
         socket.set_cap_ack(true)?;
         Ok(NftSocket { socket, sequence: 0 })
+    }
+
+    /// Continues with the socket of another process. Discards the replies that it has not read.
+    pub(super) fn adopt(socket: OwnedFd) -> NftSocket {
+        // SAFETY: the descriptor is open, and its ownership moves to the socket.
+        let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };
+        while socket.recv_from_full().is_ok() {}
+        NftSocket { socket, sequence: 0 }
     }
 
     /// Reads all replies to `request`. Skips objects that cannot be decoded: they are not ours, or were

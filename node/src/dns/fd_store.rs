@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use netplumb::engine::EngineClient;
+use netplumb::nft::redirect::RedirectOwner;
 use netplumb::state::NetnsRef;
 use resolver::{DockerResolver, Sockets};
 
@@ -23,24 +24,33 @@ impl FdStore {
         FdStore(engine)
     }
 
-    /// The sockets that the last run of the agent stored. None if they listen on another address.
-    fn restore(&self, name: &str, listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
-        let Some(Ok([udp, tcp])) = self.0.stored_fds(name)?.map(<[OwnedFd; 2]>::try_from) else {
-            return Ok(None);
-        };
-        let sockets = Sockets { udp: udp.into(), tcp: tcp.into() };
-        let addresses = [sockets.udp.local_addr()?, sockets.tcp.local_addr()?];
-        Ok((addresses == [SocketAddr::V4(listener); 2]).then_some(sockets))
+    /// The sockets that the last run of the agent stored, and `N` more descriptors. Closes sockets on another address.
+    fn restore<const N: usize>(
+        &self,
+        name: &str,
+        listener: SocketAddrV4,
+    ) -> io::Result<Option<(Sockets, [OwnedFd; N])>> {
+        let Some(mut stored) = self.0.stored_fds(name)?.map(Vec::into_iter) else { return Ok(None) };
+        if let (Some(udp), Some(tcp), Ok(more)) =
+            (stored.next(), stored.next(), Vec::from_iter(stored).try_into())
+        {
+            let sockets = Sockets { udp: udp.into(), tcp: tcp.into() };
+            if [sockets.udp.local_addr()?, sockets.tcp.local_addr()?] == [SocketAddr::V4(listener); 2] {
+                return Ok(Some((sockets, more)));
+            }
+        }
+        self.0.remove_fds(name);
+        Ok(None)
     }
 
-    fn store(&self, name: &str, sockets: &Sockets) {
-        if let Err(error) = self.try_store(name, sockets) {
+    fn store(&self, name: &str, descriptors: &[BorrowedFd<'_>]) {
+        if let Err(error) = self.try_store(name, descriptors) {
             tracing::warn!(%error, "failed to store DNS sockets: the container's queries will fail while the agent restarts");
         }
     }
 
-    fn try_store(&self, name: &str, sockets: &Sockets) -> anyhow::Result<()> {
-        let copies = vec![sockets.udp.try_clone()?.into(), sockets.tcp.try_clone()?.into()];
+    fn try_store(&self, name: &str, descriptors: &[BorrowedFd<'_>]) -> anyhow::Result<()> {
+        let copies = descriptors.iter().map(BorrowedFd::try_clone_to_owned).collect::<io::Result<_>>()?;
         Ok(self.0.store_fds(name, copies)?)
     }
 }
@@ -48,13 +58,11 @@ impl FdStore {
 impl DnsSockets for FdStore {
     fn open(&self, netns: &NetnsRef, listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
         let name = name(netns.cookie);
-        if let Some(sockets) = self.restore(&name, listener)? {
+        if let Some((sockets, [])) = self.restore(&name, listener)? {
             return Ok(Some(sockets));
         }
-        // Closes sockets on another address.
-        self.0.remove_fds(&name);
         let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), listener)?;
-        self.store(&name, &sockets);
+        self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd()]);
         Ok(Some(sockets))
     }
 
@@ -64,14 +72,16 @@ impl DnsSockets for FdStore {
 
     fn redirect(&self, netns: &NetnsRef, port: u16, forward: bool) -> io::Result<Option<Redirect>> {
         let (name, address) = (docker_name(netns.cookie), SocketAddrV4::new(DockerResolver::ADDRESS, port));
-        if let Some(sockets) = self.restore(&name, address)? {
-            return Ok(Some(Redirect::start(netns, sockets, address, forward)));
+        if let Some((sockets, [owner])) = self.restore(&name, address)? {
+            return Ok(Some(Redirect::start(netns, sockets, owner.into(), address, forward)));
         }
         let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), address)?;
+        let mut owner =
+            netns.enter(RedirectOwner::open).map_err(io::Error::other)?.map_err(io::Error::other)?;
         // At once, and before the call to the engine: the container's first process is about to start.
-        redirect::install(netns, address, forward).map_err(io::Error::other)?;
-        self.store(&name, &sockets);
-        Ok(Some(Redirect::start(netns, sockets, address, forward)))
+        owner.install(address, redirect::bypass(forward)).map_err(io::Error::other)?;
+        self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd(), owner.as_fd()]);
+        Ok(Some(Redirect::start(netns, sockets, owner, address, forward)))
     }
 
     fn retain(&self, cookies: &BTreeSet<u64>) {

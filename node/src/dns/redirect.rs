@@ -5,15 +5,15 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::Duration;
 
-use netplumb::nft::redirect::{self, Bypass};
+use netplumb::nft::redirect::{Bypass, RedirectOwner};
 use netplumb::state::NetnsRef;
 use resolver::{DockerResolver, Listener, ListenerContext, Scope, Sockets};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Without an agent, queries fall back to Docker within this time. Until then queries wait, so that a restart does not
-/// turn private names into NXDOMAIN.
+/// If the agent hangs or keeps failing at its start, queries fall back to Docker within this time. If it has ended, they
+/// do so earlier: when the engine closes its copy of the [`RedirectOwner`].
 const LEASE: Duration = Duration::from_secs(20);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -32,11 +32,12 @@ impl Redirect {
     pub(super) fn start(
         netns: &NetnsRef,
         sockets: Sockets,
+        owner: RedirectOwner,
         address: SocketAddrV4,
         forward: bool,
     ) -> Redirect {
         let (forward, changes) = watch::channel(Some(forward));
-        tokio::spawn(renew(netns.clone(), address, changes));
+        tokio::spawn(renew(netns.clone(), owner, address, changes));
         Redirect { netns: netns.clone(), sockets: Some(sockets), listener: None, forward }
     }
 
@@ -71,26 +72,31 @@ pub(super) fn has_docker_resolver(netns: &NetnsRef) -> bool {
     matches!(sockets, Ok(Ok(sockets)) if sockets.contains(&local_address))
 }
 
-/// Installs the rules. With forwarding off they never expire: Docker would forward.
-pub(super) fn install(netns: &NetnsRef, address: SocketAddrV4, forward: bool) -> Result<(), netplumb::Error> {
-    let open = Bypass::Open { source: DockerResolver::RELAY_SOURCE, lease: LEASE };
-    Ok(netns.enter(|| redirect::install(address, if forward { open } else { Bypass::Closed }))??)
+/// With forwarding off the rules never expire: Docker would forward.
+pub(super) fn bypass(forward: bool) -> Bypass {
+    if forward { Bypass::Open { source: DockerResolver::RELAY_SOURCE, lease: LEASE } } else { Bypass::Closed }
 }
 
 /// Reinstalls the rules periodically, which also repairs them. Ends with the [`Redirect`].
-async fn renew(netns: NetnsRef, address: SocketAddrV4, mut changes: watch::Receiver<Option<bool>>) {
+async fn renew(
+    netns: NetnsRef,
+    mut owner: RedirectOwner,
+    address: SocketAddrV4,
+    mut changes: watch::Receiver<Option<bool>>,
+) {
     loop {
-        let (forward, target) = (*changes.borrow_and_update(), netns.clone());
-        let applied = spawn_blocking(move || match forward {
-            Some(forward) => install(&target, address, forward),
-            None => Ok(target.enter(redirect::remove)??),
-        });
-        if let Ok(Err(error)) = applied.await
-            && !matches!(error, netplumb::Error::NetnsGone(_) | netplumb::Error::NetnsRecycled(_))
-        {
+        let forward = *changes.borrow_and_update();
+        let apply = move || match forward {
+            Some(forward) => (owner.install(address, bypass(forward)), owner),
+            None => (owner.remove(), owner),
+        };
+        let Ok((applied, returned)) = spawn_blocking(apply).await else { return };
+        owner = returned;
+        if let Err(error) = applied {
             tracing::warn!(netns = %netns.path.display(), "{error}");
         }
         if let Ok(Err(_)) = timeout(RENEWAL_INTERVAL, changes.changed()).await {
+            spawn_blocking(move || drop(owner));
             return;
         }
     }
