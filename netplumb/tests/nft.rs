@@ -55,7 +55,7 @@ fn nft_lists_the_expected_rules() {
     install(&netns, "m1", rules());
     let listing = netns.sh("nft list table inet warren");
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let expected = r#"table inet warren {
+    let expected = r#"
         chain member-m1 {
             type filter hook prerouting priority raw; policy accept;
             iifname != "lo" iifname != "wg0" ip daddr 10.240.0.2 drop
@@ -69,9 +69,31 @@ fn nft_lists_the_expected_rules() {
             ip daddr 127.240.0.53 tcp dport 53 tcp dport set 61053 notrack
             ip saddr 127.240.0.53 udp sport 61053 udp sport set 53 notrack
             ip saddr 127.240.0.53 tcp sport 61053 tcp sport set 53 notrack
-        }
-    }"#;
-    assert_eq!(words(&listing), words(expected), "{listing}");
+            udp dport 53 udp sport . @th,64,16 @queries drop
+            ip daddr 127.240.0.53 udp dport 61053 update @queries { udp sport . @th,64,16 }
+            ip saddr 127.240.0.53 icmp type destination-unreachable"#;
+    // Versions of nft print the set and the rest of the last rule differently.
+    assert!(words(&listing).contains(&words(expected)), "{listing}");
+}
+
+#[test]
+fn a_copy_of_a_query_reaches_another_name_server_only_while_the_listener_is_closed() {
+    let netns = Netns::new();
+    netns.sh("ip link set lo up");
+    install(&netns, "m1", rules());
+    netns.run(|| {
+        let [listener, _other, client] =
+            [LISTENER, "127.0.0.9:53", "0.0.0.0:0"].map(|at| UdpSocket::bind(at).unwrap());
+        let send = |id: &[u8], server: &str| client.send_to(id, (server, 53)).is_ok();
+        assert!(send(b"01", "127.240.0.53") && !send(b"01", "127.0.0.9"));
+        assert!(send(b"02", "127.0.0.9"), "another query");
+        // A child process of another test may hold a copy of the socket. Connected, it refuses the client all the same.
+        listener.connect("127.0.0.9:9").unwrap();
+        assert!(send(b"03", "127.240.0.53") && send(b"03", "127.0.0.9"));
+        client.connect("127.240.0.53:53").unwrap();
+        client.send(b"04").unwrap();
+        assert_eq!(client.take_error().unwrap().unwrap().kind(), std::io::ErrorKind::ConnectionRefused);
+    });
 }
 
 #[test]

@@ -209,6 +209,10 @@ pub struct AttachResponse {
 pub struct ResolvConf {
     /// `nameserver`.
     pub nameserver: Ipv4Addr,
+    /// Whether other name servers may follow, for the time when no agent runs. Not on an `unguarded` host, or with
+    /// forwarding off.
+    #[serde(default)]
+    pub fallback: bool,
     /// `search`.
     pub search: Vec<String>,
     /// `options`.

@@ -65,7 +65,7 @@ fn the_netavark_plugin_answers_every_request() {
     let address = said["interfaces"][interface]["subnets"][0]["ipnet"].as_str().unwrap();
     let shown = container.netns().run(&format!("ip -o -4 address show dev {interface}"));
     assert!(shown.contains(address), "{address}: {shown}");
-    assert_eq!(said["dns_server_ips"], json!(["127.240.0.53"]));
+    assert_eq!(said["dns_server_ips"][0], "127.240.0.53");
     let member = &host.members()[0];
     assert_eq!((&member["container"], &member["type"]), (&setup["container_name"], &json!("worker")));
     assert_eq!(call(host, &["setup", &path], &setup), (true, said), "a second time it changes nothing");

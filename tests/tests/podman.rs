@@ -184,30 +184,21 @@ fn a_running_podman_container_is_attached_by_name() {
 }
 
 #[test]
-fn a_container_gets_our_name_server_unless_the_user_chose_one() {
+fn a_name_server_that_the_user_chose_stays() {
     let lab = Lab::new("podman-dns");
     let hosts = lab.region(&["a"]);
     let podman = Podman::new(&hosts[0]);
-    let web = hosts[0].container("web");
-    let address = web.join("shop", "web", "web").address.to_string();
     let hook = "--annotation warren.network=shop --annotation warren.app=once";
-    // Each version of Podman has one way to join that needs no `--dns`.
-    let join = if podman.has_plugins().is_ok() {
-        podman.run(&["network", "create", "--driver", "warren", "shop"]).ok();
-        "--network shop"
-    } else {
-        hook
-    };
-    let run = |join: &str, options: &str, command: &str| {
-        let line = format!("run --rm {join} {options} {IMAGE} {command}");
+    let run = |options: &str, command: &str| {
+        let line = format!("run --rm {hook} {options} {IMAGE} {command}");
         podman.run(&line.split_whitespace().collect::<Vec<_>>()).ok().stdout.clone()
     };
-    assert!(run(join, "", "nslookup -type=a web.").contains(&address));
-    assert!(run(hook, "--dns 192.0.2.53", "cat /etc/resolv.conf").contains("192.0.2.53"));
+    let chosen = run("--dns 192.0.2.53", "cat /etc/resolv.conf");
+    assert!(chosen.contains("192.0.2.53") && !chosen.contains("127.240.0.53"), "{chosen}");
     let file = lab.dir().join("resolv.conf");
     fs::write(&file, "# mine\n").unwrap();
     assert_eq!(
-        run(hook, &format!("-v {}:/etc/resolv.conf", file.display()), "cat /etc/resolv.conf").trim(),
+        run(&format!("-v {}:/etc/resolv.conf", file.display()), "cat /etc/resolv.conf").trim(),
         "# mine"
     );
 }

@@ -3,6 +3,8 @@
 //! `nft --debug=netlink` prints the same expressions for the same rules. The kernel may add attributes to the
 //! expressions it returns.
 
+pub(super) mod fallback;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -80,9 +82,14 @@ pub(super) fn guard(rules: &GuardRules) -> Vec<Rule> {
     guard
 }
 
-/// The rules of the shared chain. They map port 53 of the listener's address to its real port and back. They
-/// bypass conntrack, so that the container can use port 53 itself and lookups leave no connection entries.
+/// The rules of the shared chain.
 pub(super) fn dns(listener: SocketAddrV4) -> Vec<Rule> {
+    [port_mapping(listener), fallback::rules(listener).into()].concat()
+}
+
+/// Rules that map port 53 of the listener's address to its real port and back. They
+/// bypass conntrack, so that the container can use port 53 itself and lookups leave no connection entries.
+fn port_mapping(listener: SocketAddrV4) -> Vec<Rule> {
     let (address, port) = (*listener.ip(), listener.port());
     vec![
         rewrite(UDP, DESTINATION4, address, DESTINATION_PORT, DNS_PORT, port),
@@ -92,7 +99,7 @@ pub(super) fn dns(listener: SocketAddrV4) -> Vec<Rule> {
     ]
 }
 
-/// Like [`dns`], while the listener's address is in `set`, and except for queries from `source`.
+/// Like [`port_mapping`], while the listener's address is in `set`, and except for queries from `source`.
 pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) -> Vec<Rule> {
     let lookup = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(Register::Reg1)];
     let condition = [
@@ -100,7 +107,7 @@ pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) ->
         load(NETWORK_HEADER, SOURCE4, 4),
         compare(Operator::NotEqual, source.octets().to_vec()),
     ];
-    let mut rules = dns(listener);
+    let mut rules = port_mapping(listener);
     for query in rules.iter_mut().filter(|rule| loaded_from(rule) == Some(DESTINATION4)) {
         // Replaces the comparison of the destination address.
         query.splice(3..4, condition.clone());
@@ -108,9 +115,9 @@ pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) ->
     rules
 }
 
-/// Like [`dns`], and drops packets for other ports of the listener's address.
+/// Like [`port_mapping`], and drops packets for other ports of the listener's address.
 pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
-    let mut rules = dns(listener);
+    let mut rules = port_mapping(listener);
     rules.push(vec![
         meta(MetaKey::Nfproto),
         compare(Operator::Equal, vec![NFPROTO_IPV4]),
@@ -177,6 +184,19 @@ fn rewrite(
     from: u16,
     to: u16,
 ) -> Rule {
+    let mut rule = packets(address_offset, address, protocol);
+    rule.extend([
+        load(TRANSPORT_HEADER, port_offset, 2),
+        compare(Operator::Equal, from.to_be_bytes().to_vec()),
+        immediate(to.to_be_bytes().to_vec()),
+        store(port_offset, 2, checksum),
+        vec![ExpressionAttribute::Name("notrack".to_owned())],
+    ]);
+    rule
+}
+
+/// `<address at offset> address, meta l4proto protocol`.
+fn packets(address_offset: u32, address: Ipv4Addr, protocol: u8) -> Rule {
     vec![
         meta(MetaKey::Nfproto),
         compare(Operator::Equal, vec![NFPROTO_IPV4]),
@@ -184,11 +204,6 @@ fn rewrite(
         compare(Operator::Equal, address.octets().to_vec()),
         meta(MetaKey::L4Proto),
         compare(Operator::Equal, vec![protocol]),
-        load(TRANSPORT_HEADER, port_offset, 2),
-        compare(Operator::Equal, from.to_be_bytes().to_vec()),
-        immediate(to.to_be_bytes().to_vec()),
-        store(port_offset, 2, checksum),
-        vec![ExpressionAttribute::Name("notrack".to_owned())],
     ]
 }
 
@@ -212,10 +227,14 @@ fn compare(operator: Operator, value: Vec<u8>) -> Vec<ExpressionAttribute> {
 }
 
 fn load(base: u32, offset: u32, length: usize) -> Vec<ExpressionAttribute> {
+    load_into(Register::Reg1, base, offset, length)
+}
+
+fn load_into(register: Register, base: u32, offset: u32, length: usize) -> Vec<ExpressionAttribute> {
     expression(
         "payload",
         Expressions::Payload(vec![
-            Payload::DestinationRegister(Register::Reg1),
+            Payload::DestinationRegister(register),
             Payload::Base(base),
             Payload::Offset(offset),
             Payload::Len(length as u32),
@@ -300,6 +319,10 @@ fn same_attribute(wanted: &ExpressionAttribute, found: &ExpressionAttribute) -> 
         (Expressions::Payload(wanted), Expressions::Payload(found)) => subset(wanted, found),
         (Expressions::Bitwise(wanted), Expressions::Bitwise(found)) => subset(wanted, found),
         (Expressions::Immediate(wanted), Expressions::Immediate(found)) => subset(wanted, found),
+        (Expressions::Lookup(wanted), Expressions::Lookup(found)) => subset(wanted, found),
+        (Expressions::Other { attributes: wanted, .. }, Expressions::Other { attributes: found, .. }) => {
+            subset(wanted, found)
+        }
         _ => false,
     }
 }

@@ -200,6 +200,7 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
         subnet: entry.claim.subnet,
         dns: ResolvConf {
             nameserver: config.dns.listen,
+            fallback: !config.unguarded && config.dns.forward && entry.claim.forwards(),
             search: Vec::new(),
             options: ["edns0", "timeout:2", "attempts:3"].map(Into::into).to_vec(),
         },

@@ -2,7 +2,6 @@
 //! specification, "POSIX-platform Hooks"). If the attach fails, the container does not start.
 
 mod image;
-mod resolv_conf;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -12,7 +11,8 @@ use std::process::ExitCode;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use serde::Deserialize;
 
-use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
+use super::resolv_conf;
+use crate::attach::{AttachOptions, AttachResponse, Netns, ResolvConf, app_of_container};
 use crate::client::{Client, member_path};
 use crate::error::Error;
 
@@ -22,6 +22,12 @@ pub struct HookArgs {
     /// The private network, by name or id [default: the annotation warren.network]
     #[arg(long)]
     network: Option<IdOrName<NetworkId>>,
+    /// Only wait until Podman has written this file, and add the name server to it
+    #[arg(long, hide = true, requires = "dns")]
+    resolv_conf: Option<PathBuf>,
+    /// The name server to add, as JSON
+    #[arg(long, hide = true, requires = "resolv_conf", value_parser = |text: &str| serde_json::from_str::<ResolvConf>(text))]
+    dns: Option<ResolvConf>,
 }
 
 /// The container's state, which the runtime writes to standard input.
@@ -50,6 +56,11 @@ impl State {
 
 /// Attaches or detaches the container. The state tells which hook this is.
 pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
+    if let (Some(file), Some(dns)) = (&args.resolv_conf, &args.dns) {
+        resolv_conf::add_when_written(file, dns)
+            .map_err(|e| Error::failed(format!("cannot add the name server to {}: {e}", file.display())))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut text = String::new();
     let read = std::io::stdin().read_to_string(&mut text).map_err(|e| e.to_string());
     let state = read.and_then(|_| serde_json::from_str::<State>(&text).map_err(|e| e.to_string()));
@@ -81,7 +92,7 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         wait_ms: None,
     };
     let attached: AttachResponse = client.put(&member_path(&network, &state.unique_name()), &request)?;
-    resolv_conf::set_name_server(&state.bundle, &state.id, attached.dns.nameserver).map_err(|e| {
+    resolv_conf::set_name_server(&state.bundle, &state.id, &attached.dns).map_err(|e| {
         Error::failed(format!("cannot set the container's name server: {e}"))
             .hint(format!("start it with --dns {}", attached.dns.nameserver))
     })?;

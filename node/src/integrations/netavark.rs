@@ -11,6 +11,7 @@ use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::resolv_conf;
 use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
 use crate::error::Error;
@@ -137,18 +138,18 @@ fn setup(client: &Client, netns: &str, exec: &SetupRequest) -> Result<Value, Err
         wait_ms: None,
     };
     let attached: AttachResponse = client.put(&member_path(&network, &exec.container_name), &request)?;
-    Ok(status(&attached))
+    Ok(status(&attached, Path::new(netns)))
 }
 
 fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
     client.delete_if_exists(&member_path(&private_network(&exec.network)?, &exec.container_name))
 }
 
-/// The result for Podman: the name server for resolv.conf, and the rest for `podman inspect`.
-fn status(attached: &AttachResponse) -> Value {
+/// The result for Podman: the name servers for resolv.conf, and the rest for `podman inspect`.
+fn status(attached: &AttachResponse, netns: &Path) -> Value {
     let subnets = json!([{ "ipnet": format!("{}/32", attached.address) }]);
     json!({
-        "dns_server_ips": [attached.dns.nameserver],
+        "dns_server_ips": resolv_conf::name_servers(netns, &attached.dns),
         "dns_search_domains": attached.dns.search,
         "interfaces": { attached.ifname.as_str(): { "mac_address": attached.mac, "subnets": subnets } },
     })

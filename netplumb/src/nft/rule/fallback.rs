@@ -1,0 +1,106 @@
+//! Rules that let a container list other name servers after ours, for the time when no agent runs. Pure.
+//!
+//! glibc and Go ask one server after another, and need a refusal to move on without a timeout. musl sends each query to
+//! all servers at once and takes the first reply, so its copies are dropped unless our listener is closed.
+
+use std::net::SocketAddrV4;
+
+use netlink_packet_core::DefaultNla;
+use netlink_packet_netfilter::nftables::{
+    ExpressionAttribute, Expressions, Lookup, MetaKey, Operator, Register, SetAttribute, SetFlags, SetMessage,
+};
+
+use super::{
+    DESTINATION_PORT, DESTINATION4, DNS_PORT, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare,
+    drop_packet, expression, immediate, load, load_into, meta, packets, store,
+};
+
+/// The set of queries that the listener has just received, by source port and DNS id.
+const QUERIES: &str = "queries";
+/// The number of the type `inet_service . inet_service`, which `nft list` needs.
+const KEY_TYPE: u32 = (13 << 6) | 13;
+/// Shorter than the time after which a client repeats a query.
+const TIMEOUT_MS: u64 = 1000;
+/// How often the kernel frees expired elements. A set has room for 65,535: three seconds at a listener's highest rate.
+const CLEANUP_INTERVAL_MS: u32 = 2000;
+
+/// Offset of the DNS id from the start of the UDP header.
+const DNS_ID: u32 = 8;
+const ICMP: u8 = 1;
+const ICMP_CHECKSUM: u32 = 2;
+/// ICMP type and code.
+const PORT_UNREACHABLE: [u8; 2] = [3, 3];
+/// Offset of the UDP header that an ICMP error quotes.
+const QUOTED: u32 = 28;
+
+/// From include/uapi/linux/netfilter/nf_tables.h.
+const NFTA_DYNSET_SET_NAME: u16 = 1;
+const NFTA_DYNSET_OP: u16 = 3;
+const NFTA_DYNSET_SREG_KEY: u16 = 4;
+const NFT_DYNSET_OP_UPDATE: u32 = 1;
+const NFT_DYNSET_OP_DELETE: u32 = 2;
+
+/// The set that the [`rules`] need.
+pub(in crate::nft) fn set(table: &str) -> SetMessage {
+    let attributes = vec![
+        SetAttribute::Table(table.to_owned()),
+        SetAttribute::Name(QUERIES.to_owned()),
+        SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
+        SetAttribute::KeyType(KEY_TYPE),
+        SetAttribute::KeyLen(8),
+        SetAttribute::Id(1),
+        SetAttribute::Timeout(TIMEOUT_MS),
+        SetAttribute::GarbageCollectionInterval(CLEANUP_INTERVAL_MS),
+    ];
+    SetMessage { attributes }
+}
+
+/// They follow the rules that map port 53 to the listener's. Loopback refuses a query before the client's system call
+/// returns, so the query has left the set when its copies are sent.
+pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 3] {
+    let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
+    let remember = [
+        packets(DESTINATION4, address, UDP.0),
+        field_is(DESTINATION_PORT, port),
+        key(0),
+        vec![change_set(NFT_DYNSET_OP_UPDATE)],
+    ];
+    // The client's socket ignores an error that quotes the listener's real port.
+    let refuse = [
+        packets(SOURCE4, address, ICMP),
+        field_is(0, PORT_UNREACHABLE),
+        field_is(QUOTED + DESTINATION_PORT, port),
+        vec![immediate(DNS_PORT.to_be_bytes().to_vec()), store(QUOTED + DESTINATION_PORT, 2, ICMP_CHECKSUM)],
+        key(QUOTED),
+        vec![change_set(NFT_DYNSET_OP_DELETE)],
+    ];
+    let lookup = vec![Lookup::Set(QUERIES.to_owned()), Lookup::SourceRegister(Register::Reg1)];
+    let drop_copy = [
+        vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
+        field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
+        key(0),
+        vec![expression("lookup", Expressions::Lookup(lookup)), drop_packet()],
+    ];
+    [drop_copy.concat(), remember.concat(), refuse.concat()]
+}
+
+fn field_is(offset: u32, value: [u8; 2]) -> Rule {
+    vec![load(TRANSPORT_HEADER, offset, 2), compare(Operator::Equal, value.to_vec())]
+}
+
+/// Loads the key of the query whose UDP header is at `offset`.
+fn key(offset: u32) -> Rule {
+    vec![
+        load(TRANSPORT_HEADER, offset + SOURCE_PORT, 2),
+        load_into(Register::Reg32_01, TRANSPORT_HEADER, offset + DNS_ID, 2),
+    ]
+}
+
+fn change_set(operation: u32) -> Vec<ExpressionAttribute> {
+    let attributes = vec![
+        DefaultNla::new(NFTA_DYNSET_SET_NAME, [QUERIES.as_bytes(), b"\0"].concat()),
+        DefaultNla::new(NFTA_DYNSET_OP, operation.to_be_bytes().to_vec()),
+        DefaultNla::new(NFTA_DYNSET_SREG_KEY, u32::from(Register::Reg1).to_be_bytes().to_vec()),
+    ];
+    expression("dynset", Expressions::Other { expression_type: "dynset".to_owned(), attributes })
+}
