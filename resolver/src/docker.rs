@@ -1,5 +1,8 @@
 //! Docker's resolver in a container. A listener that receives its queries relays those that are not for private names.
 
+mod cached;
+
+use self::cached::Cached;
 use crate::forwarder::Forwarder;
 use crate::message::question::Question;
 use crate::message::{CLASS_IN, Transport, rtype};
@@ -9,18 +12,21 @@ use hickory_server::proto::rr::RData;
 use ipnet::Ipv4Net;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 /// The host's bridges whose containers have no names: the default bridge, and the one that only leads outside.
 const NAMELESS_BRIDGES: [&str; 2] = ["docker0", "docker_gwbridge"];
 /// How long a container's networks are remembered. `docker network connect` changes them without notice.
 const NETWORKS_MAX_AGE: Duration = Duration::from_millis(100);
+/// How long it is remembered whether Docker has a name.
+const NAME_MAX_AGE: Duration = Duration::from_secs(1);
 /// Docker answers at once for its own names. If it takes longer, it waits for an upstream.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -29,22 +35,32 @@ const OWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct DockerResolver {
     netns: Arc<OwnedFd>,
     pub(crate) forwarder: Forwarder,
-    networks: watch::Sender<OtherNetworks>,
-    /// Held while `networks` are read, so that a burst of queries reads them once.
-    reading: Mutex<()>,
+    networks: Cached<Arc<OtherNetworks>>,
 }
 
 /// A container's networks besides its private ones.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct OtherNetworks {
-    read_at: Option<Instant>,
     all: Vec<Ipv4Net>,
     with_names: Vec<Ipv4Net>,
+    names: Mutex<KnownNames>,
 }
 
+/// Whether Docker has a name, by its label.
+type KnownNames = BTreeMap<Vec<u8>, Arc<Cached<bool>>>;
+
 impl OtherNetworks {
-    fn is_current(&self) -> bool {
-        self.read_at.is_some_and(|at| at.elapsed() < NETWORKS_MAX_AGE)
+    fn names(&self) -> MutexGuard<'_, KnownNames> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What is known about a name. Removes expired names that no query waits for.
+    fn name(&self, label: &[u8]) -> Arc<Cached<bool>> {
+        let mut names = self.names();
+        if !names.contains_key(label) {
+            names.retain(|_, name| Arc::strong_count(name) > 1 || name.peek(|_| ()).is_some());
+        }
+        Arc::clone(names.entry(label.to_vec()).or_default())
     }
 }
 
@@ -58,26 +74,32 @@ impl DockerResolver {
     pub fn new(netns: OwnedFd, host: &Forwarder) -> DockerResolver {
         let (netns, server) = (Arc::new(netns), SocketAddr::from((Self::ADDRESS, 53)));
         let forwarder = host.in_container(Arc::clone(&netns), Self::RELAY_SOURCE, server);
-        DockerResolver { netns, forwarder, networks: watch::Sender::default(), reading: Mutex::default() }
+        DockerResolver { netns, forwarder, networks: Cached::default() }
     }
 
-    /// Whether [`has_name`](Self::has_name) has to be asked. While another query reads the networks, the last result
-    /// counts: otherwise a busy container would exceed its limit of queries in flight.
-    pub(crate) fn may_have_name(&self, query: &[u8]) -> bool {
-        let networks = self.networks.borrow();
-        let is_recent = || networks.read_at.is_some_and(|at| at.elapsed() < 10 * NETWORKS_MAX_AGE);
-        let is_known = networks.is_current() || (is_recent() && self.reading.try_lock().is_err());
-        !(is_known && networks.with_names.is_empty())
-            && Question::parse_first(query).is_some_and(|question| question.name.single_label().is_some())
+    /// The result of [`has_name`](Self::has_name), if it is known without waiting.
+    pub(crate) fn try_has_name(&self, query: &[u8]) -> Option<bool> {
+        if self.networks.peek(|networks| networks.with_names.is_empty()) == Some(true) {
+            return Some(false);
+        }
+        let question = Question::parse_first(query)?;
+        let Some(label) = question.name.single_label() else { return Some(false) };
+        self.networks.peek(|networks| networks.names().get(label)?.peek(|has_name| *has_name))?
     }
 
-    /// Whether the query's name belongs to a container in one of this container's other networks. Docker also answers
-    /// for this host's members and for upstreams, so the address in its answer decides.
+    /// Whether the query is for the short name of a container in one of this container's other networks.
     pub(crate) async fn has_name(&self, query: &[u8]) -> bool {
-        let subnets = self.subnets_with_names().await;
-        let Some(question) = Question::parse_first(query).filter(|_| !subnets.is_empty()) else {
+        let networks =
+            self.networks.get(NETWORKS_MAX_AGE, |last| self.networks_after(last.unwrap_or_default())).await;
+        let Some(question) = Question::parse_first(query).filter(|_| !networks.with_names.is_empty()) else {
             return false;
         };
+        let Some(label) = question.name.single_label() else { return false };
+        networks.name(label).get(NAME_MAX_AGE, |_| self.resolves_into(&question, &networks.with_names)).await
+    }
+
+    /// Docker also answers for this host's members and for upstreams, so the address in its answer decides.
+    async fn resolves_into(&self, question: &Question<'_>, subnets: &[Ipv4Net]) -> bool {
         // One question without recursion, so that an upstream does not search for the name (RFC 1035 §4.1.1).
         let header = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         let name = &question.head[header.len()..][..question.name.len()];
@@ -90,31 +112,26 @@ impl DockerResolver {
         })
     }
 
-    async fn subnets_with_names(&self) -> Vec<Ipv4Net> {
-        let _reading = self.reading.lock().await;
-        let last = self.networks.borrow().clone();
-        if !last.is_current() {
-            match self.read_networks(last).await {
-                Ok(networks) => drop(self.networks.send_replace(networks)),
-                Err(error) => tracing::debug!(%error, "failed to read a container's addresses"),
-            }
-        }
-        self.networks.borrow().with_names.clone()
+    /// Reads the networks again. Returns `last`, with what it knows about names, if they have not changed.
+    async fn networks_after(&self, last: Arc<OtherNetworks>) -> Arc<OtherNetworks> {
+        let (netns, known) = (Arc::clone(&self.netns), Arc::clone(&last));
+        let read =
+            spawn_blocking(move || read_networks(&netns, known)).await.map_err(io::Error::from).flatten();
+        read.inspect_err(|error| tracing::debug!(%error, "failed to read a container's addresses"))
+            .unwrap_or(last)
     }
+}
 
-    async fn read_networks(&self, last: OtherNetworks) -> io::Result<OtherNetworks> {
-        // Neither `lo` nor WireGuard interfaces can broadcast.
-        let is_other = |link: &InterfaceAddress| link.flags.contains(InterfaceFlags::IFF_BROADCAST);
-        let all = netns::enter(&self.netns, move || subnets(is_other)).await?;
-        let mut with_names = last.with_names;
-        if all != last.all {
-            let is_nameless =
-                |link: &InterfaceAddress| NAMELESS_BRIDGES.contains(&link.interface_name.as_str());
-            let nameless = tokio::task::spawn_blocking(move || subnets(is_nameless)).await??;
-            with_names = all.iter().filter(|subnet| !nameless.contains(subnet)).copied().collect();
-        }
-        Ok(OtherNetworks { read_at: Some(Instant::now()), all, with_names })
+fn read_networks(netns: &OwnedFd, last: Arc<OtherNetworks>) -> io::Result<Arc<OtherNetworks>> {
+    // Neither `lo` nor WireGuard interfaces can broadcast.
+    let all =
+        netns::enter(netns.as_fd(), || subnets(|link| link.flags.contains(InterfaceFlags::IFF_BROADCAST)))?;
+    if all == last.all {
+        return Ok(last);
     }
+    let nameless = subnets(|link| NAMELESS_BRIDGES.contains(&link.interface_name.as_str()))?;
+    let with_names = all.iter().filter(|subnet| !nameless.contains(subnet)).copied().collect();
+    Ok(Arc::new(OtherNetworks { all, with_names, names: Mutex::default() }))
 }
 
 /// The subnets of some interfaces in the calling thread's namespace.

@@ -8,7 +8,7 @@ use crate::netns;
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -48,10 +48,10 @@ enum QueryOrigin {
 }
 
 impl QueryOrigin {
-    async fn socket(&self, upstream: SocketAddr, kind: Type) -> io::Result<Socket> {
+    fn socket(&self, upstream: SocketAddr, kind: Type) -> io::Result<Socket> {
         let open = move || Socket::new(Domain::for_address(upstream), kind.nonblocking(), None);
         let QueryOrigin::Container(netns, source) = self else { return open() };
-        let socket = netns::enter(netns, open).await?;
+        let socket = netns::enter(netns.as_fd(), open)?;
         socket.bind(&SocketAddr::from((*source, 0)).into())?;
         Ok(socket)
     }
@@ -182,7 +182,7 @@ async fn query_upstream(
 }
 
 async fn query_by_udp(origin: &QueryOrigin, upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let socket = UdpSocket::from_std(origin.socket(upstream, Type::DGRAM).await?.into())?;
+    let socket = UdpSocket::from_std(origin.socket(upstream, Type::DGRAM)?.into())?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
     let mut reply = Vec::with_capacity(usize::from(u16::MAX));
@@ -197,7 +197,7 @@ async fn query_by_udp(origin: &QueryOrigin, upstream: SocketAddr, query: &[u8]) 
 }
 
 async fn query_by_tcp(origin: &QueryOrigin, upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let socket = TcpSocket::from_std_stream(origin.socket(upstream, Type::STREAM).await?.into());
+    let socket = TcpSocket::from_std_stream(origin.socket(upstream, Type::STREAM)?.into());
     let mut stream = socket.connect(upstream).await?;
     let length = u16::try_from(query.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;

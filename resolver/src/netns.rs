@@ -1,21 +1,29 @@
 //! Work in a container's network namespace.
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
-use std::thread;
-use tokio::sync::oneshot;
+use std::os::fd::{AsFd, BorrowedFd};
 
-/// Runs `work` in `netns`. A temporary thread enters the namespace, because setns(2) changes the calling thread.
-pub(crate) async fn enter<T: Send + 'static>(
-    netns: &Arc<OwnedFd>,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let (netns, (done, result)) = (Arc::clone(netns), oneshot::channel());
-    thread::Builder::new().name("dns-netns".to_owned()).spawn(move || {
-        let entered = move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network));
-        let _ = done.send(entered.map_err(io::Error::from).and_then(|()| work()));
-    })?;
-    result.await.map_err(io::Error::other)?
+/// Runs `work` in `netns`. The calling thread enters the namespace and returns, which takes a few microseconds.
+pub(crate) fn enter<T>(netns: BorrowedFd<'_>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let home = File::open("/proc/thread-self/ns/net")?;
+    move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))?;
+    let _visit = Visit { home };
+    work()
+}
+
+/// Returns the thread to its own namespace when dropped.
+struct Visit {
+    home: File,
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        if let Err(error) = move_into_link_name_space(self.home.as_fd(), Some(LinkNameSpaceType::Network)) {
+            // Other tasks on this thread would open their sockets in the container.
+            tracing::error!(%error, "failed to leave a container's network namespace: exiting");
+            std::process::abort();
+        }
+    }
 }

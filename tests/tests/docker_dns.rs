@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::net::UdpSocket;
 use std::process::{Child, Stdio};
 
 use tests::docker::{Docker, IMAGE};
@@ -201,4 +202,26 @@ fn without_an_agent_docker_answers_alone_unless_forwarding_is_off() {
     // Docker needs its driver to remove containers quickly.
     host.start_agent();
     host.wait_serving();
+}
+
+#[test]
+fn short_names_are_answered_while_the_upstream_is_silent_and_the_relay_is_full() {
+    let shop = Shop::new("dns-load");
+    shop.docker("network create other");
+    let client = shop.run("client", "--network net");
+    shop.docker("network connect other client");
+    wait_for_answer(&client, "web", &shop.web_address);
+    process::signal(&shop.upstream, rustix::process::Signal::STOP);
+    let query =
+        |name: &str| [b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x03", name.as_bytes(), b"\0\0\x01\0\x01"].concat();
+    let [public, private] = [(); 2].map(|()| client.enter(|| UdpSocket::bind("127.0.0.1:0")).unwrap());
+    private.set_read_timeout(Some(seconds(5))).unwrap();
+    let (started, mut reply) = (tests::wait::clock(), [0; 512]);
+    for number in (0..).take_while(|number| *number < 1000 || started.elapsed() < seconds(2)) {
+        public.send_to(&query(&format!("{:03}", number % 1000)), "127.0.0.11:53").unwrap();
+        private.send_to(&query("web"), "127.0.0.11:53").unwrap();
+        private.recv(&mut reply).unwrap();
+        assert_eq!((reply[3] & 0xf, reply[7]), (0, 1), "response code and answers of query {number}");
+        assert!(started.elapsed() < seconds(20), "each query waits for Docker");
+    }
 }

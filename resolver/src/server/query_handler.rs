@@ -15,6 +15,12 @@ use tokio::time::Instant;
 
 /// Limit on forwarded queries in flight for one container.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
+/// Limit on one container's queries that wait until Docker says whether it has a short name. Further ones get our reply:
+/// they pile up only while Docker asks an upstream, so the name is not its own.
+const SHORT_NAMES_MAX: usize = 512;
+
+/// A query's share of the container's limit, and of the host's. A short name needs the second only if Docker has it.
+type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 /// What all listeners of a host share. Clones share counters and limits.
 #[derive(Clone, Debug)]
@@ -45,6 +51,7 @@ pub(super) struct QueryHandler {
     /// Set if the queries were sent to Docker's resolver.
     docker: Option<Arc<DockerResolver>>,
     in_flight: Arc<Semaphore>,
+    short_names: Arc<Semaphore>,
     /// By query, without its id. A client that repeats a query gets the same reply; some (Go) would ignore a reply to
     /// their first query.
     pending: BTreeMap<Vec<u8>, Weak<PendingReply>>,
@@ -69,6 +76,7 @@ impl QueryHandler {
             zone_counters: Vec::new(),
             default_counters: counters.network(""),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            short_names: Arc::new(Semaphore::new(SHORT_NAMES_MAX)),
             pending: BTreeMap::new(),
             docker: None,
             scopes,
@@ -126,22 +134,25 @@ impl QueryHandler {
             Outcome::Reply { rcode, zone } => {
                 let counters =
                     zone.and_then(|zone| self.zone_counters.get(zone)).unwrap_or(&self.default_counters);
-                if let Some(docker) = &self.docker
-                    && zone.is_some()
-                    && self.scope.forwards()
-                    && docker.may_have_name(query)
+                if let Some(docker) = self.docker.as_ref().filter(|_| zone.is_some() && self.scope.forwards())
                 {
-                    let short_name = ShortNameReply {
-                        docker: Arc::clone(docker),
-                        reply: out.clone(),
-                        counters: Arc::clone(counters),
-                    };
-                    return self.forward(query, transport, Some(short_name), out);
+                    let has_name = docker.try_has_name(query);
+                    if has_name == Some(true) {
+                        return self.forward(query, transport, out);
+                    }
+                    if has_name.is_none()
+                        && let Ok(permit) = Arc::clone(&self.short_names).try_acquire_owned()
+                    {
+                        let (docker, counters) = (Arc::clone(docker), Arc::clone(counters));
+                        let short_name = Some(ShortNameReply { docker, reply: out.clone(), counters });
+                        let waiting = self.forwarded(query, transport, (permit, None));
+                        return Action::Forward(ForwardedQuery { short_name, ..waiting });
+                    }
                 }
                 counters.count(transport, rcode);
                 Action::Send
             }
-            Outcome::Forward => self.forward(query, transport, None, out),
+            Outcome::Forward => self.forward(query, transport, out),
             Outcome::Drop(reason) => {
                 self.counters.count_dropped(reason);
                 Action::Ignore
@@ -149,23 +160,21 @@ impl QueryHandler {
         }
     }
 
-    fn forward(
-        &mut self,
-        query: &[u8],
-        transport: Transport,
-        short_name: Option<ShortNameReply>,
-        out: &mut Vec<u8>,
-    ) -> Action {
+    fn forward(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
         let permits = Arc::clone(&self.in_flight).try_acquire_owned().ok().zip(self.forwarder.permit());
-        let Some(permits) = permits else {
+        let Some((of_container, of_host)) = permits else {
             servfail(query, transport, out);
             self.counters.count_forwarded(ForwardOutcome::Busy);
             self.default_counters.count(transport, rcode(out));
             return Action::Send;
         };
-        Action::Forward(ForwardedQuery {
+        Action::Forward(self.forwarded(query, transport, (of_container, Some(of_host))))
+    }
+
+    fn forwarded(&mut self, query: &[u8], transport: Transport, permits: Permits) -> ForwardedQuery {
+        ForwardedQuery {
             query: query.to_vec(),
-            short_name,
+            short_name: None,
             reply: self.pending_reply(query),
             transport,
             started: Instant::now(),
@@ -173,7 +182,7 @@ impl QueryHandler {
             network_counters: Arc::clone(&self.default_counters),
             forwarder: self.forwarder.clone(),
             permits,
-        })
+        }
     }
 
     /// Returns the pending reply to the same query, or a new one.
@@ -206,19 +215,19 @@ pub(super) struct ForwardedQuery {
     counters: Arc<Counters>,
     network_counters: Arc<NetworkCounters>,
     forwarder: Forwarder,
-    permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    permits: Permits,
 }
 
 /// The reply to a forwarded query. The query counts as in flight until this is dropped.
 pub(super) struct ForwardedReply {
     pub(super) reply: Vec<u8>,
     pub(super) counters: Arc<Counters>,
-    _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    _permits: Permits,
 }
 
 impl ForwardedQuery {
     /// Waits for the upstream's reply. Returns SERVFAIL if there is none.
-    pub(super) async fn run(self) -> ForwardedReply {
+    pub(super) async fn run(mut self) -> ForwardedReply {
         if let Some(ShortNameReply { docker, reply, counters }) = self.short_name
             && !docker.has_name(&self.query).await
         {
@@ -226,7 +235,11 @@ impl ForwardedQuery {
             self.counters.count_durations(self.started.elapsed(), 1);
             return ForwardedReply { reply, counters: self.counters, _permits: self.permits };
         }
-        let forward = || self.forwarder.forward(&self.query, self.transport);
+        self.permits.1 = self.permits.1.or_else(|| self.forwarder.permit());
+        let forward = || async {
+            self.permits.1.as_ref()?;
+            self.forwarder.forward(&self.query, self.transport).await
+        };
         let (outcome, reply) = match self.reply.get_or_init(forward).await.clone() {
             Some(mut reply) => {
                 reply[..2].copy_from_slice(&self.query[..2]);
