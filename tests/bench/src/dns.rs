@@ -13,6 +13,7 @@ mod servers;
 
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -62,10 +63,11 @@ pub fn measure(dir: &Path, plot: &Path) -> io::Result<Vec<Row>> {
         server.pin(SERVER_CPU)?;
     }
     let costs = costs(&all)?;
+    let short_names = short_names(&all[0], &all[1])?;
     let latencies = latencies(&all)?;
     fs::write(plot, plot::bars(&servers::NAMES, &Kind::ALL.map(Kind::name), &costs))?;
     println!("the picture: {}", plot.display());
-    Ok(rows(&costs, &latencies).into_iter().chain(containers).collect())
+    Ok(rows(&costs, &latencies).into_iter().chain([short_names]).chain(containers).collect())
 }
 
 /// Brings up `lo`, which is down in a new namespace.
@@ -95,20 +97,36 @@ fn costs(servers: &[Server]) -> io::Result<Vec<Vec<f64>>> {
         for (kind, of_kind) in Kind::ALL.into_iter().enumerate() {
             let questions = names::questions(of_kind);
             for (server, of_server) in servers.iter().zip(&mut rounds) {
-                let before = server.cpu_ns();
-                let came = Client::of(server.address)?.flood(of_kind, &questions, ROUND)?;
-                if came.wrong > 0 || came.answered == 0 {
-                    let (name, kind) = (server.name, of_kind.name());
-                    let told =
-                        format!("{name}, {kind}: {} right, {} wrong replies", came.answered, came.wrong);
-                    return Err(io::Error::other(told));
-                }
-                of_server[kind].push((server.cpu_ns() - before) as f64 / came.answered as f64);
+                of_server[kind].push(cost(server, server.address, of_kind, &questions)?);
             }
         }
     }
     eprintln!();
     Ok(rounds.into_iter().map(|kinds| kinds.into_iter().map(median).collect()).collect())
+}
+
+/// Nanoseconds of CPU for each query in one round.
+fn cost(server: &Server, address: SocketAddr, kind: Kind, questions: &[Vec<u8>]) -> io::Result<f64> {
+    let before = server.cpu_ns();
+    let Came { answered, wrong, .. } = Client::of(address)?.flood(kind, questions, ROUND)?;
+    if wrong > 0 || answered == 0 {
+        let (name, kind) = (server.name, kind.name());
+        return Err(io::Error::other(format!("{name}, {kind}: {answered} right, {wrong} wrong replies")));
+    }
+    Ok((server.cpu_ns() - before) as f64 / answered as f64)
+}
+
+/// Short names as a Docker container asks for them, beside NSD's answer with the same addresses.
+fn short_names(warren: &Server, nsd: &Server) -> io::Result<Row> {
+    let (kind, most) = TARGETS[1];
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        ours.push(cost(warren, servers::FOR_DOCKER.into(), kind, &names::short_questions())?);
+        theirs.push(cost(nsd, nsd.address, kind, &names::questions(kind))?);
+    }
+    let (metric, nsd) =
+        (format!("warren: server CPU per query, short name, {}", kind.name()), median(theirs));
+    Ok(Row { unit: "ns".into(), ..Row::told(metric, median(ours)) }.beside("NSD", nsd).at_most(most * nsd))
 }
 
 /// How long replies take when the server is nearly idle.

@@ -70,6 +70,11 @@ pub fn questions(kind: Kind) -> Vec<Vec<u8>> {
         .collect()
 }
 
+/// The questions of [`Kind::Twenty`] with short names.
+pub fn short_questions() -> Vec<Vec<u8>> {
+    (0..APPS).map(|n| query(&format!("app{}", n * 389 % APPS), &OPT)).collect()
+}
+
 /// An A query with these bytes after the question.
 fn query(name: &str, additional: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, u8::from(!additional.is_empty())];
@@ -90,7 +95,7 @@ fn app(n: u32) -> String {
 pub fn zone() -> Zone {
     let member = |n: u32| ZoneMember {
         app: app(n / MEMBERS),
-        app_name: None,
+        app_name: Some(format!("app{}", n / MEMBERS)),
         aliases: Vec::new(),
         project: None,
         unhealthy: false,

@@ -6,7 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets};
+use resolver::{
+    Counters, DockerResolver, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets,
+};
 use std::sync::Arc;
 use tests::process::{self, Place};
 
@@ -17,6 +19,9 @@ use super::names::{ORIGIN, SUFFIX, zone};
 pub const NAMES: [&str; 6] = ["warren", "NSD", "Knot", "Unbound", "dnsmasq", "hickory-server"];
 /// Debian packages of the programs.
 pub const PROGRAMS: [&str; 4] = ["nsd", "knotd", "unbound", "dnsmasq"];
+
+/// Where warren's process also listens as it does in place of Docker's resolver.
+pub const FOR_DOCKER: (Ipv4Addr, u16) = (DockerResolver::ADDRESS, 5300);
 
 /// A running name server; killed when dropped.
 pub struct Server {
@@ -157,7 +162,7 @@ pub fn serve(name: &str, port: u16) -> io::Result<()> {
     runtime.block_on(async {
         match name {
             "warren" => {
-                let _listener = warren(Sockets { udp, tcp })?;
+                let _listeners = warren(Sockets { udp, tcp })?;
                 std::future::pending().await
             }
             _ => {
@@ -170,14 +175,18 @@ pub fn serve(name: &str, port: u16) -> io::Result<()> {
     })
 }
 
-fn warren(sockets: Sockets) -> io::Result<Listener> {
+fn warren(sockets: Sockets) -> io::Result<[Listener; 2]> {
     let answers = ScopeZones::Ready(vec![Arc::new(zone())]);
-    let scope = Scope::new(SUFFIX, Ipv4Addr::LOCALHOST, answers, false).map_err(io::Error::other)?;
+    let scope = Scope::new(SUFFIX, Ipv4Addr::LOCALHOST, answers, true).map_err(io::Error::other)?;
     let service = ListenerContext {
         forwarder: Forwarder::none(),
         counters: Arc::new(Counters::default()),
         limits: Limits::per_container(0),
     };
     // The sender is dropped immediately, so the scope never changes.
-    Listener::serve(sockets, tokio::sync::watch::channel(Arc::new(scope)).1, service)
+    let scope = tokio::sync::watch::channel(Arc::new(scope)).1;
+    let redirected = Sockets { udp: UdpSocket::bind(FOR_DOCKER)?, tcp: TcpListener::bind(FOR_DOCKER)? };
+    let docker = DockerResolver::new(netplumb::netns::current()?, &service.forwarder);
+    let for_docker = Listener::serve_for_docker(redirected, scope.clone(), service.clone(), docker)?;
+    Ok([Listener::serve(sockets, scope, service)?, for_docker])
 }
