@@ -191,8 +191,11 @@ pub struct AttachResponse {
     #[serde(default)]
     #[schemars(with = "Vec<schema::Port>")]
     pub ports: Vec<Port>,
-    /// Its DNS names.
+    /// Its DNS names with ids.
     pub names: Vec<String>,
+    /// The same with names in place of ids. Empty if the network has no name.
+    #[serde(default)]
+    pub short_names: Vec<String>,
     /// Other hosts of the network that have it in their kernels.
     #[schemars(with = "Vec<schema::HostId>")]
     pub applied: Vec<HostId>,

@@ -166,17 +166,11 @@ pub fn desired<'a>(
     Desired { networks: own.iter().filter_map(network).collect() }
 }
 
-/// The DNS names of a member, longest first.
-pub fn dns_names(
-    app: &str,
-    process: &str,
-    ordinal: Option<u32>,
-    network: NetworkId,
-    zone: &str,
-) -> Vec<String> {
-    let by_ordinal = ordinal.map(|n| format!("{n}.{process}.{app}.{network}.{zone}"));
-    let by_process_type = format!("{process}.{app}.{network}.{zone}");
-    let by_app = (process == "web").then(|| format!("{app}.{network}.{zone}"));
+/// The DNS names of a member, longest first. `domain` is that of its app, such as `api.shop.internal`.
+pub fn dns_names(domain: &str, process: &str, ordinal: Option<u32>) -> Vec<String> {
+    let by_ordinal = ordinal.map(|n| format!("{n}.{process}.{domain}"));
+    let by_process_type = format!("{process}.{domain}");
+    let by_app = (process == "web").then(|| domain.to_owned());
     by_ordinal.into_iter().chain([by_process_type]).chain(by_app).collect()
 }
 

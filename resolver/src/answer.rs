@@ -128,7 +128,7 @@ fn answer_inside(
         (Content::Pointer(zone, labels), rtype::PTR | rtype::ANY) => {
             reply.answer_one(rtype::PTR, zone.ttl_s(), |out| {
                 out.extend_from_slice(labels);
-                out.extend_from_slice(zone.suffix().wire());
+                out.extend_from_slice(zone.name().map_or(zone.suffix(), |name| &name.suffix).wire());
             });
         }
         _ => {

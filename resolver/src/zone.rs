@@ -132,6 +132,8 @@ pub(crate) struct NameRecords {
 pub struct NamedAddresses {
     /// The complete name, without the final dot.
     pub name: String,
+    /// The same with names in place of ids, if the network has a name.
+    pub short_name: Option<String>,
     /// IPv4 addresses: sorted, those on suspect hosts last.
     pub addresses: Vec<Ipv4Addr>,
     /// IPv6 addresses, in the same order.
@@ -172,15 +174,21 @@ impl Zone {
         let mut names: Vec<_> =
             self.names.iter().filter(|(_, records)| !records.a.is_empty() && !records.is_unlisted).collect();
         names.sort_by_cached_key(|(wire, _)| sort_key(&name::labels(wire)));
-        names.into_iter().map(|(wire, records)| self.named(wire, records)).collect()
+        let apps = self.app_names.by_id();
+        names.into_iter().map(|(wire, records)| self.named(wire, records, &apps)).collect()
     }
 
-    fn named(&self, wire: &[u8], records: &NameRecords) -> NamedAddresses {
+    fn named(&self, wire: &[u8], records: &NameRecords, apps: &BTreeMap<&[u8], &[u8]>) -> NamedAddresses {
+        let (before, id) = name::split_last(wire);
+        let app = apps.get(id).copied().unwrap_or(id);
+        let short =
+            |network: &NetworkName| [before, app, network.suffix.wire()].map(name::labels).concat().join(".");
         let labels = [name::labels(wire), name::labels(self.suffix.wire())].concat();
         let addresses = records.a.data().filter_map(|data| <[u8; 4]>::try_from(data).ok());
         let addresses6 = records.aaaa.data().filter_map(|data| <[u8; 16]>::try_from(data).ok());
         NamedAddresses {
             name: labels.join("."),
+            short_name: self.name.as_ref().map(short),
             addresses: addresses.map(Ipv4Addr::from).collect(),
             addresses6: addresses6.map(Ipv6Addr::from).collect(),
         }

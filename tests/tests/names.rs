@@ -178,7 +178,8 @@ fn short_names_resolve_in_their_network_and_other_names_are_forwarded() {
         digs(&client, &format!("+tcp {query}"), &expected);
     }
     let service = client.dig("+short SRV _http._tcp.worker.api.shop.internal");
-    assert!(service.contains(&format!(" 3000 {}.", second.names[0])), "{service}");
+    assert!(service.contains(" 3000 2.worker.api.shop.internal."), "{service}");
+    digs(&client, &format!("-x {}", second.address), "2.worker.api.shop.internal.");
     for other in ["printer", "api.shop", "host.docker.internal", "api.bank.internal"] {
         digs(&client, other, UPSTREAM);
     }

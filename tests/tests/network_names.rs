@@ -27,6 +27,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
         (&member["network"], &member["app_name"], &member["type"]),
         (&json!(id), &json!("api"), &json!("web"))
     );
+    assert_eq!(member["short_names"][2], "api.shop.internal");
     attach(&worker, &["--network", &id, "--app", "api", "--type", "worker"]);
     eventually(seconds(5), "both hosts show both by name", || {
         let shown = [a, b].map(|host| host.warren(&["ps", "--all", "--network", "shop"]).ok().stdout.clone());
@@ -43,6 +44,9 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
         (vec!["top", "--once"], " shop/api.worker.1 "),
         (vec!["metrics"], "warren_members{network=\"shop\"} 1"),
         (vec!["network", "update", "shop", "--forward", "off"], "forward    off"),
+        (vec!["dns", "ls"], "\n1.worker.api.shop.internal "),
+        (vec!["dns", "ls", "-o", "wide"], &*id),
+        (vec!["explain", "shop/api.worker.1", "api"], " 1.web.api.shop.internal\n"),
         (vec!["events"], "shop: "),
     ] {
         let outcome = b.warren(&args);

@@ -129,7 +129,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     fn resolve(&self, query: &PathQuery, name: &str) -> Vec<IpAddr> {
         let zones = self.dns.zones();
         let names = zones.get(&query.network).map(|zone| zone.names()).unwrap_or_default();
-        let found = names.into_iter().filter(|found| found.name.eq_ignore_ascii_case(name));
+        let found = names.into_iter().filter(|found| {
+            found.name.eq_ignore_ascii_case(name) || found.short_name.as_deref() == Some(name)
+        });
         found.flat_map(|found| found.addresses).map(Into::into).collect()
     }
 }

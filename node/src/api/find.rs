@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use gossip::View;
-use gossip::id::{AppId, HostId, MemberId, Name, NetworkId, ProcessType};
+use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
 
 use crate::error::Error;
 use crate::explain::PathEnd;
 use crate::projection;
 use crate::state::AgentState;
+use crate::text::member_name;
 
 /// The live members that `text` names, the ready ones first.
 pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
@@ -21,8 +22,7 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
         let is_address =
             address.is_some_and(|a| a == record.address || Some(a) == record.address6.map(IpAddr::V6));
         let named = name.as_ref().is_some_and(|name| name.means(*network, record));
-        let network_name =
-            state.view.hosts.get(host).and_then(|host| host.records.networks.get(network)?.name.as_ref());
+        let network_name = network_name(&state.view, host, *network);
         member.as_str() == text || container || is_address || named || has_name(record, network_name, text)
     };
     let mut ends: Vec<(bool, PathEnd)> = live(&state.view)
@@ -37,12 +37,18 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     ends.into_iter().map(|(_, end)| end).collect()
 }
 
-/// Whether `text` is a name of the member without ids, such as `api` or `2.worker.api.shop.internal`.
+/// Whether `text` is a name of the member without ids, such as `api`, `2.worker.api.shop.internal`, or
+/// `shop/api.worker.2` as `warren ps` shows it.
 fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
+    let app = IdOrName::new(record.app, record.app_name.clone());
+    if network.is_some_and(|network| member_name(network, &app, &record.process_type, record.ordinal) == text)
+    {
+        return true;
+    }
     let in_network = network.and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
     let mut labels = in_network.unwrap_or(text).rsplitn(3, '.');
     let (name, process, ordinal) = (labels.next(), labels.next(), labels.next());
-    if record.app_name.as_ref().map(Name::as_str) != name {
+    if Some(app.to_string().as_str()) != name {
         return process.is_none()
             && record.discovery.aliases.iter().any(|alias| Some(alias.as_str()) == name);
     }
@@ -65,7 +71,8 @@ pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(Pat
     let (detail, hint) = if same {
         (format!("{from} and {to} are the same container"), "name two different containers".to_owned())
     } else {
-        let networks = |ends: &[PathEnd]| ends.first().map(|end| end.network.to_string()).unwrap_or_default();
+        let network = |end: &PathEnd| state.ledger().networks.written(end.network).to_string();
+        let networks = |ends: &[PathEnd]| ends.first().map(network).unwrap_or_default();
         let detail = format!("{from} is in {}, {to} in {}", networks(&froms), networks(&tos));
         (detail, "containers reach each other only within a network: attach both to the same one".to_owned())
     };
@@ -86,6 +93,10 @@ pub fn find_any(state: &AgentState, zone: &str, text: &str) -> Result<Vec<PathEn
     Ok(ends)
 }
 
+fn network_name<'v>(view: &'v View, host: &HostId, network: NetworkId) -> Option<&'v Name> {
+    view.hosts.get(host)?.records.networks.get(&network)?.name.as_ref()
+}
+
 fn live(view: &View) -> impl Iterator<Item = (&HostId, &NetworkId, &MemberId, &MemberRecord)> {
     let members = view.members().filter(|(.., record)| record.state != MemberState::Released);
     members.map(|(host, _, network, member, record)| (host, network, member, record))
@@ -97,8 +108,12 @@ fn end(
     (host, network, member, record): (&HostId, NetworkId, &MemberId, &MemberRecord),
     asked: Option<String>,
 ) -> PathEnd {
-    let (app, process) = (record.app.to_string(), record.process_type.as_str());
-    let longest = || projection::dns_names(&app, process, record.ordinal, network, zone).into_iter().next();
+    let domain = match network_name(&state.view, host, network) {
+        Some(network) => format!("{}.{network}.internal", IdOrName::new(record.app, record.app_name.clone())),
+        None => format!("{}.{network}.{zone}", record.app),
+    };
+    let longest =
+        || projection::dns_names(&domain, record.process_type.as_str(), record.ordinal).into_iter().next();
     PathEnd {
         member: member.clone(),
         host: host.clone(),

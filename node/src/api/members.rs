@@ -181,6 +181,8 @@ pub(super) async fn inspect<K, S: Clone>(
 fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propagation) -> AttachResponse {
     let app = entry.app.to_string();
     let domain = format!("{app}.{}.{}", entry.network, config.dns.zone);
+    let short_domain = entry.claim.name.as_ref().map(|network| format!("{}.{network}.internal", entry.app()));
+    let names = |domain: &str| projection::dns_names(domain, entry.process.as_str(), entry.ordinal);
     AttachResponse {
         member: entry.member.clone(),
         container: entry.container.clone(),
@@ -205,20 +207,15 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
             options: ["edns0", "timeout:2", "attempts:3"].map(Into::into).to_vec(),
         },
         env: BTreeMap::from([
-            ("WARREN_APP_ID".into(), app.clone()),
+            ("WARREN_APP_ID".into(), app),
             ("WARREN_NETWORK_ID".into(), entry.network.to_string()),
             ("WARREN_NETWORK_IDS".into(), networks_of_container(state, entry).join(",")),
-            ("WARREN_DOMAIN".into(), domain),
+            ("WARREN_DOMAIN".into(), domain.clone()),
             ("WARREN_ADDRESS".into(), entry.address.to_string()),
         ]),
         ports: entry.ports.clone(),
-        names: projection::dns_names(
-            &app,
-            entry.process.as_str(),
-            entry.ordinal,
-            entry.network,
-            &config.dns.zone,
-        ),
+        names: names(&domain),
+        short_names: short_domain.as_deref().map(names).unwrap_or_default(),
         applied: applied.applied,
         missing: applied.missing,
         notes: applied.delay.note().into_iter().chain(problems::seeds_unreachable(state, config)).collect(),

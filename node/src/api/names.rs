@@ -17,8 +17,10 @@ use crate::schema;
 /// A private name with its addresses.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct NameRow {
-    /// The name.
+    /// The name with ids.
     pub name: String,
+    /// The same with names in place of ids, if the network has a name.
+    pub short_name: Option<String>,
     /// The name's A records.
     pub addresses: Vec<Ipv4Addr>,
     /// The name's AAAA records.
@@ -43,7 +45,12 @@ pub(super) async fn list<K, S: Clone>(
         let is_wanted = move |name: &str| app.as_ref().is_none_or(|app| name.contains(app.as_str()));
         zone.names().into_iter().filter(move |n| is_wanted(&n.name))
     });
-    let rows = names.map(|n| NameRow { name: n.name, addresses: n.addresses, addresses6: n.addresses6 });
+    let rows = names.map(|n| NameRow {
+        name: n.name,
+        short_name: n.short_name,
+        addresses: n.addresses,
+        addresses6: n.addresses6,
+    });
     Ok(Json(rows.collect()))
 }
 

@@ -108,7 +108,7 @@ pub struct EnvArgs {
 pub fn attach(client: &Client, args: AttachArgs, out: &Output) -> Result<ExitCode, Error> {
     let (netns, default_id) = args.netns.resolve()?;
     let attached = call(client, args.what, netns, &args.id.unwrap_or(default_id))?;
-    out.one(&attached, attached.member.as_str(), || text(&attached));
+    out.one(&attached, attached.member.as_str(), || text(&attached, out.is_wide()));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -161,7 +161,7 @@ fn netns_name(path: &Path) -> Option<String> {
     (path.parent()?.ends_with("netns") && app_of_container(name).is_ok()).then(|| name.to_owned())
 }
 
-fn text(attached: &AttachResponse) -> Vec<String> {
+fn text(attached: &AttachResponse, is_wide: bool) -> Vec<String> {
     let address6 = attached.address6.map(|address| format!(", {address}")).unwrap_or_default();
     let missing: Vec<&str> = attached.missing.iter().map(|h| h.as_str()).collect();
     let own = [
@@ -170,7 +170,8 @@ fn text(attached: &AttachResponse) -> Vec<String> {
         format!("interface   {} (mtu {})", attached.ifname, attached.mtu),
         format!("nameserver  {}", attached.dns.nameserver),
     ];
-    let names = attached.names.iter().enumerate();
+    let with_ids = attached.names.iter().filter(|_| is_wide || attached.short_names.is_empty());
+    let names = attached.short_names.iter().chain(with_ids).enumerate();
     let names = names.map(|(n, name)| format!("{:<12}{name}", if n == 0 { "names" } else { "" }));
     let late = (!missing.is_empty()).then(|| format!("pending on  {}", missing.join(", ")));
     own.into_iter().chain(names).chain(late).collect()

@@ -83,6 +83,11 @@ impl Output {
         Output { format }
     }
 
+    /// Whether ids are shown beside names.
+    pub fn is_wide(&self) -> bool {
+        self.format == Format::Wide
+    }
+
     /// Prints a table, the values as JSON, or the first column.
     pub fn rows<T: Serialize>(&self, values: &[T], head: &[&str], row: impl Fn(&T) -> Vec<String>) {
         self.rows_below(values, head, true, row);
@@ -96,7 +101,7 @@ impl Output {
         more: &[&str],
         row: impl Fn(&T) -> Vec<String>,
     ) {
-        if self.format == Format::Wide {
+        if self.is_wide() {
             self.rows(values, &[head, more].concat(), row);
         } else {
             self.rows(values, head, |value| row(value).into_iter().take(head.len()).collect());

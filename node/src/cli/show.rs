@@ -118,9 +118,9 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
 pub fn dns_ls(client: &Client, args: &DnsLsArgs, out: &Output) -> Result<ExitCode, Error> {
     let query = args.app.as_ref().map(|app| format!("?app={app}")).unwrap_or_default();
     let names: Vec<NameRow> = client.get(&format!("/v1/names{query}"))?;
-    out.rows(&names, &["NAME", "ADDRESSES"], |n| {
+    out.wide_rows(&names, &["NAME", "ADDRESSES"], &["NAME WITH IDS"], |n| {
         let addresses: Vec<String> = n.addresses.iter().map(ToString::to_string).collect();
-        vec![n.name.clone(), addresses.join(" ")]
+        vec![n.short_name.as_ref().unwrap_or(&n.name).clone(), addresses.join(" "), n.name.clone()]
     });
     Ok(ExitCode::SUCCESS)
 }

@@ -180,10 +180,9 @@ fn an_ipv6_address_is_in_its_networks_prefix_and_contains_the_ipv4_address() {
 
 #[test]
 fn a_member_has_names_by_ordinal_process_type_and_app() {
-    let z = "private-network.internal";
-    assert_eq!(dns_names("ap", "web", Some(1), pn(), z).len(), 3);
-    assert_eq!(dns_names("ap", "worker", Some(1), pn(), z).len(), 2);
-    assert_eq!(dns_names("ap", "worker", None, pn(), z)[0], format!("worker.ap.{}.{z}", pn()));
+    assert_eq!(dns_names("api.shop.internal", "web", Some(1)).len(), 3);
+    assert_eq!(dns_names("api.shop.internal", "worker", Some(1)).len(), 2);
+    assert_eq!(dns_names("api.shop.internal", "worker", None)[0], "worker.api.shop.internal");
 }
 
 #[test]

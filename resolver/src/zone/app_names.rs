@@ -30,6 +30,11 @@ impl AppNames {
         }
     }
 
+    /// The names by id.
+    pub(super) fn by_id(&self) -> BTreeMap<&[u8], &[u8]> {
+        self.0.iter().map(|(name, app)| (&*app.id, &**name)).collect()
+    }
+
     /// The id that a name stands for.
     pub(super) fn id(&self, name: &[u8]) -> Option<&[u8]> {
         self.0.get(name).map(|app| &*app.id)

@@ -40,12 +40,21 @@ pub struct MutableZone {
 #[derive(Debug)]
 struct MemberNames {
     member: ZoneMember,
-    /// The most specific name: PTR and SRV records point to it.
+    /// The most specific name.
     primary: Labels,
+    /// The same with the app's name in place of its id.
+    short: Option<Labels>,
     has_ordinal: bool,
     /// Name and id of its app, if that has a name, and of its aliases.
     named_apps: Vec<(Labels, Labels)>,
     names: Box<[(Labels, NameUse)]>,
+}
+
+impl MemberNames {
+    /// The name that PTR and SRV records point to. Apps' names resolve only below the name of a network.
+    fn target(&self, network: Option<&NetworkName>) -> &Labels {
+        network.and(self.short.as_ref()).unwrap_or(&self.primary)
+    }
 }
 
 /// Why a member needs a name.
@@ -94,10 +103,7 @@ impl MutableZone {
             self.changed.extend(self.uses.keys().cloned());
         }
         if self.subnet != subnet {
-            self.reverse = ReverseZone::new(subnet);
-            for (address, member) in &self.members {
-                self.reverse.set(*address, Some(member.primary.clone()));
-            }
+            self.rebuild_reverse(subnet);
         }
         (self.ttl_s, self.subnet) = (ttl_s, subnet);
         true
@@ -112,7 +118,16 @@ impl MutableZone {
             return Ok(false);
         }
         self.name = name.map(NetworkName::new).transpose()?;
+        self.changed.extend(self.uses.keys().cloned());
+        self.rebuild_reverse(self.subnet);
         Ok(true)
+    }
+
+    fn rebuild_reverse(&mut self, subnet: Ipv4Net) {
+        self.reverse = ReverseZone::new(subnet);
+        for (address, member) in &self.members {
+            self.reverse.set(*address, Some(member.target(self.name.as_ref()).clone()));
+        }
     }
 
     /// All members, sorted by address.
@@ -133,7 +148,7 @@ impl MutableZone {
         let address = member.address;
         self.remove(address);
         let member = self.names_of(member)?;
-        self.reverse.set(address, Some(member.primary.clone()));
+        self.reverse.set(address, Some(member.target(self.name.as_ref()).clone()));
         for (labels, name_use) in &member.names {
             let (uses, name_use) = (self.uses.entry(labels.clone()).or_default(), (address, *name_use));
             uses.insert(uses.partition_point(|other| *other < name_use), name_use);
@@ -232,8 +247,9 @@ impl MutableZone {
         let primary =
             names.iter().find(is_primary).map_or_else(|| labels.primary().into(), |(name, _)| name.clone());
         let app_name = member.app_name.as_ref().map(|name| prepend_label(&member, name, &[])).transpose()?;
+        let short = app_name.as_ref().map(|app| [name::split_last(&primary).0, app].concat().into());
         named_apps.extend(app_name.map(|name| (name.into(), self.intern(&labels.app))));
-        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), named_apps, member, primary, names })
+        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), named_apps, member, primary, short, names })
     }
 
     /// Returns the existing copy of these labels, or a new one.
@@ -250,14 +266,14 @@ impl MutableZone {
     /// Encodes the records of a name.
     fn encode(&self, labels: &[u8], uses: &[(Ipv4Addr, NameUse)]) -> NameRecords {
         let is_unlisted = uses.iter().all(|(_, name_use)| *name_use == NameUse::Alias);
-        let mut content = NameContent { is_unlisted, ..NameContent::default() };
+        let mut content = NameContent { is_unlisted, network: self.name.as_ref(), ..NameContent::default() };
         let uses = uses.iter().filter(|(_, name_use)| *name_use != NameUse::Parent);
         let uses = uses.filter_map(|(address, name_use)| Some((self.members.get(address)?, *name_use)));
         let all_unhealthy = uses.clone().all(|(names, _)| names.member.unhealthy);
         for (names, name_use) in uses.filter(|(names, _)| all_unhealthy || !names.member.unhealthy) {
             content.add(labels, names, name_use);
         }
-        content.encode(self.ttl_s, &self.suffix)
+        content.encode(self.ttl_s, self.name.as_ref().map_or(&self.suffix, |name| &name.suffix))
     }
 }
 
@@ -268,6 +284,7 @@ type Target<'m> = (&'m [u8], u16);
 #[derive(Default)]
 struct NameContent<'m> {
     is_unlisted: bool,
+    network: Option<&'m NetworkName>,
     a: BTreeMap<Ipv4Addr, bool>,
     aaaa: BTreeMap<Ipv6Addr, bool>,
     targets: BTreeMap<Target<'m>, (bool, Option<Ipv4Addr>)>,
@@ -291,7 +308,8 @@ impl<'m> NameContent<'m> {
             }
             NameUse::Service(port) => {
                 let address = names.has_ordinal.then_some(member.address);
-                self.targets.entry((&names.primary, port)).or_insert((true, address)).0 &= member.suspect;
+                self.targets.entry((names.target(self.network), port)).or_insert((true, address)).0 &=
+                    member.suspect;
             }
         }
     }
