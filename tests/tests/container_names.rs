@@ -45,6 +45,14 @@ fn start(docker: &Docker, options: &str) {
     docker.run(&words(&format!("run -d --network shop {options} {IMAGE} sleep 100000"))).ok();
 }
 
+/// Starts a container that is healthy while it has no file `/ill`.
+#[track_caller]
+fn start_checked(docker: &Docker, options: &str) {
+    let line =
+        format!("run -d --network shop {options} --health-interval 1s --health-retries 1 --health-cmd");
+    docker.run(&[words(&line), vec!["test ! -e /ill", IMAGE, "sleep", "100000"]].concat()).ok();
+}
+
 /// Waits until a name resolves to exactly these containers of `host`. Compose 1 writes `_` where Compose 2 writes `-`.
 #[track_caller]
 fn resolves(from: &Netns, name: &str, host: &Host, containers: &[&str]) {
@@ -131,14 +139,7 @@ fn names_follow_renames_aliases_restarts_and_health() {
     is("my_site.shop.internal", &["web"]);
 
     for name in ["one", "two"] {
-        let options = format!(
-            "run -d --network shop --name {name} --label warren.app=api --health-interval 1s --health-retries 1"
-        );
-        docker
-            .run(
-                &[words(&options), vec!["--health-cmd", "test ! -e /ill", IMAGE, "sleep", "100000"]].concat(),
-            )
-            .ok();
+        start_checked(&docker, &format!("--name {name} --label warren.app=api"));
     }
     is("api", &["one", "two"]);
     run("exec one busybox touch /ill");
@@ -158,6 +159,14 @@ fn names_follow_renames_aliases_restarts_and_health() {
     is("api", &["one"]);
     is("older", &["older"]);
     is("old.shop.internal", &[]);
+
+    // Docker accepts names that DNS does not.
+    start_checked(&docker, "--name three --network-alias api");
+    run("rename three 2048");
+    is("three.shop.internal", &[]);
+    is("api", &["one", "2048"]);
+    run("exec 2048 busybox touch /ill");
+    is("api", &["one"]);
 }
 
 #[test]

@@ -169,8 +169,6 @@ fn docker_shows_the_error_and_a_failed_start_leaves_nothing() {
         assert!(outcome.stderr.contains(says), "{}: {}", outcome.command, outcome.stderr);
         lab.assert_clean();
     };
-    let digits = ["run", "--rm", "--name", "2048", "--network", "pn1", IMAGE, "sleep", "1"];
-    refused(&digits, "the label warren.app");
     let label = format!("warren.app={AP}");
     let of = |more: &[&'static str]| -> Vec<String> {
         let args = ["run", "--rm", "--network", "pn1", "--label", &label];

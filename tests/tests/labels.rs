@@ -43,7 +43,7 @@ fn labelled_docker_containers_join_and_leave() {
     let labels = [network.as_str(), app.as_str()];
     docker.run(&run_args("early", &[&labels[..], &["warren.type=worker"]].concat())).ok();
     docker.run(&run_args("other", &[])).ok();
-    docker.run(&run_args("2048", &[&network])).ok();
+    docker.run(&run_args("wrong", &[&network, "warren.app=Shop"])).ok();
 
     // It was there before the agent.
     host.start_agent();
@@ -52,7 +52,7 @@ fn labelled_docker_containers_join_and_leave() {
     has_interface(&docker.container("early"));
     assert_eq!(host.members()[0]["type"], "worker");
     eventually(seconds(5), "the log says who cannot join, and why", || {
-        want(host.log().contains("container 2048 names no app"), "")
+        want(host.log().contains("label warren.app of container wrong"), "")
     });
 
     // It is started later; and again, with another namespace under the same name.
@@ -80,7 +80,7 @@ fn labelled_docker_containers_join_and_leave() {
     docker.run(&run_args("after", &[&second, &app])).ok();
     has_members(&host, &["after", "late", "meanwhile"]);
 
-    docker.run(&["rm", "-f", "late", "meanwhile", "after", "other", "2048"]).ok();
+    docker.run(&["rm", "-f", "late", "meanwhile", "after", "other", "wrong"]).ok();
     has_members(&host, &[]);
     lab.assert_clean();
 }

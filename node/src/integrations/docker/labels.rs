@@ -38,16 +38,20 @@ pub(in crate::integrations) fn discovery(
     discovery
 }
 
-/// Compose accepts projects that are not valid names, such as `2024`.
+/// Makes a valid name of one that only Docker and Compose accept, such as `2024` or `web_`.
+fn escaped(name: &str) -> String {
+    format!("x{name:.61}x")
+}
+
 fn project_name(project: &str) -> Option<gossip::id::Name> {
-    project.parse().or_else(|_| format!("x{project:.61}x").parse()).ok()
+    project.parse().or_else(|_| escaped(project).parse()).ok()
 }
 
 /// Reads the labels of the container `name`. The caller has removed those of the image. Without a label, the app has the
 /// name of the Compose service, or else that of the container.
 ///
 /// # Errors
-/// A label is invalid, or the container's name cannot be an app's.
+/// A label is invalid.
 pub(in crate::integrations) fn naming(
     name: &str,
     labels: &BTreeMap<String, String>,
@@ -58,7 +62,10 @@ pub(in crate::integrations) fn naming(
     };
     let app = match (label("app"), labels.get(COMPOSE_SERVICE)) {
         (Some(app), _) => app.parse().map_err(|e| unread("app", &e))?,
-        (None, service) => app_of_container(service.map_or(name, String::as_str))?,
+        (None, service) => {
+            let name = service.map_or(name, String::as_str);
+            app_of_container(name).or_else(|_| app_of_container(&escaped(name)))?
+        }
     };
     // A one-off container has the labels of its service, but must not get its requests.
     let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
@@ -128,7 +135,7 @@ mod tests {
         assert_eq!(app("My.App", &[]).unwrap(), "my-app");
         assert_eq!(app("shop-db-1", &[(COMPOSE_SERVICE, "db")]).unwrap(), "db");
         assert_eq!(app("c", &[("warren.app", "api"), (COMPOSE_SERVICE, "db")]).unwrap(), "api");
-        assert!(app("2048", &[]).unwrap_err().contains("container 2048 names no app"));
+        assert_eq!(app("2048", &[]).unwrap(), "x2048x");
     }
 
     #[test]
