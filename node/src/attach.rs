@@ -96,9 +96,8 @@ impl AttachOptions {
 /// A container runtime uses the name for a network of its own, or `<name>.internal` is a well-known domain.
 pub(crate) fn check_network_name(name: &str) -> Result<(), Error> {
     let why = match name {
-        "bridge" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "podman" => {
-            "Docker or Podman uses it".to_owned()
-        }
+        "bridge" | "container" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "ns"
+        | "pasta" | "podman" | "slirp4netns" | "warren-private" => "Docker or Podman uses it".to_owned(),
         "compute" | "containers" | "docker" | "ec2" | "google" => {
             format!("it would hide the domain {name}.internal")
         }

@@ -206,17 +206,17 @@ fn podman_reports_health_and_gets_networks() {
     let _service = podman.serve();
     a.set("watch.sockets", &podman.socket().display().to_string());
     tests::lab::start(&hosts);
-    a.warren(&words("network create shop")).ok();
+    a.warren(&words("network create private")).ok();
     let status = a.warren(&["status"]).stdout;
     assert!(!status.contains("podman network"), "{status}");
     let join = match podman.has_plugins() {
-        Ok(()) => "--network shop:alias=api",
+        Ok(()) => "--network warren-private:alias=api",
         Err(why) => {
             process::left_out(
                 "container_names::podman_reports_health_and_gets_networks (the networks)",
                 &why,
             );
-            "--network none --label warren.network=shop --label warren.app=api"
+            "--network none --label warren.network=private --label warren.app=api"
         }
     };
     for name in ["one", "two"] {
@@ -235,7 +235,7 @@ fn podman_reports_health_and_gets_networks() {
         podman.run(&words("healthcheck run one"));
     }
     resolves(&from, "api", a, &["two"]);
-    resolves(&from, "one", a, &["one"]);
+    resolves(&from, "one.private.internal", a, &["one"]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::resolv_conf;
+use super::{podman, resolv_conf};
 use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
 use crate::error::Error;
@@ -158,7 +158,8 @@ fn status(attached: &AttachResponse, netns: &Path) -> Value {
 /// The private network: the one in the options, or else the one with the Podman network's name.
 fn private_network(network: &PodmanNetwork) -> Result<IdOrName<NetworkId>, Error> {
     let named = network.options.as_ref().and_then(|options| options.get("network"));
-    let (text, from) = named.map_or((&network.name, "name"), |named| (named, "option network"));
+    let (text, from) = named
+        .map_or((podman::private_name(&network.name), "name"), |named| (named.as_str(), "option network"));
     text.parse().map_err(|e| {
         Error::invalid(format!("{from}: {e}")).hint("create the Podman network with --opt network=NAME")
     })

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::docker::engine::{Engine, NETWORK, Network};
+use super::podman;
 use crate::attach::check_network_name;
 use crate::config::Config;
 use crate::error::Error;
@@ -107,7 +108,7 @@ impl WantedNetworks {
     /// Whether an agent has created this network for one that was removed, or replaced by one with another subnet.
     fn is_obsolete(&self, network: &Network) -> bool {
         let Some(id) = network.label(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
-        let wanted = network.name.parse::<Name>().ok().and_then(|name| self.named.get(&name)?.1);
+        let wanted = self.named.values().find(|(named, _)| *named == id).and_then(|(_, subnet)| *subnet);
         let is_replaced = wanted.zip(network.subnet()).is_some_and(|(wanted, subnet)| wanted != subnet);
         self.is_leaving || self.removed.contains(&id) || is_replaced
     }
@@ -148,11 +149,12 @@ impl ContainerRuntime {
             drivers.insert(name, &network.driver);
         }
         let mut count = networks.iter().filter(|network| network.label(OWN_LABEL).is_some()).count();
-        for (name, (id, subnet)) in &wanted.named {
-            match (drivers.get(name.as_str()), subnet) {
+        for (private, (id, subnet)) in &wanted.named {
+            let name = self.name_for(private);
+            match (drivers.get(name), subnet) {
                 (Some(driver), _) if **driver != self.driver => problems.push(format!(
                     "the {tool} network {name} on this host has the driver {driver}, so its containers are not in the \
-                     private network {name}: remove it with `{tool} network rm {name}`"
+                     private network {private}: remove it with `{tool} network rm {name}`"
                 )),
                 (None, _) if count >= NETWORKS_MAX => {
                     problems.push(format!(
@@ -161,13 +163,11 @@ impl ContainerRuntime {
                     ));
                     break;
                 }
-                (None, Some(subnet)) => match self.create(name, *id, *subnet).await {
+                (None, Some(subnet)) => match self.create(private, *id, *subnet).await {
                     Ok(()) => {
                         count += 1;
                         tracing::info!(network = %name, "created the {tool} network");
                     }
-                    // Podman reserves some names, among them `private`.
-                    Err(error) if error.message.contains("conflicts with a valid network mode") => {}
                     // Podman has no network plugins before netavark 1.6.
                     Err(error) if error.message.contains("unsupported driver") => break,
                     Err(error) => problems.push(format!("cannot create the {tool} network {name}, will retry: {error}")),
@@ -176,6 +176,11 @@ impl ContainerRuntime {
             }
         }
         problems
+    }
+
+    /// The name of a private network in this runtime.
+    fn name_for<'n>(&self, name: &'n Name) -> &'n str {
+        if self.is_docker { name.as_str() } else { podman::network_name(name.as_str()) }
     }
 
     /// Removes a network. Only `warren down` on this host removes one that stopped containers still use.
@@ -187,13 +192,15 @@ impl ContainerRuntime {
     }
 
     async fn create(&self, name: &Name, id: NetworkId, subnet: Ipv4Net) -> Result<(), Error> {
-        let mut network: Value = json!({ "Name": name, "Driver": self.driver, "CheckDuplicate": true, "Labels": { OWN_LABEL: id } });
+        let mut network: Value = json!({
+            "Name": self.name_for(name), "Driver": self.driver, "CheckDuplicate": true, "Labels": { OWN_LABEL: id },
+        });
         // Unlike Podman, Docker does not tell a driver the network's name.
         if self.is_docker {
             let options = json!({ NETWORK: name });
+            network["Options"] = options.clone();
             network["IPAM"] =
                 json!({ "Driver": self.driver, "Options": options, "Config": [{ "Subnet": subnet }] });
-            network["Options"] = options;
         }
         self.engine.create_network(&network).await
     }

@@ -5,6 +5,16 @@ use std::process::Command;
 use super::docker::engine::Container;
 use crate::error::Error;
 
+/// What Podman calls a private network. `--network private` is one of its own network modes.
+pub(super) fn network_name(private: &str) -> &str {
+    if private == "private" { "warren-private" } else { private }
+}
+
+/// The inverse of [`network_name`].
+pub(super) fn private_name(network: &str) -> &str {
+    if network == network_name("private") { "private" } else { network }
+}
+
 /// Finds a container by name or ID, in Docker's format.
 ///
 /// # Errors

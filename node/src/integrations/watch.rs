@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::docker::engine::{Container, ContainerEvents, Engine};
 use super::docker::labels;
+use super::podman;
 use crate::api::ApiState;
 use crate::attach::{AttachOptions, AttachRequest, MemberSpec, Netns};
 use crate::error::{Error, ErrorKind};
@@ -174,7 +175,8 @@ fn current_spec(
     labels: &BTreeMap<String, String>,
 ) -> Result<MemberSpec, Error> {
     let (name, network) = (container.name.trim_start_matches('/'), entry.network().to_string());
-    let aliases = container.aliases(entry.endpoint_id().unwrap_or(&network)).unwrap_or_default();
+    let aliases =
+        container.aliases(entry.endpoint_id().unwrap_or(podman::network_name(&network))).unwrap_or_default();
     let mut discovery = labels::discovery(name, aliases, labels);
     discovery.unhealthy = container.is_unhealthy();
     let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
