@@ -110,9 +110,10 @@ fn the_guides_for_docker_and_compose_work_as_written() {
     process::need(&["dockerd", "docker", "docker-compose", "busybox", "iptables"]);
     let pages = [include_str!("../../docs/guides/docker.md"), include_str!("../../docs/guides/compose.md")];
     let lab = Lab::new("guides");
-    let [a, b] = [("host-a", 1), ("host-b", 2)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
+    let [a, b, c] =
+        [("host-a", 1), ("host-b", 2), ("host-c", 3)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
     let file = guide::file(pages[1], "compose.yaml");
-    for machine in [&a, &b] {
+    for machine in [&a, &b, &c] {
         machine.run(GUIDE_IMAGES).ok();
         machine.run(&format!("mkdir /root/shop; cat >/root/shop/compose.yaml <<END\n{file}\nEND")).ok();
     }
@@ -120,9 +121,15 @@ fn the_guides_for_docker_and_compose_work_as_written() {
     b.run("warren up").ok();
     let said = a.run("warren up").ok().stdout.clone();
     b.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
+    let said = a.run("warren invite").ok().stdout.clone();
+    c.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
     assert!(pages.iter().all(|page| !page.contains("```sh")), "commands without a prompt are not run");
     for Step { host, command, output } in pages.into_iter().flat_map(steps) {
-        let machine = if host == "host-a" { &a } else { &b };
+        let machine = match host.as_str() {
+            "host-a" => &a,
+            "host-b" => &b,
+            _ => &c,
+        };
         let line = format!("cd /root/shop; {}", command.replace("docker compose", "docker-compose"));
         if output.is_empty() {
             machine.run(&line).ok();
