@@ -43,7 +43,7 @@ fn install(dest: &Path, prefix: &str, more: &[&str]) -> Outcome {
 #[test]
 fn make_install_and_uninstall_are_complete() {
     for (prefix, units, hooks) in [
-        ("/usr/local", "etc/systemd/system", "etc/containers/oci/hooks.d"),
+        ("/usr/local", "etc/systemd/system", "usr/share/containers/oci/hooks.d"),
         ("/usr", "usr/lib/systemd/system", "usr/share/containers/oci/hooks.d"),
     ] {
         let dest = tempfile::tempdir().unwrap();

@@ -15,9 +15,12 @@ use tests::{Lab, eventually, process, seconds, wait, want};
 /// The name in the README that stands for a random one.
 const REGION: &str = "blue-otter";
 
+/// Lets a runtime on the machine create containers.
+const WRITABLE_CGROUPS: &str =
+    "for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done";
+
 /// Starts Docker, with images that have the names of those in the README.
 const START_DOCKER: &str = "
-for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done
 dockerd >/tmp/dockerd.log 2>&1 </dev/null &
 until docker version >/dev/null 2>&1; do sleep 0.1; done
 docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' /root/nginx/image.tar nginx
@@ -44,7 +47,7 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     };
     let machine = Machine::start(init, name, prepare, &[(&process::warren(), "/usr/local/bin/warren")]);
     machine.connect(lab, number);
-    machine.run(START_DOCKER).ok();
+    machine.run(&[WRITABLE_CGROUPS, START_DOCKER].concat()).ok();
     machine
 }
 
@@ -145,4 +148,18 @@ fn the_guides_for_docker_and_compose_work_as_written() {
     assert_eq!(b.status()["problems"], serde_json::json!([]));
     b.run("warren down --yes").ok();
     assert_eq!(b.run("docker network ls -q --filter driver=warren").ok().stdout, "");
+}
+
+#[test]
+fn podman_calls_the_hook_that_up_has_installed() {
+    process::need(&["podman", "runc", "conmon", "busybox"]);
+    let lab = Lab::new("up-hook");
+    let prepare = |upper: &Path| _ = tests::docker::image(&upper.join("root"));
+    let machine = Machine::boot("host-a", prepare, &[(&process::warren(), "/usr/local/bin/warren")]);
+    machine.connect(&lab, 1);
+    machine.run(&format!("{WRITABLE_CGROUPS}; warren up")).ok();
+    let podman = "podman --root /run/storage --storage-driver vfs --cgroup-manager cgroupfs --runtime runc";
+    let options =
+        "--ulimit nofile=1024 --ulimit nproc=4096 --network none --annotation warren.network=private";
+    machine.run(&format!("{podman} run --rm {options} --rootfs /root/image /bin/ip link show wg0")).ok();
 }

@@ -14,7 +14,10 @@ const PLUGINS: [(&str, &str); 3] = [
 ];
 /// The configuration of Podman and CRI-O.
 const CONTAINERS: &str = "/etc/containers";
-const HOOK_PATH: &str = "/etc/containers/oci/hooks.d/warren.json";
+/// By default, Podman reads hooks only from this directory.
+const HOOK_PATH: &str = "/usr/share/containers/oci/hooks.d/warren.json";
+/// For a read-only /usr. It needs `hooks_dir` in containers.conf.
+const ETC_HOOK_PATH: &str = "/etc/containers/oci/hooks.d/warren.json";
 /// The file in `node/dist`, which packages install too.
 const HOOK: &str = include_str!("../../../dist/hooks.d/warren.json");
 
@@ -29,8 +32,10 @@ pub fn install(files: &InstalledFiles, program: &Path) -> io::Result<()> {
         }
     }
     let hook = HOOK.replace("/usr/bin/warren", &program.display().to_string());
-    if Path::new(CONTAINERS).exists() && !files.is_foreign(Path::new(HOOK_PATH)) {
-        files.write(Path::new(HOOK_PATH), hook.as_bytes(), 0o644)?;
+    let is_writable = rustix::fs::access("/usr/share", rustix::fs::Access::WRITE_OK).is_ok();
+    let path = Path::new(if is_writable { HOOK_PATH } else { ETC_HOOK_PATH });
+    if Path::new(CONTAINERS).exists() && !files.is_foreign(path) {
+        files.write(path, hook.as_bytes(), 0o644)?;
     }
     Ok(())
 }
