@@ -99,7 +99,7 @@ impl Machine {
         let machine = Machine { dir, unshare };
         let (line, ready): (_, &[&str]) = match init {
             Init::Systemd => ("systemctl is-system-running", &["running", "degraded"]),
-            Init::Nothing => ("cat /proc/1/comm", &["(sd-stubinit)", "systemd-nspawn"]),
+            Init::Nothing => ("ps -C sleep -o comm=", &["sleep"]),
         };
         eventually(seconds(60), "the machine has started", || {
             let state = machine.run(line);
