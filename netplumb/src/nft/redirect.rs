@@ -1,7 +1,7 @@
 //! Redirects queries for a runtime's own name server to a listener on another port of the same address.
 //!
 //! These tables are not part of a member's desired state. They belong to the listener: they have to exist before the
-//! member is built, and must stop working when nobody answers.
+//! member is built, and must stop working when no listener answers.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -31,7 +31,7 @@ const IPV4_ADDR: u32 = 7;
 pub enum Bypass {
     /// None, on any port, for as long as the table exists.
     Closed,
-    /// The listener, and everybody once the lease has ended or the [`RedirectOwner`] is closed.
+    /// The listener, and all clients once the lease has expired or the [`RedirectOwner`] is closed.
     Open {
         /// The source address of the listener's own queries.
         source: Ipv4Addr,
