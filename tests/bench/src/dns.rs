@@ -18,7 +18,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use load::{Came, Client};
+use load::{Client, ReplyStats};
 use names::Kind;
 use servers::Server;
 use tests::process::need;
@@ -82,8 +82,8 @@ fn wait_for(server: &Server) {
     eventually(seconds(60), &format!("{} answers", server.name), || {
         let mut client = Client::of(server.address).map_err(|error| error.to_string())?;
         match client.pace(Kind::One, &questions, 100, Duration::from_millis(50)) {
-            Ok(Came { answered, wrong: 0, .. }) if answered > 0 => Ok(()),
-            Ok(came) => Err(format!("{} right, {} wrong", came.answered, came.wrong)),
+            Ok(ReplyStats { answered, wrong: 0, .. }) if answered > 0 => Ok(()),
+            Ok(stats) => Err(format!("{} right, {} wrong", stats.answered, stats.wrong)),
             Err(error) => Err(error.to_string()),
         }
     });
@@ -108,7 +108,7 @@ fn costs(servers: &[Server]) -> io::Result<Vec<Vec<f64>>> {
 /// Nanoseconds of CPU for each query in one round.
 fn cost(server: &Server, address: SocketAddr, kind: Kind, questions: &[Vec<u8>]) -> io::Result<f64> {
     let before = server.cpu_ns();
-    let Came { answered, wrong, .. } = Client::of(address)?.flood(kind, questions, ROUND)?;
+    let ReplyStats { answered, wrong, .. } = Client::of(address)?.flood(kind, questions, ROUND)?;
     if wrong > 0 || answered == 0 {
         let (name, kind) = (server.name, kind.name());
         return Err(io::Error::other(format!("{name}, {kind}: {answered} right, {wrong} wrong replies")));
@@ -126,7 +126,7 @@ fn short_names(warren: &Server, nsd: &Server) -> io::Result<Row> {
     }
     let (metric, nsd) =
         (format!("warren: server CPU per query, short name, {}", kind.name()), median(theirs));
-    Ok(Row { unit: "ns".into(), ..Row::told(metric, median(ours)) }.beside("NSD", nsd).at_most(most * nsd))
+    Ok(Row { unit: "ns".into(), ..Row::millis(metric, median(ours)) }.beside("NSD", nsd).at_most(most * nsd))
 }
 
 /// How long replies take when the server is nearly idle.
@@ -135,14 +135,14 @@ fn latencies(servers: &[Server]) -> io::Result<Vec<Samples>> {
     servers
         .iter()
         .map(|server| {
-            let came = Client::of(server.address)?.pace(Kind::One, &questions, PACE, PACED)?;
-            if came.lost + came.wrong > 0 {
+            let stats = Client::of(server.address)?.pace(Kind::One, &questions, PACE, PACED)?;
+            if stats.lost + stats.wrong > 0 {
                 eprintln!(
                     "{}: {} lost, {} wrong at {PACE} queries a second",
-                    server.name, came.lost, came.wrong
+                    server.name, stats.lost, stats.wrong
                 );
             }
-            Ok(Samples::new(came.took))
+            Ok(Samples::new(stats.took))
         })
         .collect()
 }
@@ -159,7 +159,7 @@ fn rows(costs: &[Vec<f64>], latencies: &[Samples]) -> Vec<Row> {
         let nsd = costs[1][kind];
         for (name, costs) in servers::NAMES.iter().zip(costs) {
             let metric = format!("{name}: server CPU per query, {}", of_kind.name());
-            let row = Row { unit: "ns".into(), ..Row::told(metric, costs[kind]) };
+            let row = Row { unit: "ns".into(), ..Row::millis(metric, costs[kind]) };
             let row = if *name == "NSD" { row } else { row.beside("NSD", nsd) };
             let target = target.filter(|_| *name == "warren");
             rows.push(target.map(|(_, most)| most * nsd).into_iter().fold(row, Row::at_most));
@@ -167,7 +167,7 @@ fn rows(costs: &[Vec<f64>], latencies: &[Samples]) -> Vec<Row> {
     }
     let nsd = latencies[1].p50();
     for (name, took) in servers::NAMES.iter().zip(latencies) {
-        let us = |metric: String, ms: f64| Row { unit: "µs".into(), ..Row::told(metric, ms * 1e3) };
+        let us = |metric: String, ms: f64| Row { unit: "µs".into(), ..Row::millis(metric, ms * 1e3) };
         rows.push(us(format!("{name}: latency at {PACE} q/s, p50"), took.p50()).beside("NSD", nsd * 1e3));
         rows.push(us(format!("{name}: latency at {PACE} q/s, p99"), took.p99()));
     }

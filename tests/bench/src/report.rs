@@ -36,11 +36,6 @@ impl Row {
         Row::figure(metric, "ms", value)
     }
 
-    /// The former name of [`Row::millis`], still used by the DNS benchmark.
-    pub fn told(metric: impl Into<String>, value: f64) -> Row {
-        Row::millis(metric, value)
-    }
-
     /// A figure without a target.
     pub fn figure(metric: impl Into<String>, unit: &str, value: f64) -> Row {
         Row { metric: metric.into(), value, unit: unit.into(), peer: None, target: None }

@@ -62,10 +62,10 @@ pub fn measure(dir: &Path) -> io::Result<Vec<Row>> {
     stdin.write_all(b"all were asked\n")?;
     let asked = figure(&mut stdout)?;
     child.wait()?;
-    let mb = |metric: String, value: f64| Row { unit: "MB".into(), ..Row::told(metric, value) };
+    let mb = |metric: String, value: f64| Row { unit: "MB".into(), ..Row::millis(metric, value) };
     let row = |what: &str| format!("warren: {CONTAINERS} containers, {what}");
     Ok(vec![
-        Row::told(row("open all listeners"), opened).at_most(OPEN_MS_MAX),
+        Row::millis(row("open all listeners"), opened).at_most(OPEN_MS_MAX),
         mb(row("resident memory, idle"), idle),
         mb(row("resident memory, one query each"), asked).at_most(MEMORY_MB_MAX),
         mb(row("kernel memory for sockets"), slab),

@@ -19,7 +19,7 @@ const REPLY_BYTES: usize = 2048;
 
 /// The result of a run.
 #[derive(Default)]
-pub struct Came {
+pub struct ReplyStats {
     /// Correct replies.
     pub answered: u64,
     /// Replies with an unexpected response code or record count.
@@ -52,25 +52,27 @@ impl Client {
     }
 
     /// Asks as fast as the server answers, for as long as `time`.
-    pub fn flood(&mut self, kind: Kind, questions: &[Vec<u8>], time: Duration) -> io::Result<Came> {
-        let mut came = Came::default();
+    pub fn flood(&mut self, kind: Kind, questions: &[Vec<u8>], time: Duration) -> io::Result<ReplyStats> {
+        let mut stats = ReplyStats::default();
         let started = clock();
-        let (mut asked, mut heard) = (0, started);
+        let (mut asked, mut last_reply) = (0, started);
         loop {
             let now = clock();
             let ended = now - started >= time;
-            let outstanding = asked - came.answered - came.wrong - came.lost;
+            let outstanding = asked - stats.answered - stats.wrong - stats.lost;
             if ended && outstanding == 0 {
-                return Ok(came);
+                return Ok(stats);
             }
             let room = (OUTSTANDING - outstanding).min(BATCH as u64);
             if !ended && room > 0 {
                 asked += self.ask(questions, asked, room as usize)?;
             }
-            match self.hear(kind, &mut came, &mut |_| ())? {
-                0 if now - heard > SILENCE => came.lost += asked - came.answered - came.wrong - came.lost,
+            match self.receive(kind, &mut stats, &mut |_| ())? {
+                0 if now - last_reply > SILENCE => {
+                    stats.lost += asked - stats.answered - stats.wrong - stats.lost
+                }
                 0 => {}
-                _ => heard = now,
+                _ => last_reply = now,
             }
         }
     }
@@ -82,10 +84,10 @@ impl Client {
         questions: &[Vec<u8>],
         per_s: u32,
         time: Duration,
-    ) -> io::Result<Came> {
+    ) -> io::Result<ReplyStats> {
         let gap = Duration::from_secs(1) / per_s;
         let mut sent = Vec::with_capacity((time.as_nanos() / gap.as_nanos()) as usize + 1);
-        let (mut came, mut took) = (Came::default(), Vec::with_capacity(sent.capacity()));
+        let (mut stats, mut took) = (ReplyStats::default(), Vec::with_capacity(sent.capacity()));
         let started = clock();
         loop {
             let now = clock();
@@ -96,13 +98,13 @@ impl Client {
                 self.ask(questions, sent.len() as u64, 1)?;
                 sent.push(now);
             }
-            self.hear(kind, &mut came, &mut |id| {
+            self.receive(kind, &mut stats, &mut |id| {
                 took.extend(sent.get(usize::from(id)).map(|at| clock() - *at))
             })?;
         }
-        came.lost = sent.len() as u64 - came.answered - came.wrong;
-        came.took = took;
-        Ok(came)
+        stats.lost = sent.len() as u64 - stats.answered - stats.wrong;
+        stats.took = took;
+        Ok(stats)
     }
 
     /// Sends the questions from the `first` on; their ids are their numbers' lower 16 bits.
@@ -123,7 +125,12 @@ impl Client {
     }
 
     /// Reads pending replies; `each` gets the ids.
-    fn hear(&mut self, kind: Kind, came: &mut Came, each: &mut dyn FnMut(u16)) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        kind: Kind,
+        stats: &mut ReplyStats,
+        each: &mut dyn FnMut(u16),
+    ) -> io::Result<usize> {
         let mut slices: Vec<_> = self.replies.iter_mut().map(|reply| [IoSliceMut::new(reply)]).collect();
         let flags = MsgFlags::MSG_DONTWAIT;
         let received = recvmmsg(self.socket.as_raw_fd(), &mut self.receiving, slices.iter_mut(), flags, None);
@@ -137,8 +144,8 @@ impl Client {
                 && (reply[3] & 0xf, u16::from_be_bytes([reply[6], reply[7]])) == kind.expected()
                 && reply[2] & 0x82 == 0x80;
             match right {
-                true => came.answered += 1,
-                false => came.wrong += 1,
+                true => stats.answered += 1,
+                false => stats.wrong += 1,
             }
             each(u16::from_be_bytes([reply[0], reply[1]]));
         }
