@@ -95,7 +95,14 @@ impl DockerResolver {
             return false;
         };
         let Some(label) = question.name.single_label() else { return false };
-        networks.name(label).get(NAME_MAX_AGE, |_| self.resolves_into(&question, &networks.with_names)).await
+        let (question, subnets) = (&question, &networks.with_names);
+        let ask = |last: Option<bool>| async move {
+            match self.forwarder.permit() {
+                Some(_permit) => self.resolves_into(question, subnets).await,
+                None => last.unwrap_or(false),
+            }
+        };
+        networks.name(label).get(NAME_MAX_AGE, ask).await
     }
 
     /// Docker also answers for this host's members and for upstreams, so the address in its answer decides.

@@ -53,7 +53,11 @@ impl RedirectOwner {
     /// Redirects port 53 of the listener's address to the listener. Replaces an earlier redirect in one transaction.
     pub fn install(&mut self, listener: SocketAddrV4, bypass: Bypass) -> Result<(), NftError> {
         let (table, mut requests, rules) = match bypass {
-            Bypass::Closed => (CLOSED_TABLE, vec![create_table(CLOSED_TABLE)], rule::exclusive_dns(listener)),
+            Bypass::Closed => (
+                CLOSED_TABLE,
+                vec![create_owned_table(), delete_table(TABLE), create_table(CLOSED_TABLE)],
+                rule::exclusive_dns(listener),
+            ),
             Bypass::Open { source, lease } => {
                 let requests = [removal(), vec![create_owned_table()], renewal(*listener.ip(), lease).into()];
                 (TABLE, requests.concat(), rule::leased_dns(listener, source, LEASE))

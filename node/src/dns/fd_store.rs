@@ -79,7 +79,10 @@ impl DnsSockets for FdStore {
         let mut owner =
             netns.enter(RedirectOwner::open).map_err(io::Error::other)?.map_err(io::Error::other)?;
         // At once, and before the call to the engine: the container's first process is about to start.
-        owner.install(address, redirect::bypass(forward)).map_err(io::Error::other)?;
+        if let Err(error) = owner.install(address, redirect::bypass(forward)) {
+            // The last redirect may still own the table. The renewal tries again, and reports its errors.
+            tracing::debug!("{error}");
+        }
         self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd(), owner.as_fd()]);
         Ok(Some(Redirect::start(netns, sockets, owner, address, forward)))
     }

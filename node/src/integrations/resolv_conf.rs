@@ -3,19 +3,22 @@
 
 use std::io::Read as _;
 use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{Mode, OFlags, inotify};
+use rustix::fs::{Mode, OFlags, ResolveFlags, inotify};
 use serde::Deserialize;
 
 use crate::attach::ResolvConf;
 
 /// Resolvers use the first three name servers.
 const FALLBACKS_MAX: usize = 2;
+/// Longer than any real resolv.conf.
+const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// How long to wait for Podman to write the file.
 const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// The files from which Podman copies name servers.
@@ -61,7 +64,7 @@ pub(super) fn add_when_written(file: &Path, dns: &ResolvConf) -> io::Result<()> 
 }
 
 fn add_name_server(file: &Path, dns: &ResolvConf) -> io::Result<()> {
-    let Some(text) = with_name_server(&fs::read_to_string(file)?, &host_files(), dns) else {
+    let Some(text) = with_name_server(&read(file)?, &host_files(), dns) else {
         return Ok(());
     };
     // In place, because the file is mounted already. It is never empty meanwhile.
@@ -106,7 +109,7 @@ fn fallbacks(host: &str, container: &str) -> Vec<IpAddr> {
     servers
 }
 
-/// The resolv.conf of a process in `netns`. The container controls the file, so it may be a pipe, or endless.
+/// The resolv.conf of a process in `netns`. The container controls the file, so it may be a link, a pipe or a device.
 fn of_running_container(netns: &Path) -> Option<String> {
     let inode = |path: &Path| fs::metadata(path).ok().map(|namespace| namespace.ino());
     let (netns, own_mounts) = (inode(netns)?, inode(Path::new("/proc/self/ns/mnt")));
@@ -115,9 +118,17 @@ fn of_running_container(netns: &Path) -> Option<String> {
     let process = processes.find(|path| {
         inode(&path.join("ns/net")) == Some(netns) && inode(&path.join("ns/mnt")) != own_mounts
     })?;
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW;
-    let file = rustix::fs::open(process.join("root/etc/resolv.conf"), flags, Mode::empty()).ok()?;
-    io::read_to_string(fs::File::from(file).take(4096)).ok()
+    let root = fs::File::open(process.join("root")).ok()?;
+    let path =
+        rustix::fs::openat2(&root, "etc/resolv.conf", OFlags::PATH, Mode::empty(), ResolveFlags::IN_ROOT)
+            .ok()?;
+    let file = PathBuf::from(format!("/proc/self/fd/{}", path.as_raw_fd()));
+    if file.is_file() { read(&file).ok() } else { None }
+}
+
+/// Reads a file that a container can write.
+fn read(file: &Path) -> io::Result<String> {
+    io::read_to_string(fs::File::open(file)?.take(FILE_BYTES_MAX))
 }
 
 fn host_files() -> String {
