@@ -96,9 +96,8 @@ impl AttachOptions {
 /// A container runtime uses the name for a network of its own, or `<name>.internal` is a well-known domain.
 pub(crate) fn check_network_name(name: &str) -> Result<(), Error> {
     let why = match name {
-        "bridge" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "podman" => {
-            "Docker or Podman uses it".to_owned()
-        }
+        "bridge" | "container" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "ns"
+        | "pasta" | "podman" | "slirp4netns" | "warren-private" => "Docker or Podman uses it".to_owned(),
         "compute" | "containers" | "docker" | "ec2" | "google" => {
             format!("it would hide the domain {name}.internal")
         }
@@ -191,8 +190,11 @@ pub struct AttachResponse {
     #[serde(default)]
     #[schemars(with = "Vec<schema::Port>")]
     pub ports: Vec<Port>,
-    /// Its DNS names.
+    /// Its DNS names with ids.
     pub names: Vec<String>,
+    /// The same with names in place of ids. Empty if the network has no name.
+    #[serde(default)]
+    pub short_names: Vec<String>,
     /// Other hosts of the network that have it in their kernels.
     #[schemars(with = "Vec<schema::HostId>")]
     pub applied: Vec<HostId>,
@@ -209,6 +211,10 @@ pub struct AttachResponse {
 pub struct ResolvConf {
     /// `nameserver`.
     pub nameserver: Ipv4Addr,
+    /// Whether other name servers may follow, for the time when no agent runs. Not on an `unguarded` host, or with
+    /// forwarding off.
+    #[serde(default)]
+    pub fallback: bool,
     /// `search`.
     pub search: Vec<String>,
     /// `options`.

@@ -45,6 +45,14 @@ fn start(docker: &Docker, options: &str) {
     docker.run(&words(&format!("run -d --network shop {options} {IMAGE} sleep 100000"))).ok();
 }
 
+/// Starts a container that is healthy while it has no file `/ill`.
+#[track_caller]
+fn start_checked(docker: &Docker, options: &str) {
+    let line =
+        format!("run -d --network shop {options} --health-interval 1s --health-retries 1 --health-cmd");
+    docker.run(&[words(&line), vec!["test ! -e /ill", IMAGE, "sleep", "100000"]].concat()).ok();
+}
+
 /// Waits until a name resolves to exactly these containers of `host`. Compose 1 writes `_` where Compose 2 writes `-`.
 #[track_caller]
 fn resolves(from: &Netns, name: &str, host: &Host, containers: &[&str]) {
@@ -131,14 +139,7 @@ fn names_follow_renames_aliases_restarts_and_health() {
     is("my_site.shop.internal", &["web"]);
 
     for name in ["one", "two"] {
-        let options = format!(
-            "run -d --network shop --name {name} --label warren.app=api --health-interval 1s --health-retries 1"
-        );
-        docker
-            .run(
-                &[words(&options), vec!["--health-cmd", "test ! -e /ill", IMAGE, "sleep", "100000"]].concat(),
-            )
-            .ok();
+        start_checked(&docker, &format!("--name {name} --label warren.app=api"));
     }
     is("api", &["one", "two"]);
     run("exec one busybox touch /ill");
@@ -158,6 +159,14 @@ fn names_follow_renames_aliases_restarts_and_health() {
     is("api", &["one"]);
     is("older", &["older"]);
     is("old.shop.internal", &[]);
+
+    // Docker accepts names that DNS does not.
+    start_checked(&docker, "--name three --network-alias api");
+    run("rename three 2048");
+    is("three.shop.internal", &[]);
+    is("api", &["one", "2048"]);
+    run("exec 2048 busybox touch /ill");
+    is("api", &["one"]);
 }
 
 #[test]
@@ -197,17 +206,17 @@ fn podman_reports_health_and_gets_networks() {
     let _service = podman.serve();
     a.set("watch.sockets", &podman.socket().display().to_string());
     tests::lab::start(&hosts);
-    a.warren(&words("network create shop")).ok();
+    a.warren(&words("network create private")).ok();
     let status = a.warren(&["status"]).stdout;
     assert!(!status.contains("podman network"), "{status}");
     let join = match podman.has_plugins() {
-        Ok(()) => "--network shop:alias=api",
+        Ok(()) => "--network warren-private:alias=api",
         Err(why) => {
             process::left_out(
                 "container_names::podman_reports_health_and_gets_networks (the networks)",
                 &why,
             );
-            "--network none --label warren.network=shop --label warren.app=api"
+            "--network none --label warren.network=private --label warren.app=api"
         }
     };
     for name in ["one", "two"] {
@@ -226,7 +235,7 @@ fn podman_reports_health_and_gets_networks() {
         podman.run(&words("healthcheck run one"));
     }
     resolves(&from, "api", a, &["two"]);
-    resolves(&from, "one", a, &["one"]);
+    resolves(&from, "one.private.internal", a, &["one"]);
 }
 
 #[test]

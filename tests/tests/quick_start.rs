@@ -15,9 +15,12 @@ use tests::{Lab, eventually, process, seconds, wait, want};
 /// The name in the README that stands for a random one.
 const REGION: &str = "blue-otter";
 
+/// Lets a runtime on the machine create containers.
+const WRITABLE_CGROUPS: &str =
+    "for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done";
+
 /// Starts Docker, with images that have the names of those in the README.
 const START_DOCKER: &str = "
-for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done
 dockerd >/tmp/dockerd.log 2>&1 </dev/null &
 until docker version >/dev/null 2>&1; do sleep 0.1; done
 docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' /root/nginx/image.tar nginx
@@ -44,7 +47,7 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     };
     let machine = Machine::start(init, name, prepare, &[(&process::warren(), "/usr/local/bin/warren")]);
     machine.connect(lab, number);
-    machine.run(START_DOCKER).ok();
+    machine.run(&[WRITABLE_CGROUPS, START_DOCKER].concat()).ok();
     machine
 }
 
@@ -110,9 +113,10 @@ fn the_guides_for_docker_and_compose_work_as_written() {
     process::need(&["dockerd", "docker", "docker-compose", "busybox", "iptables"]);
     let pages = [include_str!("../../docs/guides/docker.md"), include_str!("../../docs/guides/compose.md")];
     let lab = Lab::new("guides");
-    let [a, b] = [("host-a", 1), ("host-b", 2)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
+    let [a, b, c] =
+        [("host-a", 1), ("host-b", 2), ("host-c", 3)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
     let file = guide::file(pages[1], "compose.yaml");
-    for machine in [&a, &b] {
+    for machine in [&a, &b, &c] {
         machine.run(GUIDE_IMAGES).ok();
         machine.run(&format!("mkdir /root/shop; cat >/root/shop/compose.yaml <<END\n{file}\nEND")).ok();
     }
@@ -120,9 +124,15 @@ fn the_guides_for_docker_and_compose_work_as_written() {
     b.run("warren up").ok();
     let said = a.run("warren up").ok().stdout.clone();
     b.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
+    let said = a.run("warren invite").ok().stdout.clone();
+    c.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
     assert!(pages.iter().all(|page| !page.contains("```sh")), "commands without a prompt are not run");
     for Step { host, command, output } in pages.into_iter().flat_map(steps) {
-        let machine = if host == "host-a" { &a } else { &b };
+        let machine = match host.as_str() {
+            "host-a" => &a,
+            "host-b" => &b,
+            _ => &c,
+        };
         let line = format!("cd /root/shop; {}", command.replace("docker compose", "docker-compose"));
         if output.is_empty() {
             machine.run(&line).ok();
@@ -138,4 +148,18 @@ fn the_guides_for_docker_and_compose_work_as_written() {
     assert_eq!(b.status()["problems"], serde_json::json!([]));
     b.run("warren down --yes").ok();
     assert_eq!(b.run("docker network ls -q --filter driver=warren").ok().stdout, "");
+}
+
+#[test]
+fn podman_calls_the_hook_that_up_has_installed() {
+    process::need(&["podman", "runc", "conmon", "busybox"]);
+    let lab = Lab::new("up-hook");
+    let prepare = |upper: &Path| _ = tests::docker::image(&upper.join("root"));
+    let machine = Machine::boot("host-a", prepare, &[(&process::warren(), "/usr/local/bin/warren")]);
+    machine.connect(&lab, 1);
+    machine.run(&format!("{WRITABLE_CGROUPS}; warren up")).ok();
+    let podman = "podman --root /run/storage --storage-driver vfs --cgroup-manager cgroupfs --runtime runc";
+    let options =
+        "--ulimit nofile=1024 --ulimit nproc=4096 --network none --annotation warren.network=private";
+    machine.run(&format!("{podman} run --rm {options} --rootfs /root/image /bin/ip link show wg0")).ok();
 }

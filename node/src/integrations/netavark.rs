@@ -11,6 +11,7 @@ use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::{podman, resolv_conf};
 use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
 use crate::error::Error;
@@ -137,18 +138,18 @@ fn setup(client: &Client, netns: &str, exec: &SetupRequest) -> Result<Value, Err
         wait_ms: None,
     };
     let attached: AttachResponse = client.put(&member_path(&network, &exec.container_name), &request)?;
-    Ok(status(&attached))
+    Ok(status(&attached, Path::new(netns)))
 }
 
 fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
     client.delete_if_exists(&member_path(&private_network(&exec.network)?, &exec.container_name))
 }
 
-/// The result for Podman: the name server for resolv.conf, and the rest for `podman inspect`.
-fn status(attached: &AttachResponse) -> Value {
+/// The result for Podman: the name servers for resolv.conf, and the rest for `podman inspect`.
+fn status(attached: &AttachResponse, netns: &Path) -> Value {
     let subnets = json!([{ "ipnet": format!("{}/32", attached.address) }]);
     json!({
-        "dns_server_ips": [attached.dns.nameserver],
+        "dns_server_ips": resolv_conf::name_servers(netns, &attached.dns),
         "dns_search_domains": attached.dns.search,
         "interfaces": { attached.ifname.as_str(): { "mac_address": attached.mac, "subnets": subnets } },
     })
@@ -157,7 +158,8 @@ fn status(attached: &AttachResponse) -> Value {
 /// The private network: the one in the options, or else the one with the Podman network's name.
 fn private_network(network: &PodmanNetwork) -> Result<IdOrName<NetworkId>, Error> {
     let named = network.options.as_ref().and_then(|options| options.get("network"));
-    let (text, from) = named.map_or((&network.name, "name"), |named| (named, "option network"));
+    let (text, from) = named
+        .map_or((podman::private_name(&network.name), "name"), |named| (named.as_str(), "option network"));
     text.parse().map_err(|e| {
         Error::invalid(format!("{from}: {e}")).hint("create the Podman network with --opt network=NAME")
     })

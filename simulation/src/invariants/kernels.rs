@@ -88,7 +88,7 @@ fn check_network(
         if let Some(interface) = observed.container.as_ref().and_then(|inside| inside.interface.as_ref()) {
             let peers: BTreeMap<_, _> = others().map(peer).collect();
             ensure!(
-                *interface.peers == peers,
+                interface.peers.iter().eq(&peers),
                 "{id} has the peers {:?}, expected {peers:?}",
                 interface.peers
             );

@@ -13,11 +13,12 @@ mod servers;
 
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use load::{Came, Client};
+use load::{Client, ReplyStats};
 use names::Kind;
 use servers::Server;
 use tests::process::need;
@@ -62,10 +63,11 @@ pub fn measure(dir: &Path, plot: &Path) -> io::Result<Vec<Row>> {
         server.pin(SERVER_CPU)?;
     }
     let costs = costs(&all)?;
+    let short_names = short_names(&all[0], &all[1])?;
     let latencies = latencies(&all)?;
     fs::write(plot, plot::bars(&servers::NAMES, &Kind::ALL.map(Kind::name), &costs))?;
     println!("the picture: {}", plot.display());
-    Ok(rows(&costs, &latencies).into_iter().chain(containers).collect())
+    Ok(rows(&costs, &latencies).into_iter().chain([short_names]).chain(containers).collect())
 }
 
 /// Brings up `lo`, which is down in a new namespace.
@@ -80,8 +82,8 @@ fn wait_for(server: &Server) {
     eventually(seconds(60), &format!("{} answers", server.name), || {
         let mut client = Client::of(server.address).map_err(|error| error.to_string())?;
         match client.pace(Kind::One, &questions, 100, Duration::from_millis(50)) {
-            Ok(Came { answered, wrong: 0, .. }) if answered > 0 => Ok(()),
-            Ok(came) => Err(format!("{} right, {} wrong", came.answered, came.wrong)),
+            Ok(ReplyStats { answered, wrong: 0, .. }) if answered > 0 => Ok(()),
+            Ok(stats) => Err(format!("{} right, {} wrong", stats.answered, stats.wrong)),
             Err(error) => Err(error.to_string()),
         }
     });
@@ -95,20 +97,36 @@ fn costs(servers: &[Server]) -> io::Result<Vec<Vec<f64>>> {
         for (kind, of_kind) in Kind::ALL.into_iter().enumerate() {
             let questions = names::questions(of_kind);
             for (server, of_server) in servers.iter().zip(&mut rounds) {
-                let before = server.cpu_ns();
-                let came = Client::of(server.address)?.flood(of_kind, &questions, ROUND)?;
-                if came.wrong > 0 || came.answered == 0 {
-                    let (name, kind) = (server.name, of_kind.name());
-                    let told =
-                        format!("{name}, {kind}: {} right, {} wrong replies", came.answered, came.wrong);
-                    return Err(io::Error::other(told));
-                }
-                of_server[kind].push((server.cpu_ns() - before) as f64 / came.answered as f64);
+                of_server[kind].push(cost(server, server.address, of_kind, &questions)?);
             }
         }
     }
     eprintln!();
     Ok(rounds.into_iter().map(|kinds| kinds.into_iter().map(median).collect()).collect())
+}
+
+/// Nanoseconds of CPU for each query in one round.
+fn cost(server: &Server, address: SocketAddr, kind: Kind, questions: &[Vec<u8>]) -> io::Result<f64> {
+    let before = server.cpu_ns();
+    let ReplyStats { answered, wrong, .. } = Client::of(address)?.flood(kind, questions, ROUND)?;
+    if wrong > 0 || answered == 0 {
+        let (name, kind) = (server.name, kind.name());
+        return Err(io::Error::other(format!("{name}, {kind}: {answered} right, {wrong} wrong replies")));
+    }
+    Ok((server.cpu_ns() - before) as f64 / answered as f64)
+}
+
+/// Short names as a Docker container asks for them, beside NSD's answer with the same addresses.
+fn short_names(warren: &Server, nsd: &Server) -> io::Result<Row> {
+    let (kind, most) = TARGETS[1];
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        ours.push(cost(warren, servers::FOR_DOCKER.into(), kind, &names::short_questions())?);
+        theirs.push(cost(nsd, nsd.address, kind, &names::questions(kind))?);
+    }
+    let (metric, nsd) =
+        (format!("warren: server CPU per query, short name, {}", kind.name()), median(theirs));
+    Ok(Row { unit: "ns".into(), ..Row::millis(metric, median(ours)) }.beside("NSD", nsd).at_most(most * nsd))
 }
 
 /// How long replies take when the server is nearly idle.
@@ -117,14 +135,14 @@ fn latencies(servers: &[Server]) -> io::Result<Vec<Samples>> {
     servers
         .iter()
         .map(|server| {
-            let came = Client::of(server.address)?.pace(Kind::One, &questions, PACE, PACED)?;
-            if came.lost + came.wrong > 0 {
+            let stats = Client::of(server.address)?.pace(Kind::One, &questions, PACE, PACED)?;
+            if stats.lost + stats.wrong > 0 {
                 eprintln!(
                     "{}: {} lost, {} wrong at {PACE} queries a second",
-                    server.name, came.lost, came.wrong
+                    server.name, stats.lost, stats.wrong
                 );
             }
-            Ok(Samples::new(came.took))
+            Ok(Samples::new(stats.took))
         })
         .collect()
 }
@@ -141,7 +159,7 @@ fn rows(costs: &[Vec<f64>], latencies: &[Samples]) -> Vec<Row> {
         let nsd = costs[1][kind];
         for (name, costs) in servers::NAMES.iter().zip(costs) {
             let metric = format!("{name}: server CPU per query, {}", of_kind.name());
-            let row = Row { unit: "ns".into(), ..Row::told(metric, costs[kind]) };
+            let row = Row { unit: "ns".into(), ..Row::millis(metric, costs[kind]) };
             let row = if *name == "NSD" { row } else { row.beside("NSD", nsd) };
             let target = target.filter(|_| *name == "warren");
             rows.push(target.map(|(_, most)| most * nsd).into_iter().fold(row, Row::at_most));
@@ -149,7 +167,7 @@ fn rows(costs: &[Vec<f64>], latencies: &[Samples]) -> Vec<Row> {
     }
     let nsd = latencies[1].p50();
     for (name, took) in servers::NAMES.iter().zip(latencies) {
-        let us = |metric: String, ms: f64| Row { unit: "µs".into(), ..Row::told(metric, ms * 1e3) };
+        let us = |metric: String, ms: f64| Row { unit: "µs".into(), ..Row::millis(metric, ms * 1e3) };
         rows.push(us(format!("{name}: latency at {PACE} q/s, p50"), took.p50()).beside("NSD", nsd * 1e3));
         rows.push(us(format!("{name}: latency at {PACE} q/s, p99"), took.p99()));
     }
