@@ -29,7 +29,7 @@ pub(crate) const COALESCE: Duration = Duration::from_millis(5);
 const WINDOW: Duration = Duration::from_secs(2);
 /// It repeats at least this many versions.
 const WINDOW_VERSIONS: u64 = 8;
-/// It repeats no more than this length. Under many writes, it is the bandwidth limit that drops frames.
+/// It repeats at most this many bytes. At high write rates, longer frames would exceed the bandwidth limit.
 const WINDOW_BYTES: usize = 4 * 1024;
 /// A state up to this length is pushed as a whole, so that no receiver can have a gap.
 const WHOLE_BYTES_MAX: usize = 4 * 1024;

@@ -204,7 +204,7 @@ impl Identity {
         save: impl Fn(&Statements) -> io::Result<()> + Send + Sync + 'static,
     ) {
         let restored = self.trust.current().restored(stored).and_then(|trust| match self.verify(&trust) {
-            // The files have the certificate of another CA by now.
+            // This host's certificate has since been replaced by one from another CA.
             Err(Untrusted::Authority) => Err(InvalidStatement::Signer),
             _ => Ok(trust),
         });

@@ -422,7 +422,7 @@ impl MemoryWire {
         };
         let Some(answer) = answer else {
             time::sleep_until(at).await;
-            return Err(RequestError::NoResponse("it dropped the question".into()));
+            return Err(RequestError::NoResponse("it dropped the request".into()));
         };
         answering.counters.message("out", "response", bytes);
         time::sleep_until(at).await;

@@ -52,8 +52,8 @@ pub(crate) struct KnownRecords<'a> {
 
 /// The state that views are built from.
 ///
-/// The newest generation of a host whose `host` record has arrived counts. A host publishes that record last, so the
-/// other first records of the generation are there too. Within a generation the view never goes back: if chitchat
+/// The view uses each host's newest generation whose `host` record has arrived. A generation's initial records
+/// share one seal, so they all arrive together. Within a generation the view never goes back: if chitchat
 /// resets a state and fills it again, the previous records stay meanwhile.
 #[derive(Debug)]
 pub(crate) struct ViewBuilder {
@@ -135,7 +135,7 @@ impl TrackedHost {
         self.tracker.silent_since()
     }
 
-    /// Another host has the same records as this host's disk.
+    /// Marks the records from disk as confirmed by another host. Returns false if they were not from disk.
     fn confirm(&mut self, source: RecordSource) -> bool {
         let written = self.accepted.as_mut().filter(|accepted| accepted.source == RecordSource::Disk);
         written.map(|accepted| accepted.source = source).is_some()

@@ -56,7 +56,7 @@ pub const UNDERLAY_MTUS: std::ops::RangeInclusive<u32> = 1280..=65_536;
 /// The key of a record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
-    /// `host`: the host itself. Always the last key of a generation's first records.
+    /// `host`: the host itself.
     Host,
     /// `net/<pn>`: a network with its VNI and subnet.
     Network(NetworkId),

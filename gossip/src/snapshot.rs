@@ -30,7 +30,7 @@ const ASKER_TIMEOUT: Duration = Duration::from_secs(2);
 const OTHERS_MAX: usize = 4;
 /// Timeout for one page.
 const PAGE_BOUND: Duration = Duration::from_secs(2);
-/// How long a host that a snapshot calls down has to respond.
+/// Timeout for probing a host that a snapshot reports as down.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Hosts to try, one after the other.
 const PEERS_MAX: usize = 8;
@@ -46,7 +46,7 @@ pub(crate) struct Snapshot {
     at: Instant,
     /// The host that served it.
     pub(crate) from: SocketAddr,
-    /// Node ids of the hosts that it calls down, but that have responded.
+    /// Node ids of the hosts that it reports as down, but that have responded.
     alive: BTreeSet<String>,
 }
 

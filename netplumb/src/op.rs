@@ -99,7 +99,7 @@ pub enum BindingChange {
         /// MAC of `eth0`.
         mac: Mac,
     },
-    /// Removes the static FDB entry of a former key.
+    /// Removes the static FDB entry of a former MAC.
     RemoveLocalFdbEntry {
         /// The former MAC.
         mac: Mac,

@@ -42,7 +42,7 @@ pub const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0
 /// Parses the subnet of a network.
 ///
 /// # Errors
-/// The text is no subnet, or every host would reject the subnet: its size or its range is not allowed.
+/// The text is not a subnet, or every host would reject the subnet: its size or its range is not allowed.
 pub fn parse_subnet(text: &str) -> Result<Ipv4Net, String> {
     let subnet: Ipv4Net =
         text.parse().map_err(|_| format!("{text:?} is not an IPv4 subnet such as {DEFAULT_SUBNET}"))?;

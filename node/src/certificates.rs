@@ -103,12 +103,12 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
             span(now - validity.to)
         );
         return Some(Error::failed(message).hint(
-            "run `warren invite` on another host, and here `warren up` with the token; or check this machine's clock",
+            "run `warren invite` on another host, then `warren up` with the token here; or check this machine's clock",
         ));
     }
     if now < validity.from {
         let message = format!("the certificate becomes valid only in {}", span(validity.from - now));
-        return Some(Error::failed(message).hint("set this machine's clock, best by NTP"));
+        return Some(Error::failed(message).hint("set this machine's clock, ideally with NTP"));
     }
     validity.is_overdue(now).then(|| {
         Error::failed(format!(

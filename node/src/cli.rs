@@ -80,7 +80,7 @@ enum RootCommand {
     #[command(
         long_about = "Print a token that lets a new host join the region: `warren up TOKEN`.\n\nAnyone with the token \
                       can join until it is used or expires, so pass it on like a password. Only hosts that can issue \
-                      certificates print tokens; the error on others names them."
+                      certificates print tokens; on any other host, the error lists those that can."
     )]
     Invite(invite::InviteArgs),
     /// Attach a container to a private network

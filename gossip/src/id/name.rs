@@ -22,7 +22,7 @@ pub enum IdOrName<Id> {
     Name(Name),
 }
 
-/// Whether a text is a name: a DNS label that no client reads as an address, and no id, not even one without its prefix.
+/// Whether the text is a name: a DNS label that cannot be mistaken for an address or an id (with or without prefix).
 pub(super) fn is_valid(text: &str) -> bool {
     let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let is_number = |digits: &str| digits.bytes().all(|b| b.is_ascii_digit());

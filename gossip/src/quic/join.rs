@@ -113,7 +113,7 @@ pub(crate) async fn ask(
         _ = send.finish();
         Ok::<_, Ended>(recv.read_to_end(RESPONSE_BYTES_MAX).await?)
     };
-    // The other side needs a little longer if it gives up.
+    // Wait longer than the other side's timeout, so that its answer or close can still arrive.
     let answer = time::timeout(ANSWER_BOUND + DELIVERY_BOUND, asking).await;
     let answer = answer.map_err(|error| silent(&error))?.map_err(|error| silent(&error))?;
     connection.close(DONE, b"");

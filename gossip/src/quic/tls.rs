@@ -72,7 +72,7 @@ pub(super) fn connecting(
     let tls = QuicClientConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     let mut transport = transport();
-    // One side is enough.
+    // Only the client sends keep-alives; they keep both directions open.
     transport.keep_alive_interval(Some(KEEP_ALIVE));
     config.transport_config(Arc::new(transport));
     Ok(config)

@@ -40,7 +40,7 @@ impl GossipTask {
     pub(super) fn apply_trust(&mut self, trust: Arc<Trust>) {
         let before = std::mem::replace(&mut self.trust, trust);
         let news = spread::frame(&self.trust.statements_since(&before));
-        // A host that was away for long may have missed many. The others have them.
+        // After a long absence, the new statements may not fit into a frame. Other hosts already have them.
         if news.len() <= FRAME_BYTES_MAX {
             for to in self.push_targets(&[]) {
                 self.context.wire.push(to, news.clone());

@@ -14,7 +14,8 @@ use netlink_packet_netfilter::nftables::{
 
 use super::socket::{BatchEnd, NftSocket};
 use super::{
-    DNS, DNS_HOOK, NftError, append, create, create_table, delete_table, discard_table, flush, nft_error, open, rule,
+    DNS, DNS_HOOK, NftError, append, create, create_table, delete_table, discard_table, flush, nft_error,
+    open, rule,
 };
 
 /// The table for [`Bypass::Open`]. The kernel deletes it when the last copy of its owner's socket is closed.

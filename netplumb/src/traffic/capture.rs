@@ -178,7 +178,7 @@ fn filter() -> Vec<SockFilter> {
         program
     };
     let (mut outgoing, mut incoming) = (select(FIN | RST, &[b"HTTP"]), select(RST, &METHODS));
-    // About three digits and a space: a status that is sent apart from the version.
+    // Loosely matches three digits and a space: a status code sent separately from the version.
     outgoing.extend([
         op(BPF_ALU | BPF_AND, 0xf8f0_f0ff),
         jump(BPF_JEQ, u32::from_be_bytes(*b"000 "), 0, 1),

@@ -19,7 +19,7 @@ use crate::store::Store;
 /// How long a confirmation waits for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the member's record before asking its host for it. Eager push reaches a thousand hosts within
-/// 30 ms. A pull costs two digests of the whole region, and every host of the network would send one.
+/// 30 ms. With a shorter wait, every host of the network would send that host a needless request.
 const RECORD_TIMEOUT: Duration = Duration::from_millis(60);
 
 /// Confirmations that wait for a record or for the kernel.
@@ -88,7 +88,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Requests overdue records from their hosts.
     pub(super) fn pull_missing_records(&mut self) {
-        // Also on a revoked host, which has no gossip: an overdue pull would wake the event loop without end.
+        // Take them even without gossip (on a revoked host), or an overdue pull would keep waking the event loop.
         let late = self.confirmations.take_late(Instant::now());
         let Some(gossip) = &self.region.gossip else { return };
         for host in late {

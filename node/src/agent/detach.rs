@@ -47,7 +47,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// Detaches a member that is missing from the journal. If the journal was lost, and the region has not yet reported
-    /// which members this host had, this member will not be recovered. Returns whether that was possible.
+    /// which members this host had, this member will not be recovered. Returns whether recovery was still pending.
     pub async fn detach_unknown(self, member: MemberId) -> Result<bool, Error> {
         let is_unknown = self.wait_for_recovery(&member).await?;
         if is_unknown {

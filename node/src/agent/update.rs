@@ -200,7 +200,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         host_record(&self.here, self.facts.issues, &self.journal, self.resources.ledger.counter_max)
     }
 
-    /// This host's first records after a join. Gossip publishes the host record last.
+    /// This host's first records after a join.
     pub(super) fn initial_records(&self) -> Vec<Record> {
         let host = self.host_record();
         self.journal.initial_records().into_iter().chain([Record::Host(host)]).collect()

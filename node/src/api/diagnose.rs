@@ -193,7 +193,7 @@ pub(super) async fn ping<K: Kernel, S: Store + Clone>(
 ) -> Result<Json<PingReply>, Error> {
     let bytes = query.bytes.unwrap_or(84);
     if !(PACKET_BYTES_MIN..=PACKET_BYTES_MAX).contains(&bytes) {
-        return Err(Error::invalid(format!("a packet has {PACKET_BYTES_MIN} to {PACKET_BYTES_MAX} bytes")));
+        return Err(Error::invalid(format!("size must be {PACKET_BYTES_MIN} to {PACKET_BYTES_MAX} bytes")));
     }
     let (from, to) = endpoints(&api, &query)?;
     let state = api.state.borrow().clone();

@@ -48,7 +48,7 @@ pub struct ServiceTarget {
 /// Resolves `name` for `asker`, a member or container id. Without `asker`, uses all networks with members on this host.
 pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -> Result<Lookup, Error> {
     let name = Name::from_str(name).map_err(|_| {
-        Error::invalid(format!("{name:?} is no DNS name"))
+        Error::invalid(format!("{name:?} is not a valid DNS name"))
             .hint("a name has labels of 1 to 63 characters between its dots, and 253 in all")
     })?;
     let is_asker = |e: &&Entry| {

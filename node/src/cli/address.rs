@@ -58,7 +58,7 @@ pub async fn changed(config: &Config, mut state: watch::Receiver<AgentState>) ->
         match find(&config.state_dir, &config.gossip.seeds) {
             // All hosts of a region use one address family.
             Ok(found) if found != used && found.is_ipv6() == used.is_ipv6() => return found,
-            // Both are reported: the loss as a problem of this host, the reason by `warren doctor`.
+            // `warren status` reports the lost address, and `warren doctor` shows why no new one was found.
             Ok(_) | Err(_) => sleep(INTERVAL).await,
         }
     }

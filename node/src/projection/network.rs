@@ -59,7 +59,7 @@ struct AddressedPeer {
 
 /// Projects a network from all its members. None if this host has no member in it. `own` are this host's members.
 ///
-/// A member that lost its address is no peer of any other member, so an address has one key in any view. An own member that
+/// A member that lost its address is nobody's peer, so an address has one key in any view. A local member that
 /// lost its address keeps its interface, without peers, until it has a new address.
 pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Option<ProjectedNetwork> {
     let Inputs { ledger, here, mtu, .. } = *inputs;

@@ -24,11 +24,11 @@ use crate::model::Entry;
 use crate::projection;
 use crate::state::AgentState;
 
-/// How long a reading is reused, however many ask.
+/// How long a reading is reused, regardless of the number of callers.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Rates cover this much time at most.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
-/// Listing a member's sockets walks the whole host's table. The lists are reused this long for each member of the host.
+/// Listing a member's sockets walks the whole host's table. Lists are cached for this long times the member count.
 const SOCKET_REUSE: Duration = Duration::from_millis(100);
 const SOCKET_REUSE_MAX: Duration = Duration::from_secs(10);
 

@@ -43,7 +43,7 @@ pub(super) struct EdgeReport {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct EdgeState {
-    /// A client and a server; if connections fail, two between which they do.
+    /// An example client and server; a pair with failing connections, if there is one.
     pub example: Option<(MemberId, MemberId)>,
     pub tcp_ports: PortSet,
     pub udp_ports: PortSet,
@@ -95,7 +95,7 @@ impl EdgeReport {
     }
 }
 
-/// Adds up the reports of a network's hosts. A host counts only for edges with one of its own members, and all names come
+/// Adds up the reports of a network's hosts. A host may report only on edges of its own members. All names come
 /// from the view.
 pub fn merge(
     directory: &Directory,
@@ -131,7 +131,7 @@ pub fn merge(
     (edges, gaps)
 }
 
-/// Each part comes with the seconds of its increase.
+/// Each part comes with the interval over which its increase was measured, in seconds.
 fn edge(from: Workload, to: Workload, parts: Vec<(EdgeReport, f64)>) -> Edge {
     let rate = |of: fn(&Totals) -> Count| -> f64 {
         parts.iter().map(|(part, seconds)| of(&part.increase).0 as f64 / seconds).sum()

@@ -34,7 +34,7 @@ impl Listener {
         Listener::start(sockets, context.limits.clone(), QueryHandler::new(scope, context))
     }
 
-    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. Docker answers non-private names
+    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. Docker answers for other names
     /// and for short names that it knows in the container's other networks.
     ///
     /// # Errors
@@ -65,8 +65,8 @@ impl Listener {
         Ok(Listener { tasks, open })
     }
 
-    /// Closes all sockets, including accepted connections, and waits until they are closed. The container's network
-    /// namespace cannot disappear before. Dropping the listener does the same without waiting.
+    /// Closes all sockets, including accepted connections, and waits until they are closed. Until then, they keep the
+    /// container's network namespace alive. Dropping the listener does the same without waiting.
     pub async fn close(mut self) {
         self.abort();
         while self.open.recv().await.is_some() {}

@@ -95,7 +95,7 @@ impl Attempt {
         self.last_call().is_some_and(|last_call| now >= last_call)
     }
 
-    /// Delays the next round, but does not skip the last call.
+    /// Delays the next round, but not beyond `last_call`.
     fn pause(&mut self, from: Instant, pause: Duration) {
         let last_call = self.last_call().filter(|last_call| from < *last_call);
         let until = last_call.map_or(from + pause, |last_call| last_call.min(from + pause));

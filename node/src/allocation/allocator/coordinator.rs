@@ -98,7 +98,7 @@ impl Allocator<'_> {
         if let Some(taken) = self.granted_to_another(requester, &resource) {
             return taken;
         }
-        // A released address is granted before its cool-down ends: the caller wants its DNS name to lead there again.
+        // A released address is granted before its cool-down ends: the caller has requested it explicitly.
         let claims = self.ledger.claims(network).address_claims(address);
         if let Some(holder) = self.blocking(claims).find(|claim| claim.state != ClaimState::Released) {
             return taken(holder);
