@@ -183,7 +183,7 @@ impl EagerPush {
         (delta.range.to > 0).then(|| encode(&delta.or_announcement(), true))
     }
 
-    /// Accounts for a frame from this host. These are always sent; the frames of others are delayed instead.
+    /// Charges a frame from this host to the rate limit. It is always sent; fewer frames of others are forwarded.
     pub(crate) fn spend(&mut self, bytes: usize, now: Instant) {
         self.forwards.force(bytes as f64, now);
     }
@@ -193,7 +193,7 @@ impl EagerPush {
         self.forwards.take(bytes as f64, now)
     }
 
-    /// Applies a frame. `newest` returns the generation of a host that counts.
+    /// Applies a frame. `newest` returns a host's current generation.
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],

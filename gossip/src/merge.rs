@@ -98,7 +98,7 @@ pub(crate) struct TrackedHost {
     pending: BTreeMap<u64, u64>,
 }
 
-/// The generation of a host that counts, with its records.
+/// A host's current generation, with its records.
 #[derive(Debug, Clone)]
 pub(crate) struct Accepted {
     pub(crate) host: HostId,
@@ -216,7 +216,7 @@ impl ViewBuilder {
         self.hosts.get(node_id).is_some_and(|track| track.tracker.is_live(now, &self.timings))
     }
 
-    /// The generation of a host that counts.
+    /// A host's current generation: the one that the view uses.
     pub(crate) fn accepted_generation(&self, node_id: &str) -> Option<u64> {
         self.hosts.get(node_id)?.accepted().map(|accepted| accepted.generation)
     }

@@ -74,7 +74,7 @@ pub(crate) const SEAL_KEY: &str = "seal";
 pub struct Seal {
     pub(crate) certificate: String,
     /// `None` if malformed records were left out: the signature covers them too, so it would not verify.
-    pub(crate) signature: Option<String>,
+    pub signature: Option<String>,
 }
 
 /// A WireGuard public key; base64 in text, as `wg` prints it.

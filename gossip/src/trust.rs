@@ -23,7 +23,8 @@ use key::{Signature, VerifyingKey};
 use statement::{Authorities, InvalidStatement, Revocation, Signed};
 pub use store::TrustStore;
 
-/// Most keys that the CA can revoke, and that all issuers together can. A new CA makes room: see [`Trust::is_obsolete`].
+/// Maximum number of keys that the CA can revoke. The issuers share a separate limit of the same size.
+/// A new CA makes room: see [`Trust::is_obsolete`].
 pub const REVOCATIONS_MAX: usize = 1024;
 
 /// How long a revocation may take to reach all issuers, in seconds. Until then, one may renew the revoked key.

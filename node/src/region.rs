@@ -15,7 +15,7 @@ use crate::error::Error;
 /// Maximum number of issuers. During a rotation the signed list has two certificates for each, and it must fit into a
 /// frame.
 const ISSUERS_MAX: usize = 8;
-/// Most revocations that the CA takes over from a revoked issuer.
+/// Maximum number of revocations that the CA takes over from a revoked issuer.
 const ADOPTED_MAX: usize = REVOCATIONS_MAX / 2;
 
 /// The certificates of a region's hosts.

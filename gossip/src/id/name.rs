@@ -38,8 +38,8 @@ pub(super) fn is_valid(text: &str) -> bool {
 }
 
 impl NetworkId {
-    /// The network with this name: a UUID of version 5 in the namespace of the region, which is that of the region's name
-    /// in the nil UUID.
+    /// The network with this name: a version 5 UUID in the region's namespace. That namespace is itself the version 5
+    /// UUID of the region's name in the nil namespace.
     pub fn of_name(region: &Region, name: &Name) -> NetworkId {
         let region = Uuid::new_v5(&Uuid::nil(), region.as_str().as_bytes());
         NetworkId(Uuid::new_v5(&region, name.as_str().as_bytes()))

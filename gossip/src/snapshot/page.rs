@@ -225,7 +225,7 @@ impl RetainedHost {
         self.key_values.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    /// When `at` is the time of the snapshot.
+    /// The records to restore. `at` is the time of the snapshot.
     pub(super) fn known(&self, at: Instant) -> KnownRecords<'_> {
         KnownRecords {
             node_id: &self.node_id,
@@ -254,7 +254,7 @@ impl<'a> HostDelta<'a> {
         }
     }
 
-    /// When `at` is the time of the snapshot.
+    /// The records to restore. `at` is the time of the snapshot.
     pub(super) fn known(&self, at: Instant) -> KnownRecords<'_> {
         KnownRecords {
             node_id: self.node_id,

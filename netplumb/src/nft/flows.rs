@@ -57,7 +57,7 @@ const FAMILIES: [IpFamily; 2] = [
 struct FlowSet {
     name: &'static str,
     has_port: bool,
-    /// Three quarters of a power of two: the kernel allocates that many buckets in advance.
+    /// Three quarters of a power of two: the kernel preallocates 4/3 as many buckets, rounded up to a power of two.
     size: u32,
     timeout_s: u64,
 }

@@ -87,7 +87,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.journal_mut().release(member, counter, until);
     }
 
-    /// Keeps a member that the journal does not contain from being recovered. Returns whether it might have been.
+    /// Prevents the recovery of a member that is missing from the journal. Returns whether recovery was still possible.
     pub(super) fn detach_unknown(&mut self, member: &MemberId) -> bool {
         let is_unknown = !self.recovery.is_done && self.journal.get(member).is_none();
         if is_unknown {

@@ -106,7 +106,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.start_join(joiner, pause);
     }
 
-    /// Joins with the records that this host has left after it has compared them with the region's.
+    /// Compares this host's records with the region's, and joins with those that remain.
     async fn join<W: gossip::Wire + Clone>(&mut self, attempt: JoinAttempt, joiner: &Joiner<S, W>) {
         self.region.view = attempt.view();
         let others = projection::live_tunnel_endpoints(&self.region.view, &self.here.host);

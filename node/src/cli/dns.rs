@@ -39,7 +39,7 @@ pub fn run(client: &Client, command: DnsCommand, out: &Output) -> Result<ExitCod
     out.one(&lookup, &addresses.join("\n"), || match (lookup.rcode.as_str(), found.is_empty()) {
         ("NOERROR", false) => found,
         ("NOERROR", true) => {
-            vec![format!("{}: this name has no records, only names below it have", lookup.name)]
+            vec![format!("{}: this name has no records, but names below it do", lookup.name)]
         }
         ("FORWARD", _) => {
             vec![format!(

@@ -167,7 +167,7 @@ fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error>
         let address = match (args.address, config.underlay.address_key) {
             (Some(address), _) => address,
             (None, Some(_)) => listen.ip(),
-            // All addresses: the agent follows that of the default route.
+            // Listen on all addresses, because the default route's source address may change.
             (None, None) if listen.is_ipv6() => Ipv6Addr::UNSPECIFIED.into(),
             (None, None) => Ipv4Addr::UNSPECIFIED.into(),
         };

@@ -76,7 +76,7 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         Some(network) => network,
         None => match own.get("network")? {
             Some(network) => network,
-            // Only the image asks for a network, which does not count.
+            // The network annotation comes only from the image, so it is ignored.
             None => return Ok(ExitCode::SUCCESS),
         },
     };

@@ -26,7 +26,7 @@ const OWN_LABEL: &str = "warren.id";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
-/// Most networks that the agent creates in one runtime. Another host could publish any number of names.
+/// Maximum number of networks that the agent creates in one runtime. Another host could publish any number of names.
 const NETWORKS_MAX: usize = 512;
 /// How many callers can wait for an update.
 const REQUESTS_MAX: usize = 64;

@@ -56,7 +56,7 @@ pub(super) fn set_name_server(bundle: &Path, container: &str, dns: &ResolvConf) 
 pub(super) fn add_when_written(file: &Path, dns: &ResolvConf) -> io::Result<()> {
     let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&events, file, inotify::WatchFlags::CLOSE_WRITE)?;
-    // The container's first process does not wait for this one.
+    // Raise our priority: we must update the file before the container's first process reads it.
     let _ = rustix::process::setpriority_process(None, -20);
     rustix::io::write(io::stdout(), b"\n")?;
     poll(&mut [PollFd::new(&events, PollFlags::IN)], Some(&WRITE_TIMEOUT))?;

@@ -34,7 +34,7 @@ pub fn zone_member(
         protocol: port.protocol.as_str(),
         number: port.number.get(),
     });
-    // Only the process type decides who answers to the name of the member's own app.
+    // Skip an alias that equals the member's own app name: the process type decides whether that name includes it.
     let aliases = record.discovery.aliases.iter().map(|name| (name, AppId::of_name(network, name)));
     let aliases = aliases.filter(|(_, app)| *app != record.app);
     Some(ZoneMember {

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 /// Limit on forwarded queries in flight for one container.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
-/// Limit on one container's queries that wait until Docker says whether it has a short name. Further ones get our reply:
-/// they pile up only while Docker asks an upstream, so the name is not its own.
+/// Limit on one container's queries that wait until Docker says whether it has a short name. We answer the excess
+/// directly: queries pile up only while Docker asks an upstream, which means that Docker does not have the name.
 const SHORT_NAMES_MAX: usize = 512;
 
 /// A query's share of the container's limit, and of the host's. A short name needs the second only if Docker has it.

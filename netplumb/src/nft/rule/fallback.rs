@@ -11,8 +11,8 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::{
-    DESTINATION_PORT, DESTINATION4, DNS_PORT, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare,
-    drop_packet, expression, immediate, load, load_into, meta, packets, store,
+    DESTINATION_PORT, DESTINATION4, DNS_PORT, NF_DROP, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP,
+    compare, expression, immediate, load, load_into, meta, packets, store, verdict,
 };
 
 /// The set of queries that the listener has just received, by source port and DNS id.
@@ -79,7 +79,7 @@ pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 3] {
         vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
         field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
         key(0),
-        vec![expression("lookup", Expressions::Lookup(lookup)), drop_packet()],
+        vec![expression("lookup", Expressions::Lookup(lookup)), verdict(NF_DROP)],
     ];
     [drop_copy.concat(), remember.concat(), refuse.concat()]
 }

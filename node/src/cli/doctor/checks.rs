@@ -113,7 +113,7 @@ pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> Findi
     };
     let Some(problem) = certificates::problem(validity, now) else {
         let left = duration((validity.to - now).unsigned_abs());
-        return finding("certificate", Health::Ok, format!("{who}, valid for {left} more"));
+        return finding("certificate", Health::Ok, format!("{who}, valid for another {left}"));
     };
     let state = if validity.contains(now) { Health::Warning } else { Health::Failed };
     Finding { hint: problem.hint, ..finding("certificate", state, problem.message) }

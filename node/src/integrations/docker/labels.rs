@@ -40,7 +40,12 @@ pub(in crate::integrations) fn discovery(
 
 /// Makes a valid name of one that only Docker and Compose accept, such as `2024` or `web_`.
 fn escaped(name: &str) -> String {
-    format!("x{name:.61}x")
+    if name.len() <= 61 {
+        return format!("x{name}x");
+    }
+    // The hash keeps long names with the same beginning apart.
+    let hash = <blake2::Blake2s256 as blake2::Digest>::digest(name);
+    format!("x{name:.53}-{:08x}", u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
 }
 
 fn project_name(project: &str) -> Option<gossip::id::Name> {
@@ -136,6 +141,8 @@ mod tests {
         assert_eq!(app("shop-db-1", &[(COMPOSE_SERVICE, "db")]).unwrap(), "db");
         assert_eq!(app("c", &[("warren.app", "api"), (COMPOSE_SERVICE, "db")]).unwrap(), "api");
         assert_eq!(app("2048", &[]).unwrap(), "x2048x");
+        let [one, other] = [1, 2].map(|n| app(&format!("{}{n}", "a".repeat(70)), &[]).unwrap());
+        assert_ne!(one, other);
     }
 
     #[test]

@@ -104,7 +104,7 @@ pub(super) struct StaticRoute {
     pub(super) next_hop: &'static str,
 }
 
-/// By the interface, without a next hop (libnetwork's types.CONNECTED).
+/// A directly connected route, without a next hop (libnetwork's types.CONNECTED).
 pub(super) const CONNECTED: u8 = 1;
 
 /// IpamDriver.RequestPool.
