@@ -73,7 +73,7 @@ pub(crate) const SEAL_KEY: &str = "seal";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seal {
     pub(crate) certificate: String,
-    /// `None` if malformed records were left out: the signature covers them too, so it would not verify.
+    /// The signature. `None` if records were left out: it covers them too, so it would not verify.
     pub signature: Option<String>,
 }
 
