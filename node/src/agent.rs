@@ -203,6 +203,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         loop {
             // Before everything else, because callers and other hosts wait for the kernel.
             self.build_next_members().await;
+            if self.events.is_save_due() {
+                self.tasks.spawn(self.events.save(self.handle.store.clone()));
+            }
             let pull_at = self.confirmations.next_pull();
             tokio::select! {
                 _ = &mut receive.stop => break,

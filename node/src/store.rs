@@ -6,7 +6,7 @@ mod memory;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
@@ -18,6 +18,7 @@ use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 
 use crate::model::{Entry, Invitations, Item, ItemId};
+use crate::state::Event;
 
 pub use directory::{DirStore, forget_region, known_hosts, lock_directory};
 pub use file::{is_disk_full, write_public, write_whole};
@@ -44,6 +45,8 @@ pub struct StoredState {
     pub invitations: Invitations,
     /// The region's statements.
     pub statements: Statements,
+    /// The last events on this host, oldest first.
+    pub events: Arc<VecDeque<Event>>,
     /// Damaged files. The store has renamed them.
     pub damaged: Vec<PathBuf>,
 }
@@ -90,6 +93,8 @@ pub trait Store: Send + Sync + 'static {
     fn set_statements(&self, statements: &Statements) -> io::Result<()>;
     /// Writes when the agent started the last few times.
     fn set_starts(&self, starts: &[u64]) -> io::Result<()>;
+    /// Writes the last events. A power failure may lose them.
+    fn set_events(&self, events: Arc<VecDeque<Event>>) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes the other hosts of a view. If a power failure undoes the write, the next start takes longer.
     fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> impl Future<Output = io::Result<()>> + Send;
 }

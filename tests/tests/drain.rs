@@ -91,7 +91,7 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     assert_eq!(known(a, b), (false, vec!["ready".to_owned(); 2]));
     let events = b.warren(&["events", "-o", "json"]).rows();
     let told = events.iter().filter(|event| event["kind"] == "draining").count();
-    assert_eq!(told, 1, "since its last start: {events:?}");
+    assert_eq!(told, 2, "events survive a restart: {events:?}");
     let rounds = flow.rounds();
     eventually(seconds(10), "the connection survives", || want(flow.rounds() > rounds + 5, flow.rounds()));
     flow.stop().unwrap();

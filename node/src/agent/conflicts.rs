@@ -239,9 +239,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     fn replace_resources(&mut self, old: Entry, address: Option<Ipv4Addr>, ordinal: Option<u32>) {
         let counter = self.claim_counter(old.network, address, None);
-        let (network, Entry { member, process, .. }) = (old.network(), &old);
+        let (network, Entry { container, process, .. }) = (old.network(), &old);
         if let Some(address) = address {
-            let what = format!("{member} in {network}: address changed from {} to {address}", old.address);
+            let what = format!("{container} in {network}: address changed from {} to {address}", old.address);
             tracing::warn!("{what} after a conflict");
             self.events.add(EventKind::AddressChanged, what);
             self.metrics.conflict("address");
@@ -249,7 +249,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if let Some(ordinal) = ordinal {
             let before = old.ordinal.unwrap_or_default();
             let what =
-                format!("{member} in {network}: ordinal of {process} changed from {before} to {ordinal}");
+                format!("{container} in {network}: ordinal of {process} changed from {before} to {ordinal}");
             self.events.add(EventKind::OrdinalChanged, what);
             self.metrics.conflict("ordinal");
         }

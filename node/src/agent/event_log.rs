@@ -1,4 +1,4 @@
-//! The last events on this host.
+//! The last events on this host. They are saved to disk, and their numbers continue after a restart.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,9 +8,11 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::view::{Host, HostChange};
 use time::UtcOffset;
+use tokio::sync::Mutex;
 
 use crate::allocation::ViewChanges;
 use crate::state::{Event, EventKind, rfc3339};
+use crate::store::Store;
 
 /// How many events are kept.
 const EVENTS_MAX: usize = 256;
@@ -22,18 +24,45 @@ pub(super) struct EventLog {
     clock: WallClock,
     count: u64,
     log: Arc<VecDeque<Event>>,
+    /// The number of the last event on disk. Locked during a write, because a file has one writer at a time.
+    saved: Arc<Mutex<u64>>,
+    /// Whether events were added since the last write began.
+    is_changed: bool,
 }
 
 impl EventLog {
-    pub(super) fn new(clock: WallClock) -> EventLog {
-        EventLog { clock, count: 0, log: Arc::default() }
+    pub(super) fn new(clock: WallClock, log: Arc<VecDeque<Event>>) -> EventLog {
+        let count = log.back().map_or(0, |event| event.number);
+        EventLog { clock, count, log, saved: Arc::new(Mutex::new(count)), is_changed: false }
+    }
+
+    /// Whether there are new events and no write is in progress.
+    pub(super) fn is_save_due(&self) -> bool {
+        self.is_changed && self.saved.try_lock().is_ok()
+    }
+
+    /// Saves the events that the log has now. If that fails, the next write includes them.
+    pub(super) fn save<S: Store>(&mut self, store: S) -> impl Future<Output = ()> + use<S> {
+        self.is_changed = false;
+        let (saved, count, log) = (self.saved.clone(), self.count, self.log());
+        async move {
+            let mut saved = saved.lock().await;
+            if *saved < count {
+                match store.set_events(log).await {
+                    Ok(()) => *saved = count,
+                    // `status` reports a full disk.
+                    Err(error) => tracing::debug!("failed to save the events: {error}"),
+                }
+            }
+        }
     }
 
     pub(super) fn add(&mut self, kind: EventKind, detail: String) {
         self.count += 1;
+        self.is_changed = true;
         let at_ms = self.now_ms();
         let log = Arc::make_mut(&mut self.log);
-        if log.len() == EVENTS_MAX {
+        if log.len() >= EVENTS_MAX {
             log.pop_front();
         }
         log.push_back(Event { number: self.count, at: rfc3339(at_ms, UtcOffset::UTC), at_ms, kind, detail });
@@ -97,7 +126,7 @@ mod tests {
 
     #[test]
     fn the_log_keeps_the_last_events() {
-        let mut events = EventLog::new(Arc::new(|| 5_000_000));
+        let mut events = EventLog::new(Arc::new(|| 5_000_000), Arc::default());
         for i in 0..EVENTS_MAX + 3 {
             events.add(EventKind::Joined, i.to_string());
         }
@@ -107,11 +136,30 @@ mod tests {
         assert_eq!(log.back().unwrap().detail, (EVENTS_MAX + 2).to_string());
     }
 
+    #[tokio::test]
+    async fn events_are_saved_once_the_disk_has_space_and_their_numbers_continue() {
+        let store = crate::store::MemoryStore::default();
+        let start = || {
+            let mut events = EventLog::new(Arc::new(|| 0), store.load().unwrap().events);
+            assert!(!events.is_save_due());
+            events.add(EventKind::Joined, String::new());
+            events
+        };
+        let mut events = start();
+        for is_full in [true, false] {
+            store.set_full(is_full);
+            events.save(store.clone()).await;
+            assert_eq!(store.load().unwrap().events.is_empty(), is_full);
+            assert!(!events.is_save_due());
+        }
+        assert_eq!(start().log().iter().map(|event| event.number).collect::<Vec<_>>(), [1, 2]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_change_of_the_view_makes_one_event_for_all_dead_hosts_and_one_for_all_that_returned() {
         use Liveness::{Alive, Dead, Expired, Restarting, Suspect};
         let members = [entry(1, MemberState::Ready), entry(2, MemberState::Released)];
-        let mut events = EventLog::new(Arc::new(|| 0));
+        let mut events = EventLog::new(Arc::new(|| 0), Arc::default());
         let mut added = |before: Liveness, after: Liveness, others: usize| {
             let names: Vec<String> = (0..others).map(|n| format!("o{n}")).collect();
             let all = |liveness| {

@@ -170,8 +170,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let taken: Vec<Entry> =
             self.journal.live().filter(|e| e.counter > 0).filter(is_taken).cloned().collect();
         for entry in taken {
-            let (network, Entry { member, address, .. }) = (entry.network(), &entry);
-            let what = format!("{member} in {network}: another host took {address} while this one was away");
+            let (network, Entry { container, address, .. }) = (entry.network(), &entry);
+            let what =
+                format!("{container} in {network}: another host took {address} while this one was away");
             tracing::warn!("{what}");
             self.events.add(EventKind::AddressLost, what);
             let counter = self.resources.ledger.next_counter();

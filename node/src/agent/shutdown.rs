@@ -46,6 +46,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             let restart_window_s = self.settings.timings.restart_window_max.as_secs() as u32;
             gossip.leave((!self.is_leaving).then_some(restart_window_s)).await;
         }
+        self.events.save(self.handle.store.clone()).await;
         self.tasks.shutdown().await;
     }
 }

@@ -140,7 +140,7 @@ where
         saved_hosts: SavedHosts::new(store.clone()),
         tunnels: Tunnels::default(),
         key_rotation: KeyRotation::new(config.rotate_keys),
-        events: EventLog::new(clock),
+        events: restored.events,
         metrics: metrics.clone(),
         state,
     };
@@ -173,6 +173,7 @@ struct Restored {
     known_hosts: Vec<gossip::KnownHost>,
     draining: bool,
     invitations: Invitations,
+    events: EventLog,
     /// Without it, members may have to be recovered from the region's records.
     is_journal_complete: bool,
     join_delay: Duration,
@@ -213,6 +214,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         removed_hosts,
         invitations,
         statements,
+        events,
     } = stored;
     let saving = store.clone();
     identity.restore_trust(&statements, move |statements| saving.set_statements(statements));
@@ -238,6 +240,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         known_hosts: known,
         draining,
         invitations,
+        events: EventLog::new(clock.clone(), events),
         is_journal_complete,
         join_delay,
     })

@@ -53,7 +53,7 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
     loop {
         let mut events: Vec<Event> = client.get("/v1/events")?;
         let last = events.last().map_or(0, |event| event.number);
-        // A restarted agent counts from 1 again.
+        // An agent that lost its state directory counts from 1 again.
         events.retain(|event| shown.is_none_or(|shown| event.number > shown || last < shown));
         if shown.is_none() || !events.is_empty() {
             out.rows_below(&events, &head, shown.is_none(), |e| {

@@ -8,7 +8,7 @@ use time::{OffsetDateTime, UtcOffset};
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
-    /// Number of the event since the agent started, from 1.
+    /// Number of the event on this host, from 1. Numbers continue after a restart.
     pub number: u64,
     /// Time in UTC (RFC 3339).
     pub at: String,

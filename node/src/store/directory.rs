@@ -1,5 +1,6 @@
 //! A store in a directory.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use super::file::{Durability, create_directory, remove, replace};
 use super::{Store, StoredState};
 use crate::model::{Item, ItemId};
+use crate::state::Event;
 
 /// The other hosts of the region.
 const VIEW: &str = "view.json";
@@ -27,9 +29,11 @@ const STATEMENTS: &str = "statements.json";
 const DRAINING: &str = "draining";
 /// The invitations of this host.
 const INVITATIONS: &str = "invitations.json";
+/// The last events on this host.
+const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
-/// `starts`, `view.json`, `removed-hosts.json`, `statements.json`, `invitations.json` and `draining`.
+/// `starts`, `view.json`, `removed-hosts.json`, `statements.json`, `invitations.json`, `events.json` and `draining`.
 #[derive(Debug, Clone)]
 pub struct DirStore {
     dir: Arc<PathBuf>,
@@ -138,7 +142,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
             remove(&file)?;
         }
     }
-    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS].iter().try_for_each(|file| remove(&dir.join(file)))
+    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS, EVENTS].iter().try_for_each(|file| remove(&dir.join(file)))
 }
 
 /// Reads a JSON file. None if it is missing or damaged.
@@ -196,6 +200,8 @@ impl Store for DirStore {
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
         let draining = self.dir.join(DRAINING).try_exists()?;
         let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
+        // Not reported as damaged, which would start a search for lost members.
+        let events = Arc::new(read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default());
         Ok(StoredState {
             generation,
             starts,
@@ -206,6 +212,7 @@ impl Store for DirStore {
             draining,
             invitations,
             statements,
+            events,
             damaged,
         })
     }
@@ -264,6 +271,11 @@ impl Store for DirStore {
     fn set_starts(&self, starts: &[u64]) -> io::Result<()> {
         let text: Vec<String> = starts.iter().map(u64::to_string).collect();
         replace(&self.dir.join("starts"), text.join(" ").as_bytes(), Durability::None)
+    }
+
+    async fn set_events(&self, events: Arc<VecDeque<Event>>) -> io::Result<()> {
+        let path = self.dir.join(EVENTS);
+        blocking(move || replace(&path, &serde_json::to_vec(&*events)?, Durability::None)).await
     }
 
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {

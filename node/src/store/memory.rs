@@ -1,6 +1,6 @@
 //! A store in memory that can fail like a disk, for tests and the simulation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::{Store, StoredState};
 use crate::model::{Item, ItemId};
+use crate::state::Event;
 
 /// A store in memory. Clones share their contents, so that a restarted agent finds them.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +29,7 @@ struct Contents {
     /// The owner of the store, its last view, and when it was written. Encoded only when it is loaded.
     known_hosts: Option<(HostId, Arc<View>, Instant)>,
     statements: Statements,
+    events: Arc<VecDeque<Event>>,
     /// Items that were written only in part.
     torn: BTreeSet<ItemId>,
     full: bool,
@@ -112,6 +114,7 @@ impl Store for MemoryStore {
                 starts: contents.starts.clone(),
                 known: known.unwrap_or_default(),
                 statements: contents.statements.clone(),
+                events: contents.events.clone(),
                 damaged: torn.iter().map(|id| format!("{id}.damaged").into()).collect(),
                 ..StoredState::default()
             };
@@ -177,6 +180,10 @@ impl Store for MemoryStore {
 
     fn set_starts(&self, starts: &[u64]) -> io::Result<()> {
         self.write(|contents| !contents.starts.is_empty(), |contents| contents.starts = starts.to_vec())
+    }
+
+    async fn set_events(&self, events: Arc<VecDeque<Event>>) -> io::Result<()> {
+        self.write(|_| false, |contents| contents.events = events)
     }
 
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {

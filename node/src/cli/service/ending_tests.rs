@@ -1,6 +1,7 @@
 //! A panic anywhere ends the process. Each case runs this test again in its own process.
 
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
@@ -29,6 +30,7 @@ use crate::config::Dns;
 use crate::dns::{DnsService, DnsSockets};
 use crate::model::{Item, ItemId};
 use crate::projection::fixtures::entry;
+use crate::state::Event;
 use crate::store::{MemoryStore, Store, StoredState};
 
 const CASE: &str = "WARREN_TEST_PANIC";
@@ -223,6 +225,10 @@ impl Store for Breaking {
 
     fn set_starts(&self, starts: &[u64]) -> io::Result<()> {
         self.store.set_starts(starts)
+    }
+
+    async fn set_events(&self, events: Arc<VecDeque<Event>>) -> io::Result<()> {
+        self.store.set_events(events).await
     }
 
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {
