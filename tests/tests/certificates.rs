@@ -161,7 +161,7 @@ fn region_with_two_issuers(lab: &Lab) -> [Host; 3] {
     hosts[0].make_issuer();
     tests::lab::start(&hosts);
     let [a, b] = hosts;
-    wait_for_status(&b, |text| text.contains("warning    only a can issue"));
+    wait_for_status(&b, |text| text.contains("warning: only a can issue"));
     b.warren(&["status", "--check"]).ok();
     a.warren(&["region", "issuer", "add", "b"]).ok();
     wait_for_status(&b, |text| !text.contains("warning"));

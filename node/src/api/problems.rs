@@ -18,43 +18,62 @@ use crate::projection;
 use crate::state::{AgentState, JournalStatus, KernelStatus};
 use crate::text::count;
 
-/// All problems, the reason why the agent is not ready first.
+/// All problems, the most important first. A cause comes before the problems that it may lead to.
 pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+    // All containers of this host are affected.
     let mut problems: Vec<String> = not_ready(state, &api.config).into_iter().collect();
-    let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
-    problems.extend(unreachable_hosts(&state.view, &networks, &state.broken_tunnels, port, Instant::now()));
     let known = problems.clone();
     problems.extend(state.host.problems().filter(|problem| !known.contains(problem)));
+    if api.metrics.engine().is_some_and(|engine| engine.process.is_none()) {
+        problems.push("the engine does not respond: see `journalctl -u warren -u warren-engine`".to_owned());
+    }
+
+    // Another host may be compromised.
+    problems.extend(suspicious_hosts(state));
+
+    // Some containers are unreachable.
+    problems.extend(other_address_family(state, &api.config));
+    problems.extend(kernel_errors(&api.agent.kernel_status.borrow()));
+    let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
+    problems.extend(unreachable_hosts(&state.view, &networks, &state.broken_tunnels, port, Instant::now()));
+    problems.extend(overlapping_networks(state));
     problems.extend(
         state.unpublished.iter().map(|(key, error)| {
             format!("cannot publish record {key}, so other hosts do not know it: {error}")
         }),
     );
-    problems.extend(state.view.forgers.iter().map(|host| {
+
+    // Running containers work, but new ones may fail.
+    let unsaved = journal(&api.agent.journal_status.borrow());
+    problems.extend(unsaved.or_else(|| full_disk(&api.config.state_dir)));
+    problems.extend(api.runtime_networks.problems.borrow().iter().cloned());
+
+    // The agents repair these themselves.
+    let conflicts: usize = ledger.all_claims().map(|(_, claims)| claims.count_addresses().conflicts).sum();
+    if conflicts > 0 {
+        problems.push(format!(
+            "{} waiting for a new address after a conflict. If this lasts, find the hosts with `warren ps --all` and \
+             check their agents",
+            count(conflicts, "member")
+        ));
+    }
+    problems.extend(flushed_rules(state, &api.agent.kernel_status.borrow()));
+    problems
+}
+
+/// Hosts that forge records or claim what others hold.
+fn suspicious_hosts(state: &AgentState) -> impl Iterator<Item = String> {
+    let forgers = state.view.forgers.iter().map(|host| {
         format!(
             "host {host} sent records in another host's name; exclude it with `warren region revoke {host}`"
         )
-    }));
-    problems.extend(state.rejected_claims.iter().map(|(host, what)| {
+    });
+    forgers.chain(state.rejected_claims.iter().map(|(host, what)| {
         format!(
             "host {host} claims {what}, which this agent rejects. If this lasts, compare `warren status` on several \
              hosts, and expel the host that most of them name with `warren region revoke`"
         )
-    }));
-    let conflicts: usize = ledger.all_claims().map(|(_, claims)| claims.count_addresses().conflicts).sum();
-    if conflicts > 0 {
-        problems.push(format!("{} waiting for a new address after a conflict", count(conflicts, "member")));
-    }
-    problems.extend(kernel(state, &api.agent.kernel_status.borrow()));
-    let unsaved = journal(&api.agent.journal_status.borrow());
-    problems.extend(unsaved.or_else(|| full_disk(&api.config.state_dir)));
-    problems.extend(other_address_family(state, &api.config));
-    problems.extend(overlapping_networks(state));
-    problems.extend(api.runtime_networks.problems.borrow().iter().cloned());
-    if api.metrics.engine().is_some_and(|engine| engine.process.is_none()) {
-        problems.push("the engine does not respond; see the agent's log".to_owned());
-    }
-    problems
+    }))
 }
 
 /// Why the agent is not ready.
@@ -130,7 +149,8 @@ fn unreachable_hosts(
             duration(now - *since)
         )
     });
-    dead.chain(broken).collect()
+    // Members behind a broken tunnel are still in DNS, so clients keep trying them.
+    broken.chain(dead).collect()
 }
 
 fn duration(duration: Duration) -> String {
@@ -140,17 +160,25 @@ fn duration(duration: Duration) -> String {
     }
 }
 
-/// Firewall rules that another program removed, and errors of the last reconciliation.
-fn kernel(state: &AgentState, status: &KernelStatus) -> Vec<String> {
+/// Errors of the last reconciliation.
+fn kernel_errors(status: &KernelStatus) -> impl Iterator<Item = String> {
+    status
+        .errors
+        .iter()
+        .map(|error| format!("{error}. The agent retries; if this lasts, run `warren doctor`"))
+}
+
+/// Firewall rules that another program removed.
+fn flushed_rules(state: &AgentState, status: &KernelStatus) -> Vec<String> {
     let flushed = status.flushed.iter().filter_map(|(member, repaired)| {
         let container = &state.journal.get(member)?.container;
         let minutes = repaired.elapsed().as_secs() / 60;
         Some(format!(
             "another program removed warren's nftables rules in container {container}, which had neither DNS nor \
-             protection until they were restored {minutes} min ago"
+             protection until they were restored {minutes} min ago. Stop that program from running `nft flush ruleset`"
         ))
     });
-    flushed.chain(status.errors.iter().cloned()).collect()
+    flushed.collect()
 }
 
 fn journal(status: &JournalStatus) -> Option<String> {

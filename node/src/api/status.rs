@@ -38,7 +38,7 @@ pub struct Status {
     pub ready: bool,
     /// Whether the host is drained: it accepts no containers, and its members are not in DNS.
     pub draining: bool,
-    /// What is wrong, and what to do about it.
+    /// What is wrong, and what to do about it, the most important first.
     pub problems: Vec<String>,
     /// What needs attention, although nothing is broken yet.
     pub warnings: Vec<String>,

@@ -168,7 +168,28 @@ fn text(status: &Status) -> Vec<String> {
         let network = IdOrName::new(claims.network, claims.network_name.clone());
         format!("addresses  {network}: {}", addresses_of(claims))
     }));
-    lines.extend(status.problems.iter().map(|problem| format!("problem    {problem}")));
-    lines.extend(status.warnings.iter().map(|warning| format!("warning    {warning}")));
+    lines.push(String::new());
+    lines.extend(next_steps(&status.problems, &status.warnings));
     lines
+}
+
+fn next_steps(problems: &[String], warnings: &[String]) -> Vec<String> {
+    if problems.is_empty() && warnings.is_empty() {
+        return vec!["Nothing to do.".to_owned()];
+    }
+    let problems = problems.iter().map(|text| ("problem", text));
+    let steps = problems.chain(warnings.iter().map(|text| ("warning", text)));
+    let steps = steps.zip(1..).map(|((kind, text), number)| format!("{number:>2}. {kind}: {text}"));
+    std::iter::once("To do, most important first:".to_owned()).chain(steps).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_steps_are_numbered_with_problems_before_warnings() {
+        assert_eq!(next_steps(&[], &[]), ["Nothing to do."]);
+        assert_eq!(next_steps(&["a".into()], &["b".into()])[1..], [" 1. problem: a", " 2. warning: b"]);
+    }
 }
