@@ -8,7 +8,7 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients bench sim fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients monitoring bench sim fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -63,6 +63,13 @@ map-check: ## compare the traffic map with nginx and ApacheBench in Docker conta
 	@.ci/deps test
 	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test map_nginx -- --ignored --nocapture
+
+# Leaves screenshots in target/browser. docs/images/map.png is a copy of one.
+monitoring: ## test the status page in Chromium, and autoscaling with Prometheus
+	@.ci/deps monitoring
+	npm install --silent --ignore-scripts --prefix target/browser axe-core@4 puppeteer-core@24
+	$(BUILD) --bin warren
+	$(CARGO) test --workspace --test page --test autoscaling -- --ignored --test-threads=1 --nocapture
 
 sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation

@@ -32,9 +32,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware;
+use axum::{Extension, Router};
 use gossip::Identity;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
@@ -191,5 +191,5 @@ fn public<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router 
     } else {
         routes
     };
-    routes.with_state(api)
+    routes.layer(Extension(page::PageLimits::default())).with_state(api)
 }

@@ -52,9 +52,37 @@ pub fn duration(seconds: u64) -> String {
     format!("{} {unit}", seconds / size)
 }
 
+/// Bytes per second, with a unit.
+pub fn rate(bytes: u64) -> String {
+    let units = [(1_000_000_000, "GB/s"), (1_000_000, "MB/s"), (1_000, "kB/s")];
+    match units.iter().find(|(size, _)| bytes >= *size) {
+        Some((size, unit)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
+        None => format!("{bytes} B/s"),
+    }
+}
+
+/// Microseconds as milliseconds.
+pub fn milliseconds(us: u64) -> String {
+    let decimals = usize::from(us < 10_000) + usize::from(us < 1000);
+    format!("{:.decimals$} ms", us as f64 / 1000.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rates_have_readable_units() {
+        for (bytes, expected) in [
+            (0, "0 B/s"),
+            (999, "999 B/s"),
+            (1_000, "1.0 kB/s"),
+            (1_250_000, "1.2 MB/s"),
+            (3_000_000_000, "3.0 GB/s"),
+        ] {
+            assert_eq!(rate(bytes), expected);
+        }
+    }
 
     #[test]
     fn numbers_have_readable_units() {

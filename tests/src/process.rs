@@ -113,3 +113,23 @@ fn packages(program: &str) -> String {
     let line = line.as_mut().unwrap_or_else(|| panic!("{program} has no line in tests/programs"));
     line.skip(2).collect::<Vec<_>>().join(" ")
 }
+
+/// A child that is killed when this is dropped.
+pub struct Background(Child);
+
+impl Background {
+    /// Starts `command` with more arguments, which are separated by spaces.
+    #[track_caller]
+    pub fn start(mut command: Command, args: &str) -> Background {
+        command.args(args.split_whitespace());
+        let shown = format!("{command:?}");
+        Background(spawn(command).unwrap_or_else(|e| panic!("cannot start {shown}: {e}")))
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

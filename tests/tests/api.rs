@@ -134,7 +134,8 @@ fn responses_match_the_openapi_description() {
             let Some(operation) = item.get("get") else { continue };
             let path = filled(template, operation, &webs[1].1.address.to_string());
             let answer = if tcp { hosts[0].get(&path) } else { hosts[0].api("GET", &path, JSON, b"") };
-            check(operation, answer.unwrap(), 200);
+            // Only the status page may request `/explain`, which `page.rs` tests.
+            check(operation, answer.unwrap(), if template == "/explain" { 400 } else { 200 });
         }
     }
 

@@ -1,77 +1,182 @@
-//! The status page for browsers. It has no scripts and loads nothing.
+//! The status page: a live map of each network, with the region's hosts and this host's problems and events.
+//!
+//! Anybody who reaches the TCP listener can request it, so [`PageLimits`] bounds the work that requests cause.
 
-use gossip::record::MemberState;
-
-use super::Status;
-use crate::state::AgentState;
-use crate::text::{member_name, printable};
-
-const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;\
-color:#1c2430;background:#fff}table{border-collapse:collapse;width:100%;margin:1rem 0}th,td{text-align:left;\
-padding:.3rem .8rem .3rem 0;border-bottom:1px solid #dde3ea}code{font:13px ui-monospace,monospace}\
-.ok{color:#12733c}.bad{color:#a3221c}@media(prefers-color-scheme:dark){body{color:#d8dee6;background:#12161c}\
-th,td{border-color:#2b333d}.ok{color:#5fcf8d}.bad{color:#ff8a80}}";
-
-/// Renders the page.
-pub fn render(status: &Status, state: &AgentState) -> String {
-    let (class, word) = if status.ready { ("ok", "ready") } else { ("bad", "not ready") };
-    let problems: String =
-        status.problems.iter().map(|p| format!("<li class=bad>{}</li>", escape(p))).collect();
-    let hosts: String = state
-        .view
-        .hosts
-        .iter()
-        .map(|(host, h)| {
-            let members = h.records.members.values().filter(|m| m.state != MemberState::Released).count();
-            let class = if h.liveness.is_up() { "ok" } else { "bad" };
-            format!(
-                "<tr><td>{}</td><td class={class}>{}{}</td><td><code>{}</code></td><td>{members}</td></tr>",
-                escape(host.as_str()),
-                h.liveness.as_str(),
-                if h.records.host.draining { ", draining" } else { "" },
-                h.address,
-            )
-        })
-        .collect();
-    let ledger = state.ledger();
-    let members: String = state
-        .view
-        .members()
-        .filter(|(.., record)| record.state != MemberState::Released)
-        .map(|(host, _, network, _, record)| {
-            let network = ledger.networks.written(*network);
-            let name = member_name(&network, &record.app(), &record.process_type, record.ordinal);
-            format!(
-                "<tr><td><code>{name}</code></td><td><code>{}</code></td><td>{}</td></tr>",
-                record.address,
-                escape(host.as_str()),
-            )
-        })
-        .collect();
-    format!(
-        "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
-         <title>warren {host}</title><style>{STYLE}</style>\
-         <h1>warren on {host}</h1><p>Region {region}, version {version}: <b class={class}>{word}</b>.</p>\
-         <ul>{problems}</ul>\
-         <h2>Hosts</h2><table><tr><th>host<th>liveness<th>gossip address<th>members</tr>{hosts}</table>\
-         <h2>Members</h2><table><tr><th>member<th>address<th>host</tr>{members}</table>\
-         <p><a href=/metrics>metrics</a></p></html>",
-        host = escape(status.host.as_str()),
-        region = escape(status.region.as_str()),
-        version = status.version,
-    )
-}
-
-fn escape(text: &str) -> String {
-    printable(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
-}
-
+mod document;
+mod drawing;
+mod explanation;
+mod layout;
+mod markup;
+mod network;
+mod scene;
 #[cfg(test)]
-mod tests {
-    use super::*;
+mod tests;
 
-    #[test]
-    fn text_cannot_become_markup() {
-        assert_eq!(escape("<b a=\"&\">"), "&lt;b a=&quot;&amp;&quot;&gt;");
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, header};
+use axum::response::Html;
+use gossip::id::NetworkId;
+use netplumb::Kernel;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::input::Query;
+use super::map::network_map;
+use super::status::status_of;
+use super::{ApiState, diagnose};
+use crate::error::Error;
+use crate::store::Store;
+use crate::traffic::{Edge, TrafficMap};
+use scene::Scene;
+
+/// How long all viewers share a network's map.
+const MAP_LIFETIME: Duration = Duration::from_secs(2);
+/// The time between the end of one path check and the start of the next.
+const EXPLAIN_PAUSE: Duration = Duration::from_secs(1);
+/// Browsers do not let other sites send this header, so those cannot start a path check.
+const PAGE_HEADER: &str = "warren-page";
+
+/// The agent collects one map, renders one page and checks one path at a time. Separate tasks hold the locks, so that
+/// a client cannot release them by closing its connection.
+#[derive(Clone, Default)]
+pub(super) struct PageLimits {
+    maps: Arc<Mutex<RecentMaps>>,
+    rendering: Arc<Mutex<()>>,
+    explaining: Arc<Mutex<()>>,
+}
+
+type RecentMaps = BTreeMap<NetworkId, (Instant, Arc<TrafficMap>)>;
+
+impl PageLimits {
+    /// A recent map of the network, or else the result of `collect`.
+    async fn map(
+        &self,
+        network: NetworkId,
+        collect: impl Future<Output = TrafficMap> + Send + 'static,
+    ) -> Result<Arc<TrafficMap>, Error> {
+        let asked = Instant::now();
+        let mut maps = self.maps.clone().lock_owned().await;
+        maps.retain(|_, (collected, _)| asked < *collected + MAP_LIFETIME);
+        if let Some((_, map)) = maps.get(&network) {
+            return Ok(map.clone());
+        }
+        let task = tokio::spawn(async move {
+            let map = Arc::new(collect.await);
+            maps.insert(network, (Instant::now(), map.clone()));
+            map
+        });
+        task.await.map_err(stopping)
     }
+
+    /// Runs `check`, unless another check keeps running.
+    async fn explain<T: Send + 'static>(
+        &self,
+        check: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = timeout(2 * EXPLAIN_PAUSE, self.explaining.clone().lock_owned()).await.map_err(|_| {
+            Error::unavailable("the agent is checking another path").hint("try again in a few seconds")
+        })?;
+        let (send, result) = tokio::sync::oneshot::channel();
+        tokio::spawn(async move {
+            let _ = send.send(check.await);
+            sleep(EXPLAIN_PAUSE).await;
+            drop(turn);
+        });
+        result.await.map_err(stopping)
+    }
+}
+
+fn stopping(_: impl std::error::Error) -> Error {
+    Error::unavailable("the agent is stopping").hint("try again when it has restarted")
+}
+
+async fn map_of<K: Kernel, S: Store + Clone>(
+    api: &ApiState<K, S>,
+    limits: &PageLimits,
+    network: NetworkId,
+) -> Result<Arc<TrafficMap>, Error> {
+    let api = api.clone();
+    limits.map(network, async move { network_map(&api, network).await }).await
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct PageQuery {
+    /// The network to show. Default: the one with the most members.
+    network: Option<String>,
+    /// Show only the traffic of this app, such as `api` or `api.worker`.
+    app: Option<String>,
+}
+
+pub(super) async fn page<K: Kernel, S: Store + Clone>(
+    State(api): State<ApiState<K, S>>,
+    Extension(limits): Extension<PageLimits>,
+    Query(query): Query<PageQuery>,
+) -> Result<([(HeaderName, String); 2], Html<String>), Error> {
+    let (state, status) = (api.state.borrow().clone(), status_of(&api));
+    let networks = status.addresses.iter().filter(|claims| {
+        let names = [scene::network_name(claims.network, &claims.network_name), claims.network.to_string()];
+        query.network.as_ref().is_none_or(|wanted| names.contains(wanted))
+    });
+    let map = match networks.max_by_key(|claims| claims.held) {
+        Some(claims) => Some(map_of(&api, &limits, claims.network).await?),
+        None => None,
+    };
+    let nonce = format!("{:032x}", rand::random::<u128>());
+    let policy = format!(
+        "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'unsafe-inline'; img-src data:; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    );
+    let headers = [(header::CONTENT_SECURITY_POLICY, policy), (header::CACHE_CONTROL, "no-store".to_owned())];
+    let turn = limits.rendering.lock_owned().await;
+    let html = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        let scene = map.as_deref().map(|map| Scene::new(&state.view, map, query.app.as_deref()));
+        document::render(&status, &state, scene.as_ref(), &nonce)
+    });
+    Ok((headers, Html(html.await.map_err(stopping)?)))
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EdgeQuery {
+    /// The edge's network.
+    #[schemars(with = "crate::schema::NetworkId")]
+    network: NetworkId,
+    /// The app that connects, as the map names it.
+    from: String,
+    /// The app that it connects to.
+    to: String,
+}
+
+/// Only edges of the map can be checked: pings go between apps that talk to each other anyway.
+pub(super) async fn explain<K: Kernel, S: Store + Clone>(
+    State(api): State<ApiState<K, S>>,
+    Extension(limits): Extension<PageLimits>,
+    headers: HeaderMap,
+    Query(query): Query<EdgeQuery>,
+) -> Result<Html<String>, Error> {
+    if !headers.contains_key(PAGE_HEADER) {
+        let error = Error::invalid(format!("the header {PAGE_HEADER} is missing"));
+        return Err(error.hint("select an edge on the status page, or run `warren explain`"));
+    }
+    let missing = || {
+        Error::not_found("the map has no such edge, or its containers have left").hint("select another edge")
+    };
+    let view = api.state.borrow().view.clone();
+    if !view.hosts.values().any(|host| host.records.networks.contains_key(&query.network)) {
+        return Err(missing());
+    }
+    let map = map_of(&api, &limits, query.network).await?;
+    let is_wanted = |edge: &&Edge| edge.from.to_string() == query.from && edge.to.to_string() == query.to;
+    let edge = map.edges.iter().find(is_wanted).ok_or_else(missing)?;
+    let (from, to) = edge.from_member.clone().zip(edge.to_member.clone()).ok_or_else(missing)?;
+    let check = async move { diagnose::explain_path(&api, from.as_str(), to.as_str()).await };
+    Ok(Html(explanation::render(edge, &limits.explain(check).await??)))
 }

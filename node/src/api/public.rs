@@ -8,12 +8,11 @@ use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
-use axum::response::{Html, IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Response};
 
 use super::ApiState;
 use super::problem::misdirected;
 use super::problems::not_ready;
-use super::status::status_of;
 use crate::config::Config;
 use crate::error::Error;
 use crate::projection;
@@ -82,10 +81,6 @@ pub(super) async fn ready<K, S: Clone>(State(api): State<ApiState<K, S>>) -> (St
         None => (StatusCode::OK, "ready\n".into()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))),
     }
-}
-
-pub(super) async fn page<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Html<String> {
-    Html(super::page::render(&status_of(&api), &api.state.borrow()))
 }
 
 #[cfg(test)]

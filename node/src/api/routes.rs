@@ -8,14 +8,15 @@ use axum::http::StatusCode;
 use netplumb::Kernel;
 
 use super::openapi::{Description, operation, optional_body, text};
-use super::public::{OPENMETRICS, health, metrics, page, ready};
+use super::public::{OPENMETRICS, health, metrics, ready};
 use super::{
-    ApiState, diagnose, drain, hosts, invitations, map, members, names, networks, openapi, region, reset,
-    rotate_keys, status, traffic,
+    ApiState, diagnose, drain, hosts, invitations, map, members, names, networks, openapi, page, region,
+    reset, rotate_keys, status, traffic,
 };
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
 use crate::store::Store;
 
+const HTML: &str = "text/html; charset=utf-8";
 const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// The OpenAPI description of all routes.
@@ -294,10 +295,21 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
         )
         .api_route(
             "/",
-            get_with(page::<K, S>, |documented| {
+            get_with(page::page::<K, S>, |documented| {
                 let documented =
-                    operation("page", "Shows the status of the agent and its region.", &[])(documented);
-                text(documented, StatusCode::OK, "text/html; charset=utf-8", "The status page.")
+                    operation("page", "Shows a live map of a network, and the state of the region.", &[])(
+                        documented,
+                    );
+                text(documented, StatusCode::OK, HTML, "The status page.")
+            }),
+        )
+        .api_route(
+            "/explain",
+            get_with(page::explain::<K, S>, |documented| {
+                let about =
+                    "Checks the path of an edge for the status page. Requires the header `warren-page`.";
+                let documented = operation("explainEdge", about, &[NotFound, Unavailable])(documented);
+                text(documented, StatusCode::OK, HTML, "A part of the status page.")
             }),
         )
 }

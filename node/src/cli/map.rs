@@ -9,11 +9,11 @@ use time::OffsetDateTime;
 
 use super::output::{Output, columns, note};
 use super::show::local_offset;
-use super::top::{in_place, rate, size};
+use super::top::{in_place, size};
 use crate::api::RequestLog;
 use crate::client::Client;
 use crate::error::Error;
-use crate::text::{count, printable};
+use crate::text::{count, milliseconds, printable, rate};
 use crate::traffic::{Edge, LoggedRequest, TrafficMap};
 
 const MAP_INTERVAL: Duration = Duration::from_secs(2);
@@ -148,11 +148,6 @@ fn remarks(edge: &Edge) -> Vec<String> {
 fn ports(ports: &[impl ToString]) -> String {
     let shown: Vec<String> = ports.iter().take(PORTS_SHOWN).map(ToString::to_string).collect();
     shown.join(",") + if ports.len() > PORTS_SHOWN { ",…" } else { "" }
-}
-
-fn milliseconds(us: u64) -> String {
-    let decimals = usize::from(us < 10_000) + usize::from(us < 1000);
-    format!("{:.decimals$} ms", us as f64 / 1000.0)
 }
 
 fn or_dash(value: Option<impl ToString>) -> String {

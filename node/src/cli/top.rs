@@ -14,7 +14,7 @@ use super::output::{Output, columns};
 use crate::api::{MemberTraffic, TrafficCounters};
 use crate::client::Client;
 use crate::error::Error;
-use crate::text::{count, duration, member_name};
+use crate::text::{count, duration, member_name, rate};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -148,15 +148,6 @@ fn short<Id: Display>(written: &IdOrName<Id>) -> String {
     }
 }
 
-/// A rate with its unit.
-pub fn rate(bytes: u64) -> String {
-    let units = [(1_000_000_000, "GB/s"), (1_000_000, "MB/s"), (1_000, "kB/s")];
-    match units.iter().find(|(size, _)| bytes >= *size) {
-        Some((size, unit)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
-        None => format!("{bytes} B/s"),
-    }
-}
-
 /// Escape sequences that replace the previous lines, cut to the size of the terminal.
 pub fn in_place(text: &[String], (lines, width): (usize, usize)) -> String {
     // The last line is for the cursor.
@@ -242,18 +233,5 @@ mod tests {
         let lines = ["abc", "d", "e"].map(str::to_owned);
         assert_eq!(in_place(&lines, (3, 2)), "\x1b[Hab\x1b[K\nd\x1b[K\n\x1b[J");
         assert_eq!(in_place(&lines, (0, 0)), "\x1b[H\x1b[J");
-    }
-
-    #[test]
-    fn rates_have_readable_units() {
-        for (bytes, expected) in [
-            (0, "0 B/s"),
-            (999, "999 B/s"),
-            (1_000, "1.0 kB/s"),
-            (1_250_000, "1.2 MB/s"),
-            (3_000_000_000, "3.0 GB/s"),
-        ] {
-            assert_eq!(rate(bytes), expected);
-        }
     }
 }

@@ -1,0 +1,80 @@
+# Prometheus alert rules for one region. They expect the scrape job to be called "warren".
+groups:
+  - name: warren-hosts
+    rules:
+      - alert: WarrenAgentDown
+        expr: up{job="warren"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The agent at {{ $labels.instance }} does not respond."
+          description: "Run `systemctl status warren` on that host."
+      - alert: WarrenEngineDown
+        expr: warren_engine_up == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The engine at {{ $labels.instance }} does not respond."
+          description: "See `journalctl -u warren -u warren-engine` on that host."
+      - alert: WarrenHostDead
+        expr: max(warren_hosts{liveness="dead"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A host of the region sends no heartbeats."
+          description: "Find it with `warren hosts`. Start its agent, or run `warren hosts rm`."
+      - alert: WarrenJournalUnsaved
+        expr: warren_journal_unsaved_changes > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The agent at {{ $labels.instance }} cannot write its journal."
+          description: "Free space in state_dir, or make it writable."
+      - alert: WarrenCertificateExpires
+        expr: warren_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days."
+          description: "Check with `warren region show` that an issuer is alive."
+      - alert: WarrenAttachesFail
+        expr: rate(warren_attach_failures_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Containers cannot join networks at {{ $labels.instance }}."
+          description: "Run `warren status` on that host."
+      - alert: WarrenDrift
+        expr: sum by (instance) (rate(warren_drift_total[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Another program changes warren's kernel objects at {{ $labels.instance }}."
+          description: "See `journalctl -u warren` on that host for what it changes."
+  - name: warren-apps
+    rules:
+      - alert: WarrenConnectionsRefused
+        expr: sum by (network, from_app, app, type) (rate(warren_edge_connections_refused_total[2m])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.network }}/{{ $labels.app }} refuses connections from {{ $labels.from_app }}."
+          description: "Find the port with `warren map {{ $labels.network }}`, and check that the app listens on it."
+      - alert: WarrenRequestsFail
+        expr: >-
+          sum by (network, app, type) (rate(warren_app_requests_total{status="5xx"}[5m]))
+          / sum by (network, app, type) (rate(warren_app_requests_total[5m])) > 0.05
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.network }}/{{ $labels.app }} fails {{ $value | humanizePercentage }} of its requests."
+          description: "See which ones with `warren requests {{ $labels.network }}/{{ $labels.app }}`."
+      - alert: WarrenRequestsSlow
+        expr: >-
+          histogram_quantile(0.99,
+          sum by (network, app, type, le) (rate(warren_app_request_duration_seconds_bucket[5m]))) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.network }}/{{ $labels.app }} takes {{ $value | humanizeDuration }} for its slowest requests."
+          description: "See which ones with `warren requests {{ $labels.network }}/{{ $labels.app }}`, or add containers."

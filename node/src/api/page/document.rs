@@ -1,0 +1,122 @@
+//! The whole page, and its sections about the region and this host. It loads no other files. Pure.
+
+use std::collections::BTreeMap;
+
+use gossip::record::MemberState;
+use gossip::{Liveness, View};
+
+use super::markup::{Tone, escape, prose, section};
+use super::network;
+use super::scene::{Scene, members, network_name};
+use crate::api::status::Status;
+use crate::http::segment;
+use crate::state::AgentState;
+use crate::text::count;
+
+const STYLE: &str = include_str!("page.css");
+const SCRIPT: &str = include_str!("page.js");
+/// How many events are shown.
+const EVENTS_MAX: usize = 8;
+
+/// `nonce` is the one that the content security policy requires of scripts.
+pub(super) fn render(status: &Status, state: &AgentState, scene: Option<&Scene>, nonce: &str) -> String {
+    let health = match status.problems.len() {
+        _ if !status.ready => Tone::Bad.badge("agent not ready"),
+        0 => Tone::Ok.badge("agent ready"),
+        problems => Tone::Bad.badge(count(problems, "problem")),
+    };
+    let missing = "<p>Create one with <code>warren network create</code>.</p>";
+    let main = [
+        to_do("problems", "To do, most important first", &status.problems),
+        networks(status, &state.view, scene),
+        scene.map_or_else(|| section("map", "No network found", "", missing), network::render),
+        hosts(state),
+        to_do("warnings", "Warnings", &status.warnings),
+        events(state),
+    ];
+    format!(
+        "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>\
+         <title>{network}warren on {host}</title><link rel=icon href='data:,'><style>{STYLE}</style>\
+         <header><h1>warren <span>on {host}</span></h1><p id=health role=status>{health}</p>\
+         <button id=pause>Pause</button><p id=stale role=alert></p></header><main>{main}</main>\
+         <footer>Region {region} · warren {version} · <a href=metrics>Metrics</a></footer>\
+         <dialog aria-labelledby=explained><div class=head><h2 id=explained></h2><button id=close>Close</button></div>\
+         <div id=steps aria-live=polite></div></dialog><script type=module nonce={nonce}>{SCRIPT}</script></html>",
+        network = scene.map(|scene| escape(&scene.network) + " · ").unwrap_or_default(),
+        host = escape(&status.host),
+        // Each part keeps its place when another one is empty, so updates leave it alone.
+        main = main.map(|part| format!("<div>{part}</div>")).concat(),
+        region = escape(&status.region),
+        version = escape(&status.version),
+    )
+}
+
+fn to_do(id: &str, title: &str, items: &[String]) -> String {
+    if items.is_empty() {
+        return String::new();
+    }
+    let items: String = items.iter().map(|item| format!("<li>{}", prose(item))).collect();
+    section(id, title, "", &format!("<ol>{items}</ol>"))
+}
+
+fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
+    let mut counts: BTreeMap<_, (usize, usize)> = BTreeMap::new();
+    for (network, member) in members(view) {
+        let (ready, all) = counts.entry(network).or_default();
+        *ready += usize::from(member.tone == Tone::Ok);
+        *all += 1;
+    }
+    let names = status.addresses.iter().map(|of| (network_name(of.network, &of.network_name), of.network));
+    let links = names.collect::<BTreeMap<_, _>>().into_iter().map(|(name, network)| {
+        let members = match counts.get(&network).copied().unwrap_or_default() {
+            (ready, all) if ready < all => Tone::Warn.mark(format_args!("{ready} of {all} ready")),
+            (_, all) => count(all, "member"),
+        };
+        format!(
+            "<a id={network} href='?network={}' aria-current={}>{} <small>{members}</small></a>",
+            segment(&name),
+            scene.is_some_and(|scene| scene.map.network == network),
+            escape(&name),
+        )
+    });
+    format!("<nav aria-label=Networks>{}</nav>", links.collect::<String>())
+}
+
+/// All hosts, the unhealthy ones first.
+fn hosts(state: &AgentState) -> String {
+    let tiles = state.view.remaining_hosts().map(|(id, host)| {
+        let (tone, health) = match host.liveness {
+            liveness if !liveness.is_up() => (Tone::Bad, liveness.as_str()),
+            _ if state.broken_tunnels.contains_key(id) => (Tone::Bad, "tunnel down"),
+            _ if host.records.host.draining => (Tone::Warn, "draining"),
+            Liveness::Alive => (Tone::Ok, "alive"),
+            liveness => (Tone::Warn, liveness.as_str()),
+        };
+        let members = host.records.members.values().filter(|m| m.state != MemberState::Released).count();
+        let tile = format!(
+            "<li class={}><div><b>{}</b><small>{}</small><small>{}</small><small>{}</small></div>",
+            tone.class(),
+            escape(id),
+            tone.mark(health),
+            count(members, "member"),
+            host.address.ip(),
+        );
+        (tone, tile)
+    });
+    let mut tiles: Vec<_> = tiles.collect();
+    tiles.sort_by_key(|(tone, _)| *tone);
+    let tiles: String = tiles.into_iter().map(|(_, tile)| tile).collect();
+    section("hosts", "Hosts", "", &format!("<ul class=tiles>{tiles}</ul>"))
+}
+
+fn events(state: &AgentState) -> String {
+    let items = state.events.iter().rev().take(EVENTS_MAX).map(|event| {
+        format!("<li><time datetime='{at}'>{at}</time> {}", prose(&event.detail), at = escape(&event.at))
+    });
+    section(
+        "events",
+        "Events on this host",
+        "",
+        &format!("<ul class=events>{}</ul>", items.collect::<String>()),
+    )
+}

@@ -1,0 +1,39 @@
+//! The result of `explain` for an edge, as the content of the page's dialog. Pure.
+
+use super::markup::{Tone, escape, prose, table};
+use super::scene::fault;
+use crate::explain::{Explanation, Step, StepState};
+use crate::traffic::Edge;
+
+pub(super) fn render(edge: &Edge, Explanation { from, to, steps, .. }: &Explanation) -> String {
+    let first = |state| steps.iter().find(|step| step.state == state);
+    let (tone, verdict, next) = match (first(StepState::Failed), first(StepState::Unknown), fault(edge)) {
+        (Some(Step { step, detail, hint, .. }), ..) => {
+            (Tone::Bad, format!("The path fails at {}: {detail}.", step.as_str()), hint.clone())
+        }
+        (_, Some(_), fault) => {
+            (Tone::Warn, "Some steps could not be checked.".to_owned(), fault.map(|(_, next)| next))
+        }
+        (.., Some((_, next))) => (Tone::Warn, "The path works, so look at the app.".to_owned(), Some(next)),
+        _ => (Tone::Ok, "The path works.".to_owned(), None),
+    };
+    let ends = format!("Checked from {} on {} to {} on {}.", from.address, from.host, to.address, to.host);
+    format!(
+        "<p class='note {}'><b>{}</b><br>{}</p><div aria-live=off><small>{}</small>{}</div>",
+        tone.class(),
+        tone.mark(verdict),
+        prose(&next.unwrap_or_default()),
+        prose(&format!("{ends} In a terminal: `warren explain {} {}`", from.member, to.member)),
+        table("steps", &["Step", "State", "Host", "Detail"], &steps.iter().map(row).collect::<String>()),
+    )
+}
+
+fn row(step: &Step) -> String {
+    let state = match step.state {
+        StepState::Ok => Tone::Ok.badge("ok"),
+        StepState::Failed => Tone::Bad.badge("failed"),
+        StepState::Unknown => Tone::Warn.badge("unknown"),
+    };
+    let host = step.host.as_ref().map(escape).unwrap_or_default();
+    format!("<tr><th scope=row>{}<td>{state}<td>{host}<td>{}", step.step.as_str(), prose(&step.detail))
+}

@@ -1,0 +1,183 @@
+//! What the page shows of one network: its apps with their health, and its edges by importance. Pure.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use gossip::View;
+use gossip::id::{HostId, IdOrName, Name, NetworkId};
+use gossip::record::{MemberRecord, MemberState};
+use gossip::view::Host;
+
+use super::markup::{Tone, escape, number};
+use crate::http::segment;
+use crate::text::{count, rate};
+use crate::traffic::{Edge, TrafficMap, Workload};
+
+pub(super) struct Scene<'a> {
+    pub map: &'a TrafficMap,
+    pub network: String,
+    pub apps: BTreeMap<Workload, Vec<SceneMember<'a>>>,
+    /// The app that the viewer has selected.
+    pub selected: Option<Workload>,
+    /// The edges of the selected app, or else all: failing ones first, then busy ones.
+    pub edges: Vec<&'a Edge>,
+    /// The servers of failing edges.
+    failing: BTreeSet<&'a Workload>,
+}
+
+pub(super) struct SceneMember<'a> {
+    pub host: &'a HostId,
+    pub record: &'a MemberRecord,
+    pub tone: Tone,
+    pub state: &'static str,
+}
+
+impl<'a> Scene<'a> {
+    pub(super) fn new(view: &'a View, map: &'a TrafficMap, selected: Option<&str>) -> Scene<'a> {
+        let mut apps: BTreeMap<Workload, Vec<SceneMember>> = BTreeMap::new();
+        for (network, member) in members(view) {
+            if network == map.network {
+                let (app, process) =
+                    (member.record.app().to_string(), member.record.process_type.to_string());
+                apps.entry(Workload { app, process }).or_default().push(member);
+            }
+        }
+        let ends = map.edges.iter().flat_map(|edge| [&edge.from, &edge.to]);
+        let selected = selected.and_then(|name| apps.keys().chain(ends).find(|app| app.to_string() == name));
+        let is_shown = |edge: &&Edge| selected.is_none_or(|app| edge.from == *app || edge.to == *app);
+        let mut edges: Vec<&Edge> = map.edges.iter().filter(is_shown).collect();
+        edges.sort_by_key(|edge| Reverse((edge.failing, magnitude(edge))));
+        let network = network_name(map.network, &map.network_name);
+        let failing = map.edges.iter().filter(|edge| edge.failing).map(|edge| &edge.to).collect();
+        Scene { failing, map, network, selected: selected.cloned(), apps, edges }
+    }
+
+    /// The most important apps and edges that fit a drawing, ordered by name so that updates do not move them.
+    pub(super) fn excerpt(&self, apps_max: usize) -> (Vec<&Workload>, Vec<&'a Edge>) {
+        let (mut apps, mut edges): (BTreeSet<&Workload>, Vec<&Edge>) =
+            (self.selected.iter().collect(), Vec::new());
+        for edge in self.edges.iter().filter(|edge| edge.from != edge.to) {
+            let new = [&edge.from, &edge.to].into_iter().filter(|app| !apps.contains(app)).count();
+            if apps.len() + new <= apps_max && edges.len() < apps_max * 3 / 2 {
+                apps.extend([&edge.from, &edge.to]);
+                edges.push(edge);
+            }
+        }
+        if self.selected.is_none() && self.apps.len() <= apps_max {
+            apps.extend(self.apps.keys());
+        }
+        edges.sort_by_key(|edge| (&edge.from, &edge.to));
+        (apps.into_iter().collect(), edges)
+    }
+
+    /// Whether an app's members are ready and serve their clients, as a tone and in words.
+    pub(super) fn health(&self, app: &Workload) -> (Tone, String) {
+        let Some(members) = self.apps.get(app) else { return (Tone::Warn, "no members".to_owned()) };
+        match members.iter().filter(|member| member.tone == Tone::Ok).count() {
+            ready if ready == members.len() && self.failing.contains(app) => {
+                (Tone::Bad, "failing".to_owned())
+            }
+            ready if ready == members.len() => (Tone::Ok, format!("{ready} ready")),
+            ready => (
+                if ready == 0 { Tone::Bad } else { Tone::Warn },
+                format!("{ready} of {} ready", members.len()),
+            ),
+        }
+    }
+
+    /// The host of an app's members, or their number if there are several.
+    pub(super) fn hosts(&self, app: &Workload) -> String {
+        let hosts: BTreeSet<&HostId> =
+            self.apps.get(app).into_iter().flatten().map(|member| member.host).collect();
+        match hosts.first() {
+            Some(host) if hosts.len() == 1 => host.to_string(),
+            _ => count(hosts.len(), "host"),
+        }
+    }
+
+    /// The attribute that links to an app.
+    pub(super) fn link(&self, app: &Workload) -> String {
+        format!("href='?network={}&amp;app={}'", segment(&self.network), segment(&app.to_string()))
+    }
+
+    /// The attributes that make an element explain an edge. `place` keeps the ids of several such elements apart.
+    pub(super) fn explains(&self, edge: &Edge, place: &str) -> String {
+        let [from, to] = [&edge.from, &edge.to].map(|app| segment(&app.to_string()));
+        let title = escape(format_args!("{} to {}", edge.from, edge.to));
+        let state = escape(fault(edge).map_or_else(|| volume(edge), |(what, _)| format!("failing, {what}")));
+        format!(
+            "id='{place}/{from}/{to}' aria-haspopup=dialog aria-label='Explain {title}: {state}' \
+             data-title='From {title}' data-query='network={}&amp;from={from}&amp;to={to}'",
+            self.map.network
+        )
+    }
+}
+
+/// The region's members, each with its network.
+pub(super) fn members(view: &View) -> impl Iterator<Item = (NetworkId, SceneMember<'_>)> {
+    view.remaining_hosts().flat_map(|(id, host)| {
+        let live = host.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
+        live.map(move |((network, _), record)| {
+            let (tone, state) = member_state(host, record);
+            (*network, SceneMember { host: id, record, tone, state })
+        })
+    })
+}
+
+fn member_state(host: &Host, record: &MemberRecord) -> (Tone, &'static str) {
+    match record.state {
+        _ if !host.liveness.is_up() => (Tone::Bad, "unreachable"),
+        MemberState::Joining => (Tone::Warn, "joining"),
+        _ if host.records.host.draining => (Tone::Warn, "draining"),
+        _ if record.discovery.unhealthy => (Tone::Bad, "unhealthy"),
+        _ => (Tone::Ok, "ready"),
+    }
+}
+
+pub(super) fn network_name(network: NetworkId, name: &Option<Name>) -> String {
+    IdOrName::new(network, name.clone()).to_string()
+}
+
+/// The order of magnitude of an edge's bytes per second. It changes rarely, which keeps the map still.
+pub(super) fn magnitude(edge: &Edge) -> u32 {
+    if is_idle(edge) { 0 } else { bytes_per_s(edge).max(1000).ilog10() }
+}
+
+fn bytes_per_s(edge: &Edge) -> u64 {
+    (edge.in_bytes_per_s + edge.out_bytes_per_s) as u64
+}
+
+/// Whether an edge carries no more than WireGuard's keepalives and handshakes.
+pub(super) fn is_idle(edge: &Edge) -> bool {
+    bytes_per_s(edge) < 100
+}
+
+/// The one number that describes an edge's traffic best.
+pub(super) fn volume(edge: &Edge) -> String {
+    let about = if edge.approximate { "~" } else { "" };
+    match &edge.http {
+        Some(http) => format!("{about}{} req/s", number(http.requests_per_s)),
+        None => format!("{about}{}", rate(bytes_per_s(edge))),
+    }
+}
+
+/// How an edge fails, in a word or two, and what to do if the path works.
+pub(super) fn fault(edge: &Edge) -> Option<(String, String)> {
+    let Edge { from, to, .. } = edge;
+    let errors = edge.http.as_ref().and_then(|http| http.error_ratio).filter(|ratio| *ratio > 0.0);
+    edge.failing.then(|| match errors {
+        _ if edge.unanswered > 0 => (
+            "no answer".to_owned(),
+            format!("{to} does not answer connection attempts: check its load and its own firewall"),
+        ),
+        Some(ratio) if edge.refused_ports.is_empty() => (
+            format!("{:.0} % errors", ratio * 100.0),
+            format!("{to} responds with server errors: see its log, or `warren requests`"),
+        ),
+        _ => {
+            let port = edge.refused_ports.first().map(|port| format!(" on port {port}")).unwrap_or_default();
+            let next = format!("check that it runs and listens on all addresses, and which port {from} uses");
+            ("refused".to_owned(), format!("{to} refuses connections{port}: {next}"))
+        }
+    })
+}
