@@ -62,7 +62,7 @@ groups:
           description: "Find the port with `warren map {{ $labels.network }}`, and check that the app listens on it."
       - alert: WarrenRequestsFail
         expr: >-
-          sum by (network, app, type) (rate(warren_app_requests_total{status="5xx"}[5m]))
+          sum by (network, app, type) (rate(warren_app_requests_total{status=~"5xx|none"}[5m]))
           / sum by (network, app, type) (rate(warren_app_requests_total[5m])) > 0.05
         for: 5m
         labels: { severity: critical }
@@ -78,3 +78,10 @@ groups:
         annotations:
           summary: "{{ $labels.network }}/{{ $labels.app }} takes {{ $value | humanizeDuration }} for its slowest requests."
           description: "See which ones with `warren requests {{ $labels.network }}/{{ $labels.app }}`, or add containers."
+      - alert: WarrenTrafficApproximate
+        expr: warren_traffic_approximate == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The traffic numbers of {{ $labels.network }} at {{ $labels.instance }} may be too low."
+          description: "Find the edge with `warren map {{ $labels.network }}`."

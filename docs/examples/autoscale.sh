@@ -21,7 +21,10 @@ gaps="count(up{job='warren'} == 0 or warren_traffic_approximate{network='$networ
 
 needed_at=$SECONDS peak=0
 while sleep "$INTERVAL"; do
-  if ! wanted=$(query "clamp(ceil($requests / $TARGET), $MIN, $MAX)") || ! current=$(running); then
+  current=$(running) || continue
+  if ((current < MIN)); then
+    wanted=$MIN
+  elif ! wanted=$(query "clamp(ceil($requests / $TARGET), $MIN, $MAX)"); then
     echo "$service: no data, so nothing changes; check Prometheus, and that $network has --requests on"
     needed_at=$SECONDS
     continue
@@ -30,6 +33,7 @@ while sleep "$INTERVAL"; do
   peak=$((wanted > peak ? wanted : peak))
   if ((wanted <= current)); then
     if ((wanted == current)) || [ "$(query "$gaps")" != 0 ]; then
+      ((wanted == current)) || echo "$service: not scaling down, because an agent is down or counts too little"
       needed_at=$SECONDS peak=0
       continue
     fi
