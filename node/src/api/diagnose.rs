@@ -46,18 +46,18 @@ pub(super) async fn explain<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<ExplainQuery>,
 ) -> Result<Json<Explanation>, Error> {
-    explain_path(&api, &query.from, &query.to).await.map(Json)
+    let state = api.state.borrow().clone();
+    let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, &query.to)?;
+    Ok(Json(explain_path(&api, from, to).await))
 }
 
 pub(super) async fn explain_path<K: Kernel, S: Store + Clone>(
     api: &ApiState<K, S>,
-    from: &str,
-    to: &str,
-) -> Result<Explanation, Error> {
-    let state = api.state.borrow().clone();
-    let (from, to) = find::pair(&state, &api.config.dns.zone, from, to)?;
+    from: PathEnd,
+    to: PathEnd,
+) -> Explanation {
     let (near, far) = sides(api, &from, &to).await;
-    Ok(check_path(from, to, &near, &far))
+    check_path(from, to, &near, &far)
 }
 
 /// Asks both hosts for their state and for probes. If the probes fail, asks again, to count which packets arrived.

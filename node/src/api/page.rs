@@ -24,13 +24,13 @@ use gossip::id::NetworkId;
 use netplumb::Kernel;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::input::Query;
 use super::map::network_map;
 use super::status::status_of;
-use super::{ApiState, diagnose};
+use super::{ApiState, diagnose, find};
 use crate::error::Error;
 use crate::store::Store;
 use crate::traffic::{Edge, TrafficMap};
@@ -43,18 +43,45 @@ const EXPLAIN_PAUSE: Duration = Duration::from_secs(1);
 /// Browsers do not let other sites send this header, so those cannot start a path check.
 const PAGE_HEADER: &str = "warren-page";
 
-/// The agent collects one map, renders one page and checks one path at a time. Separate tasks hold the locks, so that
+/// How many maps are collected at a time.
+const COLLECTIONS_MAX: usize = 8;
+/// How many requests are served at a time. The listener's other connections stay free for metrics and health checks.
+const VISITORS_MAX: usize = 32;
+
+/// The agent collects a few maps, renders one page and checks one path at a time. Separate tasks hold the locks, so that
 /// a client cannot release them by closing its connection.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct PageLimits {
-    maps: Arc<Mutex<RecentMaps>>,
+    visitors: Arc<Semaphore>,
+    maps: Arc<Mutex<BTreeMap<NetworkId, SharedMap>>>,
+    collecting: Arc<Semaphore>,
     rendering: Arc<Mutex<()>>,
     explaining: Arc<Mutex<()>>,
 }
 
-type RecentMaps = BTreeMap<NetworkId, (Instant, Arc<TrafficMap>)>;
+/// A map and when it expires. Locked while it is collected.
+type SharedMap = Arc<Mutex<Option<(Instant, Arc<TrafficMap>)>>>;
+
+impl Default for PageLimits {
+    fn default() -> PageLimits {
+        let [visitors, collecting] = [VISITORS_MAX, COLLECTIONS_MAX].map(|max| Arc::new(Semaphore::new(max)));
+        PageLimits {
+            visitors,
+            collecting,
+            maps: Arc::default(),
+            rendering: Arc::default(),
+            explaining: Arc::default(),
+        }
+    }
+}
 
 impl PageLimits {
+    fn admit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let busy =
+            |_| Error::unavailable("the page has too many visitors").hint("try again in a few seconds");
+        self.visitors.clone().try_acquire_owned().map_err(busy)
+    }
+
     /// A recent map of the network, or else the result of `collect`.
     async fn map(
         &self,
@@ -62,14 +89,23 @@ impl PageLimits {
         collect: impl Future<Output = TrafficMap> + Send + 'static,
     ) -> Result<Arc<TrafficMap>, Error> {
         let asked = Instant::now();
-        let mut maps = self.maps.clone().lock_owned().await;
-        maps.retain(|_, (collected, _)| asked < *collected + MAP_LIFETIME);
-        if let Some((_, map)) = maps.get(&network) {
+        let shared = {
+            let mut maps = self.maps.lock().await;
+            maps.retain(|_, map| {
+                map.try_lock().map_or(true, |map| map.as_ref().is_some_and(|(end, _)| asked < *end))
+                    || Arc::strong_count(map) > 1
+            });
+            maps.entry(network).or_default().clone()
+        };
+        let mut shared = shared.lock_owned().await;
+        if let Some((_, map)) = shared.as_ref().filter(|(end, _)| asked < *end) {
             return Ok(map.clone());
         }
+        let turn = self.collecting.clone().acquire_owned().await.map_err(stopping)?;
         let task = tokio::spawn(async move {
             let map = Arc::new(collect.await);
-            maps.insert(network, (Instant::now(), map.clone()));
+            *shared = Some((Instant::now() + MAP_LIFETIME, map.clone()));
+            drop(turn);
             map
         });
         task.await.map_err(stopping)
@@ -119,13 +155,10 @@ pub(super) async fn page<K: Kernel, S: Store + Clone>(
     Extension(limits): Extension<PageLimits>,
     Query(query): Query<PageQuery>,
 ) -> Result<([(HeaderName, String); 2], Html<String>), Error> {
-    let (state, status) = (api.state.borrow().clone(), status_of(&api));
-    let networks = status.addresses.iter().filter(|claims| {
-        let names = [scene::network_name(claims.network, &claims.network_name), claims.network.to_string()];
-        query.network.as_ref().is_none_or(|wanted| names.contains(wanted))
-    });
-    let map = match networks.max_by_key(|claims| claims.held) {
-        Some(claims) => Some(map_of(&api, &limits, claims.network).await?),
+    let _visitor = limits.admit()?;
+    let network = scene::find_network(&api.state.borrow().view, query.network.as_deref());
+    let map = match network {
+        Some(network) => Some(map_of(&api, &limits, network).await?),
         None => None,
     };
     let nonce = format!("{:032x}", rand::random::<u128>());
@@ -137,8 +170,9 @@ pub(super) async fn page<K: Kernel, S: Store + Clone>(
     let turn = limits.rendering.lock_owned().await;
     let html = tokio::task::spawn_blocking(move || {
         let _turn = turn;
+        let state = api.state.borrow().clone();
         let scene = map.as_deref().map(|map| Scene::new(&state.view, map, query.app.as_deref()));
-        document::render(&status, &state, scene.as_ref(), &nonce)
+        document::render(&status_of(&api), &state, scene.as_ref(), &nonce)
     });
     Ok((headers, Html(html.await.map_err(stopping)?)))
 }
@@ -166,6 +200,7 @@ pub(super) async fn explain<K: Kernel, S: Store + Clone>(
         let error = Error::invalid(format!("the header {PAGE_HEADER} is missing"));
         return Err(error.hint("select an edge on the status page, or run `warren explain`"));
     }
+    let _visitor = limits.admit()?;
     let missing = || {
         Error::not_found("the map has no such edge, or its containers have left").hint("select another edge")
     };
@@ -177,6 +212,11 @@ pub(super) async fn explain<K: Kernel, S: Store + Clone>(
     let is_wanted = |edge: &&Edge| edge.from.to_string() == query.from && edge.to.to_string() == query.to;
     let edge = map.edges.iter().find(is_wanted).ok_or_else(missing)?;
     let (from, to) = edge.from_member.clone().zip(edge.to_member.clone()).ok_or_else(missing)?;
-    let check = async move { diagnose::explain_path(&api, from.as_str(), to.as_str()).await };
-    Ok(Html(explanation::render(edge, &limits.explain(check).await??)))
+    let [from, to] = [from, to].map(|member| {
+        let ends = find::find(&api.state.borrow(), &api.config.dns.zone, member.as_str());
+        ends.into_iter().find(|end| end.network == query.network && end.member == member)
+    });
+    let (from, to) = from.zip(to).ok_or_else(missing)?;
+    let check = async move { diagnose::explain_path(&api, from, to).await };
+    Ok(Html(explanation::render(edge, &limits.explain(check).await?)))
 }

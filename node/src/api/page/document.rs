@@ -25,7 +25,7 @@ pub(super) fn render(status: &Status, state: &AgentState, scene: Option<&Scene>,
         0 => Tone::Ok.badge("agent ready"),
         problems => Tone::Bad.badge(count(problems, "problem")),
     };
-    let missing = "<p>Create one with <code>warren network create</code>.</p>";
+    let missing = "<p>Select one above, or create one with <code>warren network create</code>.</p>";
     let main = [
         to_do("problems", "To do, most important first", &status.problems),
         networks(status, &state.view, scene),

@@ -62,9 +62,10 @@ impl Canvas {
         }
         let length = self.along(layout.layers.saturating_sub(1)) + self.half_node();
         let (width, height) = self.turn(length, layout.breadth);
-        let omitted = match scene.edges.iter().filter(|edge| edge.from != edge.to).count() {
+        let omitted = match scene.edges.len() {
             all if all > edges.len() => format!(
-                "<p class=note>Showing {} of {all} edges: failing ones first, then the busiest. \
+                "<p class=note>Showing {} of {all} edges: failing ones first, then the busiest, and none \
+                 within an app. \
                  <a href=#apps>Select an app</a> to see its own.</p>",
                 edges.len()
             ),

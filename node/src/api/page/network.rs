@@ -69,7 +69,7 @@ fn traffic(scene: &Scene) -> String {
             "traffic",
             "Traffic",
             "",
-            "<p>No traffic yet. Edges appear when containers connect.</p>",
+            "<p>No host has reported traffic. Edges appear when containers connect.</p>",
         );
     }
     let max = if scene.selected.is_some() { ROWS_MAX.1 } else { ROWS_MAX.0 };
@@ -83,7 +83,10 @@ fn traffic(scene: &Scene) -> String {
     let (all, network) = (scene.edges.len(), &scene.network);
     let notes = [
         (all > max).then(|| format!("{max} of {all} edges; `warren map {network}` lists all.")),
-        edges.iter().any(|edge| edge.approximate).then(|| "Numbers with ~ may be too low.".to_owned()),
+        edges
+            .iter()
+            .any(|edge| edge.approximate || scene.has_gap(edge))
+            .then(|| "Numbers with ~ may be too low.".to_owned()),
         (!scene.map.requests)
             .then(|| format!("To see HTTP requests: `warren network update {network} --requests on`")),
     ];
@@ -92,7 +95,9 @@ fn traffic(scene: &Scene) -> String {
 }
 
 fn row(scene: &Scene, edge: &Edge, columns: &[NumberColumn]) -> String {
-    let about = if edge.approximate { "~" } else { "" };
+    let has_gap = scene.has_gap(edge);
+    let state = if has_gap { Tone::Warn.badge("unknown") } else { Tone::Ok.badge("ok") };
+    let about = if edge.approximate || has_gap { "~" } else { "" };
     let cells = columns.iter().map(|(head, value)| match value(edge) {
         Some(value) => format!("<td data-head='{head}'>{about}{value}"),
         None => "<td>".to_owned(),
@@ -104,7 +109,7 @@ fn row(scene: &Scene, edge: &Edge, columns: &[NumberColumn]) -> String {
          <td><button {}>Explain</button>",
         escape(&edge.from),
         escape(&edge.to),
-        fault(edge).map_or_else(|| Tone::Ok.badge("ok"), |(what, _)| Tone::Bad.badge(what)),
+        fault(edge).map_or(state, |(what, _)| Tone::Bad.badge(what)),
         escape(ports.join(", ")),
         cells.collect::<String>(),
         scene.explains(edge, "row"),

@@ -28,8 +28,10 @@ function adapt(page) {
 
 async function refresh() {
   let notice = '';
+  let reason = 'does not respond';
   try {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(15000) });
+    if (!response.ok) throw (reason = 'is busy');
     const page = new DOMParser().parseFromString(await response.text(), 'text/html');
     if (paused || dialog.open) return;
     const focused = document.activeElement.id;
@@ -38,7 +40,7 @@ async function refresh() {
     document.getElementById(focused)?.focus({ preventScroll: true });
     updated = new Date();
   } catch {
-    notice = `The agent does not respond. This page shows the state at ${updated.toLocaleTimeString()}.`;
+    notice = `The agent ${reason}. This page shows the state at ${updated.toLocaleTimeString()}.`;
   }
   if ($('#stale').textContent !== notice) $('#stale').textContent = notice;
 }

@@ -21,7 +21,7 @@ pub(super) struct Scene<'a> {
     pub selected: Option<Workload>,
     /// The edges of the selected app, or else all: failing ones first, then busy ones.
     pub edges: Vec<&'a Edge>,
-    /// The servers of failing edges.
+    /// The servers that fail for all of their clients.
     failing: BTreeSet<&'a Workload>,
 }
 
@@ -48,7 +48,10 @@ impl<'a> Scene<'a> {
         let mut edges: Vec<&Edge> = map.edges.iter().filter(is_shown).collect();
         edges.sort_by_key(|edge| Reverse((edge.failing, magnitude(edge))));
         let network = network_name(map.network, &map.network_name);
-        let failing = map.edges.iter().filter(|edge| edge.failing).map(|edge| &edge.to).collect();
+        let servers = |failing: bool| -> BTreeSet<&'a Workload> {
+            map.edges.iter().filter(|edge| edge.failing == failing).map(|edge| &edge.to).collect()
+        };
+        let failing = &servers(true) - &servers(false);
         Scene { failing, map, network, selected: selected.cloned(), apps, edges }
     }
 
@@ -85,6 +88,12 @@ impl<'a> Scene<'a> {
         }
     }
 
+    /// Whether numbers are missing from a host of the edge's servers.
+    pub(super) fn has_gap(&self, edge: &Edge) -> bool {
+        let mut servers = self.apps.get(&edge.to).into_iter().flatten();
+        servers.any(|server| self.map.gaps.iter().any(|gap| gap.host == *server.host))
+    }
+
     /// The host of an app's members, or their number if there are several.
     pub(super) fn hosts(&self, app: &Workload) -> String {
         let hosts: BTreeSet<&HostId> =
@@ -111,6 +120,21 @@ impl<'a> Scene<'a> {
             self.map.network
         )
     }
+}
+
+/// The network with this name or id. Without either, the one with the most members.
+pub(super) fn find_network(view: &View, wanted: Option<&str>) -> Option<NetworkId> {
+    let mut networks = view.remaining_hosts().flat_map(|(_, host)| host.records.networks.iter());
+    if let Some(wanted) = wanted {
+        let id: Option<NetworkId> = wanted.parse().ok();
+        let found = networks.find(|(network, record)| {
+            Some(**network) == id || record.name.as_ref().map(Name::as_str) == Some(wanted)
+        });
+        return found.map(|(network, _)| *network);
+    }
+    let mut sizes: BTreeMap<NetworkId, usize> = networks.map(|(network, _)| (*network, 0)).collect();
+    members(view).for_each(|(network, _)| *sizes.entry(network).or_default() += 1);
+    sizes.into_iter().max_by_key(|(_, size)| *size).map(|(network, _)| network)
 }
 
 /// The region's members, each with its network.
