@@ -48,8 +48,16 @@ pub(super) async fn explain<K: Kernel, S: Store + Clone>(
 ) -> Result<Json<Explanation>, Error> {
     let state = api.state.borrow().clone();
     let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, &query.to)?;
-    let (near, far) = sides(&api, &from, &to).await;
-    Ok(Json(check_path(from, to, &near, &far)))
+    Ok(Json(explain_path(&api, from, to).await))
+}
+
+pub(super) async fn explain_path<K: Kernel, S: Store + Clone>(
+    api: &ApiState<K, S>,
+    from: PathEnd,
+    to: PathEnd,
+) -> Explanation {
+    let (near, far) = sides(api, &from, &to).await;
+    check_path(from, to, &near, &far)
 }
 
 /// Asks both hosts for their state and for probes. If the probes fail, asks again, to count which packets arrived.

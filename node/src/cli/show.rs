@@ -53,7 +53,7 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
     loop {
         let mut events: Vec<Event> = client.get("/v1/events")?;
         let last = events.last().map_or(0, |event| event.number);
-        // A restarted agent counts from 1 again.
+        // An agent that lost its state directory counts from 1 again.
         events.retain(|event| shown.is_none_or(|shown| event.number > shown || last < shown));
         if shown.is_none() || !events.is_empty() {
             out.rows_below(&events, &head, shown.is_none(), |e| {
@@ -168,7 +168,28 @@ fn text(status: &Status) -> Vec<String> {
         let network = IdOrName::new(claims.network, claims.network_name.clone());
         format!("addresses  {network}: {}", addresses_of(claims))
     }));
-    lines.extend(status.problems.iter().map(|problem| format!("problem    {problem}")));
-    lines.extend(status.warnings.iter().map(|warning| format!("warning    {warning}")));
+    lines.push(String::new());
+    lines.extend(next_steps(&status.problems, &status.warnings));
     lines
+}
+
+fn next_steps(problems: &[String], warnings: &[String]) -> Vec<String> {
+    if problems.is_empty() && warnings.is_empty() {
+        return vec!["Nothing to do.".to_owned()];
+    }
+    let problems = problems.iter().map(|text| ("problem", text));
+    let steps = problems.chain(warnings.iter().map(|text| ("warning", text)));
+    let steps = steps.zip(1..).map(|((kind, text), number)| format!("{number:>2}. {kind}: {text}"));
+    std::iter::once("To do, most important first:".to_owned()).chain(steps).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_steps_are_numbered_with_problems_before_warnings() {
+        assert_eq!(next_steps(&[], &[]), ["Nothing to do."]);
+        assert_eq!(next_steps(&["a".into()], &["b".into()])[1..], [" 1. problem: a", " 2. warning: b"]);
+    }
 }
