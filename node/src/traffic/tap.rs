@@ -74,8 +74,7 @@ impl Tap {
         let socket = socket.insert(unsafe { AsyncFd::register_with_interest(capture, Interest::READABLE) }?);
         self.tally.lock().await.set_capture_problem(&self.server.member, None);
         let started = Instant::now();
-        let clock_offset = || wall_clock_us().saturating_sub(started.elapsed().as_micros() as u64);
-        let mut offset = clock_offset();
+        let mut offset = clock_offset_us(started);
         loop {
             let mut ready = socket.ready(Interest::READABLE | Interest::ERROR).await?;
             let turn = self.turn.lock().await;
@@ -84,12 +83,12 @@ impl Tap {
             let received =
                 socket.get_ref().receive(BATCH_SEGMENTS, |segment| ended.extend(exchanges.handle(&segment)));
             let is_empty = matches!(received, Ok(true));
-            if clock_offset().abs_diff(offset) > JUMP_US {
+            if clock_offset_us(started).abs_diff(offset) > JUMP_US {
                 exchanges.clock_jumped(&mut ended);
             }
             if is_empty {
                 // No segment from before a jump is left.
-                offset = clock_offset();
+                offset = clock_offset_us(started);
                 ready.clear_ready();
             }
             let is_approximate = socket.get_ref().has_dropped() | mem::take(&mut exchanges.is_approximate);
@@ -106,6 +105,13 @@ impl Tap {
             sleep(PAUSE).await;
         }
     }
+}
+
+/// The wall clock minus the time since `started`. Preemption between the two reads lowers the result and would look like
+/// a jump, so this takes the highest of three.
+fn clock_offset_us(started: Instant) -> u64 {
+    let read = || wall_clock_us().saturating_sub(started.elapsed().as_micros() as u64);
+    read().max(read()).max(read())
 }
 
 fn wall_clock_us() -> u64 {
