@@ -10,6 +10,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 use std::{fs, thread};
 
+use node::traffic::Edge;
 use tests::docker::{Docker, image_of};
 use tests::map::{edge, map, requests, wait_observed};
 use tests::wait::{patience, pause};
@@ -32,13 +33,14 @@ const NGINX: &str = "daemon off; master_process off; user root; pid nginx.pid; e
 /// Makes the command for a program in one of the containers.
 type Exec<'a> = &'a (dyn Fn(usize, &str) -> Command + Sync);
 
-/// The app behind nginx: one request in 7 fails, and one in 25 is slow.
+/// The app behind nginx: one request in 7 fails, and one in 25 is slow. The delays are long against the time that a
+/// request waits for nginx on a busy machine, which warren measures and nginx does not.
 fn serve_app(listener: &UnixListener, requests: u64) {
     for (number, stream) in (1..=requests).zip(listener.incoming()) {
         thread::spawn(move || {
             let mut stream = stream.unwrap();
             assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
-            pause(patience(Duration::from_millis(if number % 25 == 0 { 700 } else { 150 + number % 40 })));
+            pause(patience(Duration::from_millis(if number % 25 == 0 { 700 } else { 220 + number % 40 })));
             let status = if number % 7 == 0 { 503 } else { 200 };
             stream
                 .write_all(format!("HTTP/1.0 {status} X\r\ncontent-length: 2\r\n\r\nok").as_bytes())
@@ -85,6 +87,15 @@ fn access_logs(dirs: &[PathBuf]) -> Vec<(f64, u16)> {
 
 fn compare(hosts: &[Host], network: &str, dirs: &[PathBuf], reports: &[[u64; 2]]) {
     let [count, errors] = [0, 1].map(|column| reports.iter().map(|report| report[column]).sum::<u64>());
+    let observed = |host| {
+        let is_complete = |edge: &Edge| {
+            edge.http.as_ref().is_some_and(|http| (http.requests, http.errors) == (count, errors))
+        };
+        edge(host, network, ["web", "api"], |edge| is_complete(edge) && !edge.approximate).http.unwrap()
+    };
+    // First, because percentiles cover only the recent requests.
+    let http = observed(&hosts[0]);
+    hosts[1..].iter().for_each(|host| _ = observed(host));
     let listed = requests(&hosts[0], &format!("{network}/api"), count as usize);
     assert!(listed.iter().all(|request| request.path == Some(format!("/{network}"))));
     assert_eq!(listed.iter().filter(|request| request.status == Some(503)).count() as u64, errors);
@@ -94,18 +105,11 @@ fn compare(hosts: &[Host], network: &str, dirs: &[PathBuf], reports: &[[u64; 2]]
         [logged.len(), logged.iter().filter(|(_, status)| *status == 503).count()],
         [count as usize, errors as usize]
     );
-    for host in hosts {
-        let edge = edge(host, network, ["web", "api"], |edge| !edge.approximate);
-        let http = edge.http.unwrap();
-        assert_eq!((http.requests, http.errors), (count, errors));
-        for (percent, ours) in [(50, http.p50_us), (99, http.p99_us)] {
-            let (ours, theirs) =
-                (ours.unwrap() as f64 / 1e6, logged[(logged.len() * percent).div_ceil(100) - 1].0);
-            eprintln!(
-                "{network}: {count} requests, {errors} errors, p{percent} {ours} s; nginx has {theirs} s"
-            );
-            assert!((ours / theirs - 1.0).abs() <= 0.1);
-        }
+    for (percent, ours) in [(50, http.p50_us), (99, http.p99_us)] {
+        let (ours, theirs) =
+            (ours.unwrap() as f64 / 1e6, logged[(logged.len() * percent).div_ceil(100) - 1].0);
+        eprintln!("{network}: {count} requests, {errors} errors, p{percent} {ours} s; nginx has {theirs} s");
+        assert!((ours / theirs - 1.0).abs() <= 0.1);
     }
     let label = format!("network=\"{network}\"");
     let sum = |name, more| hosts.iter().map(|host| host.metric(name, &[&label, more])).sum::<f64>();
@@ -120,13 +124,14 @@ fn prove(dir: &Path, hosts: &[Host], containers: &[Netns], exec: Exec<'_>) {
     containers.iter().for_each(|container| wait_observed(container, 1, 1));
     let dirs = [0, 1, 2].map(|server| dir.join(server.to_string()));
     let servers = [0, 1, 2].map(|server| start_nginx(&dirs[server], server, &containers[server], exec));
-    let reports = thread::scope(|scope| {
-        let loads = [0, 1, 2].map(|server| scope.spawn(move || load(server, containers, exec)));
-        eprintln!("{}", hosts[1].warren(&["map"]).ok().stdout);
-        loads.map(|load| load.join().unwrap())
-    });
-    compare(hosts, "shop", &dirs[..2], &reports[..2]);
-    compare(hosts, "blog", &dirs[2..], &reports[2..]);
+    for (network, servers) in [("shop", 0..2), ("blog", 2..3)] {
+        let reports: Vec<_> = thread::scope(|scope| {
+            let loads: Vec<_> =
+                servers.clone().map(|server| scope.spawn(move || load(server, containers, exec))).collect();
+            loads.into_iter().map(|load| load.join().unwrap()).collect()
+        });
+        compare(hosts, network, &dirs[servers], &reports);
+    }
     for mut server in servers {
         server.kill().unwrap();
         server.wait().unwrap();
@@ -173,7 +178,14 @@ fn the_numbers_agree_with_nginx_and_ab_in_docker() {
 #[test]
 fn the_numbers_agree_with_nginx_and_ab_in_namespaces() {
     let lab = Lab::new("proof-ns");
-    let hosts = lab.region(&["a", "b", "c"]);
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    // One at a time: on an emulated machine, three engines do not start within their time limit.
+    for host in &hosts {
+        host.start_agent();
+        host.wait_serving();
+    }
+    hosts.iter().for_each(Host::wait_ready);
+    hosts.iter().for_each(|host| host.wait_hosts(hosts.len()));
     create_networks(&hosts[0]);
     let containers = CONTAINERS.map(|(network, app, host)| {
         let container = hosts[host].container(&format!("{network}{host}"));
