@@ -81,12 +81,11 @@ where
 {
     let Environment { transport, identity, kernel, store, clock, boot_id, dns_listener, certificates } =
         environment;
-    let kernel = Arc::new(kernel);
+    let (kernel, metrics) = (Arc::new(kernel), Arc::new(Metrics::default()));
     let mut restored = restore(&store, &identity, &*kernel, &boot_id, &clock).await?;
     let (mtu, facts) = read_facts(&*kernel, &config, certificates.as_ref()).await?;
     let gossip = gossip_config(&config, &identity, &mut restored, clock.clone());
     let settings = Settings::new(&config, gossip.timings, boot_id);
-    let metrics = Arc::new(Metrics::default());
     metrics.set_gossip(transport.counters());
     let dns = start_dns(&config, dns_listener, &restored.entries, &metrics);
 
