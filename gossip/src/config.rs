@@ -29,7 +29,7 @@ pub struct Config {
     pub generation_floor: u64,
     /// Time limits of failure detection.
     pub timings: Timings,
-    /// Pushes changes at once. Without it, only chitchat's rounds carry them, which the simulation compares.
+    /// Pushes changes at once. If false, changes wait for a gossip round; the simulation compares the two modes.
     pub eager_push: bool,
     /// Sends digests uncompressed, in the whole region. For simulations of up to a thousand hosts: there, chitchat
     /// compresses a digest only to know how much room the response has. chitchat panics if a digest outgrows a

@@ -81,7 +81,7 @@ pub(crate) struct GossipTask {
     builder: ViewBuilder,
     /// Verified generations that chitchat has removed, and that are waiting for a heartbeat.
     removed: BTreeSet<ChitchatId>,
-    /// Other hosts lack records.
+    /// Pending repairs: records to send to the hosts that lack them.
     repairs: mpsc::Receiver<Repair>,
     views: watch::Sender<Arc<View>>,
     /// When the last view was published, and whether a newer one waits.

@@ -23,7 +23,7 @@ pub(crate) const DIGEST_BYTES_MAX: usize = 56 * 1024;
 #[derive(Debug)]
 pub(crate) struct Gate {
     digest_bytes: AtomicUsize,
-    /// Number of hosts that this host has compared its records with, after it started the comparison.
+    /// Number of completed digest comparisons that this host initiated.
     compared: watch::Sender<u64>,
     repairs: mpsc::Sender<Repair>,
     /// The highest heartbeat that another host has of this one, in its newest generation.
@@ -32,7 +32,7 @@ pub(crate) struct Gate {
     contacts: Mutex<BTreeSet<HostId>>,
 }
 
-/// Other hosts lack records. The next comparison finds them again, so a full queue drops repairs.
+/// Capacity of the repair queue. Dropping a repair is safe: the next comparison finds the missing records again.
 const REPAIRS_WAITING_MAX: usize = 64;
 
 /// The records that another host lacks.

@@ -268,7 +268,7 @@ fn removal(chain: &str, table: &Table) -> Vec<NfTablesMessage> {
     }
 }
 
-/// Also deletes the redirect, which an agent that has ended may have left.
+/// Also deletes the redirect, which a previous agent may have left behind.
 fn delete_tables() -> Vec<NfTablesMessage> {
     [vec![delete_table(TABLE)], redirect::removal()].concat()
 }

@@ -254,7 +254,7 @@ impl DnsService {
         if self.containers.len() + self.redirects.len() < before {
             self.sockets.retain(&wanted.keys().copied().collect());
         }
-        // After the stored copies: closing the last one blocks, and must not happen in the event loop.
+        // Close these after the engine's copies: the last close blocks, so it must not happen in the event loop.
         ended.into_iter().for_each(|(_, redirect)| redirect.remove());
         for (cookie, (visible, entry)) in wanted {
             if let Some(redirect) = self.redirects.get(&cookie) {

@@ -37,7 +37,7 @@ pub async fn request(
     Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
 }
 
-/// Sends a request with a JSON body and returns the response while its body still arrives. There is no timeout.
+/// Sends a request with a JSON body and returns the response without waiting for its body. There is no timeout.
 ///
 /// # Errors
 /// See [`RequestError`].

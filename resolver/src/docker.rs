@@ -25,7 +25,7 @@ use tokio::time::timeout;
 const NAMELESS_BRIDGES: [&str; 2] = ["docker0", "docker_gwbridge"];
 /// How long a container's networks are remembered. `docker network connect` changes them without notice.
 const NETWORKS_MAX_AGE: Duration = Duration::from_millis(100);
-/// How long it is remembered whether Docker has a name.
+/// How long to cache whether Docker can resolve a name.
 const NAME_MAX_AGE: Duration = Duration::from_secs(1);
 /// Docker answers at once for its own names. If it takes longer, it waits for an upstream.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);

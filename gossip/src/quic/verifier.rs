@@ -66,7 +66,7 @@ impl RegionVerifier {
             Ok(_) | Err(Untrusted::Revoked(_)) => return Ok(()),
             Err(error) => error,
         };
-        // Each of these has a TLS alert of its own, which tells the other side.
+        // Each of these has a TLS alert of its own, which tells the other side why it was rejected.
         Err(Error::InvalidCertificate(match error {
             Untrusted::Authority | Untrusted::Region(_) => CertificateError::UnknownIssuer,
             Untrusted::Time { validity, now } if now > validity.to => CertificateError::Expired,

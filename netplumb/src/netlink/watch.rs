@@ -199,8 +199,8 @@ fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Opti
     Ok((length, nsid))
 }
 
-/// Whether a message is about a link, address, route or FDB entry. Ignores neighbours: containers' own change
-/// all the time, and reading ours is slow. Audits check them.
+/// Whether a message is about a link, address, route or FDB entry. Ignores neighbour entries: those in containers
+/// change all the time, and reading ours is slow. Audits check them.
 fn is_relevant(message: &[u8]) -> bool {
     let is_neighbour = matches!(kind(message), libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH);
     // The address family follows the header.

@@ -116,7 +116,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(AddOutcome::Existing(Box::new(Entry { claim, ..entry })))
     }
 
-    /// Publishes a member that the kernel has built as ready, and opens its DNS listener.
+    /// Publishes a member as ready once its kernel objects exist, and opens its DNS listener.
     pub(super) fn mark_ready(&mut self, member: &MemberId) -> Result<Entry, Error> {
         let has_refused_ipv6 = self.handle.kernel_status.borrow().without_ipv6.contains(member);
         let entry = self.journal_mut().change(member, |e| {

@@ -74,7 +74,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let timeout = options.wait_ms.map_or(CONFIRMATION_TIMEOUT, Duration::from_millis);
         let propagation = tokio::select! {
             propagation = self.build_and_confirm(&entry, hosts, timeout, deadline) => propagation?,
-            // The check below fails then.
+            // After a cancellation, `pending.check()` below returns the error.
             () = pending.cancelled() => Propagation::default(),
         };
         let ready = async {

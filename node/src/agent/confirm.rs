@@ -51,7 +51,7 @@ impl Confirmations {
 }
 
 /// Whether the member itself starts the handshake with this host. It does if its host was still waiting for the
-/// confirmation, because it has not let the container send anything before.
+/// confirmation, because in that case the container has not been allowed to send anything yet.
 fn starts_handshake(state: MemberState, is_awaited: bool) -> bool {
     is_awaited && state == MemberState::Joining
 }

@@ -38,8 +38,8 @@ pub(super) enum JoinProgress {
     Failed(JoinError),
 }
 
-/// How long to wait before joining. From the third start within a minute on, each adds 5 s, up to a minute: every start
-/// is a new generation in the digests of all hosts. `starts` has the seconds of the last starts; this one is added.
+/// How long to wait before joining. After two starts within a minute, each further start adds 5 s, up to 60 s,
+/// because every start adds a generation to the digests of all hosts. Appends `now_s` to the start times in `starts`.
 pub(super) fn start_delay(now_s: u64, starts: &mut Vec<u64>) -> Duration {
     starts.retain(|s| s.abs_diff(now_s) <= 60);
     starts.push(now_s);

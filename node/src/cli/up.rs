@@ -198,7 +198,7 @@ fn check_ports(config: &Config) -> Result<(), Error> {
 /// the certificate is new.
 ///
 /// # Errors
-/// Only another host can issue the certificate, or an operator does.
+/// The certificate must come from another host or from an operator.
 fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool, Error> {
     let Err(error) = certificates::load_valid(config) else { return Ok(false) };
     if has_operators_certificate(settings) {

@@ -1,6 +1,6 @@
 //! The Docker plugin: a network and IPAM driver for libnetwork's remote plugin protocol, HTTP and JSON on a Unix socket
-//! (moby's `libnetwork/docs/remote.md` and `ipam.md`). All state is in the journal, in the IDs that it returns, or in the
-//! engine.
+//! (moby's `libnetwork/docs/remote.md` and `ipam.md`). Persistent state is in the agent's store, in the IDs that the
+//! plugin returns, or in Docker.
 
 mod driver;
 pub mod engine;

@@ -93,8 +93,8 @@ pub(super) fn name_servers(netns: &Path, dns: &ResolvConf) -> Vec<IpAddr> {
     [dns.nameserver.into()].into_iter().chain(fallbacks.into_iter().filter(|_| dns.fallback)).collect()
 }
 
-/// None for a container that has name servers already: `podman network disconnect` would remove them with ours. None with
-/// the option `rotate` either, which Podman copies from the host.
+/// The host's name servers to list after ours. Empty if the container already has name servers, because
+/// `podman network disconnect` would remove them with ours, or if the host sets `rotate`, which Podman copies.
 fn fallbacks(host: &str, container: &str) -> Vec<IpAddr> {
     let mut servers = Vec::new();
     let rotates = host.lines().any(|line| line.starts_with("options") && line.contains("rotate"));

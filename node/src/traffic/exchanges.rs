@@ -138,7 +138,7 @@ impl Exchanges {
         }
         let awaits_status = request.as_ref().is_some_and(|request| request.awaits_status);
         let Some(status) = parse_status(segment.payload, awaits_status) else {
-            // Unless the server only closes the connection, it has responded with a status that cannot be read.
+            // Either the server is just closing the connection, or it has sent a status that cannot be parsed.
             if request.is_none() || awaits_status || !segment.payload.is_empty() {
                 self.is_approximate |= self.waiting.remove(&key)?.is_http;
             }

@@ -126,7 +126,7 @@ impl Tally {
         self.members.insert(member.party.member.clone(), member);
     }
 
-    /// Removes the other members, and the numbers and logs of workloads without members. Returns whether any are left.
+    /// Drops members that `keep` rejects, and the counts and logs of empty workloads. Returns whether members remain.
     pub fn retain_members(&mut self, keep: impl Fn(&MemberId) -> bool) -> bool {
         if self.members.extract_if(.., |member, _| !keep(member)).count() > 0 {
             let parties = self.members.values().map(|member| (&member.party.workload, member.party.app));

@@ -4,7 +4,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-/// How long an expired value still counts while another query reads the new one.
+/// How long an expired value is still served while another query reads the new one.
 const GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

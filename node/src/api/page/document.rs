@@ -44,7 +44,7 @@ pub(super) fn render(status: &Status, state: &AgentState, scene: Option<&Scene>,
          <div id=steps aria-live=polite></div></dialog><script type=module nonce={nonce}>{SCRIPT}</script></html>",
         network = scene.map(|scene| escape(&scene.network) + " · ").unwrap_or_default(),
         host = escape(&status.host),
-        // Each part keeps its place when another one is empty, so updates leave it alone.
+        // Wrap even empty parts, so that the others keep their positions and a refresh does not replace them.
         main = main.map(|part| format!("<div>{part}</div>")).concat(),
         region = escape(&status.region),
         version = escape(&status.version),
