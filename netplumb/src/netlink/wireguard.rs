@@ -121,7 +121,7 @@ impl Wireguard {
         }
     }
 
-    /// Closes the descriptors of the member's interface, which keep the binding namespace and the container's alive.
+    /// Closes the descriptors of the member's interface, which keep the binding namespace alive.
     pub(crate) fn close(&self, member: &str) {
         if let Wireguard::Userspace(engine) = self {
             engine.remove(member);

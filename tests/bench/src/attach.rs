@@ -70,8 +70,8 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
     let (own, others, calls) = (of(|took| took.own), of(|took| took.others), Samples::new(calls));
     let journal = Samples::new(writes).p50();
     let rows = vec![
-        Row::millis("baseline: kernel calls without an agent, TUN device moved, p50", own.p50()),
-        Row::millis("baseline without the move, p50", of(|took| took.own - took.tun_move).p50()),
+        Row::millis("baseline: the same kernel calls without an agent, p50", own.p50()),
+        Row::millis("baseline without moving the TUN device, p50", of(|took| took.own - took.tun_move).p50()),
         Row::millis("baseline, p99", own.p99()),
         Row::millis("not in the baseline: neighbour entries of earlier members, p50", others.p50()),
         Row::millis("not in the baseline: the journal's two fsynced writes, p50", journal),

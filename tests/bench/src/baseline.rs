@@ -69,7 +69,7 @@ pub struct Baseline {
 pub struct AttachTimings {
     /// Creating the member's own objects.
     pub own: Duration,
-    /// The part of `own` that moves the TUN device. warren creates the device in the container instead.
+    /// The part of `own` that moves the TUN device.
     pub tun_move: Duration,
     /// Adding the new member's neighbour entry to the binding namespaces of earlier members.
     pub others: Duration,

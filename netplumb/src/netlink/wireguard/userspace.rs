@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddrV4;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use netlink_packet_route::link::LinkAttribute;
@@ -21,8 +21,7 @@ use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 /// Matches the maximum number of peers in one op.
 const PEERS_AT_ONCE: usize = 256;
 
-/// Opens the UDP socket in the binding namespace, and the TUN device in the container's. Moving the device there would
-/// hold RTNL for about 16 ms.
+/// Opens TUN device and UDP socket in the binding namespace, and moves the TUN device to the container.
 pub(super) fn create(
     member: &str,
     interface: &InterfaceRef,
@@ -31,32 +30,32 @@ pub(super) fn create(
     port: u16,
     config: &InterfaceConfig,
 ) -> Result<Interface, Error> {
-    let udp =
-        netns::enter(binding, || open_udp(port)).and_then(|udp| udp).map_err(|error| match error.kind() {
+    let name = format!("wr{:08x}", interface_group(member));
+    let attributes = vec![
+        LinkAttribute::NetNsFd(container.as_raw_fd()),
+        LinkAttribute::IfName(interface.ifname.clone()),
+        LinkAttribute::Mtu(config.mtu),
+        LinkAttribute::Group(interface_group(member)),
+        LinkAttribute::GsoMaxSegs(SEGMENTS_MAX as u32),
+    ];
+    let moved = || -> io::Result<()> {
+        let mut rtnl = Rtnl::open()?;
+        let index = rtnl.index(&name)?;
+        rtnl.set_link(index, attributes, false)
+    };
+    let made = netns::enter(binding, || -> Result<(OwnedFd, OwnedFd), Error> {
+        let tun = open_tun(&name, Framing::VnetHeader).map_err(Error::NoTun)?;
+        let udp = open_udp(port).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => Error::PortInUse { port },
             _ => refused("open the UDP socket of", interface, error),
         })?;
-    let configure = || -> io::Result<()> {
-        let attributes = vec![
-            LinkAttribute::Mtu(config.mtu),
-            LinkAttribute::Group(interface_group(member)),
-            LinkAttribute::GsoMaxSegs(SEGMENTS_MAX as u32),
-        ];
-        let mut rtnl = Rtnl::open()?;
-        let index = rtnl.index(&interface.ifname)?;
-        rtnl.set_link(index, attributes, false)
-    };
-    // If the agent crashes before the device has its mark, the kernel removes the device with its descriptor.
-    let tun = netns::enter(container, || -> Result<OwnedFd, Error> {
-        let tun =
-            open_tun(&interface.ifname, Framing::VnetHeader).map_err(|error| match error.raw_os_error() {
-                Some(libc::EBUSY) => Error::NameTaken { ifname: interface.ifname.clone() },
-                _ => Error::NoTun(error),
-            })?;
-        configure().map_err(|error| refused("configure", interface, error))?;
-        Ok(tun)
+        moved().map_err(|error| match error.raw_os_error() {
+            Some(libc::EEXIST) => Error::NameTaken { ifname: interface.ifname.clone() },
+            _ => refused("move", interface, error),
+        })?;
+        Ok((tun, udp))
     });
-    let tun = tun.map_err(|error| refused("create", interface, error))??;
+    let (tun, udp) = made.map_err(|error| refused("create", interface, error))??;
     Ok(Interface { tun: Arc::new(tun), udp: Arc::new(udp), config: config.clone() })
 }
 
