@@ -8,7 +8,7 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients monitoring bench sim fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients monitoring bench sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -24,8 +24,8 @@ test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@rm -f target/left-out
 	@echo "== 1 of 3: unit tests"
 	@$(MAKE) --no-print-directory unit
-	@echo "== 2 of 3: 200 simulated regions, each with injected faults"
-	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..200
+	@echo "== 2 of 3: 20 simulated regions, each with injected faults"
+	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..20
 	@echo "== 3 of 3: end-to-end tests, about twelve minutes"
 	@$(MAKE) --no-print-directory e2e
 	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
@@ -70,6 +70,10 @@ monitoring: ## test the status page in Chromium, and autoscaling with Prometheus
 	npm install --silent --ignore-scripts --prefix target/browser axe-core@4 puppeteer-core@24
 	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test page --test autoscaling -- --ignored --test-threads=1 --nocapture
+
+sim-slow: ## the simulation runs that `make test` leaves to CI
+	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=21..200
+	$(CARGO) test --workspace --test scenarios -- --ignored
 
 sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation

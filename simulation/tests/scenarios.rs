@@ -44,6 +44,7 @@ scenarios! {
 
 /// Code changes alter a seed's run, but these seeds may still catch regressions.
 #[test]
+#[ignore = "takes minutes: `make sim-slow`"]
 fn seeds_that_once_failed_pass() {
     for seed in ["26", "71", "243", "266", "392", "743", "1126", "1265"] {
         assert_passes(&["--seed", seed, "--hosts", "8"]);

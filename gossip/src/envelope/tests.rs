@@ -110,11 +110,11 @@ fn s19_only_verified_hosts_stay_in_a_digest() {
     let kept = rewritten(&syn(&entries.concat())).unwrap().message;
     let expected = rewritten(&syn(&[&*entries[0], &*entries[3]].concat())).unwrap().message;
     assert_eq!(kept, expected);
-    let all: Vec<u8> = (0..1000).flat_map(|n| entry(&format!("h{n}"), 1, [n, 0, n])).collect();
-    let verified = (0..1000).map(|n| id(&format!("h{n}"), 1)).collect();
+    let all: Vec<u8> = (0..2000).flat_map(|n| entry(&format!("h{n}"), 1, [n, 0, n])).collect();
+    let verified = (0..2000).map(|n| id(&format!("h{n}"), 1)).collect();
     let message = rewrite(&syn(&all), "own", &verified).unwrap().message;
     assert_eq!(Reader(&message[4..]).stream().unwrap(), all);
-    assert!(message.len() < all.len() / 2, "it is compressed: {}", message.len());
+    assert!(message.len() < all.len() / 2, "it is compressed to fit into a datagram: {}", message.len());
 }
 
 #[tokio::test]
