@@ -11,14 +11,15 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::{
-    DESTINATION_PORT, DESTINATION4, DNS_PORT, NF_DROP, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP,
-    compare, expression, immediate, load, load_into, meta, packets, store, verdict,
+    DESTINATION_PORT, DESTINATION4, DNS_PORT, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
+    SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare, expression, immediate, load, load_into, meta,
+    packets, store, verdict,
 };
 
 /// The set of queries that the listener has just received, by source port and DNS id.
 const QUERIES: &str = "queries";
-/// The number of the type `inet_service . inet_service`, which `nft list` needs.
-const KEY_TYPE: u32 = (13 << 6) | 13;
+/// The number of the type `integer . integer`, which `nft list` needs.
+const KEY_TYPE: u32 = (4 << 6) | 4;
 /// Shorter than the time after which a client repeats a query.
 const TIMEOUT_MS: u64 = 1000;
 /// How often the kernel frees expired elements. A set has room for 65,535: three seconds at a listener's highest rate.
@@ -26,6 +27,9 @@ const CLEANUP_INTERVAL_MS: u32 = 2000;
 
 /// Offset of the DNS id from the start of the UDP header.
 const DNS_ID: u32 = 8;
+/// Lengths of IP headers without options.
+const IPV4_HEADER: u32 = 20;
+const IPV6_HEADER: u32 = 40;
 const ICMP: u8 = 1;
 const ICMP_CHECKSUM: u32 = 2;
 /// ICMP type and code.
@@ -48,6 +52,7 @@ pub(in crate::nft) fn set(table: &str) -> SetMessage {
         SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
         SetAttribute::KeyType(KEY_TYPE),
         SetAttribute::KeyLen(8),
+        SetAttribute::UserData(key_description()),
         SetAttribute::Id(1),
         SetAttribute::Timeout(TIMEOUT_MS),
         SetAttribute::GarbageCollectionInterval(CLEANUP_INTERVAL_MS),
@@ -55,14 +60,32 @@ pub(in crate::nft) fn set(table: &str) -> SetMessage {
     SetMessage { attributes }
 }
 
+/// The `typeof` clause that `nft` needs to list and load a set of integers. The format is that of libnftnl's udata.h:
+/// type, length and value. The numbers are from `nft --debug=mnl`.
+fn key_description() -> Vec<u8> {
+    const KEY_TYPEOF: u8 = 3;
+    const PAYLOAD: u32 = 7;
+    const CONCATENATION: u32 = 13;
+    const NETWORK_BASE: u32 = 2;
+    let item = |kind: u8, value: &[u8]| [&[kind, value.len() as u8], value].concat();
+    let list =
+        |values: &[Vec<u8>]| -> Vec<u8> { (0..).zip(values).flat_map(|(n, value)| item(n, value)).collect() };
+    let number = |number: u32| number.to_ne_bytes().to_vec();
+    // Protocol and field are unknown. Offset and length are in bits.
+    let field = |offset| {
+        list(&[number(PAYLOAD), list(&[0, 0, NETWORK_BASE, 8 * (IPV4_HEADER + offset), 16].map(number))])
+    };
+    item(KEY_TYPEOF, &list(&[number(CONCATENATION), list(&[SOURCE_PORT, DNS_ID].map(field))]))
+}
+
 /// They follow the rules that map port 53 to the listener's. Loopback refuses a query before the client's system call
 /// returns, so the query has left the set when its copies are sent.
-pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 3] {
+pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 4] {
     let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
     let remember = [
         packets(DESTINATION4, address, UDP.0),
         field_is(DESTINATION_PORT, port),
-        key(0),
+        key(IPV4_HEADER),
         vec![change_set(NFT_DYNSET_OP_UPDATE)],
     ];
     // The client's socket ignores an error that quotes the listener's real port.
@@ -71,28 +94,37 @@ pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 3] {
         field_is(0, PORT_UNREACHABLE),
         field_is(QUOTED + DESTINATION_PORT, port),
         vec![immediate(DNS_PORT.to_be_bytes().to_vec()), store(QUOTED + DESTINATION_PORT, 2, ICMP_CHECKSUM)],
-        key(QUOTED),
+        key(IPV4_HEADER + QUOTED),
         vec![change_set(NFT_DYNSET_OP_DELETE)],
     ];
     let lookup = vec![Lookup::Set(QUERIES.to_owned()), Lookup::SourceRegister(Register::Reg1)];
-    let drop_copy = [
-        vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
-        field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
-        key(0),
-        vec![expression("lookup", Expressions::Lookup(lookup)), verdict(NF_DROP)],
-    ];
-    [drop_copy.concat(), remember.concat(), refuse.concat()]
+    let drop_copy = |family, header| {
+        [
+            vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family])],
+            vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
+            field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
+            key(header),
+            vec![expression("lookup", Expressions::Lookup(lookup.clone())), verdict(NF_DROP)],
+        ]
+    };
+    [
+        drop_copy(NFPROTO_IPV4, IPV4_HEADER).concat(),
+        drop_copy(NFPROTO_IPV6, IPV6_HEADER).concat(),
+        remember.concat(),
+        refuse.concat(),
+    ]
 }
 
 fn field_is(offset: u32, value: [u8; 2]) -> Rule {
     vec![load(TRANSPORT_HEADER, offset, 2), compare(Operator::Equal, value.to_vec())]
 }
 
-/// Loads the key of the query whose UDP header is at `offset`.
+/// Loads the key of the query whose UDP header is at `offset` in the IP packet. With offsets in the UDP header, `nft`
+/// would print keys of different types, and refuse to load its own listing.
 fn key(offset: u32) -> Rule {
     vec![
-        load(TRANSPORT_HEADER, offset + SOURCE_PORT, 2),
-        load_into(Register::Reg32_01, TRANSPORT_HEADER, offset + DNS_ID, 2),
+        load(NETWORK_HEADER, offset + SOURCE_PORT, 2),
+        load_into(Register::Reg32_01, NETWORK_HEADER, offset + DNS_ID, 2),
     ]
 }
 
