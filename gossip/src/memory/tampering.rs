@@ -146,7 +146,9 @@ impl TamperingWire {
     }
 
     fn forged(&self, node_id: &str) -> Option<Bytes> {
-        forgery::forge(&self.latest(node_id)?, &self.identity)
+        // The host's seal on its own records is valid, so it would only replace them.
+        let frame = self.latest(node_id).filter(|_| *node_id != *self.identity.host.node_id())?;
+        forgery::forge(&frame, &self.identity)
     }
 
     fn old_frame(&self) -> Option<Bytes> {
