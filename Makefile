@@ -15,7 +15,7 @@ help: ## this list
 
 demo: ## three hosts on this machine, with a check for each promise
 	@.ci/deps demo
-	@[ -e target/debug/warren-demo ] || echo "Building warren: about 4 minutes on two cores, once."
+	@[ -e target/debug/warren-demo ] || echo "Building warren: about 5 minutes on two cores, once."
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo
 
