@@ -78,8 +78,6 @@ fn watch(host: &Host, alone: f64) -> io::Result<Vec<Row>> {
     let engine = host.engine_pid();
     let sent = || host.metric("warren_gossip_bytes_total", &["direction=\"out\""]);
     let engine_s = || engine.map_or(Ok(0.0), cpu_s);
-    let reconciled = || host.metric("warren_reconcile_duration_seconds_sum", &[]);
-    let reconciled_before = reconciled();
     let (sent_before, engine_before, before) = (sent(), engine_s()?, cpu_s(agent)?);
     pause(seconds(MEASURED_S));
     let spent = cpu_s(agent)? - before;
@@ -90,9 +88,9 @@ fn watch(host: &Host, alone: f64) -> io::Result<Vec<Row>> {
         Row::figure(format!("{what}: memory"), "MB", resident_mb(agent)?).at_most(TARGET_MB),
         Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0).at_most(TARGET_CPU),
         Row::figure(
-            format!("audits in {MEASURED_S} s, 50 members × {peers} peers"),
+            format!("all work in {MEASURED_S} s, with an audit, 50 members × {peers} peers"),
             "s",
-            reconciled() - reconciled_before,
+            spent,
         )
         .at_most(TARGET_AUDIT_S),
         Row::figure(format!("{what}: gossip sent"), "kB/s", sent / watched / 1e3).at_most(TARGET_GOSSIP_KB),
