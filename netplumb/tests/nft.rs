@@ -89,7 +89,8 @@ fn a_copy_of_a_query_reaches_another_name_server_only_while_the_listener_is_clos
         let send = |id: &[u8], server: &str| client.send_to(id, (server, 53)).is_ok();
         assert!(send(b"01", "127.240.0.53") && !send(b"01", "127.0.0.9"));
         assert!(send(b"02", "127.0.0.9"), "another query");
-        // A child process of another test may hold a copy of the socket. Connected, it refuses the client all the same.
+        // Closing is not enough: a child process of another test may hold a copy of the socket.
+        // A socket that is connected to another address refuses the client too.
         listener.connect("127.0.0.9:9").unwrap();
         assert!(send(b"03", "127.240.0.53") && send(b"03", "127.0.0.9"));
         client.connect("127.240.0.53:53").unwrap();

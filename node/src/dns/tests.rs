@@ -23,9 +23,9 @@ fn dns() -> Dns {
 
 /// Counts opened sockets, and returns none.
 #[derive(Default)]
-struct Counting(std::sync::atomic::AtomicUsize);
+struct CountingListener(std::sync::atomic::AtomicUsize);
 
-impl DnsSockets for Counting {
+impl DnsSockets for CountingListener {
     fn open(&self, _netns: &NetnsRef, _listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
         self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(None)
@@ -36,7 +36,8 @@ impl DnsSockets for Counting {
 
 #[tokio::test(start_paused = true)]
 async fn after_a_start_queries_wait_for_the_region_until_a_timeout() {
-    let (sockets, members) = (Arc::new(Counting::default()), [1, 2].map(|n| entry(n, MemberState::Ready)));
+    let (sockets, members) =
+        (Arc::new(CountingListener::default()), [1, 2].map(|n| entry(n, MemberState::Ready)));
     let mut names = DnsService::new(&dns(), sockets.clone());
     let journal = Journal::restore(members[..1].to_vec(), BTreeMap::new(), Instant::now());
     let both = [("a", Liveness::Alive, &members[..1]), ("b", Liveness::Alive, &members[1..])];
