@@ -13,9 +13,9 @@ MUSL  := $(shell uname -m)-unknown-linux-musl
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
 
-demo: ## three hosts on this machine, with a check for each promise
+demo: ## three hosts on this machine, with a check for each feature
 	@.ci/deps demo
-	@[ -e target/debug/warren-demo ] || echo "Building warren: about 5 minutes on two cores, once."
+	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 5 minutes on two cores."
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo
 
@@ -50,7 +50,7 @@ e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.
 upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
 	@CARGO="$(CARGO)" .ci/upgrade $(FROM)
 
-chaos: ## break agents, engines and paths under 20 connections: make chaos MINUTES=10 [SEED=7]
+chaos: ## break agents, engines and paths while 20 connections are open: make chaos MINUTES=10 [SEED=7]
 	$(BUILD) --bins
 	WARREN_CHAOS_MINUTES=$(or $(MINUTES),10) WARREN_CHAOS_SEED=$(SEED) $(CARGO) test --workspace --test chaos -- --nocapture
 
@@ -79,7 +79,7 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## measure against the targets: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5] [PART=observation]
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5] [PART=observation]
 	@.ci/deps bench
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	target/release/warren-bench $(ONLY)
@@ -100,14 +100,14 @@ docs: reference ## the documentation as a searchable site: target/site/index.htm
 	 || $(CARGO) install mdbook --version 0.5.4 --locked --no-default-features --features search --root target/mdbook
 	.ci/site target/mdbook/bin/mdbook
 
-fmt: ## format
+fmt: ## format the code
 	$(CARGO) fmt --all
 
 install: ## the command, its units, manual pages and completions: make install [PREFIX=/usr/local] [DESTDIR=]
 	$(CARGO) build --release -p node --bin warren
 	$(ROOT) env DESTDIR=$(DESTDIR) PREFIX=$(PREFIX) node/dist/install
 
-uninstall: ## remove what install has installed; certificates, configuration and state stay
+uninstall: ## remove the installed files; keep certificates, configuration and state
 	$(ROOT) env DESTDIR=$(DESTDIR) PREFIX=$(PREFIX) node/dist/install --remove
 
 deb: ## a Debian package: target/debian/warren_*.deb (needs cargo-deb)
@@ -128,5 +128,5 @@ static: ## a binary that needs no libraries: target/*-musl/release/warren (needs
 	 || { echo "Rust has no standard library for $(MUSL) here: rustup target add $(MUSL)" >&2; exit 1; }
 	$(CARGO) build --release --target $(MUSL) -p node --bin warren
 
-clean: ## remove what was built
+clean: ## remove build artifacts
 	$(CARGO) clean

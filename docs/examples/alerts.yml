@@ -21,7 +21,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "A host of the region sends no heartbeats."
+          summary: "A host of the region has stopped sending heartbeats."
           description: "Find it with `warren hosts`. Start its agent, or run `warren hosts rm`."
       - alert: WarrenJournalUnsaved
         expr: warren_journal_unsaved_changes > 0
@@ -29,7 +29,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The agent at {{ $labels.instance }} cannot write its journal."
-          description: "Free space in state_dir, or make it writable."
+          description: "Free up space in state_dir, or make it writable."
       - alert: WarrenCertificateExpires
         expr: warren_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 1h
@@ -49,8 +49,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Another program changes warren's kernel objects at {{ $labels.instance }}."
-          description: "See `journalctl -u warren` on that host for what it changes."
+          summary: "Another program is changing warren's kernel objects at {{ $labels.instance }}."
+          description: "See `journalctl -u warren` on that host for the affected objects."
   - name: warren-apps
     rules:
       - alert: WarrenConnectionsRefused

@@ -10,13 +10,13 @@ network=${1:?$usage} service=${2:?$usage}
 running() { $COMPOSE ps -q "$service" | wc -l; }
 scale() { $COMPOSE up -d --no-deps --no-recreate --scale "$service=$1" "$service"; }
 
-# Prints the value of a query. Fails if it has none.
+# Prints the value of a query. Fails if the result is empty.
 query() {
   curl -fsS --max-time 10 "$PROMETHEUS/api/v1/query" --data-urlencode "query=$1" | jq -er '.data.result[0].value[1]'
 }
 
 requests="sum(rate(warren_app_requests_total{network='$network',app='$service',type='web'}[$WINDOW]))"
-# Missing numbers look like less load, so they must not remove containers.
+# Missing metrics look like lower load, so they must not trigger a scale-down.
 gaps="count(up{job='warren'} == 0 or warren_traffic_approximate{network='$network'} == 1) or vector(0)"
 
 needed_at=$SECONDS peak=0
@@ -29,11 +29,11 @@ while sleep "$INTERVAL"; do
     needed_at=$SECONDS
     continue
   fi
-  # Scale up at once. Scale down after DELAY seconds, to the most that was needed in that time.
+  # Scale up at once. Scale down after DELAY seconds, to the highest count needed during that time.
   peak=$((wanted > peak ? wanted : peak))
   if ((wanted <= current)); then
     if ((wanted == current)) || [ "$(query "$gaps")" != 0 ]; then
-      ((wanted == current)) || echo "$service: not scaling down, because an agent is down or counts too little"
+      ((wanted == current)) || echo "$service: not scaling down, because an agent is down or may be undercounting"
       needed_at=$SECONDS peak=0
       continue
     fi

@@ -83,8 +83,8 @@ pub(crate) fn apply(
     let key_values: Vec<_> =
         merged.into_iter().map(|(key, merged)| (key.to_owned(), merged.versioned(now))).collect();
     if matches!(outcome, ApplyOutcome::Replace { .. }) && state.is_some() {
-        // The versions of single keys are not sealed, and chitchat keeps keys whose version seems newer. So it first
-        // has to drop all. Every batch of changes takes two versions or more, which leaves room for this step.
+        // The versions of individual keys are not sealed, and chitchat keeps keys whose version seems newer. So all
+        // keys are dropped first. Every batch of changes takes two versions or more, which leaves room for this step.
         let emptied = StoredVersion { version: delta.range.to - 1, gc };
         if (emptied.gc, emptied.version) <= (held.gc, held.version) {
             return Err(MalformedDelta::Version { version: delta.range.to });
@@ -102,7 +102,7 @@ enum Merged<'a> {
     Stored(&'a VersionedValue),
 }
 
-/// The state after a delta: the one that is `kept`, with the newer records, or the delta's records alone.
+/// The state after a delta: the `kept` state plus the newer records, or the delta's records alone.
 fn merge<'a>(delta: &Delta<'a>, kept: Option<&'a NodeState>, gc: u64) -> BTreeMap<&'a str, Merged<'a>> {
     let held = kept.map_or(0, NodeState::max_version);
     let stored = kept.into_iter().flat_map(NodeState::key_values_including_deleted);
@@ -113,7 +113,7 @@ fn merge<'a>(delta: &Delta<'a>, kept: Option<&'a NodeState>, gc: u64) -> BTreeMa
 }
 
 impl<'a> Merged<'a> {
-    /// The value, also of a deleted record.
+    /// The value, even if the record is deleted.
     fn value(&self) -> &'a str {
         match self {
             Merged::New(kv) => kv.value,

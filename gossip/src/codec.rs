@@ -1,8 +1,8 @@
 //! Encodes and decodes chitchat's messages.
 //!
 //! chitchat 0.13 keeps its codec private (quickwit-oss/chitchat#207), but its public `UdpSocket` encodes and decodes.
-//! So one of those exchanges messages with a socket of this crate over loopback. Both are connected to each other, so
-//! that the kernel drops packets of other processes, which could otherwise bypass mutual TLS.
+//! So the codec passes each message over loopback between such a socket and a plain one. The two are connected to each
+//! other, so that the kernel drops packets from other processes, which could otherwise bypass mutual TLS.
 
 use std::fs;
 use std::io;
@@ -74,7 +74,7 @@ impl Codec {
         self.settle(outcome).await
     }
 
-    /// Decodes bytes that [`envelope::check`](crate::envelope::check) has accepted.
+    /// Decodes bytes that [`envelope::rewrite`](crate::envelope::rewrite) has produced.
     pub(crate) async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope, CodecError> {
         let outcome = timeout(BOUND, self.decode_unbounded(bytes)).await;
         self.settle(outcome).await
@@ -111,7 +111,7 @@ impl Codec {
 }
 
 /// Connects chitchat's socket to `peer` and drops what it has received before. chitchat does not expose the socket, so
-/// it is searched among this process's file descriptors.
+/// this function searches the process's file descriptors for it.
 fn connect(socket_at: SocketAddr, peer: SocketAddr) -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let Some(fd) = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()) else {
@@ -127,7 +127,7 @@ fn connect(socket_at: SocketAddr, peer: SocketAddr) -> io::Result<()> {
             return Ok(());
         }
     }
-    Err(io::Error::new(io::ErrorKind::NotFound, format!("no descriptor of the socket at {socket_at}")))
+    Err(io::Error::new(io::ErrorKind::NotFound, format!("no descriptor found for the socket at {socket_at}")))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::interner::Interner;
 use crate::liveness::Timings;
 use crate::view::KnownHost;
 
-/// What [`JoinAttempt::probe`](crate::JoinAttempt::probe) needs.
+/// The settings for [`JoinAttempt::probe`](crate::JoinAttempt::probe).
 #[derive(Clone)]
 pub struct Config {
     /// This host's name, its region, and the key that seals its records.
@@ -53,7 +53,7 @@ pub(crate) fn generation_max(now_ns: u64) -> u64 {
 }
 
 impl Config {
-    /// The highest valid generation of another host now.
+    /// The highest generation that another host may currently have.
     pub(crate) fn generation_max(&self) -> u64 {
         generation_max((self.now_ns)())
     }
@@ -79,7 +79,7 @@ pub fn unix_ns() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The machine's wall clock in seconds since 1970, as certificates count.
+/// The machine's wall clock in seconds since 1970, the unit that certificates use.
 pub fn unix_s() -> i64 {
     i64::try_from(unix_ns() / 1_000_000_000).unwrap_or(i64::MAX)
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::record::MalformedRecord;
 
-/// Pause between two log lines about the same fault of the same host.
+/// Minimum time between log lines about the same fault of the same host.
 const LOG_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum number of such lines per interval. Hosts choose their names and ports, and could fill the disk otherwise.
 const LOG_LINES_MAX: usize = 100;
@@ -61,7 +61,7 @@ impl Counters {
         counted.bytes += bytes as u64;
     }
 
-    /// Whether to log a fault of another host: not if it was logged within a minute.
+    /// Whether to log a fault of another host: not if it was logged in the last minute.
     pub(crate) fn may_log(&self, host: &dyn Display, fault: &'static str) -> bool {
         let now = Instant::now();
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);

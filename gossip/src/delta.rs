@@ -95,7 +95,7 @@ pub(crate) fn check_owner(node_id: &str, generation: u64, generation_max: u64) -
 }
 
 impl VersionRange {
-    /// Checks the numbers alone.
+    /// Checks only the version numbers.
     pub(crate) fn check(self) -> Result<(), MalformedDelta> {
         let is_valid = self.from.max(self.to) < VERSION_MAX && self.gc <= self.to;
         if is_valid { Ok(()) } else { Err(MalformedDelta::VersionRange) }

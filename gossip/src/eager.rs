@@ -1,8 +1,8 @@
 //! Frames carry the records between hosts.
 //!
-//! Eager push: a host pushes a [`Delta`] of its own records to a few random hosts. Each host that could apply it forwards
-//! the same bytes once, with the same fan-out. Later copies are duplicates and are not forwarded, so a change costs
-//! each host a handful of copies.
+//! Eager push: a host pushes a [`Delta`] of its own records to a few random hosts. Each host that could apply it
+//! forwards the same bytes once, with the same fan-out. Later copies are duplicates and are not forwarded, so a change
+//! costs each host a handful of copies.
 //!
 //! Repairs: chitchat compares what two hosts have, and each sends the other the records that it lacks.
 
@@ -27,9 +27,9 @@ use frame::{Frame, Header, encode, key_values};
 pub(crate) const COALESCE: Duration = Duration::from_millis(5);
 /// A frame repeats the changes within this window, for hosts that missed earlier frames.
 const WINDOW: Duration = Duration::from_secs(2);
-/// It repeats at least this many versions.
+/// A frame repeats at least this many versions.
 const WINDOW_VERSIONS: u64 = 8;
-/// It repeats at most this many bytes. At high write rates, longer frames would exceed the bandwidth limit.
+/// A frame repeats at most this many bytes. At high write rates, longer frames would exceed the bandwidth limit.
 const WINDOW_BYTES: usize = 4 * 1024;
 /// A state up to this length is pushed as a whole, so that no receiver can have a gap.
 const WHOLE_BYTES_MAX: usize = 4 * 1024;
@@ -86,7 +86,7 @@ pub(crate) struct EagerPush {
     pulls: Bucket,
     /// When a host's missing records were last pulled.
     pulled: BTreeMap<ChitchatId, Instant>,
-    /// Pause between two pulls of one host's records.
+    /// Minimum time between pulls of one host's records.
     interval: Duration,
     seen: Interner,
 }
@@ -94,7 +94,7 @@ pub(crate) struct EagerPush {
 /// The result of a received frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PushOutcome {
-    /// Applied: it has changes of `owner`, and is to be forwarded if they are new.
+    /// The frame's changes to `owner` were applied. It must be forwarded if they are new.
     Applied { owner: ChitchatId, is_news: bool },
     /// Everything in it is known.
     Duplicate,
@@ -116,9 +116,9 @@ pub(crate) enum PushOutcome {
 /// The records to request after a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pull {
-    /// Those that are missing.
+    /// Only the missing records.
     Missing,
-    /// All.
+    /// All records.
     Whole,
 }
 
@@ -169,7 +169,7 @@ impl EagerPush {
         self.due
     }
 
-    /// A frame with the waiting changes. `None` if there has never been any.
+    /// A frame with the waiting changes. `None` if nothing has changed yet.
     pub(crate) fn own_frame(&mut self, owner: &ChitchatId, state: &NodeState, now: Instant) -> Option<Bytes> {
         self.due = None;
         while self.changes.front().is_some_and(|(at, _)| *at + WINDOW <= now) {
@@ -183,7 +183,8 @@ impl EagerPush {
         (delta.range.to > 0).then(|| encode(&delta.or_announcement(), true))
     }
 
-    /// Charges a frame from this host to the rate limit. It is always sent; fewer frames of others are forwarded.
+    /// Charges a frame from this host to the rate limit. The frame is always sent, which leaves less budget for
+    /// forwarding.
     pub(crate) fn spend(&mut self, bytes: usize, now: Instant) {
         self.forwards.force(bytes as f64, now);
     }
@@ -212,7 +213,7 @@ impl EagerPush {
             return PushOutcome::Old;
         }
         let owner = ChitchatId::new(self.seen.text(node_id), generation, address);
-        // Most copies end here, so only their header is parsed.
+        // Most frames are duplicates and are dropped here, after parsing only the header.
         if chitchat.node_state(&owner).is_some_and(|state| range.to <= state.max_version()) {
             return PushOutcome::Duplicate;
         }
@@ -264,7 +265,7 @@ fn since<'a>(owner: &ChitchatId, state: &'a NodeState, version: u64) -> Delta<'a
     Delta::cut(owner, state, if state.last_gc_version() <= version { version } else { 0 })
 }
 
-/// A frame for a host that has a version of a state.
+/// A frame that updates another host from the given version of a state.
 pub(crate) fn repair(owner: &ChitchatId, state: &NodeState, version: u64) -> Bytes {
     encode(&since(owner, state, version).or_announcement(), false)
 }

@@ -2,8 +2,8 @@
 //!
 //! chitchat 0.13 trusts other hosts: it decompresses 65 kB to more than a gigabyte, panics on records that no agent
 //! writes, and adds every host that a digest names. So it gets a new message with the digest alone, and only with hosts
-//! whose records this host has verified. The format is that of chitchat's `message_serialize`, `digest` and `delta`; the
-//! tests compare with what chitchat writes.
+//! whose records this host has verified. The format is that of chitchat's `message_serialize`, `digest` and `delta`;
+//! the tests compare with what chitchat writes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -44,11 +44,11 @@ pub(crate) enum MalformedEnvelope {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Rewritten {
     pub(crate) message: Vec<u8>,
-    /// The heartbeats that its digest has of this host.
+    /// This host's heartbeats in the message's digest.
     pub(crate) heartbeats: Vec<OwnHeartbeat>,
 }
 
-/// Rewrites a message to the host with the node id `own`.
+/// Rewrites a received message. `own` is this host's node id.
 pub(crate) fn rewrite(
     message: &[u8],
     own: &str,
@@ -110,7 +110,7 @@ struct Entry<'a> {
 /// The entries of a digest that are still to be read.
 struct Entries<'r, 'a> {
     reader: &'r mut Reader<'a>,
-    /// Their number. Without it, they end with the bytes.
+    /// The number of entries. If `None`, they continue to the end of the input.
     hosts: Option<usize>,
     read: usize,
 }
@@ -148,8 +148,8 @@ fn write_stream(bytes: &[u8], to: &mut Vec<u8>) {
     to.push(0);
 }
 
-/// The hosts in a delta that chitchat has made: the receiver lacks records of them. Each with the version that the
-/// receiver has.
+/// The hosts in a chitchat delta, whose records the receiver lacks. Each is paired with the version that the receiver
+/// has.
 pub(crate) fn owners_in(delta: &[u8]) -> Result<Vec<(ChitchatId, u64)>, MalformedEnvelope> {
     let unpacked = Reader(delta).stream()?;
     let mut reader = Reader(&unpacked);

@@ -22,7 +22,7 @@ pub enum JoinError {
         /// The other agent's gossip address.
         address: SocketAddr,
     },
-    /// The region has as many hosts as a gossip message can name.
+    /// The region has as many hosts as fit into a gossip message.
     #[error(
         "the region is full: its digest has {bytes} bytes, and no host may join above {ADMISSION_BYTES_MAX}; remove \
          hosts that are no longer used, or create another region"

@@ -28,8 +28,8 @@ const REQUESTS_WAITING_MAX: usize = 256;
 
 /// This host's membership in its region, returned by [`JoinAttempt::join`](crate::JoinAttempt::join).
 ///
-/// All clones share one membership. [`leave`](Self::leave) announces the end to the other hosts; to them, dropping the
-/// last clone is a crash.
+/// All clones share one membership. [`leave`](Self::leave) notifies the other hosts; dropping the last clone looks like
+/// a crash to them.
 #[derive(Clone)]
 pub struct Gossip {
     membership: Arc<Membership>,
@@ -53,7 +53,7 @@ pub struct NodeRequest {
     pub from: HostId,
     /// The request in the node's own encoding.
     pub body: Vec<u8>,
-    /// Takes the response.
+    /// The channel for the response.
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
@@ -114,7 +114,7 @@ impl Gossip {
     /// Fetches a host's latest records from it now, instead of waiting for gossip.
     pub fn pull(&self, host: &HostId) {
         if let Some(address) = self.address(host) {
-            // If the queue is full, gossip brings the records.
+            // If the queue is full, the records arrive by gossip.
             _ = self.membership.commands.try_send(Command::Pull { node_id: host.node_id(), address });
         }
     }

@@ -186,9 +186,9 @@ impl MemberId {
 }
 
 impl HostId {
-    /// The gossip node id: the name itself, or `~` and 90 bits of its hash when it is longer than 16 bytes. Every host's
-    /// id is in every digest, and chitchat panics when a digest outgrows a datagram. No name has a `~`, and finding a
-    /// hash collision is infeasible.
+    /// The gossip node id: the name itself, or `~` and 90 bits of its hash when it is longer than 16 bytes. Every
+    /// host's id is in every digest, and chitchat panics when a digest outgrows a datagram. No name has a `~`, and
+    /// finding a hash collision is infeasible.
     pub fn node_id(&self) -> String {
         if self.0.len() <= 16 {
             return self.0.as_ref().to_owned();

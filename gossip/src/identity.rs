@@ -24,7 +24,7 @@ pub struct Identity {
     pub host: HostId,
     /// The region it belongs to.
     pub region: Region,
-    /// Who else belongs to the region.
+    /// Decides which hosts belong to the region.
     pub trust: TrustStore,
     pub(crate) key: SigningKey,
     certificate: Arc<watch::Sender<Arc<OwnCertificate>>>,
@@ -33,7 +33,7 @@ pub struct Identity {
 /// This host's certificate.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OwnCertificate {
-    /// When it is valid.
+    /// The validity period.
     pub validity: Validity,
     /// The certificate, and those of its issuers below the CA.
     pub chain: Vec<CertificateDer<'static>>,
@@ -80,7 +80,7 @@ pub enum IdentityError {
         /// What is wrong with it.
         error: String,
     },
-    /// The key is another certificate's.
+    /// The key belongs to another certificate.
     #[error(
         "the key in {path} does not belong to the certificate in {cert}; use the two files that were issued together"
     )]
@@ -126,7 +126,7 @@ impl Identity {
     /// containers, and other hosts reject it.
     ///
     /// # Errors
-    /// Others would never trust it, or the key belongs to another certificate.
+    /// Other hosts would reject the chain, or the key belongs to another certificate.
     pub fn new(
         chain: Vec<CertificateDer<'static>>,
         key: SigningKey,
@@ -157,11 +157,11 @@ impl Identity {
         &self.key
     }
 
-    /// Uses the certificate of another identity of this host from now on, unless it is older. Open connections stay.
-    /// Returns whether it is a new one.
+    /// Switches to the certificate of `new`, unless it is older. Existing connections stay open. Returns whether the
+    /// certificate changed.
     ///
     /// # Errors
-    /// It has another name or key.
+    /// `new` has a different name or key.
     pub fn renew(&self, new: &Identity) -> Result<bool, MalformedCertificate> {
         let is_same = (&self.region, &self.host, self.key.verifying_key())
             == (&new.region, &new.host, new.key.verifying_key());
@@ -197,7 +197,7 @@ impl Identity {
         trust.verify_when_issued(certificate, issuers)
     }
 
-    /// Adds what this host has stored about its region, and stores each change from now on.
+    /// Restores the region's saved statements, and stores each change from now on.
     pub fn restore_trust(
         &self,
         stored: &Statements,
@@ -209,9 +209,7 @@ impl Identity {
             _ => Ok(trust),
         });
         let restored = restored.inspect_err(|error| {
-            tracing::warn!(
-                "ignoring what was stored about the region's revocations and authorities: {error}"
-            );
+            tracing::warn!("ignoring the region's stored revocations and authorities: {error}");
         });
         self.trust.restore(restored.ok(), save);
     }
@@ -223,7 +221,7 @@ fn read_certificates(
 ) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let certificates = all_from_pem_file(path).map_err(|error| unreadable(path, expected, error))?;
     if certificates.is_empty() {
-        return Err(unreadable(path, expected, "it has no PEM block CERTIFICATE"));
+        return Err(unreadable(path, expected, "it has no CERTIFICATE PEM block"));
     }
     Ok(certificates)
 }

@@ -29,8 +29,8 @@ pub(crate) struct VerifiedCertificate {
 /// records; with this, each is parsed and stored once. The same goes for node ids, which chitchat compares all the
 /// time.
 ///
-/// The default shares nothing, for a real agent. Sharing relies on 64-bit hashes, so it requires that no host looks
-/// for collisions.
+/// The default shares nothing, for a real agent. Sharing relies on 64-bit hashes, so it is unsafe against hosts that
+/// craft collisions.
 #[derive(Clone, Default)]
 pub struct Interner {
     shared: Option<Arc<Mutex<Store>>>,
@@ -160,7 +160,7 @@ impl Interner {
         there.flatten().unwrap_or(records)
     }
 
-    /// Returns the shared copy of a text.
+    /// Returns the shared copy of a string.
     pub(crate) fn text(&self, text: &str) -> Arc<str> {
         let kept = self.store(|store| {
             if let Some(kept) = store.texts.get(text) {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_stored_once_while_it_is_used() {
+    fn a_string_is_stored_once_while_it_is_used() {
         let interner = Interner::shared();
         let a = interner.text("a");
         assert!(Arc::ptr_eq(&a, &interner.text("a")));

@@ -23,7 +23,7 @@ pub use token::{MalformedToken, Token};
 
 /// How long to retry while no host responds.
 const ASKING_BOUND: Duration = Duration::from_secs(10);
-/// Pause until all addresses are tried again.
+/// Delay before all addresses are tried again.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// What a host needs to be part of a region, besides its own key.
@@ -90,7 +90,7 @@ async fn request_from(
     wanted: &WantedCertificate,
 ) -> Result<Admission, Option<JoinRefused>> {
     let request = JoinRequest::sign(token, key, wanted);
-    let request = serde_json::to_vec(&request).expect("a request has a JSON form");
+    let request = serde_json::to_vec(&request).expect("a request is serializable");
     let (presented, answer) = ask(at, token.ca(), &request).await.map_err(|unanswered| match unanswered {
         Unanswered::OtherCa => Some(JoinRefused::OtherRegion { address: at }),
         Unanswered::Silent(why) => {

@@ -1,4 +1,4 @@
-//! Joining a region: first learn what it knows, then publish this host's records.
+//! Joining a region: first fetch its records, then publish this host's records.
 
 use std::io;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::task::{Context, GossipTask};
 use crate::view::View;
 use crate::wire::Wire;
 
-/// A host that knows the region and has not published anything yet.
+/// A host that has probed the region but has not published anything yet.
 ///
 /// The node reads the [`view`](Self::view), decides which of its members to keep, give up or recover, and
 /// [`join`](Self::join)s with their records.
@@ -84,13 +84,13 @@ impl JoinAttempt {
         Ok(Self { config, wire, seeds, response, snapshot, builder, seals, tasks, responder })
     }
 
-    /// The stored view, updated by the region's snapshot. If the region remembers an older generation of this host, the
+    /// The stored view, updated by the region's snapshot. If the region still has an older generation of this host, the
     /// view has it under this host's name.
     pub fn view(&self) -> Arc<View> {
         self.builder.view().clone()
     }
 
-    /// Publishes the records in a new generation, higher than all that the region has seen of this host. Returns the
+    /// Publishes the records in a new generation, higher than any that this host has used in the region. Returns the
     /// handle and the requests for this host's node.
     ///
     /// `persist` stores a generation before it is used, now and later.
@@ -115,7 +115,7 @@ impl JoinAttempt {
 }
 
 impl Config {
-    /// The other hosts as they were stored: the view of an agent that has not reached anyone yet.
+    /// The other hosts as they were stored: the view of an agent that has not reached another host yet.
     pub fn persisted_view(&self) -> View {
         // Joining counts the malformed records.
         let mut builder = ViewBuilder::new(self, Arc::default(), Instant::now());

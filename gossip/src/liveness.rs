@@ -42,14 +42,14 @@ impl Liveness {
 /// Time limits of failure detection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// How long a dead host must send heartbeats before it is alive again. Coordinators wait as long before they take
-    /// over. 5 gossip intervals.
+    /// How long a dead host must send heartbeats before it is alive again. Coordinators wait equally long before they
+    /// take over. 5 gossip intervals.
     pub stabilization: Duration,
     /// Time after which a crashed host counts as dead, and by which a new host's heartbeats must arrive. 12 gossip
     /// intervals.
     pub detection: Duration,
     /// Shortest silence after which a host may be dead. chitchat alone declares a host dead after eight times the mean
-    /// pause between its last heartbeats, which is too early where they came often.
+    /// interval between its recent heartbeats, which is too early if they were frequent.
     pub silence_min: Duration,
     /// How long a host is dead before it expires. 15 min.
     pub expiry: Duration,
@@ -59,7 +59,7 @@ pub struct Timings {
     pub restart_window_max: Duration,
     /// How long the claim of a vanished member is retained. 120 s.
     pub claim_retention: Duration,
-    /// How long chitchat keeps a dead generation. It tells other hosts about it in the first half. 4 min.
+    /// How long chitchat keeps a dead generation. It gossips the generation for the first half of that time. 4 min.
     pub grace: Duration,
 }
 
@@ -113,7 +113,7 @@ impl HeartbeatSample {
 pub(crate) struct LivenessTracker {
     liveness: Liveness,
     generation: u64,
-    /// The host needs no heartbeats for one detection bound from here: it, or this agent, has just started.
+    /// When the host or this agent started. No heartbeats are required until the detection time has passed.
     started_at: Instant,
     /// The last heartbeat, as (generation, heartbeat).
     heartbeat: Option<(u64, u64)>,
@@ -121,8 +121,8 @@ pub(crate) struct LivenessTracker {
     /// When the host itself last sent something. That counts as a heartbeat, because a forged heartbeat can mask the
     /// real ones.
     contact_at: Option<Instant>,
-    /// Since when heartbeats arrive: chitchat finds the host live without interruption, and they have not paused for
-    /// half a stabilization period.
+    /// Start of the current run of heartbeats: chitchat has considered the host live ever since, and heartbeats have
+    /// never paused for half a stabilization period.
     live_since: Option<Instant>,
     /// When its agent stopped gracefully.
     stopped_at: Option<Instant>,
@@ -154,14 +154,14 @@ impl LivenessTracker {
         tracker
     }
 
-    /// Gives a host that is up one detection bound to send a heartbeat: this agent could not receive any until now.
+    /// Restarts the detection time of a host that is up, because this agent could not receive heartbeats until now.
     pub(crate) fn restart_detection(&mut self, now: Instant) {
         if self.down_since.is_none() {
             self.started_at = now;
         }
     }
 
-    /// Call when the host itself has sent something.
+    /// Call when a message arrives directly from the host.
     pub(crate) fn record_contact(&mut self, now: Instant) {
         self.contact_at = Some(now);
     }
@@ -176,12 +176,12 @@ impl LivenessTracker {
         self.generation
     }
 
-    /// Since when the host has not been up.
+    /// When the host went down.
     pub(crate) fn down_since(&self) -> Option<Instant> {
         self.down_since
     }
 
-    /// Since when a host that is down has sent no heartbeat. Each heartbeat postpones its expiry.
+    /// When a host that is down fell silent. Each heartbeat postpones its expiry.
     pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.down_since.map(|since| since.max(self.heartbeat_at))
     }
@@ -192,7 +192,7 @@ impl LivenessTracker {
     }
 
     /// Whether heartbeats arrive, even if the host does not count as alive yet. chitchat alone would wait too long
-    /// where heartbeats came rarely.
+    /// if heartbeats were infrequent.
     pub(crate) fn is_live(&self, now: Instant, timings: &Timings) -> bool {
         self.live_since.is_some() && now < self.heartbeat_at + timings.detection
     }
@@ -221,7 +221,7 @@ impl LivenessTracker {
         let has_new_contact = self.contact_at.is_some_and(|at| at > self.heartbeat_at);
         // Smaller if chitchat still finds an older generation live.
         if heartbeat > self.heartbeat || has_new_contact {
-            // A single old heartbeat that arrives late, as after a partition, does not continue the ones before it.
+            // A single old heartbeat that arrives late, as after a partition, does not extend the previous run.
             if now >= self.heartbeat_at + timings.stabilization / 2 {
                 self.live_since = None;
             }
@@ -258,7 +258,7 @@ impl LivenessTracker {
 
     fn sends_heartbeats(&self, now: Instant, timings: &Timings) -> bool {
         match (self.down_since, self.live_since) {
-            // After a partition, old heartbeats of dead hosts arrive from all sides, but soon end.
+            // After a partition, old heartbeats of dead hosts arrive from many hosts, but only briefly.
             (Some(_), Some(since)) => {
                 now >= since + timings.stabilization && now < self.heartbeat_at + timings.stabilization / 2
             }

@@ -51,7 +51,7 @@ const WRITE_BOUND: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct MemoryNetwork {
     network: Arc<Network>,
-    /// The shard of the next agents.
+    /// The shard for new agents.
     shard: usize,
 }
 
@@ -65,7 +65,7 @@ struct Network {
 #[derive(Debug, Default)]
 struct Topology {
     agents: BTreeMap<SocketAddr, Arc<Agent>>,
-    /// In which shard the agents of an address run.
+    /// The shard of the agents at each address.
     homes: BTreeMap<SocketAddr, usize>,
     links: Links,
 }
@@ -93,7 +93,7 @@ impl MemoryNetwork {
         Self { network: Arc::new(Network { shared: Mutex::default(), shards }), shard: 0 }
     }
 
-    /// The same network. Its next agents run in this shard; 0 is the first.
+    /// A handle to the same network that adds agents to this shard; 0 is the first.
     pub fn shard(&self, shard: usize) -> Self {
         Self { network: self.network.clone(), shard }
     }
@@ -138,7 +138,7 @@ impl MemoryNetwork {
         self.links(|links| links.special.insert((from, to), link));
     }
 
-    /// Removes all conditions of single links.
+    /// Removes all per-link conditions.
     pub fn reset_links(&self) {
         self.links(|links| links.special.clear());
     }
@@ -227,7 +227,7 @@ struct Agent {
     questions: Queue<Request>,
     meter: Mutex<Meter>,
     counters: Arc<Counters>,
-    /// Without it, the agent rejects no revoked host.
+    /// If unset, the agent does not reject revoked hosts.
     identity: OnceLock<Arc<Identity>>,
 }
 
@@ -238,7 +238,7 @@ impl Agent {
         self.questions.close();
     }
 
-    /// Returns a frame for the sender if it was revoked: the proof.
+    /// If the sender was revoked, returns a frame with the proof.
     fn receive(&self, sender: &Agent, message: Payload) -> Option<Bytes> {
         let refusal = self.refusal(sender);
         let proof = refusal.as_ref().and_then(|refusal| self.proof(refusal));
@@ -416,7 +416,7 @@ impl MemoryWire {
     ) -> Result<Vec<u8>, RequestError> {
         let (to, bytes) = (self.agent.address, answer.as_ref().map_or(0, Vec::len));
         let arrivals = self.network.travel(Transfer { from, to, bytes, patience: Duration::MAX });
-        // A crashed agent sends nothing, not even that there is no response.
+        // A crashed agent sends nothing, not even an error.
         let Some((at, answering)) = arrivals.first.zip(self.network.agent(from)) else {
             return pending().await;
         };

@@ -46,7 +46,7 @@ pub(crate) struct KnownRecords<'a> {
     pub(crate) version: u64,
     pub(crate) address: SocketAddr,
     pub(crate) source: RecordSource,
-    /// Since when it has been down, according to the source.
+    /// When it went down, according to the source.
     pub(crate) down_since: Option<Instant>,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct ViewBuilder {
 pub(crate) struct TrackedHost {
     tracker: LivenessTracker,
     sample: HeartbeatSample,
-    /// The generation that counts, once a `host` record has arrived.
+    /// The current generation, once a `host` record has arrived.
     accepted: Option<Accepted>,
     /// Newer generations without a valid `host` record, each with the version that was read.
     pending: BTreeMap<u64, u64>,
@@ -158,8 +158,8 @@ impl TrackedHost {
 }
 
 impl ViewBuilder {
-    /// Starts from the stored hosts. Those that were up get one detection bound to send a heartbeat; the others stay
-    /// down.
+    /// Starts from the stored hosts. Those that were up must send a heartbeat within the detection time; the others
+    /// stay down.
     pub(crate) fn new(config: &Config, counters: Arc<Counters>, now: Instant) -> Self {
         let mut builder = Self {
             own: config.identity.host.clone(),
@@ -221,14 +221,14 @@ impl ViewBuilder {
         self.hosts.get(node_id)?.accepted().map(|accepted| accepted.generation)
     }
 
-    /// chitchat's id of the generation that counts.
+    /// chitchat's id of a host's current generation.
     pub(crate) fn owner(&self, node_id: &str) -> Option<ChitchatId> {
         let (node_id, track) = self.hosts.get_key_value(node_id)?;
         let accepted = track.accepted()?;
         Some(ChitchatId::new(node_id.clone(), accepted.generation, accepted.address))
     }
 
-    /// chitchat's ids of all generations that count.
+    /// chitchat's ids of all current generations.
     pub(crate) fn owners(&self) -> impl Iterator<Item = ChitchatId> + '_ {
         self.hosts.keys().filter_map(|node_id| self.owner(node_id))
     }
@@ -272,7 +272,7 @@ impl ViewBuilder {
         self.has_seeds = has_seeds;
     }
 
-    /// Gives each host that is up one detection bound to send a heartbeat: none could arrive until now.
+    /// Restarts the detection time of each host that is up, because no heartbeats could arrive until now.
     pub(crate) fn restart_detection(&mut self, now: Instant) {
         self.hosts.values_mut().for_each(|track| track.tracker.restart_detection(now));
     }
@@ -303,7 +303,7 @@ impl ViewBuilder {
         moved
     }
 
-    /// Notes that these hosts have sent something themselves.
+    /// Records direct contact with these hosts.
     pub(crate) fn record_contact(&mut self, hosts: impl IntoIterator<Item = HostId>, now: Instant) {
         for host in hosts {
             if let Some(track) = self.hosts.get_mut(&*host.node_id()) {

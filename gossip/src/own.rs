@@ -77,7 +77,7 @@ impl OwnRecords {
         initial
     }
 
-    /// Publishes this host's certificate again, which has been renewed.
+    /// Publishes this host's renewed certificate.
     pub(crate) fn publish_certificate(&self, state: &mut NodeState) {
         state.set(CERTIFICATE_KEY, certificate_value(&self.identity));
         self.seal(state);

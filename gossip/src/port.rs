@@ -19,11 +19,11 @@ pub struct Port {
     pub protocol: Protocol,
     /// The port's number.
     pub number: NonZeroU16,
-    /// The service's name (RFC 6335); the number stands for it where there is none.
+    /// The service's name (RFC 6335); defaults to the port number.
     pub name: Option<String>,
 }
 
-/// A transport with ports.
+/// A transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
     /// TCP.
@@ -48,7 +48,7 @@ impl Port {
 }
 
 impl Protocol {
-    /// As text, and in DNS without its underscore.
+    /// The protocol's name, which is also its DNS label without the underscore.
     pub fn as_str(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",

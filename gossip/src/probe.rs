@@ -28,7 +28,7 @@ const KNOWN_HOSTS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProbeResponse {
-    /// The highest generation seen of the joining host.
+    /// The joining host's highest known generation.
     pub(crate) generation: Option<u64>,
     /// Address of another live agent with the same name.
     pub(crate) duplicate: Option<SocketAddr>,
@@ -52,7 +52,7 @@ impl ProbeResponse {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("plain fields have a JSON form")
+        serde_json::to_vec(self).expect("plain fields are serializable")
     }
 }
 
@@ -64,8 +64,8 @@ pub(crate) struct ProbeResult {
     pub(crate) responders: Vec<SocketAddr>,
 }
 
-/// Answers the probes of other hosts while this one is joining: all hosts of a region may start at once. This host knows
-/// the generations it has stored, and has no snapshot to serve.
+/// Answers the probes of other hosts while this one is joining: all hosts of a region may start at once. This host
+/// knows the generations it has stored, and has no snapshot to serve.
 pub(crate) async fn answer_probes(known: Vec<(HostId, u64)>, trust: TrustStore, wire: Arc<dyn Wire>) {
     while let Some(mut request) = wire.recv_request().await {
         let response = match RequestKind::unwrap(&mut request) {
@@ -130,7 +130,7 @@ pub(crate) async fn probe(
     }
 }
 
-/// Asks one host for the highest generation that it knows of this one. None if that belongs to another live agent.
+/// Asks one host for this host's highest known generation. None if that belongs to another live agent.
 pub(crate) async fn highest_generation(
     wire: Arc<dyn Wire>,
     at: SocketAddr,
@@ -141,7 +141,8 @@ pub(crate) async fn highest_generation(
     response.generation.filter(|_| response.duplicate.is_none())
 }
 
-/// Decodes a response. One with a generation above `generation_max` is ignored: no generation would be left for this host.
+/// Decodes a response. One with a generation above `generation_max` is ignored: no generation would be left for this
+/// host.
 fn decode(response: Result<Vec<u8>, RequestError>, generation_max: u64) -> Option<ProbeResponse> {
     match response {
         Ok(response) => {

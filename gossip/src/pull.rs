@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::eager;
 use crate::merge::ViewBuilder;
 
-/// Names a host and the version that the sender has of it.
+/// A host, and the sender's version of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Missing<'a> {
     pub(crate) node_id: &'a str,
@@ -23,7 +23,7 @@ pub(crate) struct Missing<'a> {
 }
 
 impl<'a> Missing<'a> {
-    /// Requests everything that chitchat's state lacks of a host.
+    /// Requests all of a host's records that are missing from chitchat's state.
     pub(crate) fn of(node_id: &'a str, chitchat: &Chitchat) -> Self {
         let first = ChitchatId::new(node_id, 0, (Ipv4Addr::UNSPECIFIED, 0).into());
         let states = chitchat.node_states().range(first..).take_while(|(id, _)| *id.node_id == *node_id);

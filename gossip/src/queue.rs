@@ -59,7 +59,7 @@ impl<T> Queue<T> {
         dropped
     }
 
-    /// Appends an item unless a quarter of the queue is taken by items of the same sender, so that none displaces those of
+    /// Appends an item unless a quarter of the queue is taken by items of the same sender, so that no sender crowds out
     /// the others. Otherwise as [`push`](Self::push).
     pub(crate) fn push_fairly(&self, item: T, is_same_sender: impl Fn(&T) -> bool) -> Option<T> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

@@ -290,7 +290,7 @@ impl Shared {
             })?;
             let connection = connecting.await.map_err(Ended::from_connection)?;
             let established = self.establish(connection, true).await?;
-            // The address may lead to an agent with another advertised one, as a seed's does.
+            // The address may differ from the one that the agent advertises, for example for a seed.
             if peer.address != established.hello.advertise {
                 peer.set(ConnectionState::Up(established.clone()));
             }
@@ -365,11 +365,11 @@ impl Shared {
             }
             refusal => refusal.clone(),
         };
-        serde_json::to_vec(&refusal).expect("a refusal has a JSON form")
+        serde_json::to_vec(&refusal).expect("a rejection is serializable")
     }
 
     /// Makes a connection the one to use for its host, unless there is a better one. It must come from the address that
-    /// the host advertises: otherwise, a host could receive the messages to another one.
+    /// the host advertises: otherwise, a host could receive messages meant for another host.
     async fn register(self: &Arc<Self>, new: Established) -> Result<Established, Rejection> {
         let address = new.hello.advertise;
         if let Some(duplicate) = self.duplicate_of(&new.hello).await {
@@ -395,8 +395,8 @@ impl Shared {
         Ok(new)
     }
 
-    /// Another live agent with the same name at another address. Each candidate is probed: one that crashed and
-    /// returned here does not respond.
+    /// Another live agent with the same name at another address. Each candidate is probed: if it crashed and restarted
+    /// at the new address, it does not respond at the old one.
     async fn duplicate_of(&self, new: &Hello) -> Option<Hello> {
         let elsewhere =
             |other: &Established| other.hello.host == new.host && other.hello.advertise != new.advertise;
@@ -418,7 +418,7 @@ impl Shared {
         old.dialled != new.dialled && old.dialled == own_is_lower
     }
 
-    /// Counts a rejection, and logs it unless that was done a short while ago.
+    /// Counts a rejection, and logs it unless it was logged recently.
     fn report_rejection(&self, address: SocketAddr, ended: &Ended) {
         let Some(refusal) = ended.refusal() else { return };
         let reason = refusal.reason();

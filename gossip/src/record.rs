@@ -41,7 +41,7 @@ pub const COUNTER_MAX: u64 = 1 << 48;
 /// Prefix lengths of a network's subnet. A /16 has 65,534 members, and coordinators check each address; a /29 has six.
 pub const SUBNET_PREFIXES: std::ops::RangeInclusive<u8> = 16..=29;
 
-/// Ranges for subnets: private (RFC 1918) and shared addresses (RFC 6598). With others, a host could capture
+/// Ranges for subnets: private (RFC 1918) and shared addresses (RFC 6598). With other ranges, a host could capture
 /// containers' traffic to the Internet.
 pub const SUBNET_RANGES: [Ipv4Net; 4] = [
     Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8),
@@ -114,7 +114,7 @@ pub struct HostRecord {
     /// The networks that were last removed through this host. Agents remove them from Docker and Podman.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed_networks: Vec<NetworkId>,
-    /// Fields of newer versions.
+    /// Fields added by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -141,7 +141,7 @@ pub struct NetworkRecord {
     /// The last setting for observing HTTP requests. By default, they are not observed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<Toggle>,
-    /// Fields of newer versions.
+    /// Fields added by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -246,7 +246,7 @@ pub struct MemberRecord {
     /// Its other names, and its health.
     #[serde(flatten)]
     pub discovery: Discovery,
-    /// Fields of newer versions.
+    /// Fields added by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -399,7 +399,7 @@ impl Record {
         }
     }
 
-    /// Checks that the name in it stands for the id beside it.
+    /// Checks that the record's network or app name matches its id.
     pub(crate) fn check_name(&self, region: &Region) -> Result<(), MalformedRecord> {
         let (name, id, expected) = match self {
             Record::Network(network, NetworkRecord { name: Some(name), .. }) => {
@@ -457,7 +457,7 @@ struct Versioned<'a, T> {
 /// seal requires.
 fn encode<T: Serialize>(record: &T) -> String {
     let fields = serde_json::to_value(Versioned { v: FORMAT, record });
-    fields.expect("records have text keys and no failing fields").to_string()
+    fields.expect("records are serializable").to_string()
 }
 
 fn decode<T: DeserializeOwned>(key: &Key, value: &str) -> Result<T, MalformedRecord> {

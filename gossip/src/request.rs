@@ -1,10 +1,10 @@
-//! The first byte of a request, which says who handles it.
+//! The first byte of a request, which selects its handler.
 
 use crate::wire::Request;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestKind {
-    /// From a host that wants to join.
+    /// From a joining host.
     Probe = 0,
     /// For the node, which encodes it.
     Node = 1,

@@ -1,7 +1,7 @@
 //! Seals: a host signs all of its records together, so that no other host can forge, change or omit any of them.
 //!
 //! The signature is itself a record, and always the last one that the host writes. The host's certificate is another.
-//! A receiver checks the seal of the state that a delta leads to before it stores the delta.
+//! Before a receiver stores a delta, it checks the seal of the resulting state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,7 +43,7 @@ pub(crate) struct SealedRecords<'a> {
     pub(crate) address: SocketAddr,
     /// The version of the seal.
     pub(crate) version: u64,
-    /// All that are not deleted.
+    /// All records that are not deleted.
     pub(crate) key_values: BTreeMap<&'a str, &'a str>,
 }
 
@@ -112,8 +112,8 @@ pub(crate) fn certificate_value(identity: &Identity) -> String {
     BASE64.encode(&identity.certificate().chain[0])
 }
 
-/// What was last verified of a host. Most changes of its records leave the certificate as it is, and the same records
-/// may arrive several times.
+/// The cached result of a host's last verification. Most changes to its records keep the certificate, and the same
+/// records may arrive several times.
 struct VerifiedHost {
     certificate: Arc<VerifiedCertificate>,
     /// The signed message and the signature.
@@ -139,7 +139,7 @@ impl SealVerifier {
         Self { trust, now_ns, hosts: BTreeMap::new(), interner }
     }
 
-    /// The highest valid generation of another host now.
+    /// The highest generation that another host may currently have.
     pub(crate) fn generation_max(&self) -> u64 {
         generation_max((self.now_ns)())
     }
@@ -186,7 +186,7 @@ impl SealVerifier {
             let certificate = self.interner.certificate(&(node_id, text, authorities), verify)?;
             self.hosts.insert(node_id.to_owned(), VerifiedHost { certificate, last: Default::default() });
         }
-        let host = self.hosts.get_mut(node_id).expect("it is there, or was just inserted");
+        let host = self.hosts.get_mut(node_id).expect("the entry exists or was just inserted");
         match trust.revoked().get(&host.certificate.key) {
             Some(revocation) => Err(Untrusted::Revoked(revocation.clone()).into()),
             None => Ok(host),

@@ -1,4 +1,4 @@
-//! The addresses of the seeds. Names are resolved again and again, as a seed may appear or move at any time.
+//! The addresses of the seeds. Names are resolved periodically, because a seed may appear or move at any time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time;
 
-/// Pause between two lookups of a name that resolves, and of one that does not.
+/// Interval between lookups of a name that resolves, and of one that does not.
 const RESOLVED_PAUSE: Duration = Duration::from_secs(60);
 const UNRESOLVED_PAUSE: Duration = Duration::from_secs(5);
 

@@ -22,11 +22,11 @@ use crate::view::{KnownHost, ago};
 use crate::wire::Wire;
 use page::{Answer, Page};
 
-/// Hosts served at the same time. The next one is sent elsewhere.
+/// Maximum number of hosts served concurrently. Further hosts are redirected.
 const ASKERS_MAX: usize = 4;
 /// A host that does not request its next page within this time has given up.
 const ASKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Other hosts that a busy host names.
+/// Maximum number of alternatives that a busy host suggests.
 const OTHERS_MAX: usize = 4;
 /// Timeout for one page.
 const PAGE_BOUND: Duration = Duration::from_secs(2);
@@ -189,8 +189,8 @@ impl Snapshot {
         self.alive = join_all(probes).await.into_iter().flatten().collect();
     }
 
-    /// Restores the view from it. The builder then has all records of the region. Leaves out records whose seal is
-    /// invalid, and returns the first reason.
+    /// Restores the view from the snapshot. The builder then has all records of the region. Leaves out records whose
+    /// seal is invalid, and returns the first reason.
     pub(crate) fn restore(
         &self,
         builder: &mut ViewBuilder,
@@ -221,7 +221,7 @@ impl Snapshot {
     }
 
     /// Adds the records of live hosts to chitchat. This host's own are left out. So are those of dead hosts, which
-    /// gossip brings if they return.
+    /// arrive by gossip if those hosts return.
     pub(crate) fn apply(&self, chitchat: &mut Chitchat, seals: &mut SealVerifier, names: &Interner) {
         let own = chitchat.self_chitchat_id().node_id.clone();
         for page in self.pages() {
@@ -235,7 +235,7 @@ impl Snapshot {
         }
     }
 
-    /// The highest generation of a host in it.
+    /// The highest generation of a host in the snapshot.
     pub(crate) fn generation(&self, node_id: &str) -> Option<u64> {
         self.pages()
             .flat_map(|page| {

@@ -1,7 +1,7 @@
-//! Passes the region's statements on: new ones in frames, and all of them on request to hosts whose set differs.
+//! Distributes the region's statements: new ones in frames, and all of them on request to hosts whose set differs.
 //!
-//! Each host compares its statements with another one's from time to time. So none misses any for long, whether frames
-//! were lost or the host was away.
+//! Each host compares its statements with another host's periodically, so it soon catches up after lost frames or
+//! downtime.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::trust::{Statements, Trust, TrustStore};
 use crate::view::View;
 use crate::wire::{RESPONSE_BYTES_MAX, Wire};
 
-/// First byte of a frame with statements. Frames with records begin with another one.
+/// First byte of a frame with statements. Frames with records begin with a different byte.
 const FORMAT: u8 = 2;
 /// How long a response may take.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ pub(crate) fn read_frame(frame: &[u8]) -> Option<Result<Statements, InvalidState
     frame.strip_prefix(&[FORMAT]).map(decode)
 }
 
-/// Answers another host's request: with no bytes if it has the same statements.
+/// Answers another host's request. The response is empty if that host has the same statements.
 pub(crate) fn answer(trust: &Trust, fingerprint: &[u8]) -> Vec<u8> {
     let mut answer = Vec::new();
     if trust.fingerprint() != fingerprint {
@@ -70,8 +70,8 @@ pub(crate) async fn compare_with_all(
         ticks.tick().await;
         let view = views.borrow().clone();
         let others = view.hosts.values().filter(|host| host.address != wire.advertise());
-        // A host that was cut off may have missed statements, and so may this one: hosts that are up and hosts that are
-        // down take turns.
+        // A host that was cut off may have missed statements, and so may this one. So rounds alternate between hosts
+        // that are up and hosts that are down.
         let is_up = round.is_multiple_of(2);
         let other = others.filter(|host| host.liveness.is_up() == is_up).choose(&mut rand::rng());
         if let Some(other) = other {
@@ -81,11 +81,11 @@ pub(crate) async fn compare_with_all(
 }
 
 fn encode(statements: &Statements, to: &mut Vec<u8>) {
-    pack(&serde_json::to_vec(statements).expect("statements have a JSON form"), to);
+    pack(&serde_json::to_vec(statements).expect("statements are serializable"), to);
 }
 
 fn decode(bytes: &[u8]) -> Result<Statements, InvalidStatement> {
     let malformed = |error: &dyn ToString| InvalidStatement::Format(error.to_string());
-    let body = unpack(bytes, RESPONSE_BYTES_MAX).ok_or_else(|| malformed(&"it does not unpack"))?;
+    let body = unpack(bytes, RESPONSE_BYTES_MAX).ok_or_else(|| malformed(&"decompression failed"))?;
     serde_json::from_slice(&body).map_err(|error| malformed(&error))
 }

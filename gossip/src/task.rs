@@ -37,10 +37,10 @@ use crate::view::{RecordSource, View};
 use crate::wire::Wire;
 use pull::Pulled;
 
-/// Pause between two liveness checks. It grows with the number of hosts.
+/// Interval between liveness checks. It grows with the number of hosts.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 const CHECK_PAUSE_PER_HOST: Duration = Duration::from_millis(5);
-/// Shortest pause between two views, per host. It merges the changes of a busy region.
+/// Minimum time between views, per host in the region. It batches the changes of a busy region.
 const VIEW_PAUSE_PER_HOST: Duration = Duration::from_micros(30);
 /// How long a leaving agent waits until its last record is sent, and until the wire is closed.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Stores a generation before it is used.
 pub(crate) type Persist = Box<dyn Fn(u64) -> io::Result<()> + Send + Sync>;
 
-/// Commands of the handles and of other hosts.
+/// Commands from the handles and from other hosts.
 pub(crate) enum Command {
     Publish { changes: Vec<Change>, done: oneshot::Sender<Result<(), PublishErrors>> },
     Pull { node_id: String, address: SocketAddr },
@@ -71,7 +71,7 @@ pub(crate) struct GossipTask {
     context: Context,
     gate: Arc<Gate>,
     chitchat: ChitchatHandle,
-    /// The handles read it.
+    /// The current generation, shared with the handles.
     generation: Arc<AtomicU64>,
     own: OwnRecords,
     eager: EagerPush,
@@ -94,11 +94,11 @@ pub(crate) struct GossipTask {
     snapshot_request: Option<BoxFuture<'static, Option<Snapshot>>>,
     /// Requests for the missing records of one host each.
     pulls: FuturesUnordered<BoxFuture<'static, Pulled>>,
-    /// Asks another host which generation of this one it knows.
+    /// A pending request to another host for this host's highest known generation.
     generation_request: Option<BoxFuture<'static, Option<u64>>>,
-    /// The latest responses in a row that named a higher generation.
+    /// The higher generations reported by the latest consecutive responses.
     higher_generations: Vec<u64>,
-    /// Since when chitchat has known a newer generation of this host that is not live.
+    /// When chitchat first saw a newer generation of this host that is not live.
     superseded: Option<Instant>,
     ended: bool,
     last_restart: Option<Instant>,
@@ -108,7 +108,7 @@ pub(crate) struct GossipTask {
 }
 
 impl GossipTask {
-    /// Publishes the records in a new generation, above all that were seen of this host.
+    /// Publishes the records in a new generation, higher than any known generation of this host.
     pub(crate) async fn start(
         context: Context,
         own: OwnRecords,
@@ -118,7 +118,7 @@ impl GossipTask {
         seen: Option<u64>,
     ) -> Result<Self, JoinError> {
         let config = &context.config;
-        // Before the first records are made, so that no renewal is missed.
+        // Subscribe before building the first records, so that no renewal is missed.
         let certificate = config.identity.subscribe();
         let generation =
             (config.now_ns)().max(config.generation_floor).max(seen.map_or(0, |seen| seen.saturating_add(1)));
@@ -187,7 +187,7 @@ impl GossipTask {
         let mut intervals = ticks(self.context.config.interval);
         let mut ended = Box::pin(self.chitchat.termination_watcher());
         let mut trust = self.trust().subscribe();
-        // It may have changed since the view was built.
+        // The trust may have changed since the view was built.
         trust.mark_changed();
         loop {
             let (push_at, publish_at) = (self.eager.due(), self.view_pending.then(|| self.view_due()));
@@ -290,7 +290,7 @@ impl GossipTask {
         self.read_states(&chitchat);
         let still = now - std::mem::replace(&mut self.checked_at, now);
         if still > self.context.config.timings.stabilization {
-            // The other hosts were not silent; this one did not receive.
+            // This host could not receive heartbeats, so their absence says nothing about the other hosts.
             tracing::warn!(stalled_for = ?still, "gossip loop stalled (suspended, or starved of CPU)");
             self.builder.restart_detection(now);
         }
@@ -358,17 +358,17 @@ impl GossipTask {
             let before = *compared.borrow_and_update();
             let last_record = HostRecord { restart_window_s: Some(restart_window_s.unwrap_or(0)), ..host };
             if let Err(error) = self.publish(vec![Change::Put(Record::Host(last_record))]).await {
-                tracing::warn!(%error, "cannot announce that this host leaves");
+                tracing::warn!(%error, "cannot announce that this host is leaving");
             }
             self.push_own().await;
-            // Pushed frames may be lost, so some hosts get what they lack once more.
+            // Pushed frames may be lost, so also run a gossip round with a few hosts.
             let expected = before + self.gossip_with_some() as u64;
             let deadline = Instant::now() + ANNOUNCE_TIMEOUT;
             while *compared.borrow_and_update() < expected || !self.repairs.is_empty() {
                 tokio::select! {
                     Some(repair) = self.repairs.recv() => self.repair(repair).await,
                     Ok(()) = compared.changed() => {}
-                    // The others detect the end by themselves.
+                    // The other hosts fall back on failure detection.
                     () = time::sleep_until(deadline) => break,
                 }
             }

@@ -26,7 +26,7 @@ pub(crate) struct Gate {
     /// Number of completed digest comparisons that this host initiated.
     compared: watch::Sender<u64>,
     repairs: mpsc::Sender<Repair>,
-    /// The highest heartbeat that another host has of this one, in its newest generation.
+    /// The highest heartbeat that another host reports for this one, in its newest generation.
     claimed: Mutex<Option<OwnHeartbeat>>,
     /// The hosts that have sent an envelope themselves since the last [`take_contacts`](Self::take_contacts).
     contacts: Mutex<BTreeSet<HostId>>,
@@ -44,7 +44,7 @@ pub(crate) struct Repair {
 }
 
 impl Gate {
-    /// Also returns the repairs that chitchat finds to be needed.
+    /// Also returns the receiver for the repairs that chitchat requests.
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Repair>) {
         let (repairs, needed) = mpsc::channel(REPAIRS_WAITING_MAX);
         let gate = Self {
@@ -82,7 +82,7 @@ impl Gate {
     }
 
     /// Whether another host reports a higher heartbeat for this generation than this host has sent: a forgery.
-    /// Heartbeats only grow, so hosts that accepted it find this generation dead.
+    /// Heartbeats only grow, so hosts that accepted it consider this generation dead.
     pub(crate) fn is_outrun(&self, generation: u64, heartbeat: u64) -> bool {
         let claimed = *self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
         claimed.is_some_and(|claimed| claimed.generation == generation && claimed.heartbeat > heartbeat)
@@ -92,7 +92,7 @@ impl Gate {
         self.compared.subscribe()
     }
 
-    /// Passes on which records chitchat would send to another host.
+    /// Queues a repair for the records that chitchat would send to another host.
     fn repair(&self, to: SocketAddr, delta: &[u8]) {
         match envelope::owners_in(delta) {
             Ok(owners) if owners.is_empty() => {}
@@ -102,7 +102,7 @@ impl Gate {
     }
 }
 
-/// No new host may join if the digest is longer. This keeps growth away from [`DIGEST_BYTES_MAX`].
+/// No new host may join if the digest is longer. This keeps the digest well below [`DIGEST_BYTES_MAX`].
 pub(crate) const ADMISSION_BYTES_MAX: usize = 40_000;
 
 /// Upper estimate of the digest's length. Uncompressed, an entry has id, generation, address, heartbeat and two
@@ -118,7 +118,7 @@ pub(crate) fn digest_bytes<'a>(ids: impl Iterator<Item = &'a ChitchatId>) -> usi
 static CHITCHAT: Mutex<Option<task::Id>> = Mutex::new(None);
 
 /// Whether a panic on this task ends chitchat only, which the gossip task then restarts. A panic hook that ends the
-/// process must exempt it, or other hosts could end this one.
+/// process must exempt it, or other hosts could crash this agent.
 pub fn is_panic_contained() -> bool {
     let chitchat = *CHITCHAT.lock().unwrap_or_else(PoisonError::into_inner);
     chitchat.is_some() && task::try_id() == chitchat

@@ -1,7 +1,8 @@
-//! Who belongs to the region: its CAs and issuers, and the keys that were revoked. Pure, except for [`TrustStore`].
+//! Decides which hosts belong to the region, based on its CAs and issuers, and the keys that were revoked. Pure, except
+//! for [`TrustStore`].
 //!
 //! Every host has its own copy and passes it on. Only the region's CA can change the CAs, so that no host has to trust
-//! the one that it gets them from.
+//! the host that forwards them.
 
 pub mod authority;
 pub mod certificate;
@@ -75,7 +76,7 @@ pub enum Untrusted {
     /// It has expired, or is not valid yet.
     #[error("the certificate is valid from {} to {}, and it is {now} (seconds since 1970)", .validity.from, .validity.to)]
     Time {
-        /// When it is valid.
+        /// The validity period.
         validity: certificate::Validity,
         /// The current time on this host.
         now: i64,
@@ -89,7 +90,7 @@ impl Trust {
     /// Trusts the CAs with these certificates, before any statement.
     ///
     /// # Errors
-    /// A certificate is not a CA's, or they are of different regions.
+    /// A certificate is not a CA's, or the certificates belong to different regions.
     pub fn new(cas: Vec<CertificateDer<'static>>) -> Result<Self, MalformedCertificate> {
         let first = cas.first().ok_or(MalformedCertificate::Authority)?;
         let region = AuthorityCertificate::read(first)?.region;
@@ -233,8 +234,8 @@ impl Trust {
         *hash.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes")
     }
 
-    /// Verifies a host's certificate. `presented` are issuers' certificates that came with it; `now` is in seconds since
-    /// 1970.
+    /// Verifies a host's certificate. `presented` are issuers' certificates that came with it; `now` is in seconds
+    /// since 1970.
     ///
     /// # Errors
     /// Why it is not trusted.
@@ -283,7 +284,8 @@ impl Trust {
         Ok(host)
     }
 
-    /// Verifies a certificate as of the time when it was issued, for a host whose own clock or certificate may be wrong.
+    /// Verifies a certificate as of the time when it was issued, for a host whose own clock or certificate may be
+    /// wrong.
     ///
     /// # Errors
     /// Why it was not trusted then.
@@ -351,7 +353,8 @@ impl Trust {
             return if is_current { Err(InvalidStatement::Signer) } else { Ok(false) };
         }
         signed.verify::<Revocation>()?;
-        // Issuers cannot use up the CA's room, and their excess does not block the other statements.
+        // Issuers cannot use up the CA's quota, and revocations beyond their own quota do not block the other
+        // statements.
         let is_by_ca = self.is_ca(&signed.signer());
         let counted =
             self.signed_revocations.values().filter(|other| self.is_ca(&other.signer()) == is_by_ca);
@@ -371,7 +374,7 @@ impl Trust {
     /// have replaced the initial CAs.
     ///
     /// # Errors
-    /// They cannot be read, or are of another region.
+    /// They cannot be read, or belong to another region.
     pub fn restored(&self, stored: &Statements) -> Result<Self, InvalidStatement> {
         let mut restored = match &stored.authorities {
             Some(signed) => {

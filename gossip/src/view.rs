@@ -71,7 +71,7 @@ pub enum RecordSource {
     Disk,
 }
 
-/// One host. Two are equal if all but `source` is: other agents may have received the same records another way.
+/// One host. Equality ignores `source`, because other agents may have received the same records another way.
 #[derive(Debug, Clone)]
 pub struct Host {
     /// The records' generation.
@@ -82,7 +82,7 @@ pub struct Host {
     pub address: SocketAddr,
     /// Whether it is alive.
     pub liveness: Liveness,
-    /// Since when it has not been [up](Liveness::is_up).
+    /// When it stopped being [up](Liveness::is_up).
     pub down_since: Option<Instant>,
     /// How this version of the records arrived.
     pub source: RecordSource,
@@ -108,7 +108,7 @@ impl PartialEq for Host {
 /// A member that disappeared without being released: its record was deleted, or its host's next generation does not
 /// have it. The container may still run, so its address and ordinal are retained for a while.
 ///
-/// Two are equal if their records are. `since` differs from agent to agent.
+/// Equality ignores `since`, which differs from agent to agent.
 #[derive(Debug, Clone)]
 pub struct VanishedMember {
     /// The member's last record.
@@ -149,13 +149,13 @@ pub struct View {
     /// members.
     pub removed_hosts: BTreeMap<HostId, Arc<HostRecords>>,
     /// Whether this agent has the records of the whole region: a live host has sent them, or there is no other host.
-    /// Until then, nothing is deleted because it is missing from the view.
+    /// Until then, absence from the view causes no deletions.
     pub complete: bool,
     /// There are seeds, but no other host has responded since this agent started. The region may have hosts and
     /// records that this agent has never seen.
     pub seeds_unreachable: bool,
-    /// Some unexpired host's records come from this host's disk only and may be outdated. Nothing is deleted because
-    /// of them.
+    /// Some unexpired host's records come from this host's disk only and may be outdated. Such records never cause
+    /// deletions.
     pub stale: bool,
     /// No other host is reachable, in a region of three or more: this host is the one that is cut off. Its DNS answers
     /// do not change.
@@ -267,7 +267,7 @@ pub struct KnownHost {
     /// The records are complete up to this version of the generation.
     #[serde(default)]
     pub version: u64,
-    /// For how many milliseconds it had been down when it was stored.
+    /// How long it had been down when it was stored, in milliseconds.
     pub down_ms: Option<u64>,
     /// Its records in wire format, by key.
     pub key_values: BTreeMap<String, String>,

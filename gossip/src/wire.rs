@@ -21,7 +21,7 @@ use crate::trust::statement::Revocation;
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// Longest frame in bytes.
 pub const FRAME_BYTES_MAX: usize = 40_000;
-/// Longest response in bytes: a page of a snapshot, whose last host may have as many records as possible.
+/// Longest response in bytes: a page of a snapshot, whose last host may have the maximum number of records.
 pub const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A received envelope.
@@ -37,7 +37,7 @@ pub struct ReceivedEnvelope {
     pub heartbeats: Vec<OwnHeartbeat>,
 }
 
-/// The heartbeat that another host has of one generation of this host. Ordered by generation.
+/// The heartbeat that another host reports for one generation of this host. Ordered by generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnHeartbeat {
     /// The generation.
@@ -83,7 +83,7 @@ pub struct Request {
     pub address: SocketAddr,
     /// The request.
     pub body: Vec<u8>,
-    /// Takes the response.
+    /// The channel for the response.
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
@@ -97,7 +97,7 @@ pub enum Rejection {
     /// The other agent belongs to another region.
     #[error("region: {0}")]
     Region(String),
-    /// The certificate names another host than the agent claims to be.
+    /// The certificate does not match the host name that the agent claims.
     #[error("name: {0}")]
     Name(String),
     /// Another live agent has the same host name.
@@ -148,7 +148,7 @@ pub enum RequestError {
     #[error("connection rejected: {0}")]
     Rejected(#[from] Rejection),
     /// The request is longer than [`MESSAGE_BYTES_MAX`].
-    #[error("the request has {0} bytes, at most {MESSAGE_BYTES_MAX} are possible")]
+    #[error("the request has {0} bytes; the limit is {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
 }
 

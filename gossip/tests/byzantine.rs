@@ -41,7 +41,7 @@ async fn s32_a_single_host_cannot_keep_others_from_joining() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_cannot_make_a_restarting_host_take_live_hosts_for_dead() {
+async fn a_snapshot_cannot_make_a_restarting_host_consider_live_hosts_dead() {
     let network = MemoryNetwork::new();
     let honest = join(&network, 0, &[]).await;
     let lying = config("attacker", address(99), &[address(0)]);

@@ -162,11 +162,11 @@ async fn a_host_that_missed_frames_pulls_the_records() {
         region.hosts[1].publish(vec![Change::Put(member(number))]).await.unwrap();
         sleep(Duration::from_millis(10)).await;
     }
-    // The frames of that time are out of the window.
+    // Wait until new frames no longer repeat the missed changes.
     sleep(Duration::from_millis(2100)).await;
     region.network.heal();
     region.hosts[1].publish(vec![Change::Put(member(200))]).await.unwrap();
-    region.until("all have the last", has(200)).await;
+    region.until("all have the last change", has(200)).await;
     let gaps = region.hosts[7].counters().get("gossip_pushes_total", &[("outcome", "gap")]);
     assert!(gaps > 0, "the gap was detected");
     assert!(region.hosts[7].view().borrow().hosts[&host_id("h1")].records.members.len() == 81);
@@ -344,7 +344,7 @@ async fn hosts_that_all_start_at_once_get_the_whole_region() {
 
 /// Until the others notice the crash, its previous agent counts as a duplicate host.
 #[tokio::test(start_paused = true)]
-async fn a_crashed_host_may_return_at_another_address_within_the_detection_bound() {
+async fn a_crashed_host_may_return_at_another_address_within_the_detection_time() {
     let mut region = Region::of(8, true).await;
     sleep(Duration::from_secs(60)).await;
     drop(region.hosts.pop());

@@ -37,7 +37,7 @@ async fn published_records_reach_all_hosts() {
     let authority = Authority::new();
     let mut nodes = region(&authority, 4).await;
     nodes[1].gossip.publish((1..=5).map(|n| Change::Put(member(n))).collect()).await.unwrap();
-    assert_eq!(members(&nodes[1].view()), 5, "the own view shows it at once");
+    assert_eq!(members(&nodes[1].view()), 5, "the local view updates at once");
     let published = Instant::now();
     eventually("all see the members", || nodes.iter().all(|node| members(&node.view()) == 5)).await;
     assert!(published.elapsed() < Duration::from_secs(3));
@@ -140,7 +140,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
     watchers.block_on(eventually("x is dead", || {
         nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Dead))
     }));
-    // One detection bound, twice for a busy machine.
+    // The detection time, doubled for a busy machine.
     assert!(killed.elapsed() < 24 * INTERVAL, "{:?}", killed.elapsed());
     assert!(nodes.iter().all(|node| node.view().hosts.contains_key(&x)), "its records are kept");
 }
@@ -202,11 +202,15 @@ async fn another_ca_is_rejected_by_both_sides() {
     let (authority, other) = (Authority::new(), Authority::new());
     let nodes = region(&authority, 2).await;
     let stranger = Node::start(&other.identity("x"), &[nodes[0].address]).await;
-    eventually("both count", || nodes[0].rejected("tls") > 0 && stranger.rejected("tls") > 0).await;
+    eventually("both count the rejection", || nodes[0].rejected("tls") > 0 && stranger.rejected("tls") > 0)
+        .await;
     // The other way round: the region connects to the foreign host.
     let before = stranger.rejected("tls");
     let caller = Node::start(&authority.identity("c"), &[stranger.address, nodes[0].address]).await;
-    eventually("both count", || caller.rejected("tls") > 0 && stranger.rejected("tls") > before).await;
+    eventually("both count the rejection", || {
+        caller.rejected("tls") > 0 && stranger.rejected("tls") > before
+    })
+    .await;
     eventually("the region is unaffected", || nodes.iter().all(|node| node.answering() == 3)).await;
     assert_eq!(stranger.answering(), 1);
 }
@@ -218,7 +222,10 @@ async fn an_agent_that_claims_another_region_is_rejected_by_both_sides() {
     let mut stranger = authority.issue("x", an_hour()).load();
     stranger.region = "elsewhere".parse().unwrap();
     let stranger = Node::start(&Arc::new(stranger), &[nodes[0].address]).await;
-    eventually("both count", || nodes[0].rejected("region") > 0 && stranger.rejected("region") > 0).await;
+    eventually("both count the rejection", || {
+        nodes[0].rejected("region") > 0 && stranger.rejected("region") > 0
+    })
+    .await;
     assert_eq!((stranger.answering(), nodes[0].answering()), (1, 1));
 }
 
@@ -229,7 +236,8 @@ async fn a_host_cannot_use_anothers_name() {
     let mut liar = authority.issue("c", an_hour()).load();
     liar.host = host_id("a");
     let liar = Node::join(&Arc::new(liar), anywhere(), &[nodes[1].address], Vec::new()).await.unwrap();
-    eventually("both count", || nodes[1].rejected("name") > 0 && liar.rejected("name") > 0).await;
+    eventually("both count the rejection", || nodes[1].rejected("name") > 0 && liar.rejected("name") > 0)
+        .await;
     assert_eq!(nodes[1].view().hosts[&host_id("a")].address, nodes[0].address);
 }
 
@@ -284,7 +292,7 @@ fn a_crashed_host_returns_at_another_address() {
         let has = |view: &View| view.hosts[&x].address == back.address && view.hosts[&x].liveness.is_up();
         nodes.iter().all(|node| has(&node.view())) && back.answering() == 4
     }));
-    // One detection bound of 1.2 s, the hold time and the probes; more for a busy machine.
+    // The detection time of 1.2 s, the stabilization period and the probes; more for a busy machine.
     assert!(crashed.elapsed() < Duration::from_secs(10), "{:?}", crashed.elapsed());
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none()));
 }
@@ -301,7 +309,7 @@ async fn a_seed_may_start_later() {
     assert!(node.view().complete && node.answering() == 1, "a lone host has a complete view");
     assert!(node.view().seeds_unreachable, "it has not reached its seed's region");
     let seed = Node::join(&authority.identity("b"), later, &[], Vec::new()).await.unwrap();
-    eventually("both meet", || node.answering() == 2 && seed.answering() == 2).await;
+    eventually("the hosts see each other", || node.answering() == 2 && seed.answering() == 2).await;
     eventually("both views are complete", || node.view().complete && seed.view().complete).await;
     eventually("both have reached the region", || {
         !node.view().seeds_unreachable && !seed.view().seeds_unreachable
@@ -345,7 +353,7 @@ async fn a_host_rejoins_through_known_hosts_if_the_seeds_are_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_generation_is_higher_than_all_before() {
+async fn a_new_generation_is_higher_than_all_previous_ones() {
     let authority = Authority::new();
     let nodes = region(&authority, 1).await;
     let identity = authority.identity("x");

@@ -82,14 +82,14 @@ async fn a_revoked_host_is_out_of_all_views_within_milliseconds() {
     assert!(hosts[3].identity.trust.merge(&revocation(&hosts, 9)).unwrap());
     let started = Instant::now();
     for host in &hosts[..9] {
-        host.until("it is out", |view| !view.hosts.contains_key(&revoked.identity.host)).await;
+        host.until("the host is removed", |view| !view.hosts.contains_key(&revoked.identity.host)).await;
     }
     assert!(started.elapsed() < Duration::from_millis(20), "{:?}", started.elapsed());
     while revoked.identity.revocation().is_none() {
         sleep(Duration::from_millis(1)).await;
         assert!(started.elapsed() < Duration::from_secs(1), "it gets the proof");
     }
-    // chitchat still has its records for some minutes, and it keeps sending heartbeats.
+    // chitchat still has its records for a few minutes, and it keeps sending heartbeats.
     for _ in 0..20 {
         sleep(Duration::from_secs(1)).await;
         assert!(hosts[..9].iter().all(|host| !host.knows(9)));
@@ -111,7 +111,7 @@ async fn a_host_that_was_cut_off_learns_of_a_revocation() {
     assert!(hosts[3].knows(4), "it has not received the revocation");
     network.heal();
     let healed = Instant::now();
-    hosts[3].until("it is out", |view| !view.hosts.contains_key(&host_id("h4"))).await;
+    hosts[3].until("the host is removed", |view| !view.hosts.contains_key(&host_id("h4"))).await;
     assert!(healed.elapsed() < Duration::from_secs(1), "{:?}", healed.elapsed());
     for host in &hosts[..4] {
         host.until("they see each other", |view| view.hosts_up().count() == 4).await;
@@ -132,7 +132,7 @@ async fn a_host_that_missed_the_revocation_of_a_dead_host_learns_of_it_from_a_li
     assert!(!hosts[1].knows(3) && hosts[2].knows(3), "the frames to h2 are lost");
     network.heal();
     let healed = Instant::now();
-    hosts[2].until("it is out", |view| !view.hosts.contains_key(&host_id("h3"))).await;
+    hosts[2].until("the host is removed", |view| !view.hosts.contains_key(&host_id("h3"))).await;
     assert!(healed.elapsed() < Duration::from_secs(5), "{:?}", healed.elapsed());
 }
 
@@ -171,7 +171,7 @@ async fn a_forged_statement_is_rejected_and_its_sender_reported() {
     let frame = [&[2, 0, 0, 0, 0], text.as_bytes()].concat();
     let forger = network.wire(&REGION.parse().unwrap(), &host_id("forger"), address(9));
     forger.push(address(0), Bytes::from(frame));
-    hosts[0].until("the forger is named", |view| view.forgers.contains(&host_id("forger"))).await;
+    hosts[0].until("the forger is reported", |view| view.forgers.contains(&host_id("forger"))).await;
     let counted = hosts[0].gossip.counters().get("gossip_messages_malformed_total", &[("kind", "statement")]);
     assert_eq!(counted, 1);
     sleep(Duration::from_secs(5)).await;

@@ -265,7 +265,7 @@ impl Engine {
     }
 
     /// Replaces the interface's private key. Sessions stay until the peers start new ones, which they do when
-    /// they learn the new key. The interface answers to the former key for another half an hour.
+    /// they learn the new key. The interface accepts the former key for another half hour.
     pub fn set_key(&self, id: &str, key: PrivateKey) -> Result<(), EngineError> {
         let set = self.call(id, move |table, id| table.set_key(id, &key)).flatten();
         set.ok_or_else(|| EngineError::NoInterface(id.to_owned()))

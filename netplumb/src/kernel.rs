@@ -42,8 +42,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// as long as our sockets keep the namespace alive.
     fn netns_exists(&self, netns: &NetnsRef, inode: u64) -> impl Future<Output = bool> + Send;
 
-    /// Removes namespaces and engine interfaces that are not in `owned`: a previous run of this agent left
-    /// them.
+    /// Removes namespaces and engine interfaces that are not in `owned`: a previous run of this agent left them behind.
     fn remove_orphans(&self, owned: &OwnedObjects) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Removes our routes and firewall rules from a container that no journal entry names. See
@@ -279,7 +278,7 @@ pub struct Container {
     pub addresses: Vec<IpNet>,
     /// Its routes, without default routes, our own and those of the `local` table.
     pub routes: Vec<Route>,
-    /// IPv6 is available. Single interfaces may still have it disabled.
+    /// IPv6 is available. Individual interfaces may still have it disabled.
     pub ipv6: bool,
     /// Firewall rules can be installed.
     pub nf_tables: bool,

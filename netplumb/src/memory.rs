@@ -35,7 +35,7 @@ struct MemoryHost {
     interfaces: BTreeMap<(String, String), InterfaceRef>,
     /// The private key of each interface, by network and member.
     keys: BTreeMap<(String, String), PrivateKey>,
-    /// The key of each interface before its last change. The interface still answers to it, as in the engine.
+    /// The key of each interface before its last change. It stays valid, as in the engine.
     former_keys: BTreeMap<(String, String), PublicKey>,
     occupied_vnis: BTreeSet<(u32, u16)>,
     fault: Option<Fault>,
@@ -125,7 +125,7 @@ impl MemoryKernel {
         self.host().fault = None;
     }
 
-    /// The key that a member's interface had before its last change, and still answers to.
+    /// The key that a member's interface had before its last change. It is still valid.
     pub fn former_key(&self, network: &str, member: &str) -> Option<PublicKey> {
         self.host().former_keys.get(&(network.to_owned(), member.to_owned())).copied()
     }

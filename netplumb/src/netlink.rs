@@ -48,7 +48,7 @@ use crate::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 pub enum Backend {
     /// The kernel's if available, otherwise the engine.
     Auto,
-    /// The kernel's.
+    /// The kernel's WireGuard.
     Kernel,
     /// The engine ([`crate::engine`]).
     Userspace,

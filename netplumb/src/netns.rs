@@ -63,7 +63,7 @@ pub fn cookie() -> io::Result<u64> {
     let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::DGRAM, None)?;
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;
-    // SAFETY: the option writes at most `length` bytes to `cookie`, which has as many.
+    // SAFETY: the option writes at most `length` bytes to `cookie`, which is that long.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),

@@ -150,7 +150,7 @@ pub struct Ethernet {
 /// A member's objects in its container.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ObservedContainer {
-    /// IPv6 is available. Single interfaces may still have it disabled.
+    /// IPv6 is available. Individual interfaces may still have it disabled.
     pub ipv6: bool,
     /// `lo` is up.
     pub loopback: bool,

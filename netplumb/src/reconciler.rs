@@ -10,9 +10,9 @@ use crate::op::Op;
 use crate::plan::{Plan, Prune, diff};
 use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 
-/// An audit takes members until it has compared this many peers, which takes about 10 ms.
+/// An audit checks members until it has compared this many peers, which takes about 10 ms.
 const AUDIT_PEERS: usize = 1000;
-/// It takes more if this many audits would not cover all members.
+/// An audit checks more if this many audits would not cover all members.
 const AUDITS_PER_CYCLE_MAX: usize = 30;
 /// Comparing a member's other objects costs about as much as this many peers.
 const AUDIT_PEERS_PER_MEMBER: usize = 20;

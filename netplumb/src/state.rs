@@ -94,7 +94,7 @@ fn is_peer(member: &Member, key: &PublicKey, peer: &Peer) -> bool {
 /// The bridge `br0`, the VXLAN device `vxlan0` and its FDB entries, in the network's namespace.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Fabric {
-    /// Alias of `lo` in each of our namespaces, to recognize them: `warren <region> <host> <id>`.
+    /// Alias of `lo` in each of our namespaces, which identifies them: `warren <region> <host> <id>`.
     pub alias: String,
     /// VXLAN network identifier.
     pub vni: u32,
@@ -269,7 +269,7 @@ impl Mac {
 }
 
 impl PrivateKey {
-    /// Generates a random key, clamped like `wg genkey` does: the kernel returns keys clamped.
+    /// Generates a random key, clamped as by `wg genkey`: the kernel returns keys clamped.
     pub fn generate() -> PrivateKey {
         let mut key: [u8; 32] = rand::random();
         key[0] &= 0b1111_1000;
@@ -277,7 +277,7 @@ impl PrivateKey {
         PrivateKey(key)
     }
 
-    /// The matching public key. Every 32 bytes are a valid private key (RFC 7748).
+    /// The matching public key. Any 32 bytes are a valid private key (RFC 7748).
     pub fn public(&self) -> PublicKey {
         use boringtun::x25519;
         PublicKey(x25519::PublicKey::from(&x25519::StaticSecret::from(self.0)).to_bytes())

@@ -313,13 +313,13 @@ fn the_engine_interoperates_with_wireguard_go() {
          ip addr add 10.240.0.2/32 dev {name}; ip link set {name} mtu {MTU} up
          ip route add 10.240.0.0/22 dev {name} src 10.240.0.2"
     ));
-    assert!(a.pings("10.240.0.2", ""), "they answer us");
+    assert!(a.pings("10.240.0.2", ""), "wireguard-go responds");
     assert!(a.pings("10.240.0.2", "-s 8000"));
     // wireguard-go reads batches as single datagrams with complete checksums.
     passes(&b.bind, &a.app, "10.240.0.1:80", 20_000_000);
     engine.remove_peers(&a.id, vec![b.key()]);
     a.knows(&engine, &b, false);
-    eventually("we answer them, after we lost the session", || {
+    eventually("the engine responds after losing its session", || {
         b.bind.try_sh("ping -n -c 1 -W 1 10.240.0.1").0
     });
     // Deleting the device ends wireguard-go.

@@ -296,5 +296,5 @@ fn the_dns_listener_answers_on_port_53_without_taking_it_from_the_app() {
     assert_eq!(tracked().trim(), "0");
     let answers = netns.run(|| (lookup_udp("127.0.0.1:53"), lookup_tcp("127.0.0.1:53")));
     assert_eq!(answers, ("app".to_owned(), "app".to_owned()));
-    assert_ne!(tracked().trim(), "0", "tracking works here, so 0 above means something");
+    assert_ne!(tracked().trim(), "0", "conntrack must be active for the check above");
 }

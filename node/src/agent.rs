@@ -1,7 +1,7 @@
 //! The agent: one event loop that owns the state of this host, and the tasks around it.
 //!
-//! Whatever waits (for the kernel, the disk, another host or a caller) runs in a task and sends a `Command` to the event
-//! loop. State flows one way: the journal says what this host has, gossip says what the region has, and `update`
+//! Any work that waits (for the kernel, the disk, another host or a caller) runs in a task and sends a `Command` to the
+//! event loop. State flows one way: the journal says what this host has, gossip says what the region has, and `update`
 //! derives this host's records, its kernel state and its DNS zones from both.
 //!
 //! | to read about | open |
@@ -13,12 +13,12 @@
 //! | new WireGuard keys | `rotate_keys` |
 //! | Docker, which asks for an address before the container exists | `runtime_endpoint` |
 //! | addresses, ordinals, VNIs, and conflicts over them | `allocate`, `conflicts` |
-//! | what follows from a change | `update`, `region` (records), `desired_kernel` |
+//! | state derived after a change | `update`, `region` (records), `desired_kernel` |
 //! | the kernel, the disk | `reconcile`, `persist` |
-//! | changes of the host: underlay, clock, certificate | `host_changes` |
+//! | changes to the host: underlay, clock, certificate | `host_changes` |
 //! | certificates for this host and others | `renewal`, `issue` |
 //! | revoked hosts | `trust` |
-//! | questions from other hosts | `host_requests`, `diagnose` |
+//! | requests from other hosts | `host_requests`, `diagnose` |
 
 mod add_member;
 mod allocate;
@@ -121,10 +121,10 @@ struct EventLoop<K, S> {
     facts: HostFacts,
     trust: FollowedTrust,
     settings: Settings,
-    /// This host's members and networks. Everything else about them follows from it.
+    /// This host's members and networks. All other state about them is derived from the journal.
     journal: Arc<Journal>,
     journal_writer: JournalWriter,
-    /// This host's records, as the journal says.
+    /// This host's records, derived from the journal.
     own: OwnRecords,
     region: Region,
     /// The view, with this host's current records instead of the published ones.
@@ -133,7 +133,7 @@ struct EventLoop<K, S> {
     desired: DesiredKernel,
     dns: DnsService,
 
-    /// For tasks that attach, detach or ask.
+    /// The handle for tasks that the event loop spawns.
     handle: Handle<K, S>,
     tasks: JoinSet<()>,
     build_queue: BuildQueue,
@@ -197,11 +197,11 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
         let mut tick = interval(TICK);
         let mut save_hosts = interval(SAVE_HOSTS);
-        // Often enough to notice that the loop stalled before this host acts as a coordinator again.
+        // Check often enough to detect a stall before this host acts as a coordinator again.
         let mut stall_check = interval(self.settings.timings.stabilization / 2);
         self.update().await;
         loop {
-            // Before everything else, because callers and other hosts wait for the kernel.
+            // Do this first, because callers and other hosts wait for the kernel.
             self.build_next_members().await;
             if self.events.is_save_due() {
                 self.tasks.spawn(self.events.save(self.handle.store.clone()));
@@ -311,7 +311,7 @@ async fn next_view(views: &mut Option<watch::Receiver<Arc<View>>>) -> Option<Arc
     }
 }
 
-/// The next request of another host; pending until this host has joined.
+/// The next request from another host; pending until this host has joined.
 async fn next_request(requests: &mut Option<mpsc::Receiver<NodeRequest>>) -> Option<NodeRequest> {
     match requests {
         Some(requests) => requests.recv().await,

@@ -7,7 +7,7 @@
 //! Each resource has one coordinator: the live host that ranks highest for it. Hosts that need the resource ask the
 //! coordinator, so one host at a time decides. During a partition, two coordinators may grant the same resource. The
 //! claim with the lowest (counter, host, member) then wins in every view. A member that lost its address leaves DNS and
-//! the datapath until it has a new one. [`Disputes`] keeps a host from winning with a counter that it made up.
+//! the datapath until it has a new one. [`Disputes`] keeps a host from winning with a forged counter.
 
 pub mod allocator;
 mod changed_networks;

@@ -1,4 +1,5 @@
-//! The agent's API: HTTP and JSON on a Unix socket. Metrics, health and the status page are also served on TCP, read-only.
+//! The agent's API: HTTP and JSON on a Unix socket. Metrics, health and the status page are also served on TCP,
+//! read-only.
 
 pub(crate) mod connections;
 mod diagnose;
@@ -69,13 +70,13 @@ use public::{own_names, require_own_name};
 const BODY_BYTES_MAX: usize = 64 * 1024;
 /// How many connections the Unix socket serves at a time.
 const SOCKET_CONNECTIONS_MAX: usize = 4096;
-/// How many attaches and other PUT requests the Unix socket serves at a time. The remaining connections are for requests
-/// that respond at once, such as `status` and `detach`.
+/// How many attaches and other PUT requests the Unix socket serves at a time. The remaining connections are for
+/// requests that respond at once, such as `status` and `detach`.
 const PUTS_MAX: usize = SOCKET_CONNECTIONS_MAX - 256;
 /// How many connections the TCP listener serves at a time.
 const TCP_CONNECTIONS_MAX: usize = 256;
 
-/// What the API's handlers work with.
+/// The state shared by the API's handlers.
 pub struct ApiState<K, S> {
     /// The agent's configuration.
     pub config: Arc<Config>,

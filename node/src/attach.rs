@@ -1,4 +1,4 @@
-//! What a caller asks for when it attaches a container, and what it gets. Pure.
+//! Attach requests and responses. Pure.
 
 mod endpoint;
 mod subnet_check;
@@ -27,7 +27,7 @@ pub struct AttachRequest {
     pub network: IdOrName<NetworkId>,
     /// The caller's name for the container.
     pub container: String,
-    /// Everything else.
+    /// The member's options.
     pub options: AttachOptions,
 }
 
@@ -42,7 +42,7 @@ impl AttachRequest {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AttachOptions {
-    /// The app. Without it, the one with the container's name.
+    /// The app. Default: the app named after the container.
     #[serde(default)]
     #[schemars(with = "Option<schema::App>")]
     pub app: Option<IdOrName<AppId>>,
@@ -50,25 +50,25 @@ pub struct AttachOptions {
     #[serde(rename = "type", default = "web")]
     #[schemars(with = "schema::ProcessType")]
     pub process: ProcessType,
-    /// The ordinal within app and process type. Without it, the lowest free one.
+    /// The ordinal within app and process type. Default: the lowest free one.
     #[serde(default)]
     pub ordinal: Option<u32>,
-    /// Name of the interface in the container. Without it, the first free `wgN`.
+    /// Name of the interface in the container. Default: the first free `wgN`.
     #[serde(default)]
     pub ifname: Option<String>,
-    /// The address. Without it, any free one.
+    /// The address. Default: any free one.
     #[serde(default)]
     pub address: Option<Ipv4Addr>,
     /// The ports that it publishes as SRV records.
     #[serde(default)]
     #[schemars(with = "Vec<schema::Port>")]
     pub ports: Vec<Port>,
-    /// Whether the network's containers can resolve names outside the network from now on. Without it, the setting stays.
+    /// Whether the network's containers can resolve names outside the network from now on. Default: unchanged.
     #[serde(default)]
     pub forward: Option<bool>,
     /// The container's network namespace.
     pub netns: Netns,
-    /// Milliseconds to wait until other hosts confirm the member. Without it, 250.
+    /// Milliseconds to wait until other hosts confirm the member. Default: 250.
     #[serde(default)]
     pub wait_ms: Option<u64>,
 }
@@ -110,14 +110,16 @@ pub(crate) fn web() -> ProcessType {
     "web".parse().expect("`web` is a process type")
 }
 
-/// The app of a container that names none: the container's name in lower case, with `-` for every dot.
+/// The default app of a container: the container's name in lower case, with `-` for every dot.
 ///
 /// # Errors
 /// The container's name cannot be a name in DNS.
 pub(crate) fn app_of_container(container: &str) -> Result<IdOrName<AppId>, Error> {
     container.to_ascii_lowercase().replace('.', "-").parse().map_err(|error| {
-        Error::invalid(format!("container {container} names no app, and its own name cannot be one: {error}"))
-            .hint("name the app: with --app, with the label warren.app, or in the configuration")
+        Error::invalid(format!(
+            "container {container} has no app, and its name is not a valid app name: {error}"
+        ))
+        .hint("name the app: with --app, with the label warren.app, or in the configuration")
     })
 }
 
@@ -131,7 +133,7 @@ pub enum Netns {
     Pid {
         /// Process id.
         id: u32,
-        /// Inode of the namespace when the caller looked. A different one means that the process id was reused.
+        /// Inode of the namespace when the caller read it. A different one means that the process id was reused.
         #[serde(default)]
         inode: Option<u64>,
     },
@@ -192,7 +194,7 @@ pub struct AttachResponse {
     pub ports: Vec<Port>,
     /// Its DNS names with ids.
     pub names: Vec<String>,
-    /// The same with names in place of ids. Empty if the network has no name.
+    /// The short form, with names in place of ids. Empty if the network has no name.
     #[serde(default)]
     pub short_names: Vec<String>,
     /// Other hosts of the network that have it in their kernels.
@@ -201,7 +203,7 @@ pub struct AttachResponse {
     /// Other hosts of the network that did not confirm it in time.
     #[schemars(with = "Vec<schema::HostId>")]
     pub missing: Vec<HostId>,
-    /// Notes for the caller, in sentences: what delayed the attach, or that the region is not reachable.
+    /// Notes for the caller: what delayed the attach, or that the region is not reachable.
     #[serde(default)]
     pub notes: Vec<String>,
 }
@@ -211,8 +213,8 @@ pub struct AttachResponse {
 pub struct ResolvConf {
     /// `nameserver`.
     pub nameserver: Ipv4Addr,
-    /// Whether other name servers may follow, for the time when no agent runs. Not on an `unguarded` host, or with
-    /// forwarding off.
+    /// Whether other name servers may be listed as fallbacks for when no agent is running. False on an `unguarded`
+    /// host, or with forwarding off.
     #[serde(default)]
     pub fallback: bool,
     /// `search`.
@@ -221,7 +223,8 @@ pub struct ResolvConf {
     pub options: Vec<String>,
 }
 
-/// Longest name of a container, in bytes: a CNI attachment has the names of a configuration, a container and an interface.
+/// Longest name of a container, in bytes: a CNI attachment has the names of a configuration, a container and an
+/// interface.
 const CONTAINER_BYTES_MAX: usize = 255;
 /// Longest interface name (IFNAMSIZ - 1).
 const IFNAME_BYTES_MAX: usize = 15;
@@ -238,7 +241,7 @@ pub(crate) fn check_naming(container: &str, ordinal: Option<u32>, ports: &[Port]
         )));
     }
     if ordinal.is_some_and(|n| n == 0 || n > 1_000_000) {
-        return Err(Error::invalid("ordinal is not 1 to 1000000"));
+        return Err(Error::invalid("ordinal must be 1 to 1000000"));
     }
     if ports.len() > PORTS_MAX {
         let message =

@@ -48,7 +48,7 @@ pub fn authority(
     Ok(valid.find_map(|key| listed.clone().find_map(|of| Authority::open(of.clone(), key.clone()).ok())))
 }
 
-/// Replaces the certificates in a PEM file, unless it has them already.
+/// Replaces the certificates in a PEM file, unless it already has them.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -84,7 +84,7 @@ pub fn load(config: &Config) -> Result<Identity, Error> {
 /// As [`load`], with an error if the certificate is not valid now.
 ///
 /// # Errors
-/// Other hosts would reject it.
+/// Other hosts would reject the certificate.
 pub fn load_valid(config: &Config) -> Result<Identity, Error> {
     let (identity, now) = (load(config)?, unix_s());
     let validity = identity.certificate().validity;
@@ -134,7 +134,7 @@ impl Certificates {
         Certificates { identity: Arc::new(identity), config, renewal_error: Arc::default() }
     }
 
-    /// What this host issues certificates with; see [`authority`].
+    /// The authority with which this host issues certificates; see [`authority`].
     ///
     /// # Errors
     /// The key cannot be read.

@@ -79,7 +79,7 @@ enum RootCommand {
     /// Print a token that lets a new host join the region
     #[command(
         long_about = "Print a token that lets a new host join the region: `warren up TOKEN`.\n\nAnyone with the token \
-                      can join until it is used or expires, so pass it on like a password. Only hosts that can issue \
+                      can join until it is used or expires, so treat it like a password. Only hosts that can issue \
                       certificates print tokens; on any other host, the error lists those that can."
     )]
     Invite(invite::InviteArgs),

@@ -27,38 +27,38 @@ impl Client {
         Client { socket }
     }
 
-    /// Reads JSON.
+    /// Sends a GET request and parses the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         self.json(Method::GET, path, &())
     }
 
-    /// Reads text.
+    /// Sends a GET request and returns the response as text.
     pub fn text(&self, path: &str) -> Result<String, Error> {
         let body = self.send(Method::GET, path, Bytes::new())?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    /// Creates something.
+    /// Sends a PUT request.
     pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Error> {
         self.json(Method::PUT, path, body)
     }
 
-    /// Starts an action.
+    /// Sends a POST request.
     pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Error> {
         self.json(Method::POST, path, body)
     }
 
-    /// Changes something.
+    /// Sends a PATCH request.
     pub fn patch<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Error> {
         self.json(Method::PATCH, path, body)
     }
 
-    /// Deletes something.
+    /// Sends a DELETE request.
     pub fn delete(&self, path: &str) -> Result<(), Error> {
         self.send(Method::DELETE, path, Bytes::new()).map(|_| ())
     }
 
-    /// Deletes something that may not exist.
+    /// Sends a DELETE request for a resource that may not exist.
     pub fn delete_if_exists(&self, path: &str) -> Result<(), Error> {
         match self.delete(path) {
             Err(Error { kind: ErrorKind::NotFound, .. }) => Ok(()),

@@ -17,7 +17,7 @@ use crate::error::Error;
 
 /// The default configuration file.
 pub const DEFAULT_PATH: &str = "/etc/warren/agent.toml";
-/// The default directory for what survives a reboot.
+/// The default directory for state that survives a reboot.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/warren";
 /// The default path of the agent's API socket.
 pub const DEFAULT_SOCKET: &str = "/run/warren/warren.sock";
@@ -38,10 +38,10 @@ pub const DEFAULT_PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 /// Where Docker looks for the plugin `warren`.
 pub const DEFAULT_PLUGIN: &str = "/run/docker/plugins/warren.sock";
 
-/// Where container engines look for CDI devices. Every private network is one.
+/// Where container engines look for CDI devices. Each private network is a device.
 pub const DEFAULT_CDI: &str = "/run/cdi/warren.json";
 
-/// A checked configuration.
+/// A validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The region of this host.
@@ -62,7 +62,7 @@ pub struct Config {
     pub dns: Dns,
     /// The Docker plugin and the Docker engine.
     pub docker: Docker,
-    /// Sockets of the engines whose containers join networks by label.
+    /// Sockets of the container runtimes whose containers join networks by label.
     pub watch: Vec<PathBuf>,
     /// The CDI file with a device for each network; none to write no file.
     pub cdi: Option<PathBuf>,
@@ -76,14 +76,14 @@ pub struct Config {
     pub rotate_keys: Option<Duration>,
     /// Attach containers without nftables rules, on kernels without nf_tables.
     pub unguarded: bool,
-    /// Values that follow from the rest; the file cannot set them.
+    /// Values derived from the other settings; the file cannot set them.
     pub thresholds: Thresholds,
 }
 
 /// Finds the underlay address of a host that has none configured, given the state directory and the seeds.
 pub type FindAddress<'a> = &'a dyn Fn(&Path, &[String]) -> anyhow::Result<IpAddr>;
 
-/// Values that follow from the gossip interval and the TTL unless the simulation sets them, to shorten waiting times.
+/// Values derived from the gossip interval and the TTL. The simulation overrides them to shorten waiting times.
 #[derive(Debug, Clone)]
 pub struct Thresholds {
     /// Time limits of failure detection; default: [`gossip::Timings::of`] the interval.
@@ -119,7 +119,7 @@ pub struct Gossip {
     pub advertise: SocketAddr,
     /// The agents to join through: `address:port` or `name:port`.
     pub seeds: Vec<String>,
-    /// The time between gossip rounds. Default: by the size of the region.
+    /// The time between gossip rounds. The default depends on the size of the region.
     pub interval: Option<Duration>,
 }
 
@@ -153,7 +153,8 @@ impl Tls {
 pub struct Underlay {
     /// The address at which other hosts reach this one.
     pub address: IpAddr,
-    /// The configuration key that names it. Without one it was found, and the agent follows it when it changes.
+    /// The configuration key that sets the address. If there is none, the agent detects the address and tracks changes
+    /// to it.
     pub address_key: Option<&'static str>,
     /// The UDP port of VXLAN.
     pub vxlan_port: u16,
@@ -172,7 +173,7 @@ impl Underlay {
 pub struct Docker {
     /// The plugin's socket, whose file name is the driver's name; none to serve no plugin.
     pub plugin: Option<PathBuf>,
-    /// The engine's socket.
+    /// Docker's API socket.
     pub socket: PathBuf,
 }
 
@@ -270,7 +271,7 @@ impl Config {
         self.thresholds.cool_down.unwrap_or(Duration::from_secs(u64::from(self.dns.ttl_s) + 5))
     }
 
-    /// Loads the file, the environment variables and the overrides of flags. Later ones win.
+    /// Loads the file, the environment variables and the command-line overrides. Later ones win.
     ///
     /// # Errors
     /// `file` cannot be read, a value is invalid, or `find_address` fails. Only the default file may be missing.
@@ -304,7 +305,7 @@ impl Config {
         }
     }
 
-    /// Checks the text of the file at `path`, the environment variables and the overrides of flags. Later ones win.
+    /// Checks the text of the file at `path`, the environment variables and the command-line overrides. Later ones win.
     ///
     /// # Errors
     /// The text is not TOML, a value is invalid, or `find_address` fails.
@@ -412,7 +413,7 @@ mod tests {
             assert_eq!(config.underlay.address.to_string(), "192.0.2.8", "{key}");
             assert_eq!(config.underlay.address_key, Some(key));
         }
-        // No section is needed for it.
+        // The gossip section is optional.
         let alone = MINIMAL.replace("[gossip]\n        listen = \"192.0.2.1:7946\"", "");
         assert!(load(&alone, &[], &[]).unwrap_err().to_string().contains("no default route"));
     }

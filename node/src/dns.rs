@@ -77,13 +77,13 @@ pub struct DnsService {
     zones: Zones,
     /// By the cookie of the container's namespace.
     containers: BTreeMap<u64, ServedContainer>,
-    /// Of Docker's containers, by cookie. Includes those that are not served yet.
+    /// The redirects of Docker's containers, by cookie. Includes those that are not served yet.
     redirects: BTreeMap<u64, Redirect>,
     /// Members that Docker is adding to a container, with the cookie of its namespace.
     expected: BTreeMap<MemberId, u64>,
-    /// Whether a view has arrived. Containers get SERVFAIL before.
+    /// Whether a view has arrived. Until then, containers get SERVFAIL.
     is_synced: bool,
-    /// Until when queries wait for the region's records.
+    /// The time until which queries wait for the region's records.
     waiting_until: Option<Instant>,
 }
 
@@ -120,7 +120,7 @@ impl Visible {
 }
 
 impl DnsService {
-    /// Starts to follow the upstreams. Needs a tokio runtime.
+    /// Creates the service and starts tracking the upstreams. Needs a tokio runtime.
     pub fn new(dns: &Dns, sockets: Arc<dyn DnsSockets>) -> DnsService {
         let forwarder = match (&dns.upstreams, dns.forward) {
             (_, false) => Forwarder::none(),
@@ -154,8 +154,9 @@ impl DnsService {
         self.context.counters.clone()
     }
 
-    /// Docker is about to move a member's interface into `netns`, and will not wait for us before it starts the container.
-    /// From now on the container's queries wait until it is served, so that Docker does not answer them with NXDOMAIN.
+    /// Docker is about to move a member's interface into `netns`, and will not wait for us before it starts the
+    /// container. From now on the container's queries wait until it is served, so that Docker does not answer them with
+    /// NXDOMAIN.
     pub fn prepare(&mut self, entry: &Entry, netns: &NetnsRef) {
         if self.expected.insert(entry.member.clone(), netns.cookie).is_none() {
             self.redirect(entry, netns, entry.claim.forwards());
@@ -183,7 +184,7 @@ impl DnsService {
         }
     }
 
-    /// Starts to serve a member's container, unless it is served already.
+    /// Starts serving a member's container, unless it is already served.
     ///
     /// # Errors
     /// The sockets cannot be opened in the container.
@@ -216,7 +217,7 @@ impl DnsService {
         Ok(())
     }
 
-    /// Updates zones and listeners after a change of the view or the journal. Rebuilds only the zones of networks in
+    /// Updates zones and listeners after a change to the view or the journal. Rebuilds only the zones of networks in
     /// `changes`, and those whose TTL rises.
     pub fn update(&mut self, view: &View, ledger: &Ledger, journal: &Journal, changes: &ChangedNetworks) {
         // An incomplete view with other hosts is the persisted one. It is better than no answer.

@@ -89,7 +89,7 @@ pub struct Problem {
     /// A URI that identifies the kind of problem.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The kind in words.
+    /// A human-readable name for the kind.
     pub title: String,
     /// The HTTP status.
     pub status: u16,

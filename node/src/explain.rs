@@ -1,5 +1,5 @@
-//! Checks every step of the path from one container to another, to find the first one that fails. Pure: the agents of both
-//! hosts collect the facts ([`PathState`], [`ProbeResults`]), and [`check_path`] evaluates them.
+//! Checks every step of the path from one container to another, to find the first one that fails. Pure: the agents of
+//! both hosts collect the facts ([`PathState`], [`ProbeResults`]), and [`check_path`] evaluates them.
 
 mod state;
 mod steps;
@@ -82,7 +82,7 @@ pub struct LocalMember {
     pub state: MemberState,
     /// Its address.
     pub address: Ipv4Addr,
-    /// Whether the address is its own, as far as this host knows.
+    /// Whether the member holds the address, as far as this host knows.
     pub owns_address: bool,
     /// The expected MTU of the interface, in bytes.
     pub mtu: u32,
@@ -99,7 +99,7 @@ pub struct RemoteMember {
     pub state: MemberState,
     /// Its address.
     pub address: Ipv4Addr,
-    /// Whether the address is its own, as far as this host knows.
+    /// Whether the member holds the address, as far as this host knows.
     pub owns_address: bool,
     /// The liveness of its host.
     pub liveness: String,
@@ -129,7 +129,7 @@ pub struct Deviation {
     pub what: String,
 }
 
-/// A value as it is expected, and as the kernel has it.
+/// An expected value and the kernel's actual value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
     /// The value that follows from the region's records.

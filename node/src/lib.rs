@@ -1,8 +1,8 @@
 //! The host agent of warren, and its command line.
 //!
 //! The journal of local members ([`model`]) becomes this host's records. Gossip merges the records of all hosts into a
-//! view. Pure functions ([`projection`]) turn the view into the desired kernel state and into DNS zones. Requests arrive
-//! through the API ([`api`]) and from container runtimes ([`integrations`]).
+//! view. Pure functions ([`projection`]) turn the view into the desired kernel state and into DNS zones. Requests
+//! arrive through the API ([`api`]) and from container runtimes ([`integrations`]).
 
 pub mod agent;
 pub mod allocation;

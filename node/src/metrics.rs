@@ -1,5 +1,5 @@
-//! The agent's metrics. `families` lists all of them. Metrics of events are recorded here; metrics of the agent's state are
-//! sampled by `api::metrics` at each scrape.
+//! The agent's metrics. `families` lists all of them. Metrics of events are recorded here; metrics of the agent's state
+//! are sampled by `api::metrics` at each scrape.
 
 pub(crate) mod families;
 #[cfg(test)]
@@ -145,7 +145,7 @@ impl Metrics {
         self.identity.get().map_or(0, |identity| identity.certificate().validity.to)
     }
 
-    /// Adds gossip's counters. They are set before the agent joins, so that a failed join shows.
+    /// Adds gossip's counters. They are set before the agent joins, so that a failed join is visible in the metrics.
     pub fn set_gossip(&self, counters: Arc<gossip::Counters>) {
         let _ = self.gossip.set(counters);
     }
@@ -215,7 +215,7 @@ enum SampleValue {
 }
 
 impl Samples {
-    /// No samples yet. `networks` are the names of networks, by id.
+    /// Creates an empty set of samples. `networks` are the names of networks, by id.
     pub fn new(networks: BTreeMap<String, String>) -> Samples {
         Samples { networks, ..Samples::default() }
     }

@@ -1,5 +1,5 @@
-//! Turns the view into the desired state of the kernel and of DNS. Pure. Only this module converts gossip's records into
-//! the types of netplumb and resolver.
+//! Turns the view into the desired state of the kernel and of DNS. Pure. Only this module converts gossip's records
+//! into the types of netplumb and resolver.
 
 mod network;
 mod zone;
@@ -60,8 +60,8 @@ pub fn same_family(host: &Host, from: IpAddr) -> bool {
     host.records.host.vtep.is_ipv6() == from.is_ipv6()
 }
 
-/// Checks whether a host with a tunnel endpoint at `from` fits into the region. Returns the error message if most other hosts
-/// have the other address family.
+/// Checks whether a host with a tunnel endpoint at `from` fits into the region. Returns the error message if most other
+/// hosts have the other address family.
 pub fn check_address_family<'a>(
     others: impl Iterator<Item = (&'a HostId, IpAddr)>,
     from: IpAddr,
@@ -71,8 +71,8 @@ pub fn check_address_family<'a>(
     Some(address_family_error(from, host, *vtep))
 }
 
-/// The other live hosts with their tunnel endpoints. Leaves out hosts that are known only from disk: the whole region may
-/// have changed its address family since.
+/// The other live hosts with their tunnel endpoints. Leaves out hosts that are known only from disk: the whole region
+/// may have changed its address family since.
 pub fn live_tunnel_endpoints<'a>(view: &'a View, own: &HostId) -> impl Iterator<Item = (&'a HostId, IpAddr)> {
     let others = view.hosts_up().filter(move |(host, h)| *host != own && h.source != RecordSource::Disk);
     others.map(|(host, h)| (host, h.records.host.vtep))
@@ -127,7 +127,8 @@ pub fn owned_objects<'a>(journal: impl IntoIterator<Item = &'a Entry>) -> OwnedO
         |e: &Entry| e.state != gossip::record::MemberState::Released && !shadowed.contains_key(&e.member);
     for entry in entries {
         let others = containers[&entry.netns.cookie].iter().filter(|other| other.network != entry.network);
-        // If two members share a route, removing one of them must not remove the route. An active member sees all routes.
+        // If two members share a route, removing one of them must not remove the route. An active member sees all
+        // routes.
         let others = others.filter(|other| is_active(other) || !crate::model::overlap(other, entry));
         let member = OwnedMember {
             interface: InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() },
@@ -144,8 +145,8 @@ fn prefixes(entry: &Entry) -> [IpNet; 2] {
 
 /// The desired state of this host's kernel: its own members, and the peers that they need.
 ///
-/// `journalled` are the own members that are on disk. `young` says whether a member is recent, so that this host has to
-/// initiate the handshake.
+/// `journalled` are the local members that are on disk. `young` says whether a member is recent, so that this host has
+/// to initiate the handshake.
 pub fn desired<'a>(
     view: &View,
     ledger: &Ledger,

@@ -1,4 +1,4 @@
-//! The pages of `docs/reference`, written from the code that they describe.
+//! The pages of `docs/reference`, generated from the code that they describe.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What an operator changes about a region: who belongs to it, and who may issue certificates. Each change is a set of
+//! An operator's changes to a region: who belongs to it, and who may issue certificates. Each change is a set of
 //! signed statements, which any host can pass on. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +92,7 @@ pub fn add_issuer(
     Ok(sign(list, ca))
 }
 
-/// Starts to remove an issuer: the hosts with its certificates get new ones. [`drop_retiring`] completes the removal.
+/// Starts removing an issuer: the hosts with its certificates get new ones. [`drop_retiring`] completes the removal.
 ///
 /// # Errors
 /// The CA is being rotated, or the host is not an issuer.
@@ -108,7 +108,7 @@ pub fn retire_issuer(trust: &Trust, ca: &Authority, host: &HostId) -> Result<Sta
     Ok(sign(list, ca))
 }
 
-/// Starts to replace the CA: all hosts get certificates under its successor. [`drop_retiring`] completes the rotation.
+/// Starts replacing the CA: all hosts get certificates under its successor. [`drop_retiring`] completes the rotation.
 pub fn start_rotation(
     trust: &Trust,
     ca: &Authority,

@@ -28,7 +28,7 @@ macro_rules! uuid {
     };
 }
 
-/// Ids match it too.
+/// The pattern for names, which also matches ids.
 const NAME: &str = "^[a-z0-9]([a-z0-9_-]*[a-z0-9])?$";
 
 text!(HostId, "A host's name.", "^[A-Za-z0-9._-]{1,63}$");

@@ -1,4 +1,4 @@
-//! The state that an agent shows to the API, the metrics and the runtime integrations.
+//! The state that an agent exposes to the API, the metrics and the runtime integrations.
 
 mod event;
 mod host_facts;
@@ -89,7 +89,7 @@ pub struct KernelStatus {
     pub without_ipv6: BTreeSet<MemberId>,
     /// Members whose firewall rules were flushed within the last 10 minutes, and when they were restored.
     pub flushed: BTreeMap<MemberId, Instant>,
-    /// Failed operations, in words.
+    /// Failed operations, as text.
     pub errors: Vec<String>,
 }
 

@@ -29,7 +29,7 @@ pub use memory::MemoryStore;
 pub struct StoredState {
     /// The last published generation. 0 if there was none.
     pub generation: u64,
-    /// When the agent started the last few times, oldest first, in seconds since 1970.
+    /// The agent's most recent start times, oldest first, in seconds since 1970.
     pub starts: Vec<u64>,
     /// The members of this host.
     pub entries: Vec<Entry>,
@@ -45,7 +45,7 @@ pub struct StoredState {
     pub invitations: Invitations,
     /// The region's statements.
     pub statements: Statements,
-    /// The last events on this host, oldest first.
+    /// The most recent events on this host, oldest first.
     pub events: Arc<VecDeque<Event>>,
     /// Damaged files. The store has renamed them.
     pub damaged: Vec<PathBuf>,
@@ -72,8 +72,8 @@ impl StoredState {
 pub trait Store: Send + Sync + 'static {
     /// Loads everything. Renames damaged files.
     fn load(&self) -> io::Result<StoredState>;
-    /// Writes an item of the journal. A new item survives a power failure once this returns. A replaced member may be back in
-    /// its old state; the next boot releases it in either state.
+    /// Writes an item of the journal. A new item survives a power failure once this returns. A replaced member may be
+    /// back in its old state; the next boot releases it in either state.
     fn put(&self, item: &Item) -> impl Future<Output = io::Result<()>> + Send;
     /// Removes an item of the journal. Works on a full disk. Removing a missing item is not an error.
     fn remove(&self, id: &ItemId) -> impl Future<Output = io::Result<()>> + Send;
@@ -91,7 +91,7 @@ pub trait Store: Send + Sync + 'static {
     fn set_generation(&self, generation: u64) -> io::Result<()>;
     /// Writes the region's statements. This survives a power failure.
     fn set_statements(&self, statements: &Statements) -> io::Result<()>;
-    /// Writes when the agent started the last few times.
+    /// Writes the agent's most recent start times.
     fn set_starts(&self, starts: &[u64]) -> io::Result<()>;
     /// Writes the last events. A power failure may lose them.
     fn set_events(&self, events: Arc<VecDeque<Event>>) -> impl Future<Output = io::Result<()>> + Send;

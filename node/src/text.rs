@@ -22,7 +22,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     shown.into()
 }
 
-/// Controls (C0, DEL, C1), line separators, and what sets the direction of writing (UAX #9).
+/// Controls (C0, DEL, C1), line separators, and bidirectional formatting characters (UAX #9).
 fn is_control(c: char) -> bool {
     let turns =
         matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');

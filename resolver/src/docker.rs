@@ -21,13 +21,13 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// The host's bridges whose containers have no names: the default bridge, and the one that only leads outside.
+/// The host's bridges whose containers have no names: the default bridge, and the one for outbound traffic only.
 const NAMELESS_BRIDGES: [&str; 2] = ["docker0", "docker_gwbridge"];
-/// How long a container's networks are remembered. `docker network connect` changes them without notice.
+/// How long a container's networks are cached. `docker network connect` changes them without notice.
 const NETWORKS_MAX_AGE: Duration = Duration::from_millis(100);
 /// How long to cache whether Docker can resolve a name.
 const NAME_MAX_AGE: Duration = Duration::from_secs(1);
-/// Docker answers at once for its own names. If it takes longer, it waits for an upstream.
+/// Docker answers at once for its own names. If it takes longer, it is waiting for an upstream.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Docker's resolver in one container. Keeps the container's namespace alive.
@@ -54,7 +54,7 @@ impl OtherNetworks {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known about a name. Removes expired names that no query waits for.
+    /// The cache entry for a name. Removes expired names that no query waits for.
     fn name(&self, label: &[u8]) -> Arc<Cached<bool>> {
         let mut names = self.names();
         if !names.contains_key(label) {
@@ -105,7 +105,8 @@ impl DockerResolver {
         networks.name(label).get(NAME_MAX_AGE, ask).await
     }
 
-    /// Docker also answers for this host's members and for upstreams, so the address in its answer decides.
+    /// Whether Docker resolves the name to an address in `subnets`. An answer alone is not enough: Docker also answers
+    /// for this host's members and relays upstream replies.
     async fn resolves_into(&self, question: &Question<'_>, subnets: &[Ipv4Net]) -> bool {
         // One question without recursion, so that an upstream does not search for the name (RFC 1035 §4.1.1).
         let header = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -119,7 +120,7 @@ impl DockerResolver {
         })
     }
 
-    /// Reads the networks again. Returns `last`, with what it knows about names, if they have not changed.
+    /// Reads the networks again. Returns `last`, with its cached names, if they have not changed.
     async fn networks_after(&self, last: Arc<OtherNetworks>) -> Arc<OtherNetworks> {
         let (netns, known) = (Arc::clone(&self.netns), Arc::clone(&last));
         let read =

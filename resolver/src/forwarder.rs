@@ -102,7 +102,7 @@ impl Forwarder {
         Arc::clone(&self.in_flight).try_acquire_owned().ok()
     }
 
-    /// Forwards `query` and returns the reply, which has another id. `None` if no upstream replies in time.
+    /// Forwards `query` and returns the reply, which has a different id. `None` if no upstream replies in time.
     pub(crate) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let upstreams = self.upstreams.borrow().clone();
         let mut queries = UpstreamQueries { origin: self.origin.clone(), ..UpstreamQueries::default() };
@@ -172,7 +172,7 @@ async fn query_upstream(
     transport: Transport,
 ) -> io::Result<Vec<u8>> {
     let mut sent = query.to_vec();
-    // Together with the socket's random port, this id protects from forged replies (RFC 5452 §4).
+    // Together with the socket's random port, this id protects against forged replies (RFC 5452 §4).
     let id: [u8; 2] = rand::random();
     sent.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id);
     match transport {

@@ -1,4 +1,4 @@
-//! Work in a container's network namespace.
+//! Runs code in a container's network namespace.
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;

@@ -121,7 +121,7 @@ impl Scope {
     }
 
     /// Looks up a single label as the name of an app with addresses. Of several networks that have one, the first in
-    /// the alphabet wins, and those without a name come last.
+    /// alphabetical order wins, and those without a name come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
         let in_project = self.project_prefix.as_ref().and_then(|prefix| self.app_lookup(prefix, label));
@@ -174,7 +174,7 @@ impl Scope {
     }
 }
 
-/// What is at a name below the suffix that belongs to none of the container's networks. Other networks' names are
+/// The content of a name below the suffix that belongs to none of the container's networks. Other networks' names are
 /// missing like any other, so a container cannot find out which networks exist.
 fn suffix_content(labels: &[u8]) -> Content<'static> {
     match labels {

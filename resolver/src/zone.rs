@@ -42,7 +42,7 @@ pub struct ZoneMember {
     pub address6: Option<Ipv6Addr>,
     /// The published ports.
     pub ports: Vec<PublishedPort>,
-    /// The TXT record of its own name: `key=value` pairs for people.
+    /// The TXT record of its own name: `key=value` pairs for human readers.
     pub txt: TxtRecord,
     /// Its host is suspect, so the member comes last in every answer.
     pub suspect: bool,
@@ -237,7 +237,7 @@ impl Zone {
     }
 }
 
-/// What precedes an app's id in the key for its members of one project. No query contains it: it starts with the root.
+/// The key prefix for an app's members in one project. No query can match it, because it starts with the root label.
 pub(crate) fn project_prefix(project: &str) -> Vec<u8> {
     [b"\0", project.as_bytes(), b"\0"].concat()
 }

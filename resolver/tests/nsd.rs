@@ -88,7 +88,7 @@ fn network_file(members: &[ZoneMember]) -> String {
             lines.insert(format!("{name} 30 IN A {}", member.address));
             lines.extend(member.address6.map(|address| format!("{name} 30 IN AAAA {address}")));
             for port in &member.ports {
-                // Members that share a name also share its SRV record, which has the better priority of them.
+                // Members that share a name also share its SRV record, which has the best of their priorities.
                 let same = |other: &&ZoneMember| {
                     other.ports.contains(port)
                         && self::names(other)[0] == names[0]

@@ -1,4 +1,4 @@
-//! A Byzantine host: a member of the region with a valid certificate, which seals its records like any other.
+//! A Byzantine host: it belongs to the region, has a valid certificate, and seals its records like any other host.
 //!
 //! It runs real gossip over a transport that tampers with messages. It has no agent: it makes up its records and its
 //! responses as a coordinator.
@@ -21,7 +21,7 @@ use crate::operation::StolenResource;
 
 /// Pause between two rounds of attacks.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The host changes its own record once in this number of rounds.
+/// Number of rounds between changes to the host's own record.
 const ROUNDS_PER_CHANGE: usize = 4;
 
 /// A Byzantine host. Stops when dropped.
@@ -89,7 +89,7 @@ impl ByzantineHost {
         Ok(self.gossip()?.publish(vec![Change::Put(record)]).await?)
     }
 
-    /// Ends all thefts. Some of the records are released first, and the others just vanish.
+    /// Withdraws all stolen claims. Some are released first, and the others are deleted without a release.
     pub async fn withdraw_thefts(&mut self) -> anyhow::Result<()> {
         for mut record in std::mem::take(&mut self.stolen) {
             let key = record.key();
@@ -103,7 +103,7 @@ impl ByzantineHost {
         Ok(())
     }
 
-    /// Its members that DNS lists until it is expelled. One with a stolen ordinal loses only the ordinal.
+    /// The host's members that stay in DNS until it is expelled. A member with a stolen ordinal loses only the ordinal.
     pub fn listed_members(&self) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
         let thieves = members(&self.stolen).filter(|(_, member)| member.ordinal.is_some());
         members(&self.legitimate).chain(thieves).filter(|_| !self.is_expelled)
@@ -111,7 +111,12 @@ impl ByzantineHost {
 
     /// The version of its own records.
     pub fn version(&self) -> anyhow::Result<u64> {
-        Ok(self.view()?.hosts.get(self.id()).context("the Byzantine host does not know itself")?.version)
+        Ok(self
+            .view()?
+            .hosts
+            .get(self.id())
+            .context("the Byzantine host is missing from its own view")?
+            .version)
     }
 
     fn view(&self) -> anyhow::Result<Arc<View>> {

@@ -49,7 +49,7 @@ pub const EXPIRY: Duration = Duration::from_secs(40);
 pub const RETENTION: Duration = Duration::from_secs(60);
 /// How long a host that stopped gracefully stays in DNS. In production two minutes.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(30);
-/// How long a claim is retained whose record vanished without a release. In production two minutes.
+/// How long a claim is retained after its record vanishes without a release. In production two minutes.
 pub const CLAIM_RETENTION: Duration = Duration::from_secs(20);
 /// How long chitchat remembers a dead host. In production four minutes.
 pub const CHITCHAT_GRACE: Duration = Duration::from_secs(30);
@@ -123,10 +123,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Adds a machine with this host name, which another one may have too. Returns its number.
+    /// Adds a machine and returns its number. The host name need not be unique.
     pub fn add(&mut self, id: HostId) -> anyhow::Result<usize> {
         let number = self.hosts.len();
-        // A new machine's clock starts at the epoch. Real machines with one name never start at the same nanosecond.
+        // Offset the clocks of machines that share a name: real machines never start in the same nanosecond.
         let epoch_ns = self.epoch_ns - self.hosts.iter().filter(|host| host.id == id).count() as u64;
         let thresholds = self.thresholds.clone();
         let config = host::config(u16::try_from(number)?, id, &self.region, thresholds, self.interval);
@@ -165,7 +165,7 @@ impl Cluster {
         let observer = shard.runtime.spawn(observing).abort_handle();
         let is_restart = !host.starts.is_empty() || host.is_clone;
         host.agent_started(RunningAgent::new(agent, identity, counters, observer));
-        // While the seeds start too, hosts may form separate regions at first.
+        // If the seeds are still starting, hosts may form separate regions at first.
         let seeds_are_known = self.hosts.iter().take(SEEDS.into()).all(|seed| seed.knows_region);
         if is_restart || !seeds_are_known {
             self.conditions.disturb();
@@ -215,7 +215,7 @@ impl Cluster {
         Ok(clone)
     }
 
-    /// Reboots a machine whose agent is down. Its containers end.
+    /// Reboots a machine whose agent is down. Its containers stop.
     pub fn reboot(&mut self, host: usize) {
         self.trace.add(format_args!("{} reboots", self.hosts[host].label()));
         self.hosts[host].reboot();
@@ -326,7 +326,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts to give all members of a host new keys.
+    /// Starts a key rotation for all members of a host.
     pub fn rotate_keys(&mut self, host: usize) -> anyhow::Result<()> {
         let agent = running_agent(&mut self.hosts, host)?;
         let handle = agent.agent.handle.clone();
@@ -340,11 +340,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a member's container.
+    /// Kills a member's container.
     pub fn kill_container(&mut self, id: &MemberId) {
         let Some(member) = self.model.members.get(id) else { return };
         let (host, netns) = (member.host, member.netns.clone());
-        self.trace.add(format_args!("the container of {id} on {} ends", self.hosts[host].label()));
+        self.trace.add(format_args!("the container of {id} on {} exits", self.hosts[host].label()));
         self.hosts[host].kernel.stop_container(netns);
         self.model.end(id, EndReason::ContainerEnded);
     }
@@ -359,7 +359,7 @@ impl Cluster {
         self.hosts.iter().enumerate().filter_map(|(number, host)| Some((number, host, host.agent_state()?)))
     }
 
-    /// Adds the number of sent messages to the trace's hash, so that it depends on every single one.
+    /// Adds the number of sent messages to the trace's hash, so that every message affects the hash.
     pub fn hash_traffic(&self) {
         for host in &self.hosts {
             let sent = host.agent.as_ref().map_or(0, |running| {

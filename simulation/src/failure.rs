@@ -42,7 +42,7 @@ fn events(hosts: &[&Host], trace: &[String], max: usize) -> String {
     last.iter().map(|event| format!("{event}\n")).collect()
 }
 
-/// Whether a text has this host name, and not only a longer one such as `host-12` for `host-1`.
+/// Whether the text contains this exact host name: `host-12` does not match `host-1`.
 fn names(text: &str, host: &str) -> bool {
     let ends = text.match_indices(host).map(|(at, _)| at + host.len());
     ends.into_iter().any(|end| !text[end..].starts_with(|next: char| next.is_ascii_digit()))

@@ -32,7 +32,7 @@ use crate::cluster::{Cluster, Host, SMALL_REGION};
 /// Interval of [`check_all`].
 pub const CHECK_ALL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Checks after every operation and every second. Cheap in regions of any size.
+/// Runs after every operation and every second. These checks are cheap in regions of any size.
 pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.collect_results();
     dns::check_observed_zones(cluster).context(Invariant::ZonesFollowView)?;
@@ -49,7 +49,7 @@ pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     members::check_local_members(cluster).context(Invariant::MembersStay)
 }
 
-/// Checks every second. A violation may last only for a moment, so it would be missed otherwise.
+/// Runs every second, to catch short-lived violations.
 pub fn check_second(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_step(cluster)?;
     if cluster.hosts.len() > SMALL_REGION {

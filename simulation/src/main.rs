@@ -94,7 +94,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let random_hosts = random::hosts(&mut rng);
     let scenario = arguments.scenario;
     let hosts = arguments.hosts.unwrap_or_else(|| scenario.map_or(random_hosts, |scenario| scenario.hosts));
-    // Wall clocks start after 2023, at another time for each seed.
+    // Wall clocks start after 2023, at a different time for each seed.
     let epoch_ns = (1_700_000_000 + seed % 100_000_000) * 1_000_000_000;
     let size = Size { hosts: hosts.into(), members: arguments.members };
     let operations = scenario.map(|scenario| (scenario.operations)(size));

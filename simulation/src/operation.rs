@@ -53,8 +53,8 @@ pub enum Operation {
     Attach(usize, Workload),
     /// Attaches this number of containers at once.
     AttachMany(usize, Workload, usize),
-    /// Attaches one container on every host within a second. The hosts take turns among a number of networks, starting
-    /// with the given offset.
+    /// Attaches one container on every host within a second. Hosts are assigned to the networks round-robin, starting
+    /// at the given offset.
     AttachEverywhere(usize, usize),
     /// Attaches one container on each of these hosts, each after a delay.
     AttachDelayed(Vec<(usize, Workload, Duration)>),
@@ -64,7 +64,7 @@ pub enum Operation {
     AttachWithAddress(usize, Workload, u8),
     /// Detaches a member of a host, by its index.
     Detach(usize, usize),
-    /// Ends the container of a member, by its index on the host.
+    /// Kills the container of a member, by its index on the host.
     KillContainer(usize, usize),
     /// Detaches all members of a network and attaches the same number on the same hosts.
     Redeploy(usize),
@@ -81,7 +81,7 @@ pub enum Operation {
     SetLinks(LinkQuality),
     /// Delays all messages from and to a host. 0 ends the delay.
     DelayHost(usize, Duration),
-    /// Suspends a virtual machine: no message reaches or leaves it. Its time goes on, because there is only one clock.
+    /// Suspends a virtual machine: it sends and receives nothing. Its clock keeps running, because all hosts share one.
     Suspend(usize),
     /// Resumes a virtual machine.
     Resume(usize),
@@ -90,7 +90,7 @@ pub enum Operation {
     SetDisk(usize, Disk),
     /// Makes every Nth kernel operation on a host fail. 0 disables the fault.
     FailKernelOps(usize, usize),
-    /// Changes kernel objects behind the agent's back.
+    /// Injects drift into a host's kernel.
     ChangeKernel(usize, KernelFault),
     /// Controls the Byzantine host, or checks the effect of its attacks.
     Byzantine(ByzantineStep),
@@ -107,28 +107,28 @@ pub enum Operation {
     ExpectKeyChanges(usize),
 }
 
-/// A step of the Byzantine host. As a coordinator it always lies.
+/// A step of the Byzantine host. As a coordinator, it always sends false responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ByzantineStep {
-    /// It joins the region, or tries to join again in a new generation.
+    /// Joins the region, or tries to rejoin in a new generation.
     Join,
-    /// It starts to tamper with its messages for this host.
+    /// Starts tampering with messages to this host.
     Tamper(usize, Tampering),
-    /// It ends all tampering.
+    /// Stops all tampering.
     StopTampering,
-    /// It claims what a member of another host holds.
+    /// Claims a resource that a member of another host holds.
     Steal(StolenResource),
-    /// It withdraws these claims.
+    /// Withdraws the stolen claims.
     WithdrawThefts,
-    /// It is revoked through this host, and keeps running.
+    /// Revokes the Byzantine host through this host. The Byzantine host keeps running.
     Revoke(usize),
-    /// Waits until all hosts see it as up and have its current records.
+    /// Waits until all hosts see the Byzantine host as up and have its current records.
     ExpectInViews,
-    /// Waits until this host names it as a forger.
+    /// Waits until this host reports the Byzantine host as a forger.
     ExpectNamedAsForger(usize),
     /// Waits until this gossip metric is nonzero on some host.
     ExpectCounted(&'static str),
-    /// Checks from now on that it is in no view.
+    /// Checks from now on that no view contains the Byzantine host.
     ExpectExpelled,
 }
 
@@ -161,7 +161,7 @@ pub enum LinkQuality {
     Good,
     /// Loses this share of all messages.
     Lossy(f64),
-    /// Delays this share of all messages, as QUIC does when it repeats lost packets.
+    /// Delays this share of all messages, as QUIC does when it retransmits lost packets.
     Retransmitting(f64),
     /// Delays of up to this time.
     Slow(Duration),

@@ -1,5 +1,5 @@
-//! Derives from a view who holds what and which names exist. Uses no production code for that, so that a bug there is
-//! found.
+//! Derives resource holders and DNS names from a view. It is independent of the production code, so that it can detect
+//! bugs in that code.
 
 mod dns;
 
@@ -82,8 +82,7 @@ fn claim<'v, R: Ord>(holders: &mut BTreeMap<R, LiveMember<'v>>, resource: R, mem
     }
 }
 
-/// Whether two views have the same records and liveness. Everything that follows from a view alone is then the same
-/// too.
+/// Whether two views have the same records and liveness, and therefore the same derived state.
 pub fn are_equal(one: &View, other: &View) -> bool {
     // Agents share the records that they parse, so equal records have equal pointers.
     let same = |((a_id, a), (b_id, b)): ((&HostId, &Host), (&HostId, &Host))| {

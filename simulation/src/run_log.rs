@@ -39,7 +39,7 @@ impl RunLog {
         RunLog { began: Instant::now(), entries: Vec::new(), sent_bytes: Vec::new() }
     }
 
-    /// Adds an entry if the last one is a second old.
+    /// Adds an entry if the last one is at least a second old.
     pub fn update(&mut self, cluster: &Cluster) {
         let at_s = self.began.elapsed().as_secs_f64();
         let since_s = at_s - self.entries.last().map_or(f64::NEG_INFINITY, |entry| entry.at_s);

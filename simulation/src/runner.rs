@@ -18,12 +18,12 @@ use crate::run_log::RunLog;
 
 /// Interval of the cheap checks.
 const STEP: Duration = Duration::from_secs(1);
-/// Interval of checks whether the region is quiet.
+/// How often to check whether the region is quiet.
 const SETTLE_STEP: Duration = Duration::from_millis(250);
 /// How long a quiet region has to stay quiet.
 const QUIET_TIME: Duration = Duration::from_secs(2);
-/// Time for repairs after a kernel fault: a check of all networks takes up to 30 s, and so does the longest pause after
-/// an error.
+/// Time for repairs after a kernel fault: up to 30 s for an audit of all networks, and up to 30 s of backoff after an
+/// error.
 const KERNEL_REPAIR: Duration = Duration::from_secs(62);
 
 /// A region with the networks and apps that operations refer to by number.
@@ -155,14 +155,14 @@ impl Runner {
         }
         // The end of a cool-down, for example, changes records in a quiet region too.
         sleep(QUIET_TIME).await;
-        self.check_quiet().context("the region was quiet before")
+        self.check_quiet().context("the region did not stay quiet")
     }
 
     fn check_quiet(&mut self) -> anyhow::Result<()> {
         self.cluster.collect_results();
         let pending = self.cluster.model.pending_calls();
         if pending > 0 {
-            return Err(anyhow::anyhow!("{pending} calls have not ended").context(Invariant::CallsEnd));
+            return Err(anyhow::anyhow!("{pending} calls are still pending").context(Invariant::CallsEnd));
         }
         invariants::check_quiet(&mut self.cluster)
     }

@@ -21,13 +21,13 @@ const STACK_BYTES: usize = 16 << 20;
 /// Runs one seed on a new thread, as [`entropy::seed`] requires.
 ///
 /// # Errors
-/// The run failed, or there is no thread for it.
+/// The run failed, or its thread could not be started.
 pub fn run_seed<F>(seed: u64, run: impl FnOnce() -> F + Send + 'static) -> anyhow::Result<ExitCode>
 where
     F: Future<Output = anyhow::Result<ExitCode>>,
 {
     let print_panic = std::panic::take_hook();
-    // A panic would end only the task in which it occurs.
+    // By default, a panic would end only its own task.
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);
         eprintln!("seed {seed}: failed with a panic");
@@ -41,7 +41,7 @@ where
     thread.join().unwrap_or_else(|_| unreachable!("a panic ends the process"))
 }
 
-/// Logs to stderr what `RUST_LOG` selects, by default errors.
+/// Logs to stderr, filtered by `RUST_LOG`. By default, logs only errors.
 ///
 /// # Errors
 /// `RUST_LOG` is invalid.

@@ -39,7 +39,7 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "cold-start", 50, scripts::cold_start, "all hosts start and attach at once";
     "large-region", 1000, scripts::large_region, "the first minute of a region with --members members on each host";
     "partition", 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
-    "rolling-restart", 6, scripts::rolling_restart, "all agents are restarted, then killed, without a missing name";
+    "rolling-restart", 6, scripts::rolling_restart, "all agents are restarted, then killed, and no name leaves DNS";
     "drained-host", 4, scripts::drained_host, "a drained host rejects containers, even after restarts, until undrained";
     "mass-redeploy", 5, scripts::mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
     "large-redeploy", 6, scripts::large_redeploy, "600 members are replaced while their addresses are in cool-down";
@@ -48,17 +48,17 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
     "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
     "replaced-offline", 5, scripts::replaced_offline, "a new machine with an earlier clock replaces a lost one, and starts cut off";
-    "kernel-faults", 4, scripts::kernel_faults, "kernel objects are changed behind the agents' backs, and kernel operations fail";
+    "kernel-faults", 4, scripts::kernel_faults, "another program changes kernel objects, and kernel operations fail";
     "key-rotation", 5, scripts::key_rotation, "members get new keys, unless a host of their network is down";
     "scale-out", 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";
     "long-partition", 6, scripts::long_partition, "a partition outlasts all claims of the other side, without seeds";
-    "outdated-claims", 5, scripts::outdated_claims, "a host returns with old claims that other hosts hold by now";
-    "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere, it returns, and is removed in the end";
+    "outdated-claims", 5, scripts::outdated_claims, "a host returns with old claims that other hosts now hold";
+    "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere; the host returns and is later removed";
     "revoked-host", 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
     "suspended-vm", 5, scripts::suspended_vm, "a virtual machine is suspended for five minutes";
     "cloned-host", 5, scripts::cloned_host, "two machines have the same name and disk";
     "crash-loop", 8, scripts::crash_loop, "four hosts restart every second";
-    "byzantine-host", 5, byzantine_host::operations, "a host forges, replays, withholds, floods, lies and steals until it is revoked";
+    "byzantine-host", 5, byzantine_host::operations, "a host forges, replays, drops and floods messages and steals claims until revoked";
 ];
 
 /// Returns the scenario with this name.

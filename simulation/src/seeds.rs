@@ -84,7 +84,7 @@ fn report(seeds: &[u64], outputs: &[Output], out: &mut impl io::Write) -> anyhow
 struct ResultsFile {
     /// The beginning of each line for the current binary and arguments.
     run: String,
-    /// Seeds that have passed with them.
+    /// Seeds that have passed with the current binary and arguments.
     passed: BTreeSet<u64>,
     file: Mutex<File>,
 }
@@ -106,7 +106,7 @@ impl ResultsFile {
     }
 }
 
-/// The seeds that have passed in such a run. Ignores incomplete lines.
+/// The seeds that have passed with this binary and these arguments. Ignores incomplete lines.
 fn passed(text: &str, run: &str) -> BTreeSet<u64> {
     let lines = text.lines().filter_map(|line| line.strip_prefix(run)?.strip_prefix(' '));
     lines.filter_map(|line| line.strip_suffix(" passed")?.parse().ok()).collect()

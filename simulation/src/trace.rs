@@ -1,4 +1,4 @@
-//! The trace of a run: all events in order. The last ones can be printed, all of them are hashed.
+//! The trace of a run: all events in order. Every event is hashed, and the most recent are kept for printing.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -59,7 +59,7 @@ impl Trace {
         }
     }
 
-    /// Adds something to the hash without an event.
+    /// Adds data to the hash without recording an event.
     pub fn add_to_hash(&self, value: impl Display) {
         let mut events = self.events();
         events.hash = fnv(events.hash, value.to_string().as_bytes());
@@ -117,7 +117,7 @@ impl Fingerprint {
         self.0 = fnv(self.0, bytes);
     }
 
-    /// Adds a number, faster than by its bytes.
+    /// Adds a number. Faster than adding its bytes.
     pub fn add_number(&mut self, number: u64) {
         self.0 = (self.0 ^ number).wrapping_mul(FNV_PRIME).rotate_left(29);
     }

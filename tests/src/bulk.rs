@@ -20,7 +20,7 @@ const CHUNK: usize = 1 << 16;
 /// data.
 ///
 /// # Errors
-/// Not connected, or 20 s without progress.
+/// The connection fails, or makes no progress for 20 s.
 pub fn send(
     from: &Netns,
     (to, at): (&Netns, SocketAddr),
@@ -40,7 +40,7 @@ pub fn send(
     Ok([digest(sent)?, digest(received)?])
 }
 
-/// Writes random data into the connection and into the `sha256sum` that is returned.
+/// Writes random data to the connection and to a `sha256sum` process, and returns that process.
 fn send_random(mut connection: TcpStream, bytes: usize, seed: u64) -> io::Result<Child> {
     let mut child = sha256sum(Stdio::piped())?;
     let mut pipe = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;

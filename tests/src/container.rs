@@ -73,10 +73,10 @@ impl Container {
         self.docker_address.set(address).expect("a container is plugged in once");
     }
 
-    /// The pid of the process that holds it.
+    /// The pid of the process that keeps the namespace alive.
     pub fn pid(&self) -> u32 {
         let process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
-        process.as_ref().unwrap_or_else(|| panic!("{} is held by no process", self.name)).id()
+        process.as_ref().unwrap_or_else(|| panic!("{} has no process", self.name)).id()
     }
 
     /// Runs `warren attach` for this container with further arguments; requests JSON output.

@@ -1,7 +1,7 @@
-//! A Docker engine for one host: in the host's namespace, with everything it keeps in the host's directory.
+//! A Docker daemon for one host. It runs in the host's namespace and stores its data in the host's directory.
 //!
-//! Several run on one machine at once. Where a machine cannot run one, starting it panics with the reason: a test that
-//! needs Docker fails there, it does not pass.
+//! Several daemons can run on one machine. If the machine cannot run Docker, starting a daemon panics with the reason,
+//! so tests that need Docker fail instead of being skipped.
 
 use std::cell::Cell;
 use std::fs;
@@ -20,10 +20,10 @@ use crate::netns::Netns;
 use crate::process;
 use crate::wait::{eventually, seconds, want};
 
-/// The only image: a busybox and nothing else.
+/// The default test image, which contains only BusyBox.
 pub const IMAGE: &str = "busybox:lab";
 
-/// An engine and its containers. They end with it.
+/// A Docker daemon. Dropping it stops the daemon and its containers.
 pub struct Docker {
     netns: Netns,
     dir: PathBuf,
@@ -34,7 +34,7 @@ pub struct Docker {
 }
 
 impl Docker {
-    /// Starts an engine on a host, and tells the host's agent, which must not run yet, where they find each other.
+    /// Starts a daemon on a host and configures the host's agent to use it. The agent must not be running yet.
     #[track_caller]
     pub fn start(host: &Host) -> Docker {
         static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -57,32 +57,32 @@ impl Docker {
         docker
     }
 
-    /// The name of the driver that this host's agent serves: several agents share `/run/docker/plugins`.
+    /// The name of this host's network driver. It is unique, because all agents share `/run/docker/plugins`.
     pub fn driver(&self) -> &str {
         &self.driver
     }
 
-    /// The agent's socket for the engine.
+    /// The agent's Docker plugin socket.
     pub fn plugin(&self) -> &Path {
         &self.plugin
     }
 
-    /// The engine's API socket.
+    /// The daemon's API socket.
     pub fn socket(&self) -> PathBuf {
         self.dir.join("docker.sock")
     }
 
-    /// The socket of the containerd below it, an engine of its own.
+    /// The socket of the daemon's containerd, which tests also use directly.
     pub fn containerd(&self) -> PathBuf {
         self.dir.join("exec/containerd/containerd.sock")
     }
 
-    /// Whether containers outlive the engine from its next start on.
+    /// Sets whether containers outlive the daemon. Takes effect at the next start.
     pub fn set_live_restore(&self, on: bool) {
         self.live_restore.set(on);
     }
 
-    /// Starts the engine and waits until it answers.
+    /// Starts the daemon and waits until it responds.
     #[track_caller]
     pub fn start_daemon(&self) {
         let (dir, log) = (self.dir.display(), self.dir.join("dockerd.log"));
@@ -103,7 +103,7 @@ impl Docker {
             if let Ok(Some(status)) = child.try_wait() {
                 let text = fs::read_to_string(&log).unwrap_or_default();
                 let end: Vec<&str> = text.lines().rev().take(8).collect();
-                panic!("no dockerd on this machine, it ended with {status}:\n{}", end.join("\n"));
+                panic!("dockerd cannot run on this machine; it exited with {status}:\n{}", end.join("\n"));
             }
             let answer = self.run(&["version", "--format", "{{.Server.Version}}"]);
             want(answer.code == 0, &answer.stderr)
@@ -111,15 +111,15 @@ impl Docker {
         self.daemon.set(Some(child));
     }
 
-    /// SIGKILL: containers that were running are left without an engine.
+    /// Kills the daemon with SIGKILL. Its containers keep running.
     pub fn kill_daemon(&self) {
-        let mut child = self.daemon.take().expect("the engine runs");
+        let mut child = self.daemon.take().expect("dockerd is running");
         process::signal(&child, Signal::KILL);
         child.wait().expect("a child can be waited for");
-        // containerd exits with the engine. If nothing reaps orphans, the next engine would consider it alive.
+        // containerd exits with the daemon. If nothing reaps orphans, the next daemon would consider it alive.
         let file = self.dir.join("exec/containerd/containerd.pid");
         let pid = fs::read_to_string(&file).unwrap_or_default();
-        eventually(seconds(20), "containerd ends with its engine", || {
+        eventually(seconds(20), "containerd exits with dockerd", || {
             let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
             want(stat.is_empty() || stat.contains(") Z "), stat)
         });
@@ -139,7 +139,7 @@ impl Docker {
         self.run(&["import", "--change", "ENV PATH=/bin", &tar, IMAGE]).ok();
     }
 
-    /// Runs `docker` against this engine.
+    /// Runs `docker` against this daemon.
     pub fn run(&self, args: &[&str]) -> Outcome {
         let mut command = process::command("docker", process::Place::Here);
         command.env("DOCKER_HOST", format!("unix://{}", self.socket().display()));
@@ -147,7 +147,7 @@ impl Docker {
         Outcome::of(format!("docker {}", args.join(" ")), &output)
     }
 
-    /// Makes a Docker network called `name` for a private network.
+    /// Creates a Docker network called `name` for a private network.
     #[track_caller]
     pub fn network(&self, name: &str, network: &str, more: &[&str]) {
         let option = format!("network={network}");
@@ -156,26 +156,27 @@ impl Docker {
         self.run(&[&args[..], &options, more, &[name]].concat()).ok();
     }
 
-    /// What `docker inspect` says of a container.
+    /// The output of `docker inspect` for a container.
     #[track_caller]
     pub fn inspect(&self, container: &str) -> Value {
         self.run(&["inspect", container]).json()[0].clone()
     }
 
-    /// The namespace of a running container, by its first process.
+    /// The network namespace of a running container's first process.
     #[track_caller]
     pub fn container(&self, name: &str) -> Netns {
         let pid = self.inspect(name)["State"]["Pid"].as_u64().filter(|pid| *pid > 0);
-        let pid = pid.unwrap_or_else(|| panic!("container {name} does not run"));
+        let pid = pid.unwrap_or_else(|| panic!("container {name} is not running"));
         Netns::at(format!("/proc/{pid}/ns/net"))
     }
 
-    /// Its log so far.
+    /// The daemon's log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir.join("dockerd.log")).unwrap_or_default()
     }
 
-    /// Ends what a killed engine leaves behind: its containerd and the shims, by the directory in their arguments.
+    /// Kills the containerd and the shims that a killed daemon leaves behind. Finds them by the directory in their
+    /// arguments.
     fn kill_leftovers(&self) {
         let mark = self.dir.display().to_string();
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -188,20 +189,20 @@ impl Docker {
                 && line.contains(&mark)
                 && let Some(pid) = Pid::from_raw(pid)
             {
-                // It may have ended meanwhile.
+                // The process may have exited already.
                 let _ = kill_process(pid, Signal::KILL);
             }
         }
     }
 }
 
-/// Packs an image's one layer below `dir`, a busybox and nothing else: the file for `import`.
+/// Builds a BusyBox-only image in `dir`, and returns the tar file for `docker import`.
 #[track_caller]
 pub fn image(dir: &Path) -> PathBuf {
     image_of(dir, &[], |_| Ok(()))
 }
 
-/// The same with files and directories of this machine, the libraries they need, and what `more` puts there.
+/// Like [`image`], plus local files and directories and the libraries that they need. `more` can add further files.
 #[track_caller]
 pub fn image_of(dir: &Path, files: &[&str], more: impl FnOnce(&Path) -> io::Result<()>) -> PathBuf {
     let (root, tar) = (dir.join("image"), dir.join("image.tar"));

@@ -49,7 +49,7 @@ impl Flow {
     /// Stops the flow and returns the longest round-trip time of a block.
     ///
     /// # Errors
-    /// The connection broke, before or now, or returned different data.
+    /// The connection broke at any point, or returned different data.
     pub fn stop(self) -> io::Result<Duration> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the thread does not panic")

@@ -79,7 +79,7 @@ fn descriptors(host: &Host) -> Vec<(String, usize)> {
     [agent].into_iter().chain(engine).collect()
 }
 
-/// The pids of all engines that were started for this host and have not ended.
+/// The pids of this host's running engines.
 fn engines(host: &Host) -> Vec<String> {
     let socket = host.dir().join("run/engine.sock").display().to_string();
     let serves = |pid: &String| {

@@ -14,7 +14,7 @@ use crate::sniffer::link_address;
 pub fn vni(host: &Host, network: &str) -> u32 {
     let rows = host.warren(&["networks", "-o", "json"]).rows();
     let row = rows.iter().find(|row| row["network"] == network).expect("the network is known");
-    row["vni"].as_u64().expect("it has a VNI") as u32
+    row["vni"].as_u64().expect("the network has a VNI") as u32
 }
 
 /// Parses a MAC address.
@@ -58,7 +58,7 @@ fn checksum(header: &[u8]) -> u16 {
     !((folded & 0xffff) + (folded >> 16)) as u16
 }
 
-/// Sends a frame in VXLAN from a namespace to a host: no key is needed for that.
+/// Sends a VXLAN-encapsulated frame from a namespace to a host. This requires no key.
 #[track_caller]
 pub fn send_vxlan(from: &Netns, to: IpAddr, vni: u32, frame: &[u8]) {
     let mut payload = vec![0x08, 0, 0, 0];

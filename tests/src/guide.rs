@@ -1,4 +1,4 @@
-//! Files and commands that the documents show. Tests use them as readers copy them.
+//! Extracts files and commands from the documentation, so that tests can use them verbatim.
 
 /// The code block of `page` that starts with the comment `# <file>`.
 #[track_caller]

@@ -114,7 +114,7 @@ impl Host {
         lock(&self.settings).clear();
     }
 
-    /// Uses another `warren` for this host's commands, and for its agent from the next start on.
+    /// Switches this host to another `warren` binary: immediately for commands, and at the next start for the agent.
     pub fn install(&self, binary: &Path) {
         binary.clone_into(&mut lock(&self.binary));
     }
@@ -157,7 +157,7 @@ impl Host {
     pub fn try_agent(&self) -> Outcome {
         let started = fs::metadata(self.log_path()).map_or(0, |m| m.len()) as usize;
         self.start_agent();
-        let mut child = lock(&self.agent).take().expect("it was started");
+        let mut child = lock(&self.agent).take().expect("the agent was started");
         let ended = wait_for_exit(&mut child);
         let Some(status) = ended else {
             let _ = child.kill();
@@ -213,14 +213,14 @@ impl Host {
         process::spawn(command).unwrap_or_else(|e| panic!("cannot start the agent of {}: {e}", self.name))
     }
 
-    /// SIGKILL: the agent cannot clean up, so its kernel objects stay.
+    /// Kills the agent with SIGKILL. It cannot clean up, so its kernel objects remain.
     pub fn kill_agent(&self) {
         let mut child = lock(&self.agent).take().unwrap_or_else(|| panic!("no agent on {}", self.name));
         process::signal(&child, Signal::KILL);
         child.wait().expect("a child can be waited for");
     }
 
-    /// The process that holds the containers' descriptors, if there is one.
+    /// The pid of the engine, if it is running.
     pub fn engine_pid(&self) -> Option<i32> {
         let connection = UnixStream::connect(self.dir.join("run/engine.sock")).ok()?;
         let credentials = rustix::net::sockopt::socket_peercred(&connection).ok()?;
@@ -233,7 +233,7 @@ impl Host {
         let raw = self.engine_pid().unwrap_or_else(|| panic!("no engine on {}", self.name));
         let pid = Pid::from_raw(raw).expect("a process has a pid");
         kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine of {}: {e}", self.name));
-        eventually(seconds(10), "the engine has ended", || {
+        eventually(seconds(10), "the engine has exited", || {
             // Its new parent may not have reaped it yet.
             let stat = fs::read_to_string(format!("/proc/{raw}/stat")).unwrap_or_default();
             want(stat.is_empty() || stat.contains(") Z "), stat)
@@ -266,8 +266,8 @@ impl Host {
             if let Some(status) = self.agent_ended() {
                 let log = self.log();
                 // The log ends with the error. Put it first, because the demo shows only one line.
-                let error = log.lines().last().unwrap_or("it logged nothing");
-                panic!("the agent of {} ended with {status}: {error}\n{log}", self.name);
+                let error = log.lines().last().unwrap_or("the log is empty");
+                panic!("the agent of {} exited with {status}: {error}\n{log}", self.name);
             }
             let answer = self.get("/readyz").map_err(|e| e.to_string())?;
             want(answer.status == 200, &answer.body)
@@ -277,7 +277,7 @@ impl Host {
     /// Waits until the agent passes its health check. It may not have joined yet.
     #[track_caller]
     pub fn wait_serving(&self) {
-        eventually(seconds(20), &format!("the agent of {} serves", self.name), || {
+        eventually(seconds(20), &format!("the agent of {} passes its health check", self.name), || {
             self.get("/healthz").map_err(|e| e.to_string()).and_then(|a| want(a.status == 200, &a.body))
         });
     }
@@ -358,7 +358,7 @@ impl Host {
         container
     }
 
-    /// A container `c-<host>`, a member of [`PN`] as `web` of [`AP`].
+    /// Creates the container `c-<host>` and attaches it to [`PN`], with app [`AP`] and process type `web`.
     #[track_caller]
     pub fn web(&self) -> (Container, Attached) {
         let container = self.container(&format!("c-{}", self.name()));

@@ -109,7 +109,7 @@ impl Machine {
         machine
     }
 
-    /// Gives it an `eth0` on a lab's switch, with the address 192.0.2.`number` and a default route.
+    /// Gives the machine an `eth0` on a lab's switch, with the address 192.0.2.`number` and a default route.
     #[track_caller]
     pub fn connect(&self, lab: &Lab, number: u8) {
         let netns = self.netns();
@@ -128,7 +128,7 @@ impl Machine {
         child_of(&child_of(&self.unshare.id().to_string()))
     }
 
-    /// Its directory on this machine.
+    /// The test machine's directory on the local filesystem.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -203,7 +203,7 @@ impl Foreground {
     #[track_caller]
     pub fn ended(&self) {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
-        eventually(seconds(20), "`warren up` ends", || {
+        eventually(seconds(20), "`warren up` exits", || {
             want(matches!(child.try_wait(), Ok(Some(_))), self.output())
         });
     }

@@ -1,4 +1,4 @@
-//! Network namespaces: made as mounts, entered by temporary threads and child processes.
+//! Network namespaces, kept alive by mounts and entered by temporary threads and child processes.
 
 use std::fs::{self, File};
 use std::io;
@@ -62,7 +62,7 @@ impl Netns {
             .unwrap_or_else(|e| panic!("unmount {}: {e}", self.path.display()));
     }
 
-    /// Runs `work` in the namespace, on a thread that ends with it.
+    /// Runs `work` in the namespace, on a temporary thread.
     pub fn try_enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         let netns = self.open()?;
         let inside = move || {

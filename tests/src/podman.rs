@@ -1,4 +1,4 @@
-//! Podman with everything it keeps in a host's own directory.
+//! Podman for one host, with all its data in the host's directory.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,7 +15,7 @@ use crate::netns::Netns;
 use crate::process;
 use crate::wait::{eventually, seconds, want};
 
-/// Podman on a host. Its containers end with it.
+/// Podman on a host. Dropping it removes its containers.
 pub struct Podman {
     netns: Netns,
     dir: PathBuf,
@@ -23,7 +23,7 @@ pub struct Podman {
     devices: PathBuf,
 }
 
-/// Podman's API, served until it is dropped.
+/// Podman's API service. Stops on drop.
 pub struct Service(Child);
 
 impl Drop for Service {
@@ -34,7 +34,7 @@ impl Drop for Service {
 }
 
 impl Podman {
-    /// Sets it up, with the hook that is shipped and the only image.
+    /// Sets up Podman with warren's OCI hook and the test image.
     #[track_caller]
     pub fn new(host: &Host) -> Podman {
         process::need(&["podman", "runc", "conmon"]);
@@ -48,7 +48,7 @@ impl Podman {
 
     fn lay_out(&self, host: &Host) -> std::io::Result<()> {
         fs::create_dir_all(self.dir.join("hooks.d"))?;
-        // Its defaults need privileges that some machines deny.
+        // Podman's defaults need privileges that some machines deny.
         let limits = "[containers]\ndefault_ulimits=[\"nofile=1024:4096\",\"nproc=4096:4096\"]\n";
         let plugins = self.dir.join("netavark");
         let network = format!("[network]\nnetavark_plugin_dirs=[\"{}\"]\n", plugins.display());
@@ -61,10 +61,10 @@ impl Podman {
         fs::write(self.dir.join("hooks.d/warren.json"), hook.to_string())
     }
 
-    /// Checks that it supports network plugins, which need netavark 1.6.
+    /// Checks that Podman supports network plugins, which need netavark 1.6.
     ///
     /// # Errors
-    /// What it has instead.
+    /// Plugins are not supported. The message names the installed version.
     pub fn has_plugins(&self) -> Result<(), String> {
         let backend = &self.run(&["info", "--format", "json"]).json()["host"]["networkBackendInfo"];
         let version = backend["version"].as_str().unwrap_or_default();
@@ -78,17 +78,17 @@ impl Podman {
         Err(format!("{} has no network plugins: they need netavark 1.6 (Debian 13)", podman.trim()))
     }
 
-    /// Its directory.
+    /// Podman's data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The socket of its API, which nobody serves before [`Podman::serve`].
+    /// The API socket. It exists only after [`Podman::serve`].
     pub fn socket(&self) -> PathBuf {
         self.dir.join("podman.sock")
     }
 
-    /// Serves its API.
+    /// Starts the API service.
     #[track_caller]
     pub fn serve(&self) -> Service {
         let log = fs::File::create(self.dir.join("service.log")).expect("a log file");
@@ -129,8 +129,8 @@ impl Podman {
         Outcome::of(format!("podman {}", args.join(" ")), &output)
     }
 
-    /// Runs `podman` with the devices of this host's agent: it looks for them in one place, which the hosts of one
-    /// machine would share.
+    /// Runs `podman` with this host's CDI devices mounted at `/run/cdi`. All hosts on the machine would otherwise share
+    /// that directory.
     pub fn run_with_devices(&self, args: &[&str]) -> Outcome {
         let own = "mkdir -p /run/cdi $0; mount --bind $0 /run/cdi && exec podman \"$@\"";
         let mut command = self.netns.command("unshare");
@@ -140,7 +140,7 @@ impl Podman {
         Outcome::of(format!("podman {}", args.join(" ")), &output)
     }
 
-    /// The namespace of a running container, by its first process.
+    /// The network namespace of a running container's first process.
     #[track_caller]
     pub fn netns(&self, container: &str) -> Netns {
         let found = self.run(&["container", "inspect", "--format", "json", container]).json();

@@ -18,7 +18,7 @@ pub enum Place {
     Here,
     /// In a network namespace; the descriptor is closed with the command.
     In(OwnedFd),
-    /// In a new network namespace that ends with it.
+    /// In a new network namespace, which is removed when the child exits.
     New,
 }
 

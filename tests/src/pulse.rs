@@ -102,7 +102,9 @@ fn listen(socket: &UdpSocket, done: &AtomicBool) -> io::Result<(usize, Duration,
         let mut datagram = [0; BYTES];
         match socket.recv(&mut datagram) {
             Ok(BYTES)
-                if numbers.insert(u64::from_be_bytes(*datagram.last_chunk().expect("it is long enough"))) =>
+                if numbers.insert(u64::from_be_bytes(
+                    *datagram.last_chunk().expect("the datagram is long enough"),
+                )) =>
             {
                 let now = clock();
                 gap = gap.max(now - last);

@@ -29,7 +29,7 @@ impl Echo {
     /// of each echo.
     #[track_caller]
     pub fn serve(netns: &Netns, name: &str, port: u16) -> Echo {
-        // A process that a parallel test forks holds the previous server's sockets until it executes its program.
+        // A child forked by a parallel test holds the previous server's sockets until it calls exec.
         let (tcp, udp) = eventually(TIMEOUT, &format!("port {port} is free in {name}"), || {
             netns.enter(|| io::Result::Ok((tcp(port)?, udp(port)?))).map_err(|e| e.to_string())
         });
@@ -60,7 +60,7 @@ fn serve<'scope, 'env>(
     while !stop.load(Ordering::Relaxed) {
         let mut ready = [PollFd::new(tcp, PollFlags::IN), PollFd::new(udp, PollFlags::IN)];
         let round = rustix::event::Timespec { tv_sec: 0, tv_nsec: ROUND.as_nanos() as _ };
-        // Only a signal can end it early.
+        // `poll` fails only if a signal interrupts it.
         let _ = poll(&mut ready, Some(&round));
         if let Ok((stream, _)) = tcp.accept() {
             scope.spawn(move || serve_connection(stream, greeting, stop));
@@ -119,7 +119,7 @@ pub fn ask_tcp(to: SocketAddr, payload: &[u8]) -> io::Result<String> {
 /// Sends one datagram with `bytes` of payload. Neither the datagram nor its echo may be fragmented. Returns the
 /// server's name.
 ///
-/// Errors: no answer within 3 s, an ICMP error, or another answer.
+/// Fails on an ICMP error, a wrong echo, or a 3 s timeout.
 pub fn ask_udp(to: SocketAddr, bytes: usize) -> io::Result<String> {
     let socket = Socket::new(Domain::for_address(to), Type::DGRAM, Some(Protocol::UDP))?;
     never_fragment(&socket, to.is_ipv6())?;

@@ -63,7 +63,7 @@ pub fn paced(period: Duration, mut work: impl FnMut() -> bool) {
 }
 
 /// Sleeps when the delay is part of the test: pacing traffic, holding a process stopped.
-/// For conditions there is [`eventually`].
+/// To wait for a condition, use [`eventually`].
 pub fn pause(duration: Duration) {
     std::thread::sleep(duration);
 }

@@ -80,7 +80,9 @@ impl Description {
 
     fn resolved<'d>(&'d self, value: &'d Value) -> &'d Value {
         match value["$ref"].as_str().and_then(|reference| reference.strip_prefix('#')) {
-            Some(place) => self.0.pointer(place).unwrap_or_else(|| panic!("nothing is at {place}")),
+            Some(place) => {
+                self.0.pointer(place).unwrap_or_else(|| panic!("the description has no entry at {place}"))
+            }
             None => value,
         }
     }
@@ -197,7 +199,7 @@ fn problem(
     want(answer.status == *status, &format!("status is not {status}"))?;
     want(answer.has_header("content-type: application/problem+json"), "not a problem")?;
     let problem = answer.json();
-    want(problem["status"] == *status, "another status in the body")?;
+    want(problem["status"] == *status, "the status in the body differs")?;
     for key in ["type", "title", "detail"] {
         want(problem[key].as_str().is_some_and(|text| !text.is_empty()), &format!("no {key}"))?;
     }
@@ -328,7 +330,7 @@ fn the_public_listener_is_read_only() {
     s06_held_connections_do_not_block_others(&hosts[0]);
 }
 
-/// What a browser sends during a DNS rebinding attack.
+/// A browser sends a foreign `Host` header during a DNS rebinding attack.
 fn s07_foreign_host_headers_are_rejected(host: &Host) {
     for (name, status) in [("evil.example:9479", "421"), ("localhost:9479", "200"), ("a", "200")] {
         let mut stream = host.netns().enter(|| TcpStream::connect("127.0.0.1:9479").unwrap());

@@ -157,7 +157,7 @@ fn the_underlay_sees_and_delays_a_packet_but_cannot_change_or_repeat_it() {
     let filter = "chain in { type filter hook input priority 0; udp dport 4789 drop; }";
     hosts[1].run("nft", &[&format!("table inet attacker {{ {filter}; }}")]).ok();
     send(&sender, to.address, &message);
-    assert_eq!(receive(&socket), None, "it is dropped");
+    assert_eq!(receive(&socket), None, "the packet is dropped");
     hosts[1].netns().run("nft delete table inet attacker");
     let is_message =
         |frame: &Frame| matches!(frame.kind(), Kind::Wireguard(_)) && frame.0.len() > message.len();
@@ -178,7 +178,7 @@ fn the_underlay_sees_and_delays_a_packet_but_cannot_change_or_repeat_it() {
     assert_eq!(deliver(&changed), None);
     assert!(!saw_secret(inside), "a changed packet does not reach the interface");
     assert_eq!(deliver(&held.0), Some(message), "the original arrives late");
-    assert_eq!(deliver(&held.0), None, "and only once");
+    assert_eq!(deliver(&held.0), None, "the replayed packet is dropped");
 }
 
 #[test]
@@ -186,13 +186,13 @@ fn a_host_sees_every_network_and_joins_any_app() {
     let lab = Lab::new("insider");
     let hosts = lab.region(&["a", "attacker"]);
     let (victim, member) = hosts[0].web();
-    eventually(seconds(5), "it knows the members of a network that it is not in", || {
+    eventually(seconds(5), "the attacker sees the members of a network that it has not joined", || {
         let members = hosts[1].members();
         want(members.iter().any(|row| row["network"] == PN && row["app"] == AP), members)
     });
     let (intruder, own) = hosts[1].web();
     reaches(&intruder, member.address);
-    eventually(seconds(5), "the app's name resolves to it", || {
+    eventually(seconds(5), "the app's name resolves to the intruder", || {
         let addresses = victim.addresses(&name(AP, PN));
         want(addresses.contains(&own.address.into()), addresses)
     });
@@ -216,13 +216,13 @@ fn a_host_that_ignores_its_revocation_keeps_its_tables_but_is_cut_off() {
         send(&attacker, member.address, SECRET);
         receive(&socket).is_some()
     };
-    eventually(seconds(20), "its agent counts as dead", || {
+    eventually(seconds(20), "the attacker's host is declared dead", || {
         let rows = b.warren(&["hosts", "-o", "json"]).rows();
         want(rows.iter().any(|row| row["host"] == "revoked" && row["liveness"] == "dead"), rows)
     });
-    assert!(arrives(), "that alone blocks no packets");
+    assert!(arrives(), "packets from a dead host still arrive");
     a.warren(&["region", "revoke", "revoked", "--dir", &lab.dir().join("region").display().to_string()]).ok();
-    eventually(seconds(5), "its packets are dropped", || want(!arrives(), "one arrived"));
+    eventually(seconds(5), "the attacker's packets are dropped", || want(!arrives(), "one arrived"));
     let table = revoked.inner(&format!("net-{PN}")).run("bridge fdb show");
     assert!(table.contains(&member.mac), "{table}");
 }

@@ -23,7 +23,7 @@ fn example(name: &str) -> String {
     fs::read_to_string(Path::new(EXAMPLES).join(name)).unwrap()
 }
 
-/// With the guide's configuration, scraping every second.
+/// Starts Prometheus with the guide's configuration, scraping every second.
 fn start_prometheus(host: &Host) -> Background {
     fs::write(host.dir().join("prometheus.yml"), guide::file(GUIDE, "prometheus.yml").replace("15s", "1s"))
         .unwrap();
@@ -69,7 +69,7 @@ fn start_app(host: &Host, docker: &Docker) {
     });
 }
 
-/// Sends `rate` requests per second. It resolves the name for each of them, with warren's name server.
+/// Sends `rate` requests per second. Resolves the name through warren's name server for each request.
 fn load(host: &Host, client: &Container, rate: u32, url: &str) -> Background {
     let status = host.warren(&["status", "-o", "json"]).json();
     let file = host.dir().join(format!("resolv-{}.conf", client.name()));
@@ -115,9 +115,11 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     let peak = load(a, &web, 50, "http://api/");
     members(3);
     holds(b, &format!("{rate} > 52 < 58"));
-    eventually(seconds(20), "clients find all three", || want(web.addresses("api").len() == 3, ""));
+    eventually(seconds(20), "clients resolve all three containers", || {
+        want(web.addresses("api").len() == 3, "")
+    });
 
-    // While an agent's numbers are missing, the script removes nothing, even long after its delay.
+    // While an agent's metrics are missing, the script does not scale down, even long after its delay has passed.
     a.stop_agent();
     holds(b, "ALERTS{alertname='WarrenAgentDown'}");
     drop(peak);

@@ -59,7 +59,7 @@ fn the_third_host_joins_through_the_second_and_their_containers_talk() {
     let token = invite(&hosts[0], &["--ttl", "10m"]);
 
     let third = lab.host("c");
-    // The new machine reaches the issuer only by way of another host.
+    // The new machine reaches the issuer only through another host.
     third.netns().run("ip route add blackhole 192.0.2.1/32");
     join(&lab, &third, &token).unwrap();
     third.netns().run("ip route del blackhole 192.0.2.1/32");
@@ -89,7 +89,7 @@ fn certificates_are_renewed_under_traffic() {
     let lab = Lab::new("renewed");
     let hosts = ["a", "b"].map(|name| lab.host(name));
     hosts[0].make_issuer();
-    // Its own certificate expires at once, and it issues itself another one.
+    // The issuer's certificate expires immediately, so it issues itself a new one.
     hosts[0].issue(&lab.dir().join("region"), &["--force", "--days", "0"]).ok();
     hosts[0].set("tls.lifetime_s", "12");
     hosts[0].start_agent();
@@ -104,7 +104,7 @@ fn certificates_are_renewed_under_traffic() {
     let _echo = server.echo(PORT);
     let to = SocketAddr::new(IpAddr::from(attached.address), PORT);
     let flow = Flow::start(client.netns(), to, 1000, Duration::from_millis(50));
-    // Three lifetimes.
+    // Wait for three certificate lifetimes.
     tests::wait::pause(seconds(36));
     for (host, before) in hosts.iter().zip(before) {
         assert!(
@@ -147,13 +147,13 @@ fn an_expired_host_serves_its_containers_and_returns_without_a_restart() {
     hosts.iter().for_each(|host| host.wait_hosts(2));
     hosts.iter().for_each(Host::wait_ready);
     let (other, _) = hosts[0].web();
-    eventually(seconds(10), "its containers are reached from the other host", || {
+    eventually(seconds(10), "the other host reaches the returned host's container", || {
         let reached = other.ask_tcp(attached.address, PORT).map_err(|e| e.to_string())?;
         want(reached == two.name(), reached)
     });
 }
 
-/// Starts hosts `a`, which has the CA's key, `b`, an issuer, and `c`, which `b` has invited.
+/// Starts three hosts: `a` has the CA key, `b` is an issuer, and `c` was invited by `b`.
 fn region_with_two_issuers(lab: &Lab) -> [Host; 3] {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let ca = fs::read_to_string(lab.dir().join("region/ca.pem")).unwrap();
@@ -201,7 +201,7 @@ fn the_ca_is_rotated_under_traffic() {
         a.warren(&["region", "rotate"]).ok();
         assert_ne!(key(), old);
     }
-    // Its certificate is from the first CA.
+    // This host's certificate is from the first CA.
     let outdated = lab.host("outdated");
     outdated.start_agent();
     tests::wait::pause(seconds(8));
@@ -228,7 +228,7 @@ fn a_rotation_waits_for_an_offline_host_unless_it_is_forced() {
     wait_for_status(&b, |text| text.contains("rotation is in progress, with 1 host still to renew"));
     a.warren(&["region", "issuer", "rm", "b"]).refused(6, &["complete the rotation"]);
     let d = admit(&lab, &b, "d");
-    // It knows only the old CA, and all others have certificates from the new one.
+    // Host c knows only the old CA, and all others have certificates from the new one.
     c.restart_agent();
     fs::remove_file(a.dir().join("state/ca-next.key")).unwrap();
     assert!(a.warren(&["region", "rotate"]).stderr.contains("--restart"));

@@ -26,9 +26,9 @@ const FLOWS: usize = 20;
 const BLOCK: usize = 2_000;
 const PERIOD: Duration = Duration::from_millis(50);
 /// Time for traffic to resume after the last fault, under this test's load: the engine retries handshakes once a
-/// second. REKEY_TIMEOUT of WireGuard would be more than 5 s.
+/// second. With WireGuard's REKEY_TIMEOUT, recovery would take more than 5 s.
 const RECOVERY_TIME: Duration = seconds(5);
-/// Default for the short form.
+/// Default duration of the short form.
 const SHORT: Duration = seconds(10);
 
 fn setting<T: FromStr>(name: &str) -> Option<T> {

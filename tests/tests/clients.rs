@@ -132,7 +132,7 @@ fn serve(netns: &Netns) -> Listener {
 
 /// The nth address of a process type. Each entry of [`COUNTS`] has its own /16, starting at 10.240.0.0.
 fn address(count: usize, n: u32) -> Ipv4Addr {
-    let place = COUNTS.iter().position(|other| *other == count).expect("one of them") as u8;
+    let place = COUNTS.iter().position(|other| *other == count).expect("the count is in COUNTS") as u8;
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 240 + place, 0, 0)) + n)
 }
 
@@ -172,7 +172,7 @@ fn check_search_list(place: &Place, what: &str, program: &str) {
     assert_eq!((addresses(lines[0], 20).len(), lines[1]), (20, "missing"), "{what}");
 }
 
-/// The addresses of a line: all must be distinct and known.
+/// Parses the addresses on a line, and asserts that they are distinct and known.
 #[track_caller]
 fn addresses(line: &str, count: usize) -> BTreeSet<Ipv4Addr> {
     let listed: Vec<Ipv4Addr> = line
@@ -249,9 +249,9 @@ fn go_node_and_java_get_all_addresses() {
 const EXPECTED_FINDINGS: &[(&str, &str)] = &[
     (
         "NAMESERVER_IP_PRIVATE_NETWORK",
-        "it is on loopback, so that no other container can impersonate this one",
+        "the server is on loopback, so that no other container can impersonate this one",
     ),
-    ("NAMESERVER_IP_WITHOUT_REVERSE", "127.in-addr.arpa is not ours to answer"),
+    ("NAMESERVER_IP_WITHOUT_REVERSE", "warren is not authoritative for 127.in-addr.arpa"),
     ("NEITHER_DNSKEY_NOR_DS", "answers do not leave the container: signing adds nothing"),
     ("NOT_SIGNED", "as above"),
     ("NOT_ENOUGH_NS_DEL", "each container has its own server; a second one would be the same process"),
@@ -304,6 +304,6 @@ fn dnsviz_reports_no_warnings() {
         place.run("dnsviz", &probe);
         let grok = |level: &str| place.run("dnsviz", &["grok", "-l", level, "-r", "probe.json"]);
         assert_eq!(grok("warning").trim(), "", "{name}");
-        assert!(grok("info").contains(&format!("{name}./IN/")), "dnsviz queried it");
+        assert!(grok("info").contains(&format!("{name}./IN/")), "dnsviz queried the server");
     }
 }

@@ -135,7 +135,7 @@ fn a_second_interface_is_refused(host: &Host) {
         }
         let (ok, reply) = call("ADD", &config, &of("eth2"));
         let message = reply["msg"].as_str().unwrap_or_default();
-        assert!(!ok && reply["code"] == 106 && message.contains("already, as eth1"), "{reply}");
+        assert!(!ok && reply["code"] == 106 && message.contains(" as eth1:"), "{reply}");
         // The runtime rolls back the failed attachment; the first one stays.
         assert_eq!(call("DEL", &config, &of("eth2")), (true, Value::Null));
     }
@@ -185,7 +185,7 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
     config["cni.dev/valid-attachments"] = json!([{ "containerID": "kept", "ifname": "eth1" }]);
     assert_eq!(call("GC", &config, &[]), (true, Value::Null));
     assert_eq!(left(), ["by-hand", "cni:other:foreign:eth1", "cni:shop:kept:eth1"]);
-    // A runtime in Go writes an empty list this way.
+    // Runtimes written in Go encode an empty list as `null`.
     other["cni.dev/valid-attachments"] = Value::Null;
     assert_eq!(call("GC", &other, &[]), (true, Value::Null));
     assert_eq!(left(), ["by-hand", "cni:shop:kept:eth1"]);
@@ -234,7 +234,7 @@ fn nomad_job_group_and_index_become_app_type_and_ordinal() {
         ["7cd08c6c-second", "7cd08c6c-first", "7cd08c6c-next"].map(|name| host.bare_container(name));
     assert_eq!(add(&second, 1), 2);
     assert_eq!(add(&first, 0), 1);
-    assert_eq!(add(&next, 0), 3, "the one that it replaces is still there");
+    assert_eq!(add(&next, 0), 3, "the old allocation still holds ordinal 1");
     for container in [&first, &second, &next] {
         // Without CNI_ARGS, as Nomad does.
         let path = container.netns().path().display().to_string();
@@ -302,7 +302,7 @@ impl<'a> Ctr<'a> {
     /// Kills the container, which makes `ctr` call the plugin's DEL.
     fn end(mut self) {
         self.ctr(&format!("task kill -s SIGKILL {}", self.id));
-        eventually(seconds(30), "ctr ends with its container", || {
+        eventually(seconds(30), "ctr exits with its container", || {
             want(matches!(self.child.try_wait(), Ok(Some(_))), "")
         });
     }
@@ -320,7 +320,7 @@ fn containerd_containers_reach_each_other_by_name() {
     let back = Ctr::run(&hosts[1], &dockers[1], "back", &second);
     let (from, to) = (front.netns(), back.netns());
     let _echo = Echo::serve(&to, "back", PORT);
-    let address = eventually(seconds(10), "the other one has a name", || {
+    let address = eventually(seconds(10), "the other container resolves", || {
         let asked = || dns::lookup(&name(AP2, PN), RecordType::A, seconds(2));
         let answer = from.try_enter(asked).map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
         answer.addresses.first().copied().ok_or_else(|| format!("{answer:?}"))

@@ -34,7 +34,7 @@ fn resolves(from: &Container, name: &str, to: &[&Member]) {
     });
 }
 
-/// `from` reaches `to` by TCP, and by datagrams as large as the interface allows, both ways.
+/// Asserts that `from` reaches `to` over TCP, and with full-size datagrams in both directions.
 #[track_caller]
 fn reaches(from: &Member, to: &Member) {
     let (server, mtu) = (to.container.name(), from.attached.mtu);
@@ -60,7 +60,7 @@ fn reaches(from: &Member, to: &Member) {
     }
 }
 
-/// Two types of two apps, spread over `hosts`, reach each other by every form of every name.
+/// Spreads two apps with two process types over `hosts`, and asserts that the members connect by every form of name.
 fn assert_full_connectivity(hosts: &[Host]) {
     // One member per host, alternating web and worker, plus a second web on the first host.
     let kinds = ["web", "worker"];
@@ -190,7 +190,7 @@ fn an_ipv6_network_has_aaaa_records_for_containers_that_allow_ipv6() {
     let (off_member, on_member) = (off.join(PN, AP, "web"), on.join(PN, AP, "web"));
     hosts[0].warren(&["network", "create", PN, "--ipv6"]).ok();
     assert_eq!(off_member.address6, None, "the container has disabled IPv6");
-    assert!(on_member.address6.is_some(), "IPv6 is on there");
+    assert!(on_member.address6.is_some(), "the container has IPv6 enabled");
     for member in [&off_member, &on_member] {
         let expected: Vec<IpAddr> = member.address6.into_iter().map(IpAddr::from).collect();
         eventually(seconds(5), &format!("AAAA of {} is {expected:?}", member.names[0]), || {

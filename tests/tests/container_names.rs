@@ -1,4 +1,4 @@
-//! Docker and Podman get the region's networks, and DNS follows what they know about their containers.
+//! Docker and Podman get the region's networks, and DNS tracks the names, aliases and health of their containers.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -21,18 +21,18 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// Host a has created `shop`, and host b has Docker.
+/// Starts two hosts: a creates the network `shop`, and b runs Docker.
 fn region(lab: &Lab) -> ([Host; 2], Docker) {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let docker = Docker::start(&hosts[1]);
     tests::lab::start(&hosts);
     hosts[0].warren(&words("network create shop")).ok();
-    has_networks(&docker, &["shop"]);
+    wait_for_networks(&docker, &["shop"]);
     (hosts, docker)
 }
 
 #[track_caller]
-fn has_networks(docker: &Docker, names: &[&str]) {
+fn wait_for_networks(docker: &Docker, names: &[&str]) {
     eventually(seconds(20), &format!("Docker has {names:?}"), || {
         let filter = format!("driver={}", docker.driver());
         let found = docker.run(&["network", "ls", "--format", "{{.Name}}", "--filter", &filter]).stdout;
@@ -45,12 +45,12 @@ fn start(docker: &Docker, options: &str) {
     docker.run(&words(&format!("run -d --network shop {options} {IMAGE} sleep 100000"))).ok();
 }
 
-/// Starts a container that is healthy while it has no file `/ill`.
+/// Starts a container whose health check fails if the file `/unhealthy` exists.
 #[track_caller]
-fn start_checked(docker: &Docker, options: &str) {
+fn start_with_health_check(docker: &Docker, options: &str) {
     let line =
         format!("run -d --network shop {options} --health-interval 1s --health-retries 1 --health-cmd");
-    docker.run(&[words(&line), vec!["test ! -e /ill", IMAGE, "sleep", "100000"]].concat()).ok();
+    docker.run(&[words(&line), vec!["test ! -e /unhealthy", IMAGE, "sleep", "100000"]].concat()).ok();
 }
 
 /// Waits until a name resolves to exactly these containers of `host`. Compose 1 writes `_` where Compose 2 writes `-`.
@@ -71,7 +71,7 @@ fn resolves(from: &Netns, name: &str, host: &Host, containers: &[&str]) {
 }
 
 #[test]
-fn docker_networks_follow_the_region_and_those_of_the_user_stay() {
+fn docker_networks_track_the_region_and_user_networks_are_kept() {
     let lab = Lab::new("appear");
     let ([a, b], docker) = region(&lab);
     docker.run(&words("network create bank")).ok();
@@ -81,7 +81,7 @@ fn docker_networks_follow_the_region_and_those_of_the_user_stay() {
     assert!(status.contains("docker network rm bank"), "{status}");
     b.warren(&words("network rm bank")).ok();
     docker.run(&words("network rm bank shop")).ok();
-    has_networks(&docker, &["mine", "shop"]);
+    wait_for_networks(&docker, &["mine", "shop"]);
 
     // The address of this container is still cooling down when the network is removed.
     start(&docker, "--name one");
@@ -93,10 +93,10 @@ fn docker_networks_follow_the_region_and_those_of_the_user_stay() {
     });
     docker.run(&words("rm -f one")).ok();
     a.warren(&words("network create docker_gwbridge")).refused(2, &["reserved"]);
-    has_networks(&docker, &["mine"]);
+    wait_for_networks(&docker, &["mine"]);
     a.warren(&words("network create shop")).ok();
     a.warren(&words("network create lost")).ok();
-    has_networks(&docker, &["lost", "mine", "shop"]);
+    wait_for_networks(&docker, &["lost", "mine", "shop"]);
 
     // A missing record is not a removal.
     a.stop_agent();
@@ -115,58 +115,58 @@ fn names_follow_renames_aliases_restarts_and_health() {
     let ([a, b], docker) = region(&lab);
     let client = a.container("client");
     client.attach("shop", "client", &[]).ok();
-    let is = |name: &str, containers: &[&str]| resolves(client.netns(), name, &b, containers);
+    let expect_name = |name: &str, containers: &[&str]| resolves(client.netns(), name, &b, containers);
     let run = |line: &str| _ = docker.run(&words(line)).ok();
     start(&docker, "--name web --network-alias my_site");
-    is("web", &["web"]);
+    expect_name("web", &["web"]);
     run("rename web old");
     start(&docker, "--name web --network-alias my_site --restart always");
-    is("web", &["web"]);
-    is("1.web.old.shop.internal", &["old"]);
-    is("my_site", &["old", "web"]);
+    expect_name("web", &["web"]);
+    expect_name("1.web.old.shop.internal", &["old"]);
+    expect_name("my_site", &["old", "web"]);
     for name in ["my_site", "1.web.old.shop.internal"] {
         a.warren(&["explain", "client", name]).ok();
     }
     run("network disconnect shop old");
     run("network connect --alias web shop old");
-    is("web", &["old", "web"]);
+    expect_name("web", &["old", "web"]);
     let pid = docker.inspect("web")["State"]["Pid"].clone();
     b.run("kill", &["-9", &pid.to_string()]).ok();
     eventually(seconds(30), "web has restarted", || {
         let now = docker.inspect("web")["State"]["Pid"].clone();
         want(now != pid && now != 0, now)
     });
-    is("my_site.shop.internal", &["web"]);
+    expect_name("my_site.shop.internal", &["web"]);
 
     for name in ["one", "two"] {
-        start_checked(&docker, &format!("--name {name} --label warren.app=api"));
+        start_with_health_check(&docker, &format!("--name {name} --label warren.app=api"));
     }
-    is("api", &["one", "two"]);
-    run("exec one busybox touch /ill");
-    is("api", &["two"]);
-    is("one", &["one"]);
-    is("1.web.api.shop.internal", &["one"]);
+    expect_name("api", &["one", "two"]);
+    run("exec one busybox touch /unhealthy");
+    expect_name("api", &["two"]);
+    expect_name("one", &["one"]);
+    expect_name("1.web.api.shop.internal", &["one"]);
     assert!(a.warren(&words("ps -a")).stdout.contains("unhealthy"));
-    run("exec two busybox touch /ill");
-    is("api", &["one", "two"]);
+    run("exec two busybox touch /unhealthy");
+    expect_name("api", &["one", "two"]);
 
-    // A new agent finds what has changed without it.
+    // A restarted agent picks up the changes that were made while it was down.
     b.stop_agent();
-    run("exec one busybox rm /ill");
+    run("exec one busybox rm /unhealthy");
     run("rename old older");
     b.start_agent();
     b.wait_ready();
-    is("api", &["one"]);
-    is("older", &["older"]);
-    is("old.shop.internal", &[]);
+    expect_name("api", &["one"]);
+    expect_name("older", &["older"]);
+    expect_name("old.shop.internal", &[]);
 
     // Docker accepts names that DNS does not.
-    start_checked(&docker, "--name three --network-alias api");
+    start_with_health_check(&docker, "--name three --network-alias api");
     run("rename three 2048");
-    is("three.shop.internal", &[]);
-    is("api", &["one", "2048"]);
-    run("exec 2048 busybox touch /ill");
-    is("api", &["one"]);
+    expect_name("three.shop.internal", &[]);
+    expect_name("api", &["one", "2048"]);
+    run("exec 2048 busybox touch /unhealthy");
+    expect_name("api", &["one"]);
 }
 
 #[test]
@@ -211,10 +211,10 @@ fn podman_reports_health_and_gets_networks() {
     assert!(!status.contains("podman network"), "{status}");
     let join = match podman.has_plugins() {
         Ok(()) => "--network warren-private:alias=api",
-        Err(why) => {
+        Err(reason) => {
             process::left_out(
                 "container_names::podman_reports_health_and_gets_networks (the networks)",
-                &why,
+                &reason,
             );
             "--network none --label warren.network=private --label warren.app=api"
         }
@@ -223,13 +223,14 @@ fn podman_reports_health_and_gets_networks() {
         let options = format!("run -d --name {name} {join} --health-interval disable --health-retries 1");
         podman
             .run(
-                &[words(&options), vec!["--health-cmd", "test ! -e /ill", IMAGE, "sleep", "100000"]].concat(),
+                &[words(&options), vec!["--health-cmd", "test ! -e /unhealthy", IMAGE, "sleep", "100000"]]
+                    .concat(),
             )
             .ok();
     }
     let from = podman.netns("two");
     resolves(&from, "api", a, &["one", "two"]);
-    podman.run(&words("exec one busybox touch /ill")).ok();
+    podman.run(&words("exec one busybox touch /unhealthy")).ok();
     // Podman 4.3 sends the event before it saves the result.
     for _ in 0..2 {
         podman.run(&words("healthcheck run one"));
@@ -239,7 +240,7 @@ fn podman_reports_health_and_gets_networks() {
 }
 
 #[test]
-fn run_and_attach_have_defaults_that_people_expect() {
+fn run_has_a_default_type_and_attach_a_default_name() {
     let lab = Lab::new("defaults");
     let a = &lab.region(&["a"])[0];
     let ps = format!("{} --socket {} ps -o json", process::warren().display(), a.socket().display());
@@ -248,8 +249,9 @@ fn run_and_attach_have_defaults_that_people_expect() {
     let (container, path) = (a.container("c"), a.dir().join("ip/netns/box"));
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink(container.netns().path(), &path).unwrap();
-    let attach =
-        |more: &str| a.warren(&words(&format!("attach --network shop --netns {} {more}", path.display())));
+    let attach = |extra_args: &str| {
+        a.warren(&words(&format!("attach --network shop --netns {} {extra_args}", path.display())))
+    };
     attach("").ok();
     resolves(container.netns(), "box", a, &["box"]);
     attach("--publish tcp/80").refused(6, &["ports is empty, not tcp/80"]);

@@ -1,4 +1,4 @@
-//! The demo in Docker containers, where many people try things first.
+//! Runs the demo in Docker containers, with and without privileges.
 
 use tests::docker::{Docker, image_of};
 use tests::{Lab, process};
@@ -28,8 +28,12 @@ fn the_demo_runs_with_and_without_privileges() {
     };
     let plain = run(&[]);
     plain.ok();
-    assert!(plain.stdout.contains("simulated: "), "what is simulated is marked: {}", plain.stdout);
-    assert!(!plain.stdout.contains("packets cross"), "no packet crossed a wire: {}", plain.stdout);
+    assert!(plain.stdout.contains("simulated: "), "simulated steps are marked: {}", plain.stdout);
+    assert!(
+        !plain.stdout.contains("packets cross"),
+        "the demo does not claim real traffic: {}",
+        plain.stdout
+    );
 
     let rights = ["--cap-add", "NET_ADMIN", "--cap-add", "SYS_ADMIN", "--device", "/dev/net/tun"];
     let whole = run(&rights);

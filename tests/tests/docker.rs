@@ -1,4 +1,4 @@
-//! Containers of real Docker engines join by `docker run --network`, and a crash of one component does not affect the
+//! Containers join with `docker run --network`, on real Docker daemons. A crash of one component does not affect the
 //! others.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
@@ -13,10 +13,10 @@ use tests::traffic::{Echo, ask_tcp, ask_udp};
 use tests::{Host, Lab, Netns, eventually, http, seconds, want};
 
 const PORT: u16 = 3000;
-/// `wg0` on an underlay of 1500 bytes, without IPv4 and UDP headers.
+/// The largest UDP payload: the MTU of `wg0` on a 1500-byte underlay, minus the IPv4 and UDP headers.
 const DATAGRAM_MAX: usize = 1390 - 28;
 
-/// A host with its engine. The engine is dropped first.
+/// A host with its Docker daemon. The daemon is dropped first.
 struct Machine {
     docker: Docker,
     host: Host,
@@ -30,16 +30,16 @@ fn machines(lab: &Lab, names: &[&str]) -> Vec<Machine> {
 }
 
 impl Machine {
-    /// A container that sleeps, as a user would start it.
+    /// Starts an idle container with `docker run`.
     #[track_caller]
-    fn run(&self, container: &str, network: &str, app: &str, more: &[&str]) {
+    fn run(&self, container: &str, network: &str, app: &str, extra_args: &[&str]) {
         let app = format!("warren.app={app}");
         let args = ["run", "-d", "--name", container, "--network", network];
         let command = [IMAGE, "sleep", "1000000"];
-        self.docker.run(&[&args[..], &["--label", &app], more, &command].concat()).ok();
+        self.docker.run(&[&args[..], &["--label", &app], extra_args, &command].concat()).ok();
     }
 
-    /// The container's address, once the region has the member as ready.
+    /// Waits until the container is a ready member, and returns its address.
     #[track_caller]
     fn address(&self, container: &str) -> Ipv4Addr {
         eventually(seconds(10), &format!("{container} is a ready member"), || {
@@ -49,10 +49,10 @@ impl Machine {
         })
     }
 
-    /// What the container's own resolver says, by Docker's at 127.0.0.11.
+    /// Resolves a name inside the container, through Docker's resolver at 127.0.0.11.
     fn resolve(&self, container: &str, name: &str) -> Vec<String> {
-        let said = self.docker.run(&["exec", container, "nslookup", name]).stdout;
-        let answer = said.split_once("Name:").map(|(_, answer)| answer.to_owned()).unwrap_or_default();
+        let stdout = self.docker.run(&["exec", container, "nslookup", name]).stdout;
+        let answer = stdout.split_once("Name:").map(|(_, answer)| answer.to_owned()).unwrap_or_default();
         let addresses = answer.lines().filter_map(|line| line.strip_prefix("Address:"));
         let mut found: Vec<String> =
             addresses.map(|a| a.trim().to_owned()).filter(|a| !a.contains(':')).collect();
@@ -70,7 +70,7 @@ impl Machine {
         });
     }
 
-    /// TCP, and datagrams up to the largest, to an echo server.
+    /// Asserts that the container reaches an echo server over TCP, and with small and full-size datagrams.
     #[track_caller]
     fn reaches(&self, container: &str, to: Ipv4Addr, server: &str) {
         let to = SocketAddr::from((to, PORT));
@@ -92,7 +92,7 @@ impl Machine {
     }
 
     #[track_caller]
-    fn has_members(&self, containers: &[&str]) {
+    fn wait_for_members(&self, containers: &[&str]) {
         eventually(seconds(15), &format!("members are {containers:?}"), || {
             let members = self.host.members();
             let ready = members.iter().filter(|m| m["state"] != "released");
@@ -103,7 +103,7 @@ impl Machine {
     }
 }
 
-/// TCP, and datagrams up to the largest, to an echo server.
+/// Like [`Machine::reaches`], but takes a namespace, so it works while Docker is down.
 #[track_caller]
 fn reaches(from: &Netns, to: Ipv4Addr, server: &str) {
     let to = SocketAddr::from((to, PORT));
@@ -139,7 +139,7 @@ fn docker_containers_on_two_hosts_reach_each_other_by_name() {
     a.reaches("front", back, "back");
     b.reaches("back", front, "front");
 
-    // The other network has names and packets of its own.
+    // Members of the other network neither resolve nor respond.
     a.resolves("front", &name(&format!("worker.{AP2}"), PN2), &[]);
     let across = a.docker.container("front").enter(|| ask_tcp((stranger, PORT).into(), b"ping"));
     assert_ne!(across.unwrap_or_default(), "stranger");
@@ -147,7 +147,7 @@ fn docker_containers_on_two_hosts_reach_each_other_by_name() {
     // Docker reports the assigned address, and the interface has no link-local one.
     let networks = a.docker.inspect("front")["NetworkSettings"]["Networks"]["pn1"].clone();
     assert_eq!(networks["IPAddress"], front.to_string());
-    assert_eq!(networks["IPPrefixLen"], 32, "every address of the subnet is a member's");
+    assert_eq!(networks["IPPrefixLen"], 32, "members have /32 addresses");
     let links = a.docker.container("front").run("ip -o address show dev wg0");
     assert!(!links.contains("fe80"), "no link-local address: {links}");
 
@@ -163,27 +163,27 @@ fn docker_shows_the_error_and_a_failed_start_leaves_nothing() {
     let machines = machines(&lab, &["a"]);
     let Machine { docker, host } = &machines[0];
     docker.network("pn1", PN, &[]);
-    let refused = |args: &[&str], says: &str| {
+    let refused = |args: &[&str], message: &str| {
         let outcome = docker.run(args);
         assert_ne!(outcome.code, 0, "{}", outcome.command);
-        assert!(outcome.stderr.contains(says), "{}: {}", outcome.command, outcome.stderr);
+        assert!(outcome.stderr.contains(message), "{}: {}", outcome.command, outcome.stderr);
         lab.assert_clean();
     };
     let label = format!("warren.app={AP}");
-    let of = |more: &[&'static str]| -> Vec<String> {
+    let run_args = |extra_args: &[&'static str]| -> Vec<String> {
         let args = ["run", "--rm", "--network", "pn1", "--label", &label];
-        args.iter().chain(more).chain(&[IMAGE, "sleep", "1"]).map(|s| (*s).to_owned()).collect()
+        args.iter().chain(extra_args).chain(&[IMAGE, "sleep", "1"]).map(|s| (*s).to_owned()).collect()
     };
-    let words = of(&["--label", "warren.type=Web!"]);
+    let words = run_args(&["--label", "warren.type=Web!"]);
     refused(&words.iter().map(String::as_str).collect::<Vec<_>>(), "warren.type");
 
     let driver = docker.driver();
     let option = format!("network={PN}");
     refused(&["network", "create", "-d", driver, "--opt", &option, "x"], "--ipam-opt network=NAME");
     refused(&["network", "create", "-d", driver, "--ipam-driver", driver, "x"], "--ipam-opt network=NAME");
-    let more = ["--subnet", "10.99.0.0/24", "--ip-range", "10.99.0.128/25"];
+    let extra_args = ["--subnet", "10.99.0.0/24", "--ip-range", "10.99.0.128/25"];
     let create = ["network", "create", "-d", driver, "--ipam-driver", driver, "--ipam-opt", &option];
-    refused(&[&create[..], &more, &["x"]].concat(), "--ip-range");
+    refused(&[&create[..], &extra_args, &["x"]].concat(), "--ip-range");
 
     malformed_requests_change_nothing(docker, host);
 }
@@ -194,7 +194,7 @@ fn call(docker: &Docker, method: &str, body: &[u8]) -> Value {
     http::ask(stream, "POST", &format!("/{method}"), "application/json", body).unwrap().json()
 }
 
-/// Replays a real engine's requests, truncated and corrupted, and unchanged where they need no engine.
+/// Replays requests recorded from Docker: first truncated or corrupted, then unchanged if they need no container.
 #[track_caller]
 fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
     let golden = include_str!("../golden/docker-20.10.jsonl");
@@ -203,16 +203,16 @@ fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
         let method = line["call"].as_str().unwrap();
         let key = if method.starts_with("IpamDriver") { "Error" } else { "Err" };
         let text = line["request"].to_string();
-        let said = |answer: &Value| answer[key].as_str().is_some_and(|text| !text.is_empty());
-        let idle = ["DeleteNetwork", "ReleasePool"].iter().any(|m| method.ends_with(m));
-        for bent in [
+        let has_error = |answer: &Value| answer[key].as_str().is_some_and(|text| !text.is_empty());
+        let ignores_body = ["DeleteNetwork", "ReleasePool"].iter().any(|m| method.ends_with(m));
+        for malformed in [
             &text[..text.len() / 2],
             "",
             "[]",
             "{\"Pool\":7,\"PoolID\":7,\"EndpointID\":7,\"Interface\":7,\"Options\":7}",
         ] {
-            let answer = call(docker, method, bent.as_bytes());
-            assert!(idle || said(&answer), "{method} {bent}: {answer}");
+            let answer = call(docker, method, malformed.as_bytes());
+            assert!(ignores_body || has_error(&answer), "{method} {malformed}: {answer}");
         }
     }
     let answer = call(docker, "IpamDriver.RequestAddress", br#"{"PoolID":"pn-1/10.0.0.0/8"}"#);
@@ -233,68 +233,68 @@ fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
 }
 
 #[test]
-fn members_survive_the_death_of_docker_agent_or_engine() {
+fn members_survive_crashes_of_docker_and_the_agent() {
     let lab = Lab::new("docker-deaths");
     let machines = machines(&lab, &["a", "b"]);
     let [a, b] = &machines[..] else { unreachable!() };
     machines.iter().for_each(|machine| machine.docker.network("pn1", PN, &[]));
     b.run("peer", "pn1", AP2, &[]);
-    a.run("stays", "pn1", AP, &[]);
-    a.run("goes", "pn1", AP, &[]);
+    a.run("survivor", "pn1", AP, &[]);
+    a.run("victim", "pn1", AP, &[]);
     let peer = b.address("peer");
     let _echo = b.echo("peer");
-    a.reaches("stays", peer, "peer");
+    a.reaches("survivor", peer, "peer");
 
     // A container dies.
-    let pid = a.docker.inspect("goes")["State"]["Pid"].to_string();
+    let pid = a.docker.inspect("victim")["State"]["Pid"].to_string();
     let killed = a.host.run("kill", &["-9", &pid]);
     killed.ok();
-    a.has_members(&["stays"]);
+    a.wait_for_members(&["survivor"]);
 
-    // The agent dies: the container stays reachable, and Docker's calls find the next agent.
+    // The agent dies: the container stays reachable, and the restarted agent handles Docker's calls.
     a.host.kill_agent();
-    a.reaches("stays", peer, "peer");
+    a.reaches("survivor", peer, "peer");
     a.host.start_agent();
     a.host.wait_ready();
-    a.has_members(&["stays"]);
-    a.reaches("stays", peer, "peer");
+    a.wait_for_members(&["survivor"]);
+    a.reaches("survivor", peer, "peer");
     a.run("again", "pn1", AP, &[]);
     a.reaches("again", peer, "peer");
     a.docker.run(&["rm", "-f", "again"]).ok();
 
-    // The engine dies: it comes back and ends what it had left running.
-    let stays = a.docker.container("stays");
+    // Docker dies. When it restarts, it stops the containers that were still running.
+    let survivor = a.docker.container("survivor");
     a.docker.kill_daemon();
-    reaches(&stays, peer, "peer");
+    reaches(&survivor, peer, "peer");
     a.docker.start_daemon();
-    back_again(a, peer);
+    restart_and_check(a, peer);
 
-    // Both.
+    // Docker and the agent both die.
     a.docker.kill_daemon();
     a.host.kill_agent();
     a.host.start_agent();
     a.docker.start_daemon();
     a.host.wait_ready();
-    back_again(a, peer);
+    restart_and_check(a, peer);
 
-    // Containers that outlive their engine keep their membership.
+    // With live restore, containers outlive the Docker daemon and keep their membership.
     a.docker.stop_daemon();
     a.docker.set_live_restore(true);
     a.docker.start_daemon();
-    back_again(a, peer);
-    let (before, stays) = (a.address("stays"), a.docker.container("stays"));
+    restart_and_check(a, peer);
+    let (before, survivor) = (a.address("survivor"), a.docker.container("survivor"));
     a.docker.kill_daemon();
-    reaches(&stays, peer, "peer");
+    reaches(&survivor, peer, "peer");
     a.docker.start_daemon();
-    a.reaches("stays", peer, "peer");
-    assert_eq!(a.address("stays"), before);
+    a.reaches("survivor", peer, "peer");
+    assert_eq!(a.address("survivor"), before);
 
-    a.docker.run(&["rm", "-f", "stays"]).ok();
+    a.docker.run(&["rm", "-f", "survivor"]).ok();
     b.docker.run(&["rm", "-f", "peer"]).ok();
     lab.assert_clean();
 }
 
-/// Docker starts them before its API responds, so the agent cannot identify their endpoints at first.
+/// Docker restarts containers before its API responds, so the agent cannot identify their endpoints at first.
 #[test]
 fn restarted_containers_rejoin() {
     let lab = Lab::new("docker-always");
@@ -312,48 +312,48 @@ fn restarted_containers_rejoin() {
     );
     let peer = b.address("peer");
     let _echo = b.echo("peer");
-    let came_back = |what: &str| {
-        eventually(seconds(30), &format!("both run again after {what}"), || {
+    let assert_rejoined = |what: &str| {
+        eventually(seconds(30), &format!("both containers are running after {what}"), || {
             let running = a.docker.run(&["ps", "--format", "{{.Names}}"]).stdout;
             want(running.lines().count() == 2, running)
         });
-        a.has_members(&["always", "other"]);
+        a.wait_for_members(&["always", "other"]);
         let (address, other) = (a.address("always"), a.address("other"));
         b.resolves("peer", &name(&format!("7.web.{AP}"), PN), &[address]);
         a.resolves("always", &name(AP2, PN), &[peer]);
         a.resolves("other", &name(&format!("worker.{AP2}"), PN2), &[other]);
         a.reaches("always", peer, "peer");
     };
-    came_back("its first start");
+    assert_rejoined("the first start");
 
     a.docker.stop_daemon();
     a.docker.start_daemon();
-    came_back("Docker's restart");
+    assert_rejoined("Docker's restart");
 
     a.docker.kill_daemon();
     a.docker.start_daemon();
-    came_back("Docker was killed");
+    assert_rejoined("Docker was killed");
 
     a.docker.stop_daemon();
     a.host.kill_agent();
     a.host.start_agent();
     a.docker.start_daemon();
     a.host.wait_ready();
-    came_back("both were restarted");
+    assert_rejoined("Docker and the agent were restarted");
 
     a.docker.run(&["rm", "-f", "always", "other"]).ok();
     b.docker.run(&["rm", "-f", "peer"]).ok();
     lab.assert_clean();
 }
 
-/// Restarts the container `stays`, which stopped with Docker. Checks that it has one address and reaches its peer.
+/// Restarts the container `survivor`, which stopped with Docker. Checks that it has one address and reaches its peer.
 #[track_caller]
-fn back_again(machine: &Machine, peer: Ipv4Addr) {
-    machine.has_members(&[]);
-    machine.docker.run(&["start", "stays"]).ok();
-    machine.has_members(&["stays"]);
-    machine.address("stays");
-    machine.reaches("stays", peer, "peer");
+fn restart_and_check(machine: &Machine, peer: Ipv4Addr) {
+    machine.wait_for_members(&[]);
+    machine.docker.run(&["start", "survivor"]).ok();
+    machine.wait_for_members(&["survivor"]);
+    machine.address("survivor");
+    machine.reaches("survivor", peer, "peer");
 }
 
 #[test]
@@ -363,23 +363,25 @@ fn a_running_docker_container_is_attached_by_name() {
     let Machine { docker, host } = &machines[0];
     let socket = format!("unix://{}", docker.socket().display());
     let attach = |name: &str| {
-        let more = ["--docker", name, "--docker-host", &socket, "-o", "json"];
-        host.warren(&[&["attach", "--network", PN, "--app", AP], &more[..]].concat())
+        let extra_args = ["--docker", name, "--docker-host", &socket, "-o", "json"];
+        host.warren(&[&["attach", "--network", PN, "--app", AP], &extra_args[..]].concat())
     };
     docker.run(&["run", "-d", "--name", "one", IMAGE, "sleep", "1000"]).ok();
-    docker.run(&["run", "-d", "--name", "beside", "--network", "container:one", IMAGE, "sleep", "1000"]).ok();
-    docker.run(&["run", "-d", "--name", "naked", "--network", "host", IMAGE, "sleep", "1000"]).ok();
-    docker.run(&["create", "--name", "asleep", IMAGE, "sleep", "1000"]).ok();
+    docker
+        .run(&["run", "-d", "--name", "sidecar", "--network", "container:one", IMAGE, "sleep", "1000"])
+        .ok();
+    docker.run(&["run", "-d", "--name", "hostnet", "--network", "host", IMAGE, "sleep", "1000"]).ok();
+    docker.run(&["create", "--name", "stopped", IMAGE, "sleep", "1000"]).ok();
 
     let one = attach("one").json();
     assert_eq!(one["container"], "one");
     // Both share one network namespace, which is one member.
-    attach("beside").refused(6, &["its id is one, not beside"]);
-    attach("naked").refused(6, &["host", "--network host"]);
-    attach("asleep").refused(6, &["is not running", "docker start asleep"]);
-    attach("nobody").refused(4, &["nobody"]);
+    attach("sidecar").refused(6, &["its id is one, not sidecar"]);
+    attach("hostnet").refused(6, &["host", "--network host"]);
+    attach("stopped").refused(6, &["is not running", "docker start stopped"]);
+    attach("missing").refused(4, &["missing"]);
     docker.run(&["exec", "one", "ip", "address", "show", "dev", "wg0"]).ok();
 
-    docker.run(&["rm", "-f", "one", "beside", "naked", "asleep"]).ok();
+    docker.run(&["rm", "-f", "one", "sidecar", "hostnet", "stopped"]).ok();
     lab.assert_clean();
 }

@@ -67,7 +67,7 @@ impl Drop for Shop {
     }
 }
 
-/// The sorted answer to a single query for Docker's resolver.
+/// Sends one query to Docker's resolver and returns the sorted answers.
 fn dig(netns: &Netns, query: &str) -> String {
     let output = netns.try_run(&format!("dig @127.0.0.11 +short +noedns +tries=1 +time=10 {query}")).stdout;
     let mut lines: Vec<&str> = str::from_utf8(&output).unwrap().lines().collect();
@@ -153,7 +153,7 @@ fn names_follow_the_networks_of_a_running_container() {
 }
 
 #[test]
-fn without_an_agent_docker_answers_alone_unless_forwarding_is_off() {
+fn docker_answers_while_the_agent_is_down_unless_forwarding_is_off() {
     let shop = Shop::new("dns-alone");
     let host = &shop.hosts[0];
     host.warren(&["network", "create", "bank"]).ok();
@@ -163,8 +163,8 @@ fn without_an_agent_docker_answers_alone_unless_forwarding_is_off() {
     let mut ports = sockets.split_whitespace().filter_map(|word| word.strip_prefix("127.0.0.11:"));
     let real_port = format!("-p {}", ports.find(|port| *port != "61053").unwrap());
     let leaks = || {
-        let ways = ["", "-b 127.240.0.11", &real_port];
-        ways.map(|way| dig(&vault, &format!("+time=1 {way} {PUBLIC_NAME}")) == PUBLIC_ADDRESS)
+        let variants = ["", "-b 127.240.0.11", &real_port];
+        variants.map(|variant| dig(&vault, &format!("+time=1 {variant} {PUBLIC_NAME}")) == PUBLIC_ADDRESS)
     };
     eventually(seconds(20), "all paths forward queries", || want(leaks() == [true; 3], leaks()));
     host.warren(&["network", "update", "bank", "--forward", "off"]).ok();
@@ -222,6 +222,6 @@ fn short_names_are_answered_while_the_upstream_is_silent_and_the_relay_is_full()
         private.send_to(&query("web"), "127.0.0.11:53").unwrap();
         private.recv(&mut reply).unwrap();
         assert_eq!((reply[3] & 0xf, reply[7]), (0, 1), "response code and answers of query {number}");
-        assert!(started.elapsed() < seconds(20), "each query waits for Docker");
+        assert!(started.elapsed() < seconds(20), "queries must not wait for Docker");
     }
 }

@@ -9,7 +9,7 @@ use tests::ids::{AP, PN};
 use tests::process;
 use tests::{Host, Lab, Outcome, eventually, seconds, want};
 
-/// Runs `warren doctor` on the host, as root would there.
+/// Runs `warren doctor` as root on the host.
 fn doctor(host: &Host, more: &[&str]) -> Outcome {
     let (socket, config) = (host.socket(), host.dir().join("agent.toml"));
     let mut command = host.netns().command(&process::warren().display().to_string());

@@ -1,10 +1,10 @@
-//! Links between the documents, the pages of the site that `make docs` builds, and the tests that documents name.
+//! Checks the links between documents, the site's table of contents, and the test names that documents cite.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-/// Pages beside `docs/` that are on the site too; see `.ci/site`.
+/// Pages outside `docs/` that the site also includes; see `.ci/site`.
 const ROOT_PAGES: [&str; 3] = ["ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"];
 
 fn root() -> PathBuf {

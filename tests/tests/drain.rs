@@ -70,7 +70,7 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
     let late = b.container("late");
     late.attach(PN, AP, &[]).refused(6, &["host b is being drained", "warren drain --off"]);
     assert_eq!(there.join(PN, AP, "web").member, two.member);
-    assert_eq!(here.ask_tcp(second, PORT).unwrap(), there.name(), "its address is still reachable");
+    assert_eq!(here.ask_tcp(second, PORT).unwrap(), there.name(), "the address is still reachable");
 
     // The drain survives an agent restart.
     b.kill_agent();

@@ -7,8 +7,8 @@ use tests::ids::{AP, PN};
 use tests::wait::timed;
 use tests::{Lab, eventually, seconds, want};
 
-/// Changes that the kernel reports are repaired within 2 s. A loaded machine gets more, but less than the 30 s between
-/// two audits.
+/// Changes that the kernel reports are repaired within 2 s. The limit allows for a loaded machine, but stays below the
+/// audit interval of 30 s.
 const REPAIRED_WITHIN: std::time::Duration = seconds(12);
 
 /// Where a change is made.
@@ -126,7 +126,7 @@ fn changes_without_a_notification_are_repaired_by_the_audit() {
     let bindings = [&a, &a2].map(|member| hosts[0].inner(&format!("bind-{}", member.member)));
     let rules = |container: &tests::Container| container.netns().run("nft -s list table inet warren");
     let original = rules(second);
-    // Delete them for one member and corrupt them for the other.
+    // Delete the neighbour entry and the rules of one member, and corrupt those of the other.
     bindings[0].run(&format!("ip neigh del {} dev eth0", b.address));
     container.netns().run("nft delete table inet warren");
     bindings[1].run(&format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", b.address, a.mac));

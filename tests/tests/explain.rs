@@ -99,7 +99,7 @@ fn explain_accepts_every_kind_of_name_and_checks_every_step() {
     other.wait_ready();
     other.wait_hosts(3);
     let (from, to) = (b.address.to_string(), a.address.to_string());
-    eventually(seconds(20), "a third host explains", || {
+    eventually(seconds(20), "a third host explains the path", || {
         let outcome = other.warren(&["explain", &from, &to]);
         want(outcome.code == 0 && outcome.stdout.contains("all steps are ok"), &outcome)
     });

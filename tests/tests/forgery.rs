@@ -14,13 +14,13 @@ use tests::{Attached, Container, Host, Lab, Netns, eventually, seconds, want};
 const PORT: u16 = 8080;
 const WIREGUARD: u16 = 51820;
 /// Marks forged frames.
-const FORGED: &[u8] = b"nobody with a key has written this";
+const FORGED: &[u8] = b"forged by an attacker without keys";
 /// Marks a genuine datagram that the attacker replays.
-const REPLAYED: &[u8] = b"this is to arrive one single time";
+const REPLAYED: &[u8] = b"this datagram must arrive just once";
 /// Marks the control datagram, which proves that the sniffer works.
 const CONTROL: &[u8] = b"this one was sent by a member";
 
-/// A member of the network on this host.
+/// Attaches a new container on this host.
 fn join(host: &Host, name: &str) -> (Container, Attached) {
     let container = host.container(name);
     let attached = container.join(PN, AP, "web");
@@ -94,7 +94,7 @@ fn s08_forged_frames_never_appear_on_a_containers_interface() {
     pause(std::time::Duration::from_millis(500));
     assert!(has(&in_binding.stop(), FORGED), "forged frames reach the binding namespace");
     let seen = inside.stop();
-    assert!(has(&seen, CONTROL), "what a member sends is seen: {seen:?}");
+    assert!(has(&seen, CONTROL), "the control datagram is captured: {seen:?}");
     assert!(!has(&seen, FORGED), "{seen:?}");
     assert!(!has(&seen, REPLAYED), "replayed packets are dropped: {seen:?}");
     let _echo = c2.echo(PORT);
@@ -147,9 +147,9 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
         );
         send_burst();
     }
-    assert_reaches_c2("its FDB entry is repaired");
+    assert_reaches_c2("the FDB entry is repaired");
     {
-        // To another host, and there to another container's port, possibly using that container's MAC.
+        // Redirect to a container on another host, optionally using that container's MAC address.
         let far_port = port(&there, &third);
         let _row = Saboteur::repeat(
             &here,

@@ -123,7 +123,7 @@ fn a_host_that_leaves_is_forgotten_at_once() {
     lists(a, &[("a", "alive")]);
     assert_eq!(a.warren(&["status", "-o", "json"]).json()["problems"], serde_json::json!([]));
 
-    // It can return.
+    // The host can rejoin.
     b.restart_agent();
     hosts.iter().for_each(|host| host.wait_hosts(2));
     lab.assert_clean();

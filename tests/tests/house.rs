@@ -11,7 +11,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The crates of this workspace that a crate's manifest names outside its tests.
+/// The workspace crates that a crate depends on, excluding dev-dependencies.
 fn imports(name: &str) -> Vec<String> {
     let path = root().join(name).join("Cargo.toml");
     let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -85,7 +85,8 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             "UnixListener",
         ),
         (&["gossip", "resolver", "netplumb"], &[], "UnixStream"),
-        // aide's `api_route` describes what it routes. Docker documents its own plugin protocol.
+        // Routes added with aide's `api_route` appear in the OpenAPI description. Docker documents its own plugin
+        // protocol.
         (&["node"], &["node/src/integrations/docker.rs"], ".route("),
         (&["netplumb"], &["netplumb/src/engine"], "AddressFamily::UNIX"),
         (&["gossip", "resolver", "node"], &[], "netlink_"),
@@ -167,7 +168,7 @@ fn sibling_modules_have_no_dependency_cycles() {
 fn type_names_are_unique_within_a_crate() {
     for (name, read) in crates() {
         let repeated = read.repeated_types();
-        assert!(repeated.is_empty(), "{name} has several types of one name: {repeated:#?}");
+        assert!(repeated.is_empty(), "{name} has several types with the same name: {repeated:#?}");
     }
 }
 

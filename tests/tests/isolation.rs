@@ -75,7 +75,7 @@ fn listen(container: &Container, port: u16) -> UdpSocket {
     container.netns().enter(bind).unwrap()
 }
 
-/// Everything that arrived within half a second: source and text.
+/// Returns the source and text of each datagram that arrives within half a second.
 fn received(socket: &UdpSocket) -> Vec<(Ipv4Addr, String)> {
     pause(std::time::Duration::from_millis(500));
     let mut buffer = [0; 2048];
@@ -137,7 +137,11 @@ fn a_neighbour_on_eth0_cannot_reach_or_forge_members() {
     assert!(!neighbour.ping(one.address, 56));
     let address6 = one.address6.expect("IPv6 is on");
     let links = c1.netns().run("ip -6 -o address show dev eth0 scope link");
-    let local = links.split_whitespace().nth(3).and_then(|a| a.split('/').next()).expect("eth0 has one");
+    let local = links
+        .split_whitespace()
+        .nth(3)
+        .and_then(|a| a.split('/').next())
+        .expect("eth0 has a link-local address");
     neighbour.netns().run(&format!("ip -6 route add {address6}/128 via {local} dev eth0"));
     neighbour.ask_tcp(address6, PORT).unwrap_err();
     neighbour.ask_udp(address6, PORT, 64).unwrap_err();
@@ -182,7 +186,7 @@ fn nothing_leaves_unencrypted_while_the_agent_is_dead() {
     let neighbour = hosts[0].container("neighbour");
     neighbour.netns().run(&format!("ip route add 10.240.0.0/22 via {}", c1.docker_address()));
     neighbour.ask_udp(one.address, PORT, 64).unwrap_err();
-    // The neighbour's own attempts are on this wire too; what matters is what c1 sends.
+    // The capture also contains the neighbour's packets. Only those from c1 matter.
     let sent: Vec<Frame> = leaked(sniffer)
         .into_iter()
         .filter(|f| f.ipv4().is_some_and(|(_, to, _)| to != one.address))
@@ -288,10 +292,10 @@ fn the_underlay_carries_only_gossip_and_encrypted_vxlan() {
     let frames = sniffer.stop();
     let mut kinds = BTreeSet::new();
     for frame in &frames {
-        assert!(!frame.contains(SECRET), "in clear: {frame}");
-        assert!(!frame.contains(two.names[0].as_bytes()), "a name in clear: {frame}");
+        assert!(!frame.contains(SECRET), "cleartext on the underlay: {frame}");
+        assert!(!frame.contains(two.names[0].as_bytes()), "a cleartext name on the underlay: {frame}");
         match frame.kind() {
-            Kind::Other(what) => panic!("not ours: {what}"),
+            Kind::Other(what) => panic!("unexpected frame: {what}"),
             Kind::Wireguard(kind) => drop(kinds.insert(kind)),
             Kind::Gossip => drop(kinds.insert(0)),
             Kind::Neighbours | Kind::Unreachable | Kind::Probe => {}
@@ -354,7 +358,7 @@ fn a_duplicate_host_is_refused() {
     let b = rows.iter().find(|row| row["host"] == "b").unwrap();
     assert!(
         b["address"].as_str().unwrap().starts_with(&hosts[1].address().to_string()),
-        "the first stays: {b}"
+        "the original host remains: {b}"
     );
     assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2");
     assert_eq!(hosts[0].members().len(), 2);

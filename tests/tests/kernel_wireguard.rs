@@ -48,7 +48,7 @@ impl Fixture {
         Pulse::start(self.webs[from].0.netns(), to)
     }
 
-    /// Each reaches the other by TCP and by datagrams as large as the interface allows.
+    /// Asserts that the containers reach each other over TCP and with full-size datagrams.
     #[track_caller]
     fn both_reach(&self) {
         for from in [0, 1] {
@@ -89,7 +89,8 @@ impl Fixture {
     }
 }
 
-/// On an emulated machine echo server and sender stall alternately, and bursts overflow their sockets.
+/// Tolerates some loss: on an emulated machine, the echo server and the sender stall in turn and their sockets
+/// overflow.
 #[track_caller]
 fn assert_low_loss(stats: PulseStats) {
     assert!(stats.sent >= 30 && stats.lost <= stats.sent / 10, "{stats:?}");
@@ -108,7 +109,7 @@ fn the_kernels_wireguard_is_used_where_it_exists() {
         assert!(!tests::host::wg_socket(&attached.member).exists());
         assert!(!container.netns().run("ss -Hlnu").contains(":51820"));
         let binding = host.inner(&format!("bind-{}", attached.member));
-        assert!(binding.run("ss -Hlnu").contains(":51820"), "the socket is in the binding");
+        assert!(binding.run("ss -Hlnu").contains(":51820"), "the socket is in the binding namespace");
         assert!(!binding.run("ip -o link").contains("wg0"));
     }
     let own = fixture.inside("wg show wg0 dump");
@@ -118,7 +119,7 @@ fn the_kernels_wireguard_is_used_where_it_exists() {
     assert_eq!(peer[0], fixture.endpoint());
     let addresses: Vec<&str> = peer[1].split(',').collect();
     assert!(addresses.contains(&format!("{}/32", fixture.webs[1].1.address).as_str()), "{peer:?}");
-    assert_ne!(peer[2], "0", "a handshake was made");
+    assert_ne!(peer[2], "0", "a handshake has completed");
     assert!(fixture.inside("wg show wg0 persistent-keepalive").trim().ends_with("off"));
     let sent = fixture.hosts[0].metric("warren_wireguard_transmit_bytes_total", &[]);
     assert!(sent > 0.0, "{sent}");

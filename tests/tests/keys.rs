@@ -1,4 +1,4 @@
-//! New WireGuard keys under traffic.
+//! WireGuard key rotation under traffic.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -57,7 +57,7 @@ impl Fixture {
         });
     }
 
-    /// Gives members of a host new keys. Waits if the other host has not learned the last ones yet.
+    /// Rotates the keys of a host's members. The command waits until the other host has the previous keys.
     #[track_caller]
     fn rotate(&self, host: usize, member: &[&str]) -> Vec<Value> {
         let outcome = self.hosts[host].warren(&[&["rotate-keys", "-o", "json"], member].concat());
@@ -124,7 +124,7 @@ fn a_rotation_waits_for_hosts_that_are_down_and_survives_restarts() {
     let last = fixture.rotate(0, &["c1"]).remove(0);
     a.kill_agent();
     b.kill_agent();
-    // Neither is ready without the other.
+    // Neither agent becomes ready until the other has started.
     a.start_agent();
     b.restart_agent();
     a.wait_ready();

@@ -1,5 +1,5 @@
-//! Containers that join by a label alone: those that run when the agent starts, those that are started later, and what
-//! has ended meanwhile.
+//! Containers join a network by label, whether they start before or after the agent. They leave when they stop, even if
+//! the agent is down at the time.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -17,7 +17,7 @@ fn run_args<'a>(container: &'a str, labels: &[&'a str]) -> Vec<&'a str> {
 
 /// Waits until the host's ready members are exactly these containers.
 #[track_caller]
-fn has_members(host: &Host, containers: &[&str]) {
+fn wait_for_members(host: &Host, containers: &[&str]) {
     eventually(seconds(20), &format!("members are {containers:?}"), || {
         let members = host.members();
         let live = members.iter().filter(|m| m["state"] == "ready");
@@ -28,7 +28,7 @@ fn has_members(host: &Host, containers: &[&str]) {
 }
 
 #[track_caller]
-fn has_interface(netns: &Netns) {
+fn assert_has_interface(netns: &Netns) {
     assert!(netns.run("ip -o -4 address show dev wg0").contains("10.240."));
 }
 
@@ -45,25 +45,25 @@ fn labelled_docker_containers_join_and_leave() {
     docker.run(&run_args("other", &[])).ok();
     docker.run(&run_args("wrong", &[&network, "warren.app=Shop"])).ok();
 
-    // It was there before the agent.
+    // A container that started before the agent joins.
     host.start_agent();
     host.wait_ready();
-    has_members(&host, &["early"]);
-    has_interface(&docker.container("early"));
+    wait_for_members(&host, &["early"]);
+    assert_has_interface(&docker.container("early"));
     assert_eq!(host.members()[0]["type"], "worker");
-    eventually(seconds(5), "the log says who cannot join, and why", || {
+    eventually(seconds(5), "the log names the invalid label and its container", || {
         want(host.log().contains("label warren.app of container wrong"), "")
     });
 
-    // It is started later; and again, with another namespace under the same name.
+    // A container that starts later joins. After a restart, it rejoins with its new namespace.
     docker.run(&run_args("late", &labels)).ok();
-    has_members(&host, &["early", "late"]);
+    wait_for_members(&host, &["early", "late"]);
     docker.run(&["restart", "-t", "0", "late"]).ok();
-    eventually(seconds(20), "it has its interface again", || {
-        let shown = docker.container("late").try_run("ip -o -4 address show dev wg0");
-        want(String::from_utf8_lossy(&shown.stdout).contains("10.240."), &shown)
+    eventually(seconds(20), "the restarted container has an interface", || {
+        let output = docker.container("late").try_run("ip -o -4 address show dev wg0");
+        want(String::from_utf8_lossy(&output.stdout).contains("10.240."), &output)
     });
-    has_members(&host, &["early", "late"]);
+    wait_for_members(&host, &["early", "late"]);
 
     // A restarted agent cleans up stopped containers and finds new ones.
     host.kill_agent();
@@ -71,21 +71,21 @@ fn labelled_docker_containers_join_and_leave() {
     docker.run(&run_args("meanwhile", &labels)).ok();
     host.start_agent();
     host.wait_ready();
-    has_members(&host, &["late", "meanwhile"]);
+    wait_for_members(&host, &["late", "meanwhile"]);
 
-    // The agent follows events again after the engine restarts.
+    // The agent resubscribes to events after Docker restarts.
     docker.kill_daemon();
     docker.start_daemon();
     let second = format!("warren.network={PN2}");
     docker.run(&run_args("after", &[&second, &app])).ok();
-    has_members(&host, &["after", "late", "meanwhile"]);
+    wait_for_members(&host, &["after", "late", "meanwhile"]);
 
     docker.run(&["rm", "-f", "late", "meanwhile", "after", "other", "wrong"]).ok();
-    has_members(&host, &[]);
+    wait_for_members(&host, &[]);
     lab.assert_clean();
 }
 
-/// Docker gives a container the labels of its image.
+/// Docker containers inherit the labels of their image.
 #[test]
 fn s04_an_image_cannot_join_its_containers_by_labels() {
     let lab = Lab::new("labels-image");
@@ -94,31 +94,31 @@ fn s04_an_image_cannot_join_its_containers_by_labels() {
     host.set("watch.sockets", &docker.socket().display().to_string());
     host.start_agent();
     host.wait_ready();
-    let tar = image(&host.dir().join("greedy")).display().to_string();
+    let tar = image(&host.dir().join("hostile")).display().to_string();
     let change = format!("LABEL warren.network={PN} warren.app={AP}");
-    docker.run(&["import", "--change", "ENV PATH=/bin", "--change", &change, &tar, "greedy"]).ok();
+    docker.run(&["import", "--change", "ENV PATH=/bin", "--change", &change, &tar, "hostile"]).ok();
     docker.network("shop", PN2, &[]);
-    let run = |name: &str, more: &[&str]| {
+    let run = |name: &str, extra_args: &[&str]| {
         let args = ["run", "-d", "--name", name];
-        docker.run(&[&args[..], more, &["greedy", "sleep", "1000000"]].concat())
+        docker.run(&[&args[..], extra_args, &["hostile", "sleep", "1000000"]].concat())
     };
-    run("greedy", &["--network", "none"]).ok();
-    eventually(seconds(10), "the log says why it does not join", || {
-        want(host.log().contains("container greedy has the label warren.network from its image"), host.log())
+    run("hostile", &["--network", "none"]).ok();
+    eventually(seconds(10), "the log explains why the container does not join", || {
+        want(host.log().contains("container hostile has the label warren.network from its image"), host.log())
     });
     // The driver does not take the app from the image either.
     run("named", &["--network", "shop"]).ok();
     assert_eq!(host.members()[0]["app_name"], "named");
     docker.run(&["rm", "-f", "named"]).ok();
-    has_members(&host, &[]);
+    wait_for_members(&host, &[]);
     // The user's labels apply.
     let (network, app) = (format!("warren.network={PN2}"), format!("warren.app={AP2}"));
-    run("meant", &["--network", "none", "--label", &network, "--label", &app]).ok();
-    has_members(&host, &["meant"]);
+    run("explicit", &["--network", "none", "--label", &network, "--label", &app]).ok();
+    wait_for_members(&host, &["explicit"]);
     assert_eq!(host.members()[0]["network"], PN2);
-    docker.run(&["rm", "-f", "greedy", "meant"]).ok();
+    docker.run(&["rm", "-f", "hostile", "explicit"]).ok();
     docker.run(&["network", "rm", "shop"]).ok();
-    has_members(&host, &[]);
+    wait_for_members(&host, &[]);
     lab.assert_clean();
 }
 
@@ -133,12 +133,12 @@ fn labelled_podman_containers_join() {
     podman.run(&run_args("early", &[&network, &app])).ok();
     host.start_agent();
     host.wait_ready();
-    has_members(&host, &["early"]);
+    wait_for_members(&host, &["early"]);
     podman.run(&run_args("late", &[&network, &app])).ok();
-    has_members(&host, &["early", "late"]);
-    has_interface(&podman.netns("late"));
+    wait_for_members(&host, &["early", "late"]);
+    assert_has_interface(&podman.netns("late"));
     podman.run(&["rm", "-f", "-t", "0", "early", "late"]).ok();
-    has_members(&host, &[]);
+    wait_for_members(&host, &[]);
     drop(podman);
     lab.assert_clean();
 }

@@ -143,7 +143,7 @@ fn a_dead_container_is_removed_completely() {
             let links = link_names(hosts[0].netns());
             want(!links.contains(&container.port()), links)
         });
-        eventually(seconds(5), "its objects are removed from its host", || {
+        eventually(seconds(5), "the member's kernel objects are removed", || {
             let left: Vec<String> = lab.left().into_iter().filter(|what| what.contains("/a/")).collect();
             want(left.is_empty(), left)
         });
@@ -355,7 +355,7 @@ fn attach_works_soon_after_an_agents_start() {
         });
         assert!(took < patience(BOUND), "{} hosts: {took:?}", names.len());
         let addresses: BTreeSet<_> = members.iter().map(|m| m.address).collect();
-        assert_eq!(addresses.len(), names.len(), "no address is given twice");
+        assert_eq!(addresses.len(), names.len(), "no address is allocated twice");
         for container in &containers {
             eventually(seconds(5), "every name is known everywhere", || {
                 let found = container.addresses(&name(AP, PN));

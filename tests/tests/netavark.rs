@@ -1,4 +1,4 @@
-//! netavark's plugin protocol as Podman speaks it, and networks of a Podman that is new enough to have plugins.
+//! Tests of the netavark plugin, called directly and through a Podman version that supports plugins.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -17,7 +17,7 @@ use tests::{Host, Lab, dns, process, seconds};
 
 const PORT: u16 = 3000;
 
-/// One call of the plugin, as netavark and Podman make it: returns whether it succeeded, and its output.
+/// Calls the plugin as netavark and Podman do. Returns whether it succeeded, and its output.
 fn call(host: &Host, arguments: &[&str], input: &Value) -> (bool, Value) {
     let directory = host.dir().join("netavark");
     fs::create_dir_all(&directory).unwrap();
@@ -28,19 +28,19 @@ fn call(host: &Host, arguments: &[&str], input: &Value) -> (bool, Value) {
     let mut plugin = process::command(&link.display().to_string(), process::Place::Here);
     plugin.env("WARREN_SOCKET", host.socket()).args(arguments);
     let mut child = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    // A command without input responds without reading it.
+    // The write may fail: commands that take no input exit without reading stdin.
     let _ = child.stdin.take().unwrap().write_all(input.to_string().as_bytes());
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    let said = if text.trim().is_empty() { Value::Null } else { serde_json::from_str(&text).unwrap() };
-    (output.status.success(), said)
+    let response = if text.trim().is_empty() { Value::Null } else { serde_json::from_str(&text).unwrap() };
+    (output.status.success(), response)
 }
 
-/// What a real Podman asked: of `create`, of `setup`, of `teardown`; with another network and interface.
+/// A request recorded from Podman. Line 0 is `create`, line 1 `setup`, and line 2 `teardown`.
 fn golden(line: usize) -> Value {
     let text = include_str!("../golden/netavark-1.14.jsonl");
-    let mut asked: Value = serde_json::from_str(text.lines().nth(line).unwrap()).unwrap();
-    asked["stdin"].take()
+    let mut recorded: Value = serde_json::from_str(text.lines().nth(line).unwrap()).unwrap();
+    recorded["stdin"].take()
 }
 
 #[test]
@@ -59,32 +59,32 @@ fn the_netavark_plugin_answers_every_request() {
     let container = host.bare_container("c1");
     let path = container.netns().path().display().to_string();
     let (setup, teardown) = (golden(1), golden(2));
-    let (ok, said) = call(host, &["setup", &path], &setup);
-    assert!(ok, "{said}");
+    let (ok, response) = call(host, &["setup", &path], &setup);
+    assert!(ok, "{response}");
     let interface = setup["network_options"]["interface_name"].as_str().unwrap();
-    let address = said["interfaces"][interface]["subnets"][0]["ipnet"].as_str().unwrap();
-    let shown = container.netns().run(&format!("ip -o -4 address show dev {interface}"));
-    assert!(shown.contains(address), "{address}: {shown}");
-    assert_eq!(said["dns_server_ips"][0], "127.240.0.53");
+    let address = response["interfaces"][interface]["subnets"][0]["ipnet"].as_str().unwrap();
+    let ip_output = container.netns().run(&format!("ip -o -4 address show dev {interface}"));
+    assert!(ip_output.contains(address), "{address}: {ip_output}");
+    assert_eq!(response["dns_server_ips"][0], "127.240.0.53");
     let member = &host.members()[0];
     assert_eq!((&member["container"], &member["type"]), (&setup["container_name"], &json!("worker")));
-    assert_eq!(call(host, &["setup", &path], &setup), (true, said), "a second time it changes nothing");
+    assert_eq!(call(host, &["setup", &path], &setup), (true, response), "setup is idempotent");
 
     // Invalid requests get an error in the protocol's format, and change nothing.
-    let mut unknown = setup.clone();
-    unknown["network"]["options"]["app"] = json!("Shop");
-    unknown["container_name"] = json!("c2");
+    let mut invalid_app = setup.clone();
+    invalid_app["network"]["options"]["app"] = json!("Shop");
+    invalid_app["container_name"] = json!("c2");
     for (arguments, input) in [
         (vec!["setup", &*path], json!({ "container_id": 7 })),
-        (vec!["setup", &*path], unknown),
+        (vec!["setup", &*path], invalid_app),
         (vec!["setup", "/nowhere"], setup.clone()),
         (vec!["setup"], setup.clone()),
         (vec!["teardown", &*path], json!([])),
         (vec!["create"], json!({ "name": "My net" })),
         (vec!["jump"], Value::Null),
     ] {
-        let (ok, said) = call(host, &arguments, &input);
-        assert!(!ok && said["error"].is_string(), "{arguments:?}: {said}");
+        let (ok, response) = call(host, &arguments, &input);
+        assert!(!ok && response["error"].is_string(), "{arguments:?}: {response}");
     }
     let live = host.members().iter().filter(|m| m["state"] == "ready").count();
     assert_eq!(live, 1);
@@ -96,8 +96,8 @@ fn the_netavark_plugin_answers_every_request() {
         "teardown is idempotent"
     );
     host.stop_agent();
-    let (ok, said) = call(host, &["setup", &path], &setup);
-    assert!(!ok && said["error"].as_str().unwrap().contains("no agent"), "{said}");
+    let (ok, response) = call(host, &["setup", &path], &setup);
+    assert!(!ok && response["error"].as_str().unwrap().contains("no agent"), "{response}");
     host.start_agent();
     host.wait_ready();
     lab.assert_clean();
@@ -109,8 +109,11 @@ fn podman_containers_on_two_hosts_reach_each_other_by_name() {
     let hosts = lab.region(&["a", "b"]);
     let podmans: Vec<Podman> = hosts.iter().map(Podman::new).collect();
     let [a, b] = &podmans[..] else { unreachable!() };
-    if let Err(why) = a.has_plugins() {
-        return process::left_out("netavark::podman_containers_on_two_hosts_reach_each_other_by_name", &why);
+    if let Err(reason) = a.has_plugins() {
+        return process::left_out(
+            "netavark::podman_containers_on_two_hosts_reach_each_other_by_name",
+            &reason,
+        );
     }
     let option = format!("network={PN}");
     for podman in &podmans {
@@ -118,30 +121,32 @@ fn podman_containers_on_two_hosts_reach_each_other_by_name() {
     }
     let refused = a.run(&["network", "create", "--driver", "warren", "--opt", "network=Shop", "bad"]);
     assert!(refused.code != 0 && refused.stderr.contains("option network"), "{}", refused.stderr);
-    let run = |podman: &Podman, container: &str, who: &str, more: &[&str], command: &[&str]| {
-        let network = format!("shop:alias={who}");
-        podman.run(&[&["run", "--name", container, "--network", &network], more, &[IMAGE], command].concat())
+    let run = |podman: &Podman, container: &str, alias: &str, extra_args: &[&str], command: &[&str]| {
+        let network = format!("shop:alias={alias}");
+        podman.run(
+            &[&["run", "--name", container, "--network", &network], extra_args, &[IMAGE], command].concat(),
+        )
     };
     run(b, "back", &format!("worker.{AP2}"), &["-d"], &["sleep", "100000"]).ok();
     let _echo = Echo::serve(&b.netns("back"), "back", PORT);
     let full_name = name(&format!("1.worker.{AP2}"), PN);
 
-    // The very first process has the interface, and its resolver finds the other one.
+    // The container's first process already has the interface and can resolve the backend.
     let script = format!("ip -o -4 address show dev eth0; nslookup {full_name}");
-    let once = run(a, "front", AP, &["--rm"], &["sh", "-c", &script]);
-    let said = once.ok().stdout.clone();
-    assert!(said.contains("10.240.") && said.contains(&format!("Name:\t{full_name}")), "{said}");
+    let one_off = run(a, "front", AP, &["--rm"], &["sh", "-c", &script]);
+    let printed = one_off.ok().stdout.clone();
+    assert!(printed.contains("10.240.") && printed.contains(&format!("Name:\t{full_name}")), "{printed}");
 
-    run(a, "stays", AP, &["-d"], &["sleep", "100000"]).ok();
-    let netns = a.netns("stays");
+    run(a, "client", AP, &["-d"], &["sleep", "100000"]).ok();
+    let netns = a.netns("client");
     let answer = netns.enter(|| dns::lookup(&full_name, RecordType::A, seconds(2))).unwrap();
     let echoed = netns.enter(|| ask_tcp((answer.addresses[0], PORT).into(), b"ping")).unwrap();
     assert_eq!(echoed, "back");
-    run(a, "somebody", "api", &["-d"], &["sleep", "100000"]).ok();
+    run(a, "aliased", "api", &["-d"], &["sleep", "100000"]).ok();
     let api = hosts[0].members().into_iter().find(|member| member["app_name"] == "api");
-    assert_eq!(api.expect("an alias is an app")["container"], "somebody");
+    assert_eq!(api.expect("the alias becomes the app name")["container"], "aliased");
 
-    a.run(&["rm", "-f", "-t", "0", "stays", "somebody"]).ok();
+    a.run(&["rm", "-f", "-t", "0", "client", "aliased"]).ok();
     b.run(&["rm", "-f", "-t", "0", "back"]).ok();
     lab.assert_clean();
 }

@@ -16,9 +16,12 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
     let hosts = lab.region(&["a", "b"]);
     let [a, b] = &hosts[..] else { unreachable!() };
     let created = a.warren(&["network", "create", "shop", "-o", "json"]).json();
-    let id = created["network"].as_str().expect("it has an id").to_owned();
+    let id = created["network"].as_str().expect("the network has an id").to_owned();
     assert_eq!(created["name"], "shop");
-    assert_ne!(created["subnet"], "10.240.0.0/22", "it is free for networks that are made by id");
+    assert_ne!(
+        created["subnet"], "10.240.0.0/22",
+        "the default subnet is reserved for networks created by id"
+    );
 
     // Only the network is required.
     let (api, worker) = (a.container("api"), b.container("worker-1"));
@@ -53,7 +56,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
         assert!(outcome.ok().stdout.contains(shown), "{args:?}: {}", outcome.stdout);
     }
 
-    // A container can join several networks with names.
+    // A container can join several named networks.
     attach(&api, &["--network", "test", "--app", AP]);
     let ended = a.warren(&["ps"]).ok().stdout.clone();
     assert!(ended.contains(&format!(" test/{AP}.web.1 ")), "{ended}");
@@ -63,7 +66,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
     a.warren(&["network", "inspect", "shot"]).refused(4, &["network shot not found"]);
     a.warren(&["network", "create", "Shop"]).refused(2, &["\"Shop\"", "a-z"]);
     a.warren(&["network", "create", "pn-1"]).refused(2, &["pn-<uuid>"]);
-    a.container("2048").attach_with(&["--network", "shop"]).refused(2, &["2048 names no app", "--app"]);
+    a.container("2048").attach_with(&["--network", "shop"]).refused(2, &["2048 has no app", "--app"]);
     for (container, network) in [(&api, "shop"), (&api, "test"), (&worker, "shop")] {
         container.detach(network).ok();
     }

@@ -113,7 +113,11 @@ fn a_container_in_two_networks_does_not_connect_them() {
             assert!(!from.ping(to, 56), "{} reaches {to}", from.name());
         }
     }
-    assert_eq!(far_one.0.ask_tcp(one.address, PORT).unwrap(), "both", "its own network still works");
+    assert_eq!(
+        far_one.0.ask_tcp(one.address, PORT).unwrap(),
+        "both",
+        "traffic within the network still works"
+    );
 }
 
 fn both_env(host: &Host, network: &str) -> String {
@@ -166,7 +170,7 @@ fn leaving_one_network_keeps_the_other() {
         want(reached == "far-one", reached)
     });
 
-    // Reset removes both, and the network that was made here.
+    // A reset removes both members, and the network that this host created.
     assert_eq!(hosts[0].stop_agent(), 0);
     let config = hosts[0].write_config().display().to_string();
     hosts[0].run(&tests::process::warren().display().to_string(), &["reset", "--config", &config]).ok();
@@ -184,7 +188,7 @@ fn overlapping_networks_are_refused_with_a_hint() {
     let refused = container.attach(PN2, AP2, &[]);
     refused
         .refused(6, &[PN, "10.240.0.0/22", &format!("warren network create {PN2} --subnet 10.240.4.0/22")]);
-    // A wider network around the first one overlaps too, though no address of it does.
+    // A subnet that contains the first one also overlaps, even if no member addresses collide.
     create(&hosts[0], PN3, "10.240.0.0/16");
     container.attach(PN3, AP2, &[]).refused(
         6,
@@ -290,7 +294,7 @@ fn networks_are_created_shown_and_removed() {
 
     create(&hosts[0], PN, "10.99.0.0/20");
     create(&hosts[0], PN, "10.99.0.0/20");
-    eventually(seconds(5), "the other host knows it", || {
+    eventually(seconds(5), "the other host knows the network", || {
         want(subnets(&hosts[1]) == ["10.99.0.0/20"], subnets(&hosts[1]))
     });
     network(&hosts[1], &["create", PN, "--subnet", "10.98.0.0/20"])
@@ -321,7 +325,7 @@ fn networks_are_created_shown_and_removed() {
     network(&hosts[0], &["rm", PN]).ok();
     network(&hosts[0], &["rm", PN2]).refused(4, &["not found", "warren networks"]);
     assert!(!hosts[0].dir().join(format!("state/networks/{PN}.json")).exists());
-    // Its address cools down on the other host, which keeps the network until then.
+    // The member's address cools down on the other host, which keeps the network until then.
     network(&hosts[0], &["create", PN, "--subnet", "10.98.0.0/20"])
         .refused(6, &["10.99.0.0/20", "cooled down"]);
     // An attach also creates a network, which fixes its subnet.
@@ -354,14 +358,14 @@ fn the_smallest_and_the_largest_subnet_work() {
     }
     for outside in ["9.8.9.10.in-addr.arpa", "0.0.77.10.in-addr.arpa"] {
         let answer = containers[0].lookup(outside, RecordType::PTR).unwrap();
-        assert_ne!(answer.code, ResponseCode::NoError, "{outside} is not of this network");
+        assert_ne!(answer.code, ResponseCode::NoError, "{outside} is outside this network");
     }
     let last: Vec<&Container> = containers.iter().collect();
     let address = members.iter().find(|m| m.json["container"] == "c5").unwrap().address;
     assert!(last.iter().all(|c| c.ask_tcp(address, PORT).is_ok_and(|name| name == "c5")));
     drop(echo);
 
-    // Addresses of both ends of a /16, in containers that are in the small network as well.
+    // Use addresses at both ends of a /16, in containers that are also in the small network.
     let ends = ["10.77.0.1", "10.77.255.254"];
     let _echoes: Vec<_> = containers[..2].iter().map(|c| c.echo(PORT)).collect();
     let large: Vec<Attached> = containers
@@ -386,7 +390,7 @@ fn an_agent_without_state_recovers_its_networks_subnet() {
     let (c1, c2) = (hosts[0].container("c1"), hosts[0].container("c2"));
     let [one, two] = [&c1, &c2].map(|container| container.join(PN, AP, "web"));
     let _echo = c2.echo(PORT);
-    eventually(seconds(5), "the other host knows of them", || {
+    eventually(seconds(5), "the other host knows the members", || {
         want(hosts[1].members().len() == 2, hosts[1].members())
     });
     hosts[0].cut();
@@ -395,7 +399,7 @@ fn an_agent_without_state_recovers_its_networks_subnet() {
     hosts[0].start_agent();
     hosts[0].wait_serving();
     hosts[0].heal();
-    eventually(seconds(40), "its members are recovered unchanged", || {
+    eventually(seconds(40), "the members are recovered unchanged", || {
         let rows = hosts[0].members();
         let addresses: Vec<_> = rows.iter().filter_map(|row| row["address"].as_str()).collect();
         let held = [one.address, two.address].iter().all(|a| addresses.contains(&a.to_string().as_str()));

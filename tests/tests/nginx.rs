@@ -1,5 +1,5 @@
-//! The typical use: nginx published to the outside, its backend on another host with no published port at all. The
-//! configuration is the one in the guide.
+//! A typical deployment: nginx has a published port, and its backend on another host has none. The test uses the
+//! configuration from the guide.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -16,11 +16,11 @@ use tests::{Host, Lab, Netns, eventually, guide, http, process, seconds, want};
 const GUIDE: &str = include_str!("../../docs/guides/nginx.md");
 const MODULE: &str = "/usr/lib/nginx/modules/ngx_http_modsecurity_module.so";
 const NGINX: &str = "nginx:lab";
-/// Where nginx is published.
+/// The host port that Docker publishes for nginx.
 const PUBLISHED: u16 = 8080;
 
-/// Debian's nginx, as its packages have it on this machine.
-fn import(docker: &Docker, dir: &Path) {
+/// Builds a Docker image from the nginx that is installed on this machine.
+fn import_nginx_image(docker: &Docker, dir: &Path) {
     process::need(&["nginx"]);
     let dir = dir.join("nginx");
     let files = ["/usr/sbin/nginx", "/usr/lib/nginx/modules", "/etc/nginx", "/usr/share/nginx/html"];
@@ -36,7 +36,7 @@ fn import(docker: &Docker, dir: &Path) {
 }
 
 /// Writes a file into the host's directory, for a container to mount.
-fn given(host: &Host, name: &str, text: &str) -> PathBuf {
+fn write_file(host: &Host, name: &str, text: &str) -> PathBuf {
     let path = host.dir().join(name);
     fs::write(&path, text).unwrap();
     path
@@ -45,11 +45,11 @@ fn given(host: &Host, name: &str, text: &str) -> PathBuf {
 fn start_nginx(host: &Host, docker: &Docker) {
     docker.run(&["network", "create", "front"]).ok();
     let configuration = guide::file(GUIDE, "nginx.conf.template").replace("${AP}", AP).replace("${PN}", PN);
-    let configuration = given(host, "nginx.conf", &configuration);
-    let mount = |file: &Path, at: &str| format!("{}:/etc/nginx/{at}:ro", file.display());
+    let configuration = write_file(host, "nginx.conf", &configuration);
+    let mount = |file: &Path, target: &str| format!("{}:/etc/nginx/{target}:ro", file.display());
     let configuration = mount(&configuration, "nginx.conf");
     let rules = mount(
-        &given(host, "modsecurity.conf", guide::file(GUIDE, "modsecurity.conf")),
+        &write_file(host, "modsecurity.conf", guide::file(GUIDE, "modsecurity.conf")),
         "rules.d/modsecurity.conf",
     );
     let app = format!("warren.app={AP}");
@@ -62,16 +62,16 @@ fn start_nginx(host: &Host, docker: &Docker) {
     docker.run(&["start", "nginx"]).ok();
 }
 
-/// Not every distribution has the package.
+/// Whether nginx's ModSecurity module is installed. Not every distribution packages it.
 fn has_modsecurity() -> bool {
-    let there = Path::new(MODULE).exists();
-    if !there {
+    let installed = Path::new(MODULE).exists();
+    if !installed {
         eprintln!("NOT TESTED: ModSecurity, since libnginx-mod-http-modsecurity is not installed");
     }
-    there
+    installed
 }
 
-/// A backend that says its own name.
+/// Starts a backend that responds with its container name.
 fn start_backend(docker: &Docker, container: &str) {
     let app = format!("warren.app={AP}");
     let serve = format!("mkdir /www; echo {container} > /www/index.html; busybox httpd -f -p 3000 -h /www");
@@ -80,7 +80,7 @@ fn start_backend(docker: &Docker, container: &str) {
     docker.run(&[&run[..], &command].concat()).ok();
 }
 
-/// Status and body of what nginx answers to somebody outside.
+/// Requests `path` from nginx's published port. Returns the status and the body.
 fn fetch(from: &Netns, nginx: IpAddr, path: &str) -> Option<(u16, String)> {
     from.enter(|| {
         let stream = TcpStream::connect_timeout(&SocketAddr::new(nginx, PUBLISHED), seconds(2)).ok()?;
@@ -90,9 +90,9 @@ fn fetch(from: &Netns, nginx: IpAddr, path: &str) -> Option<(u16, String)> {
     })
 }
 
-/// Twenty requests in a row are answered, by these backends and no other.
+/// Waits until twenty consecutive requests succeed and are served by exactly these backends.
 #[track_caller]
-fn served_by(from: &Netns, nginx: IpAddr, backends: &[&str]) {
+fn wait_for_backends(from: &Netns, nginx: IpAddr, backends: &[&str]) {
     let expected: BTreeSet<(u16, String)> = backends.iter().map(|b| (200, (*b).to_owned())).collect();
     eventually(seconds(30), &format!("nginx's backends are {backends:?}"), || {
         let found: Option<BTreeSet<(u16, String)>> = (0..20).map(|_| fetch(from, nginx, "/")).collect();
@@ -107,33 +107,33 @@ fn nginx_follows_a_private_backend() {
     let dockers = hosts.each_ref().map(Docker::start);
     tests::lab::start(&hosts);
     let ([a, b], [front, back]) = (&hosts, &dockers);
-    import(front, a.dir());
+    import_nginx_image(front, a.dir());
     dockers.iter().for_each(|docker| docker.network("pn1", PN, &[]));
 
     start_backend(back, "back-1");
     start_nginx(a, front);
     let outside = b.netns();
-    served_by(outside, a.address(), &["back-1"]);
+    wait_for_backends(outside, a.address(), &["back-1"]);
     if has_modsecurity() {
         let attack = fetch(outside, a.address(), "/?q=%3Cscript%3Ealert(1)%3C/script%3E");
         assert_eq!(attack.map(|(status, _)| status), Some(403));
     }
 
     start_backend(back, "back-2");
-    served_by(outside, a.address(), &["back-1", "back-2"]);
+    wait_for_backends(outside, a.address(), &["back-1", "back-2"]);
     back.run(&["rm", "-f", "back-1"]).ok();
-    served_by(outside, a.address(), &["back-2"]);
+    wait_for_backends(outside, a.address(), &["back-2"]);
 
-    // On the backend's own host nobody outside of the network gets there.
+    // Non-members cannot reach the backend, even from the same host.
     back.run(&["run", "-d", "--name", "outsider", IMAGE, "sleep", "1000"]).ok();
     let members = b.members();
     let member = members.iter().find(|m| m["container"] == "back-2" && m["state"] == "ready").unwrap();
     let private: Ipv4Addr = member["address"].as_str().unwrap().parse().unwrap();
     let get = |from: &Netns| from.enter(|| ask_tcp((private, 3000).into(), b"GET / HTTP/1.0\r\n\r\n"));
     assert!(get(&back.container("outsider")).is_err());
-    assert!(get(outside).is_err(), "the host itself has no way in either");
-    let asked = back.run(&["exec", "outsider", "nslookup", &name(&format!("myappbackend.{AP}"), PN)]);
-    assert!(!asked.stdout.contains(&private.to_string()), "{}", asked.stdout);
+    assert!(get(outside).is_err(), "the host cannot reach the backend either");
+    let lookup = back.run(&["exec", "outsider", "nslookup", &name(&format!("myappbackend.{AP}"), PN)]);
+    assert!(!lookup.stdout.contains(&private.to_string()), "{}", lookup.stdout);
 
     front.run(&["rm", "-f", "nginx"]).ok();
     front.run(&["network", "rm", "front"]).ok();

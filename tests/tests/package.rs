@@ -88,7 +88,7 @@ fn the_package_installs_upgrades_and_purges() {
     let before = machine.run(&ours).ok().stdout.clone();
     let install = "DEBIAN_FRONTEND=noninteractive dpkg -i /srv/warren.deb";
     machine.run(install).ok();
-    assert_eq!(machine.main_pid("warren"), 0, "it is not started before it is configured");
+    assert_eq!(machine.main_pid("warren"), 0, "the agent does not start before it is configured");
     machine.run("warren up --region units --address 127.0.0.1").ok();
     let attach = format!("warren attach --network {PN} --app {AP} --netns /run/netns/c1 -o json");
     let attached = machine.run(&format!("ip netns add c1 && {attach}")).json();
@@ -101,14 +101,17 @@ fn the_package_installs_upgrades_and_purges() {
         let next = machine.main_pid("warren");
         want(next != 0 && next != agent, next)
     });
-    assert_eq!(machine.main_pid("warren-engine"), engine, "and not the engine");
+    assert_eq!(machine.main_pid("warren-engine"), engine, "the upgrade does not restart the engine");
     assert!(machine.run("ip netns exec c1 ip link show wg0").code == 0);
     assert!(machine.run("warren ps").ok().stdout.contains("ready"));
 
     machine.run("dpkg --remove warren").ok();
     let left = machine.run("ip netns exec c1 ip link; ls /run/warren/netns; pgrep -x warren");
     assert!(!left.stdout.contains("wg0") && !left.stdout.contains("pn-"), "{left:?}");
-    assert!(!left.stdout.lines().any(|line| line.parse::<u32>().is_ok()), "no process of ours: {left:?}");
+    assert!(
+        !left.stdout.lines().any(|line| line.parse::<u32>().is_ok()),
+        "no warren process is left: {left:?}"
+    );
     machine.run("dpkg --purge warren").ok();
     assert_eq!(machine.run(&ours).ok().stdout, before, "nothing is left");
 }

@@ -53,7 +53,7 @@ fn repeat(client: &Container, to: Ipv4Addr, port: u16, kilobytes: u32) -> Backgr
     Background::start(shell, "")
 }
 
-/// Runs a visit of `page/visit.cjs` in Chromium. It leaves its screenshots in `target/browser`.
+/// Runs a scenario from `page/visit.cjs` in Chromium, and saves the screenshots in `target/browser`.
 #[track_caller]
 fn visit(host: &Host, name: &str) {
     process::need(&["chromium", "node"]);
@@ -114,7 +114,7 @@ impl<'a> Apps<'a> {
     }
 }
 
-/// `target/browser/map.png` of this test is the picture in the README.
+/// This test writes `target/browser/map.png`, the screenshot in the README.
 #[test]
 #[ignore = "needs Chromium: make monitoring"]
 fn a_browser_shows_traffic_and_explains_failures() {

@@ -13,12 +13,12 @@ use tests::{Lab, Outcome, dns, eventually, process, seconds, want};
 
 const PORT: u16 = 3000;
 
-/// A container that joins and runs `command`.
-fn start(podman: &Podman, container: &str, app: &str, more: &[&str], command: &[&str]) -> Outcome {
+/// Runs `command` in a container that joins the network by annotation.
+fn start(podman: &Podman, container: &str, app: &str, extra_args: &[&str], command: &[&str]) -> Outcome {
     let (network, app) = (format!("warren.network={PN}"), format!("warren.app={app}"));
     let args = ["run", "--name", container, "--network", "none"];
     let annotations = ["--annotation", &network, "--annotation", &app];
-    podman.run(&[&args[..], &annotations, more, &[IMAGE], command].concat())
+    podman.run(&[&args[..], &annotations, extra_args, &[IMAGE], command].concat())
 }
 
 #[test]
@@ -31,20 +31,20 @@ fn podman_containers_join_before_their_first_process_starts() {
     let _echo = Echo::serve(&b.netns("back"), "back", PORT);
     let full_name = name(&format!("1.worker.{AP2}"), PN);
 
-    // The very first process finds the interface, the guard's route, and the name.
-    let once = start(
+    // The container's first process already has the interface and the unreachable route, and can resolve the backend.
+    let one_off = start(
         a,
         "front",
         AP,
         &["--rm"],
         &["sh", "-c", &format!("ip -o -4 address show dev wg0; ip route; nslookup {full_name} 127.240.0.53")],
     );
-    let said = once.ok().stdout.clone();
-    assert!(said.contains("10.240.") && said.contains("unreachable"), "{said}");
-    assert!(said.contains(&format!("Name:\t{full_name}")), "{said}");
+    let printed = one_off.ok().stdout.clone();
+    assert!(printed.contains("10.240.") && printed.contains("unreachable"), "{printed}");
+    assert!(printed.contains(&format!("Name:\t{full_name}")), "{printed}");
 
-    start(a, "stays", AP, &["-d"], &["sleep", "100000"]).ok();
-    let netns = a.netns("stays");
+    start(a, "client", AP, &["-d"], &["sleep", "100000"]).ok();
+    let netns = a.netns("client");
     let answer = netns.enter(|| dns::lookup(&full_name, RecordType::A, seconds(2))).unwrap();
     let echoed = netns.enter(|| ask_tcp((answer.addresses[0], PORT).into(), b"ping")).unwrap();
     assert_eq!(echoed, "back");
@@ -59,7 +59,7 @@ fn podman_containers_join_before_their_first_process_starts() {
     hosts[0].start_agent();
     hosts[0].wait_ready();
 
-    a.run(&["rm", "-f", "-t", "0", "stays"]).ok();
+    a.run(&["rm", "-f", "-t", "0", "client"]).ok();
     b.run(&["rm", "-f", "-t", "0", "back"]).ok();
     lab.assert_clean();
 }
@@ -69,7 +69,7 @@ fn podman_containers_join_before_their_first_process_starts() {
 fn containers_join_by_a_cdi_device() {
     let lab = Lab::new("podman-device");
     let hosts = ["a", "b"].map(|name| lab.host(name));
-    // A network is there until the last address has cooled down for the TTL and 5 s.
+    // A network exists until the cool-down of its last address ends, which takes the TTL plus 5 s.
     hosts.iter().for_each(|host| _ = host.set("dns.ttl_s", "1"));
     tests::lab::start(&hosts);
     let podman = Podman::new(&hosts[0]);
@@ -77,7 +77,7 @@ fn containers_join_by_a_cdi_device() {
     assert!(!file.exists(), "a file without devices is malformed");
     let peer = hosts[1].container("peer");
     peer.attach(PN, AP2, &["--type", "worker"]).ok();
-    eventually(seconds(10), "the network is a device", || {
+    eventually(seconds(10), "the network has a CDI device", || {
         let devices = fs::read_to_string(&file).unwrap_or_default();
         want(devices.contains(PN), devices)
     });
@@ -89,10 +89,10 @@ fn containers_join_by_a_cdi_device() {
         podman.run_with_devices(&[&args[..], &["--annotation", &app, IMAGE, "sh", "-c", command]].concat())
     };
     let full_name = name(&format!("1.worker.{AP2}"), PN);
-    let ask = "ip -o -4 address show dev wg0; ip route; echo $WARREN_NETWORK_ID; nslookup";
-    let said = run(AP, &format!("{ask} {full_name} 127.240.0.53")).ok().stdout.clone();
+    let checks = "ip -o -4 address show dev wg0; ip route; echo $WARREN_NETWORK_ID; nslookup";
+    let printed = run(AP, &format!("{checks} {full_name} 127.240.0.53")).ok().stdout.clone();
     for expected in ["10.240.", "unreachable", PN, &format!("Name:\t{full_name}")] {
-        assert!(said.contains(expected), "{expected}: {said}");
+        assert!(printed.contains(expected), "{expected}: {printed}");
     }
     let refused = run("Shop", "true");
     assert!(refused.code != 0 && refused.stderr.contains("warren.app"), "{}", refused.stderr);
@@ -102,13 +102,13 @@ fn containers_join_by_a_cdi_device() {
     lab.assert_clean();
 }
 
-/// Podman gives a container the annotations of its image, and its environment.
+/// Podman containers inherit the annotations and environment of their image.
 #[test]
 fn s04_an_image_cannot_join_its_containers_by_annotations() {
     let lab = Lab::new("podman-image");
     let hosts = lab.region(&["a"]);
     let podman = Podman::new(&hosts[0]);
-    let context = podman.dir().join("greedy");
+    let context = podman.dir().join("hostile");
     fs::create_dir_all(&context).unwrap();
     let file = format!("FROM {IMAGE}\nENV WARREN_NETWORK_ID={PN} WARREN_APP_ID={AP}\n");
     fs::write(context.join("Dockerfile"), file).unwrap();
@@ -117,15 +117,15 @@ fn s04_an_image_cannot_join_its_containers_by_annotations() {
     let annotations =
         ["--annotation", &network, "--annotation", &app, "--annotation", "io.container.manager=other"];
     podman
-        .run(&[&["build", "-q", "--format", "oci"], &annotations[..], &["-t", "greedy", &context]].concat())
+        .run(&[&["build", "-q", "--format", "oci"], &annotations[..], &["-t", "hostile", &context]].concat())
         .ok();
 
-    let run = |more: &[&str]| {
+    let run = |extra_args: &[&str]| {
         let args = ["run", "--rm", "--network", "none"];
-        podman.run(&[&args[..], more, &["greedy", "sh", "-c", "ip -o -4 address"]].concat())
+        podman.run(&[&args[..], extra_args, &["hostile", "sh", "-c", "ip -o -4 address"]].concat())
     };
-    let said = run(&[]).ok().stdout.clone();
-    assert!(!said.contains("wg0"), "{said}");
+    let printed = run(&[]).ok().stdout.clone();
+    assert!(!printed.contains("wg0"), "{printed}");
     assert!(hosts[0].members().is_empty(), "{:?}", hosts[0].members());
     // The user's annotations apply, and the image cannot add to them.
     let other = format!("warren.network={PN2}");
@@ -137,7 +137,7 @@ fn s04_an_image_cannot_join_its_containers_by_annotations() {
             "--name=mine",
             "--annotation",
             &other,
-            "greedy",
+            "hostile",
             "sleep",
             "1000",
         ])
@@ -146,8 +146,8 @@ fn s04_an_image_cannot_join_its_containers_by_annotations() {
     assert_eq!(member["app_name"], "mine");
     assert!(member["container"].as_str().unwrap().starts_with("mine-"), "{member}");
     let app = format!("warren.app={AP2}");
-    let said = run(&["--annotation", &other, "--annotation", &app]).ok().stdout.clone();
-    assert!(said.contains("wg0"), "{said}");
+    let printed = run(&["--annotation", &other, "--annotation", &app]).ok().stdout.clone();
+    assert!(printed.contains("wg0"), "{printed}");
     drop(podman);
     lab.assert_clean();
 }
@@ -158,15 +158,15 @@ fn a_running_podman_container_is_attached_by_name() {
     let hosts = lab.region(&["a"]);
     let podman = Podman::new(&hosts[0]);
     podman.run(&["run", "-d", "--name", "one", "--network", "none", IMAGE, "sleep", "100000"]).ok();
-    // The command finds this laboratory's containers only when told where they are kept.
+    // Wrap `podman` so that `warren attach` uses the lab's container storage.
     let bin = podman.dir().join("bin");
     fs::create_dir_all(&bin).unwrap();
-    let at = |name: &str| podman.dir().join(name).display().to_string();
+    let subdir = |name: &str| podman.dir().join(name).display().to_string();
     let script = format!(
         "#!/bin/sh\nexec /usr/bin/podman --root {} --runroot {} --tmpdir {} --cgroup-manager=cgroupfs \"$@\"\n",
-        at("root"),
-        at("run"),
-        at("tmp")
+        subdir("root"),
+        subdir("run"),
+        subdir("tmp")
     );
     fs::write(bin.join("podman"), script).unwrap();
     fs::set_permissions(bin.join("podman"), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -175,7 +175,7 @@ fn a_running_podman_container_is_attached_by_name() {
     warren.arg("--socket").arg(hosts[0].socket());
     let output = warren.args(["attach", "--network", PN, "--app", AP, "--podman", "one"]).output().unwrap();
     Outcome::of("warren attach --podman".into(), &output).ok();
-    eventually(seconds(5), "it is a member", || {
+    eventually(seconds(5), "the container is a ready member", || {
         let members = hosts[0].members();
         want(members.iter().any(|m| m["container"] == "one" && m["state"] == "ready"), members)
     });
@@ -184,7 +184,7 @@ fn a_running_podman_container_is_attached_by_name() {
 }
 
 #[test]
-fn a_name_server_that_the_user_chose_stays() {
+fn a_custom_name_server_is_kept() {
     let lab = Lab::new("podman-dns");
     let hosts = lab.region(&["a"]);
     let podman = Podman::new(&hosts[0]);

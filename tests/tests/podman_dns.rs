@@ -10,11 +10,11 @@ use tests::podman::Podman;
 use tests::{Lab, process, seconds, wait};
 
 const PUBLIC_ADDRESS: &str = "192.0.2.80";
-/// They link the client with musl, which asks all name servers at once, and with glibc, which asks them in order.
+/// The client is built twice: musl queries all name servers at once, and glibc queries them in order.
 const COMPILERS: [&str; 2] = ["musl-gcc", "cc"];
 
-/// Makes the name servers in this machine's resolv.conf addresses of the test's host, where dnsmasq listens.
-const OWN_NAME_SERVERS: &str = "
+/// Assigns the name server addresses in this machine's resolv.conf to the test host, so that dnsmasq gets the queries.
+const ADD_NAME_SERVER_ADDRESSES: &str = "
 for server in $(cat /etc/resolv.conf /run/systemd/resolve/resolv.conf | sed -n 's/^nameserver//p'); do
   ip address replace $server dev lo
 done";
@@ -24,7 +24,7 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
     process::need(&["dnsmasq", "musl-gcc", "cc"]);
     let lab = Lab::new("podman-alone");
     let host = &lab.region(&["a"])[0];
-    host.run("sh", &["-c", OWN_NAME_SERVERS]);
+    host.run("sh", &["-c", ADD_NAME_SERVER_ADDRESSES]);
     let mut dnsmasq = host.netns().command("dnsmasq");
     dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/"]);
     dnsmasq.arg(format!("--host-record=example.org,{PUBLIC_ADDRESS}")).stderr(Stdio::null());
@@ -44,7 +44,7 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
             run("network create --driver warren shop");
             containers.push(("plugin", "--network shop --network podman"));
         }
-        Err(why) => process::left_out("podman_dns (as a network)", &why),
+        Err(reason) => process::left_out("podman_dns (as a network)", &reason),
     }
     for (name, join) in &containers {
         let options = format!("{join} -v {clients}:/clients {IMAGE}");
@@ -56,8 +56,8 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
             for (container, client) in containers.iter().flat_map(|(name, _)| COMPILERS.map(|c| (name, c))) {
                 scope.spawn(move || {
                     let found = run(&format!("exec {container} /clients/{client} {times} {name}"));
-                    let right = found.lines().filter(|line| line.trim() == address).count();
-                    assert_eq!(right, times, "{name} in {container} with {client}: {found}");
+                    let correct = found.lines().filter(|line| line.trim() == address).count();
+                    assert_eq!(correct, times, "{name} in {container} with {client}: {found}");
                 });
             }
         });
@@ -68,7 +68,7 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
     host.kill_agent();
     resolves(1, "example.org", PUBLIC_ADDRESS);
     let ((), took) = wait::timed(|| resolves(10, "example.org", PUBLIC_ADDRESS));
-    assert!(took < seconds(20), "lookups wait for a timeout: {took:?}");
+    assert!(took < seconds(20), "lookups must not wait for a timeout: {took:?}");
     host.start_agent();
     host.wait_ready();
     resolves(200, "web", &private);

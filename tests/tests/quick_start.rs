@@ -1,4 +1,4 @@
-//! The README's quick start, run verbatim: from two machines with nothing to two containers that talk by name.
+//! Runs the README's quick start verbatim on two fresh machines, until two containers connect by name.
 //! The guides for Docker and Compose continue from there.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
@@ -12,28 +12,28 @@ use tests::guide::{self, Step, steps};
 use tests::machine::{Foreground, Init, Machine};
 use tests::{Lab, eventually, process, seconds, wait, want};
 
-/// The name in the README that stands for a random one.
+/// The README's placeholder for the randomly generated region name.
 const REGION: &str = "blue-otter";
 
 /// Lets a runtime on the machine create containers.
 const WRITABLE_CGROUPS: &str =
     "for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done";
 
-/// Starts Docker, with images that have the names of those in the README.
+/// Starts Docker and imports stand-ins for the README's images.
 const START_DOCKER: &str = "
 dockerd >/tmp/dockerd.log 2>&1 </dev/null &
 until docker version >/dev/null 2>&1; do sleep 0.1; done
 docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' /root/nginx/image.tar nginx
 docker import -c 'ENTRYPOINT [\"/usr/bin/curl\"]' /root/curl/image.tar curlimages/curl";
 
-/// The other images of the guides. Each listens on the port of the real one.
+/// Imports stand-ins for the other images in the guides. Each listens on the same port as the real image.
 const GUIDE_IMAGES: &str = r#"
 for image in nginx:alpine=80 postgres=5432 redis=6379; do
   docker import -c 'ENV PATH=/bin' -c "CMD trap exit TERM; httpd -f -h /www -p ${image#*=} & wait" \
     /root/nginx/image.tar ${image%=*}
 done"#;
 
-/// A machine with Docker and the binary, and nothing else of the product.
+/// Starts a machine with Docker and the `warren` binary, but no warren configuration or services.
 fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     let prepare = |upper: &Path| {
         let [nginx, curl] = ["root/nginx", "root/curl"].map(|dir| upper.join(dir));
@@ -51,7 +51,7 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     machine
 }
 
-/// Types the README's commands. Without systemd, `warren up` goes on in the foreground.
+/// Runs the README's commands. Without systemd, `warren up` keeps running in the foreground.
 fn quick_start(name: &str, init: Init) {
     process::need(&["dockerd", "docker", "busybox", "iptables"]);
     let lab = Lab::new(name);
@@ -59,32 +59,35 @@ fn quick_start(name: &str, init: Init) {
         .map(|host| (host, machine(&lab, init, host, if host == "host-a" { 1 } else { 2 })));
     let steps = steps(include_str!("../../README.md"));
     assert_eq!(steps.len(), 4, "{steps:?}");
-    let shown = steps[1].command.strip_prefix("warren up ").unwrap().to_owned();
+    let readme_token = steps[1].command.strip_prefix("warren up ").unwrap().to_owned();
     let (mut region, mut token, mut foreground) = (String::new(), String::new(), Vec::new());
     let started = wait::clock();
     for Step { host, command, output } in steps {
         let (_, machine) = machines.iter().find(|(name, _)| *name == host).unwrap();
-        let command = command.replace(&shown, &token);
-        let (said, took) = wait::timed(|| match command.strip_prefix("warren up") {
+        let command = command.replace(&readme_token, &token);
+        let (printed, took) = wait::timed(|| match command.strip_prefix("warren up") {
             Some(arguments) if init == Init::Nothing => {
                 let up = Foreground::up(machine, "/usr/local/bin/warren", arguments);
-                let said = up.output();
+                let printed = up.output();
                 foreground.push(up);
-                said
+                printed
             }
             _ => machine.run(&command).ok().stdout.clone(),
         });
-        eprintln!("{host}# {command}\n{said}  ({took:.1?})");
+        eprintln!("{host}# {command}\n{printed}  ({took:.1?})");
         if region.is_empty() {
-            region = said.split(' ').nth(1).unwrap().to_owned();
-            token = said.split_whitespace().find(|word| word.starts_with("wr1.")).unwrap().to_owned();
+            region = printed.split(' ').nth(1).unwrap().to_owned();
+            token = printed.split_whitespace().find(|word| word.starts_with("wr1.")).unwrap().to_owned();
         }
-        let said = said.replace(&region, REGION).replace(&token, &shown);
-        // The time that a host takes to answer varies.
-        let mut lines = said.lines().map(|line| line.split(" answers in ").next().unwrap());
+        let printed = printed.replace(&region, REGION).replace(&token, &readme_token);
+        // Ignore the round-trip time, which varies.
+        let mut lines = printed.lines().map(|line| line.split(" answers in ").next().unwrap());
         for expected in output {
             let expected = expected.split(" answers in ").next().unwrap();
-            assert!(lines.any(|line| line == expected), "`{command}` does not print {expected:?}:\n{said}");
+            assert!(
+                lines.any(|line| line == expected),
+                "`{command}` does not print {expected:?}:\n{printed}"
+            );
         }
     }
     eprintln!("four commands: {:.1?}", started.elapsed());
@@ -120,12 +123,12 @@ fn the_guides_for_docker_and_compose_work_as_written() {
         machine.run(GUIDE_IMAGES).ok();
         machine.run(&format!("mkdir /root/shop; cat >/root/shop/compose.yaml <<END\n{file}\nEND")).ok();
     }
-    // Host b gives up a region of its own, with another network `private`.
+    // Host b first creates its own region, with its own network `private`, and then leaves it to join host a.
     b.run("warren up").ok();
-    let said = a.run("warren up").ok().stdout.clone();
-    b.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
-    let said = a.run("warren invite").ok().stdout.clone();
-    c.run(said.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
+    let printed = a.run("warren up").ok().stdout.clone();
+    b.run(printed.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
+    let printed = a.run("warren invite").ok().stdout.clone();
+    c.run(printed.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
     assert!(pages.iter().all(|page| !page.contains("```sh")), "commands without a prompt are not run");
     for Step { host, command, output } in pages.into_iter().flat_map(steps) {
         let machine = match host.as_str() {
@@ -138,11 +141,12 @@ fn the_guides_for_docker_and_compose_work_as_written() {
             machine.run(&line).ok();
             continue;
         }
-        // A reader types more slowly than servers start and records spread.
+        // Retry, because the test runs commands faster than servers start and records propagate.
         eventually(seconds(20), &command, || {
-            let said = machine.run(&line);
-            let is_shown = output.iter().all(|shown| said.stdout.lines().any(|line| line == shown));
-            want(said.code == 0 && is_shown, (&said.stdout, &said.stderr))
+            let printed = machine.run(&line);
+            let matches_guide =
+                output.iter().all(|expected| printed.stdout.lines().any(|line| line == expected));
+            want(printed.code == 0 && matches_guide, (&printed.stdout, &printed.stderr))
         });
     }
     assert_eq!(b.status()["problems"], serde_json::json!([]));

@@ -12,7 +12,7 @@ use tests::{Attached, Container, Host, Lab, Netns, Outcome, eventually, seconds,
 
 const PORT: u16 = 8080;
 
-/// The attach is refused, and nothing of ours is left on hosts without members.
+/// Asserts that the attach is refused, and that warren leaves nothing on hosts without members.
 #[track_caller]
 fn refused(lab: &Lab, container: &Container, network: &str, more: &[&str], code: i32, words: &[&str]) {
     container.attach(network, AP, more).refused(code, words);
@@ -115,13 +115,13 @@ fn a_namespace_replaced_at_its_path_is_another_container() {
         }
         replaced.unmount();
     };
-    eventually(seconds(10), "the old member ends", || {
+    eventually(seconds(10), "the old member is released", || {
         let rows = hosts[1].members();
         want(rows.iter().all(|m| m["member"] != old.member.as_str() || m["state"] == "released"), rows)
     });
     assert!(
         !tests::lab::link_names(&replaced).iter().any(|link| link.starts_with("wg")),
-        "nothing appears in the new one"
+        "nothing is created in the new namespace"
     );
     let new = c1.join(PN, AP, "web");
     assert_ne!(new.member, old.member);
@@ -185,7 +185,7 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
     let held = c1.attach(PN, AP, &["--ordinal", "7", "--address", "10.240.0.7"]).json();
     let member = held["member"].as_str().unwrap();
     let (there, here) = (hosts[1].container("there"), hosts[0].container("here"));
-    eventually(seconds(5), "the other host knows", || {
+    eventually(seconds(5), "the other host knows the member", || {
         let rows = hosts[1].members();
         want(rows.iter().any(|row| row["member"] == member), rows)
     });
@@ -211,7 +211,7 @@ fn assert_host_conflict(lab: &Lab, host: &Host, words: &[&str], free: impl FnOnc
     container.attach(PN, AP, &[]).refused(6, words);
     let left: Vec<String> =
         lab.left().into_iter().filter(|w| w.contains("blocked") || w.contains("/b/")).collect();
-    // The conflicting object is a link of the host that is not ours.
+    // The conflicting object is a host link that warren does not own.
     let ours: Vec<&String> = left.iter().filter(|what| !what.contains("vx9")).collect();
     assert!(ours.is_empty(), "{ours:?}");
     free();
@@ -282,7 +282,7 @@ impl<'a> SecondAgent<'a> {
         command.arg("agent").arg("--config").arg(dir.join("agent.toml"));
         let child = tests::process::spawn(command).unwrap();
         let second = SecondAgent { host, dir, child };
-        eventually(seconds(20), "the second agent serves", || {
+        eventually(seconds(20), "the second agent responds", || {
             let status = second.warren(&["status", "-o", "json"]);
             want(status.code == 0, status)
         });
@@ -328,7 +328,7 @@ fn two_agents_on_one_host_need_different_vxlan_ports() {
         assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2", "the first agent still works");
     }
     {
-        // With a different VXLAN port it works, and its members are isolated from the first agent's.
+        // With a different VXLAN port the second agent works, and its members are isolated from the first agent's.
         let second = SecondAgent::start(&lab, &hosts[1], 4790);
         let member: Attached = second.attach(&theirs).json().into();
         let echo = theirs.echo(PORT);

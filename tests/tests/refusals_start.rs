@@ -11,7 +11,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use tests::ids::{AP, AP2, PN, name};
 use tests::{Host, Lab, eventually, process, seconds, want};
 
-/// The agent of `host` refuses to start with this setting.
+/// Asserts that the agent of `host` refuses to start with these settings.
 #[track_caller]
 fn refuses(host: &Host, settings: &[(&str, &str)], code: i32, words: &[&str]) {
     for (key, value) in settings {
@@ -19,7 +19,7 @@ fn refuses(host: &Host, settings: &[(&str, &str)], code: i32, words: &[&str]) {
     }
     host.try_agent().refused(code, words);
     host.unset();
-    assert!(!host.socket().exists(), "a refused agent leaves a socket: {settings:?}");
+    assert!(!host.socket().exists(), "the failed start left a socket: {settings:?}");
 }
 
 /// Mounts a tmpfs on a directory until the lab is dropped.
@@ -86,7 +86,7 @@ fn bad_certificates_are_refused_with_a_hint() {
     let other = lab.make_region("other");
     host.issue(&other, &[]).ok();
     let [cert, key] = ["a.pem", "a.key"].map(|file| other.join(file).display().to_string());
-    // A key of another certificate, and a certificate of another CA.
+    // A key that belongs to another certificate, and a certificate from another CA.
     refuses(&host, &[("tls.key", &key)], 1, &["a.key"]);
     refuses(&host, &[("tls.cert", &cert), ("tls.key", &key)], 1, &["CA"]);
     host.start_agent();
@@ -164,12 +164,16 @@ fn an_unwritable_state_directory_is_reported() {
     let refused = host.container("refused");
     refused.attach(PN, AP2, &[]).refused(1, &["journal", "state_dir"]);
     assert!(refused.addresses(&name(AP, PN)).is_empty(), "nothing is left in the container");
-    eventually(seconds(5), "nothing is left of the refused one", || {
+    eventually(seconds(5), "the refused attach leaves nothing behind", || {
         let members: Vec<_> = host.members().into_iter().filter(|m| m["state"] != "released").collect();
         let bindings = fs::read_dir(host.dir().join("run/netns")).unwrap().count();
         want(members.len() == 1 && bindings == 2, (members, bindings))
     });
-    assert_eq!(before.addresses(&kept.names[0]), [IpAddr::from(kept.address)], "the other still works");
+    assert_eq!(
+        before.addresses(&kept.names[0]),
+        [IpAddr::from(kept.address)],
+        "the existing member still works"
+    );
     fs::remove_file(state.join("ballast")).unwrap();
     refused.join(PN, AP2, "web");
     for container in [&before, &refused] {
@@ -178,7 +182,7 @@ fn an_unwritable_state_directory_is_reported() {
     lab.assert_clean();
 }
 
-/// On a full disk, ended members still leave DNS and live members stay in it.
+/// On a full disk, released members still leave DNS and live members stay in it.
 #[test]
 fn a_full_disk_refuses_only_new_members() {
     let lab = Lab::new("full");
@@ -244,11 +248,15 @@ fn an_unreachable_seed_is_reported() {
     let hosts = [lab.host("a"), lab.host("b")];
     hosts[0].start_agent();
     hosts[0].wait_serving();
-    // It may be the first of its region: the attach succeeds, with a note for the caller.
+    // The host may be the first in its region: the attach succeeds, with a note for the caller.
     let container = hosts[0].container("c1");
     let member = container.join(PN, AP, "web");
     assert!(member.json["notes"].to_string().contains("192.0.2.2:7946"), "{member:?}");
-    assert_eq!(container.addresses(&name(AP, PN)), [IpAddr::from(member.address)], "it serves locally");
+    assert_eq!(
+        container.addresses(&name(AP, PN)),
+        [IpAddr::from(member.address)],
+        "the agent serves local names"
+    );
     let ready = hosts[0].get("/readyz").unwrap();
     assert!(ready.status == 503 && ready.body.contains("192.0.2.2:7946"), "{ready:?}");
     let status = hosts[0].warren(&["status", "--check"]);
@@ -289,12 +297,12 @@ fn a_crash_looping_agent_does_not_disturb_the_region() {
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_serving();
-    eventually(seconds(2), "it logs the delayed join", || {
+    eventually(seconds(2), "the agent logs the delayed join", || {
         let log = hosts[0].log();
         want(log.contains("joining later, containers on this host keep running"), log)
     });
     assert_eq!(hosts[0].get("/readyz").unwrap().status, 503);
-    eventually(seconds(3), "it still serves local members", || {
+    eventually(seconds(3), "the agent still serves local members", || {
         let found = container.addresses(&member.names[0]);
         want(found == [IpAddr::from(member.address)], found)
     });

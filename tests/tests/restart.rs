@@ -50,7 +50,7 @@ enum Restart {
     Stopped,
 }
 
-/// The first host's agent restarts while containers of the two others look its member up.
+/// Restarts the first host's agent while containers on the other two hosts resolve its member.
 fn names_stay(restart: Restart) {
     let lab = Lab::new("names-stay");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
@@ -89,7 +89,7 @@ fn assert_member_intact(host: &Host, webs: &[(Container, Attached)]) {
     let (own, attached) = &webs[0];
     let mut all: Vec<IpAddr> = webs.iter().map(|(_, a)| address(a)).collect();
     all.sort();
-    eventually(seconds(10), "its own container resolves all names", || {
+    eventually(seconds(10), "the host's container resolves all names", || {
         let found = own.addresses(&name(AP, PN));
         want(found == all, found)
     });
@@ -98,7 +98,7 @@ fn assert_member_intact(host: &Host, webs: &[(Container, Attached)]) {
     assert_eq!(row["address"], attached.address.to_string());
     assert_eq!(row["state"], "ready");
     let again = own.attach(PN, AP, &[]).json();
-    assert_eq!(again["member"], attached.member.as_str(), "an attach finds the membership there");
+    assert_eq!(again["member"], attached.member.as_str(), "a repeated attach returns the existing member");
     for (peer, theirs) in &webs[1..] {
         eventually(seconds(10), &format!("{} reaches {}", peer.name(), own.name()), || {
             let reached = peer.ask_tcp(attached.address, PORT).map_err(|e| e.to_string())?;
@@ -132,7 +132,7 @@ fn a_suspended_agent_declares_no_host_dead() {
     let webs = webs(&hosts);
     let echo = webs[0].0.echo(PORT);
     hosts[0].signal_agent(Signal::STOP);
-    eventually(seconds(20), "the others declare it dead", || {
+    eventually(seconds(20), "the other hosts declare the suspended host dead", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
@@ -140,7 +140,7 @@ fn a_suspended_agent_declares_no_host_dead() {
     hosts[0].signal_agent(Signal::CONT);
     // The other hosts are not declared dead: this agent was the one that stalled.
     let poll = Poll::start(webs[0].0.netns(), &webs[1].1.names[0]);
-    eventually(seconds(20), "the others see it as alive", || {
+    eventually(seconds(20), "the other hosts see the resumed host as alive", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found.len() == 3, found)
     });
@@ -182,7 +182,7 @@ fn a_dead_hosts_names_disappear_until_it_returns() {
     hosts[0].start_agent();
     hosts[0].wait_ready();
     for (container, _) in kept {
-        eventually(seconds(15), "its names come back", || {
+        eventually(seconds(15), "the host's names return to DNS", || {
             let found = container.addresses(&lost.1.names[0]);
             want(found == [address(&lost.1)], found)
         });
@@ -231,7 +231,7 @@ fn a_healed_partition_leaves_one_region() {
     let hosts = lab.region(&["a", "b", "c"]);
     let webs = webs(&hosts);
     hosts[0].cut();
-    eventually(seconds(10), "the others see it as down", || {
+    eventually(seconds(10), "the other hosts see the isolated host as down", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
@@ -271,16 +271,16 @@ fn a_container_that_died_while_the_agent_was_down_is_removed() {
     webs[0].0.destroy();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "its names are gone everywhere", || {
+    eventually(seconds(10), "the dead container leaves DNS on all hosts", || {
         let found = webs[1].0.addresses(&name(AP, PN));
         want(found == [address(&webs[1].1)], found)
     });
-    eventually(seconds(5), "its objects are removed from its host", || {
+    eventually(seconds(5), "the dead container's kernel objects are removed", || {
         let binding = hosts[0].inner(&format!("bind-{}", webs[0].1.member));
         want(!binding.path().exists(), binding.path())
     });
     let _echo = kept.echo(PORT);
-    eventually(seconds(5), "the other one still works", || {
+    eventually(seconds(5), "the other container still works", || {
         let reached = webs[1].0.ask_tcp(kept_joined.address, PORT).map_err(|e| e.to_string())?;
         want(reached == "kept", reached)
     });

@@ -14,7 +14,7 @@ const PORT: u16 = 8080;
 /// Interval between datagrams.
 const PERIOD: Duration = Duration::from_millis(10);
 
-/// Whether a host has this one in its view.
+/// Whether a host's view contains the named host.
 fn knows(observer: &Host, name: &str) -> bool {
     observer.warren(&["hosts", "-o", "json"]).rows().iter().any(|row| row["host"] == name)
 }
@@ -40,7 +40,7 @@ fn all_reach(members: &[(Container, Attached)]) {
     }
 }
 
-/// The hosts have removed the one that was revoked from their views, from DNS and from their kernels.
+/// Asserts that the hosts have removed the revoked host from their views, DNS and kernels.
 #[track_caller]
 fn assert_excluded(
     hosts: &[&Host],
@@ -49,7 +49,7 @@ fn assert_excluded(
 ) {
     let name = format!("{AP}.{PN}.private-network.internal");
     for (host, (client, _)) in hosts.iter().zip(members) {
-        eventually(seconds(5), &format!("c is out of {}", host.name()), || {
+        eventually(seconds(5), &format!("{} has removed c", host.name()), || {
             let names = client.addresses(&name);
             want(!knows(host, "c") && !names.contains(&member.address.into()), names)
         });
@@ -107,7 +107,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     let shown = b.warren(&["region", "show", "-o", "json"]).json();
     assert_eq!(shown["revocations"][0]["host"], "c");
 
-    // The host that was away still lists the revoked host, and drops it as soon as it reconnects.
+    // The host that was offline still lists the revoked host, and drops it as soon as it reconnects.
     d.heal();
     members.push(away);
     assert_excluded(&[a, b, d], &members, &revoked);
@@ -130,7 +130,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     let late = c.container("late");
     late.attach(PN, AP, &["--type", "web"]).refused(6, &["host c was revoked"]);
 
-    // With another key it may return.
+    // The host can rejoin with a new key.
     c.kill_agent();
     std::fs::remove_file(lab.dir().join("region/c.key")).unwrap();
     c.issue(&lab.dir().join("region"), &["--force"]).ok();

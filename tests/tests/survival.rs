@@ -72,7 +72,7 @@ fn nothing_lost(stats: PulseStats) {
     assert_eq!(stats.lost, 0, "{stats:?}");
 }
 
-/// Every lookup was answered, with both members in it.
+/// Asserts that every lookup returned both members.
 #[track_caller]
 fn nothing_failed(poll: Poll, webs: &[(Container, Attached)]) -> usize {
     let answers = poll.stop();
@@ -141,10 +141,10 @@ fn a_killed_engine_is_replaced_at_once() {
     assert_eq!(
         host.metric("warren_reconcile_ops_total", &["kind=\"interface\""]),
         1.0,
-        "made once, at the attach"
+        "the interface is created only once, during the attach"
     );
 
-    // The new engine holds all descriptors too: the agent may die now.
+    // The new engine also holds all descriptors, so killing the agent is now safe.
     let pulse = fixture.pulse(1);
     let poll = Poll::dense(fixture.webs[0].0.netns(), &name(AP, PN));
     tests::wait::pause(Duration::from_millis(300));
@@ -160,7 +160,7 @@ fn killing_agent_and_engine_fails_closed_and_recovers() {
     let (container, other) = (&fixture.webs[0].0, fixture.webs[1].1.address);
     fixture.hosts[0].kill_agent();
     fixture.hosts[0].kill_engine();
-    eventually(seconds(5), "closing its descriptors removes it", || {
+    eventually(seconds(5), "wg0 disappears when its descriptors are closed", || {
         want(!container.netns().try_run("ip link show wg0").status.success(), "wg0 is there")
     });
     let error = container.ask_tcp(other, PORT).unwrap_err();
@@ -188,7 +188,7 @@ fn agent_and_engine_release_a_container_that_died_unnoticed() {
     fixture.echoes.clear();
     fixture.webs[0].0.destroy();
     tests::wait::pause(Duration::from_millis(500));
-    assert!(there(), "the engine holds its DNS sockets, in case the container lives on");
+    assert!(there(), "the engine keeps the DNS sockets, in case the container is still running");
     fixture.hosts[0].restart_agent();
     eventually(seconds(10), "the namespace is gone, with its end of eth0", || {
         want(!there(), "it still exists")
@@ -210,7 +210,7 @@ fn a_reset_removes_everything_and_stops_the_engine() {
     fixture.reaches(0);
     let engine = host.engine_pid().unwrap();
     reset().ok();
-    eventually(seconds(5), "the engine has ended", || {
+    eventually(seconds(5), "the engine has exited", || {
         let stat = std::fs::read_to_string(format!("/proc/{engine}/stat")).unwrap_or_default();
         want(stat.is_empty() || stat.contains(") Z "), stat)
     });
@@ -231,7 +231,7 @@ fn wg_show_works_and_wg_set_is_refused() {
     let (own, other) = (&fixture.webs[0].1, &fixture.webs[1].1);
     let key = |attached: &Attached| attached.json["public_key"].as_str().unwrap().to_owned();
     let name = format!("wr{}", &own.member[..12]);
-    // Not from the container: the interface is called wg0 there, as in many others.
+    // Run `wg` on the host, with a unique name: inside containers, many interfaces are called wg0.
     let shown = fixture.hosts[0].run("wg", &["show", &name, "dump"]).ok().stdout.clone();
     let lines: Vec<Vec<&str>> = shown.lines().map(|line| line.split('\t').collect()).collect();
     assert_eq!((lines.len(), lines[0][1], lines[0][2]), (2, key(own).as_str(), "51820"), "{shown}");
@@ -242,7 +242,7 @@ fn wg_show_works_and_wg_set_is_refused() {
     assert!(set.code != 0 && set.stderr.contains("not permitted"), "{set:?}");
     fixture.reaches(0);
     fixture.webs[0].0.detach(PN).ok();
-    eventually(seconds(5), "its socket is gone", || {
+    eventually(seconds(5), "the member's WireGuard socket is removed", || {
         want(!tests::host::wg_socket(&own.member).exists(), "it still exists")
     });
 }

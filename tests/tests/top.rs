@@ -28,7 +28,7 @@ fn top_shows_traffic() {
     let flow = Flow::start(here.netns(), address, 5_000, Duration::from_millis(50));
     let poll = Poll::start(here.netns(), &one.names[0]);
 
-    let seen = eventually(seconds(20), "top shows it", || {
+    let seen = eventually(seconds(20), "top shows the traffic", || {
         let seen = hosts[0].warren(&["top", "--once", "-o", "json"]).json();
         let busiest = &seen["members"][0];
         let moves = |key: &str| busiest[key].as_u64().is_some_and(|rate| (20_000..1_000_000).contains(&rate));

@@ -31,7 +31,7 @@ fn all_reach_all(members: &[(Container, Attached)], mtu: usize) {
     for (from, here) in members {
         assert_eq!(here.mtu, mtu, "MTU of {}", from.name());
         for (to, there) in members.iter().filter(|(to, _)| to.name() != from.name()) {
-            eventually(seconds(5), "it has a name", || {
+            eventually(seconds(5), "the member has a name", || {
                 let found = from.addresses(&there.names[0]);
                 want(found == [IpAddr::from(there.address)], found)
             });
@@ -67,7 +67,7 @@ fn an_ipv6_underlay_works() {
     let clear = || UdpSocket::bind("[::]:0")?.send_to(b"in clear", (hosts[1].address(), 9));
     hosts[0].netns().enter(clear).unwrap();
     let frames = sniffer.stop();
-    assert!(frames.iter().any(|frame| frame.contains(b"in clear")), "the control is seen");
+    assert!(frames.iter().any(|frame| frame.contains(b"in clear")), "the control packet is captured");
     assert!(!frames.iter().any(|frame| frame.contains(SECRET)));
     hosts[2].kill_agent();
     hosts[2].start_agent();
@@ -134,7 +134,7 @@ fn the_mtu_follows_a_narrower_host_under_traffic() {
             want(found == expected, found)
         });
     };
-    let address6 = two.address6.expect("there is room for IPv6");
+    let address6 = two.address6.expect("the MTU is large enough for IPv6");
     wait_for_progress("traffic flows");
     aaaa(&[address6.into()]);
     hosts.push(lab.host_with_mtu("c", 1280));
@@ -173,7 +173,7 @@ fn a_running_agent_follows_changes_of_its_host() {
     };
     let status = |host: &Host| host.warren(&["status", "--check"]);
     let reports = |words: &str| {
-        eventually(seconds(10), &format!("it reports {words:?}"), || {
+        eventually(seconds(10), &format!("the agent reports {words:?}"), || {
             let status = status(&hosts[1]);
             want(status.code == 7 && status.stdout.contains(words), status)
         });
@@ -182,13 +182,15 @@ fn a_running_agent_follows_changes_of_its_host() {
 
     hosts[1].issue(&lab.dir().join("region"), &["--force"]).ok();
     hosts[1].netns().run("ip link set eth0 mtu 1400");
-    eventually(seconds(10), "both members follow", || {
+    eventually(seconds(10), "both members get the new MTU", || {
         let found = [mtu(c1, &one.ifname), mtu(c2, &two.ifname)];
         want(found == [1290; 2], found)
     });
     assert!(pings(c1, two, 1300) && pings(c2, one, 1300), "longer packets are fragmented before the tunnel");
     let uses = "using the certificate in";
-    eventually(seconds(15), "it uses the new certificate", || want(hosts[1].log().contains(uses), "not yet"));
+    eventually(seconds(15), "the agent uses the new certificate", || {
+        want(hosts[1].log().contains(uses), "not yet")
+    });
     status(&hosts[0]).ok();
 
     hosts[1].netns().run("ip address del 192.0.2.2/24 dev eth0");
@@ -199,7 +201,7 @@ fn a_running_agent_follows_changes_of_its_host() {
     eventually(seconds(10), "the member is reachable again", || want(pings(c1, two, 1300), "no answer"));
     let events = hosts[1].warren(&["events", "-o", "json"]).rows();
     let changes: Vec<_> = events.iter().filter(|event| event["kind"] == "host-changed").collect();
-    assert_eq!(changes.len(), 3, "MTU, address gone and back: {changes:?}");
+    assert_eq!(changes.len(), 3, "expected an MTU change, an address removal and its return: {changes:?}");
 }
 
 #[test]
@@ -215,7 +217,7 @@ fn a_restarted_host_may_change_its_address() {
         hosts[2].wait_ready();
         let moved = SocketAddr::new(hosts[2].address(), 4789).to_string();
         for host in &hosts[..2] {
-            eventually(seconds(20), "the others know its new address", || {
+            eventually(seconds(20), "the other hosts know the new address", || {
                 let rows = host.warren(&["hosts", "-o", "json"]).rows();
                 want(rows.iter().any(|row| row["vtep"] == moved.as_str() && row["liveness"] == "alive"), rows)
             });
@@ -250,7 +252,11 @@ fn an_agent_without_a_configured_address_follows_that_of_the_default_route() {
             let old = hosts[number].address();
             hosts[number].renumber(77 + number as u8);
             let change = format!("address changed from {old} to {}", hosts[number].address());
-            assert_eq!(hosts[number].wait_end(), 1, "a service manager starts it again");
+            assert_eq!(
+                hosts[number].wait_end(),
+                1,
+                "the exit code makes a service manager restart the agent"
+            );
             let log = hosts[number].log();
             assert!(log.lines().any(|line| line.starts_with("error") && line.contains(&change)), "{log}");
             hosts[number].restart_agent();
@@ -288,7 +294,7 @@ fn an_address_that_cannot_be_found_is_reported() {
     };
     assert!(run(&["agent", "--check"]).ok().stderr.contains("192.0.2.2"));
 
-    // As with a public network and a private one: the seeds are in the private one.
+    // Simulate a host with a public and a private network. The seeds are in the private one.
     host.netns().run("ip link add public type bridge");
     host.netns().run("ip address add 198.51.100.2/24 dev public");
     host.netns().run("ip link set public up");

@@ -1,4 +1,4 @@
-//! The units, under a real systemd.
+//! Tests of the systemd units, under a real systemd.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -39,7 +39,7 @@ fn lost(machine: &Machine, to: &str, command: &str) -> u32 {
     200 - received.split_whitespace().next().unwrap().parse::<u32>().unwrap()
 }
 
-/// Without a configured address, the agent ends when the host gets another one, and systemd starts it again.
+/// Without a configured address, the agent exits when the host's address changes, and systemd restarts it.
 #[track_caller]
 fn follows_its_address(machine: &Machine) {
     let has_address = |address: &str| {
@@ -66,7 +66,7 @@ fn agent_and_engine_services_restart_independently() {
     let machine = boot();
     machine.run("systemctl start warren").ok();
     let reply = machine.run("systemctl show -P StatusText warren").stdout;
-    assert_eq!(reply.trim(), "serves host host-a of region units");
+    assert_eq!(reply.trim(), "serving host host-a of region units");
     let attach = |container: &str| {
         let line = format!(
             "ip netns add {container} && warren attach --network {PN} --app {AP} --netns /run/netns/{container} -o json"
@@ -89,7 +89,7 @@ fn agent_and_engine_services_restart_independently() {
 
     let missed = lost(&machine, &to, &format!("kill -9 {engine}"));
     assert!(missed < 50, "{missed} pings of 200 lost, one every 10 ms");
-    eventually(seconds(10), "another engine serves", || {
+    eventually(seconds(10), "a new engine is running", || {
         let next = machine.main_pid("warren-engine");
         want(next != 0 && next != engine && machine.status()["engine"]["pid"] == next, next)
     });
@@ -101,7 +101,7 @@ fn agent_and_engine_services_restart_independently() {
         want(next != 0 && next != stuck, next)
     });
     let names = format!("ip netns exec c1 dig +short @127.240.0.53 {}", name(AP, PN));
-    eventually(seconds(20), "the containers are served", || {
+    eventually(seconds(20), "DNS still works in the containers", || {
         let answer = machine.run(&names);
         want(answer.stdout.lines().count() == 2, &answer)
     });
@@ -119,5 +119,8 @@ fn agent_and_engine_services_restart_independently() {
     machine.run("warren reset").ok();
     let left = machine.run("ls /run/warren/netns /sys/class/net; pgrep -x warren");
     assert!(!left.stdout.contains("pn-") && !left.stdout.contains("bind-"), "{left:?}");
-    assert!(!left.stdout.lines().any(|line| line.parse::<u32>().is_ok()), "no process of ours: {left:?}");
+    assert!(
+        !left.stdout.lines().any(|line| line.parse::<u32>().is_ok()),
+        "no warren process is left: {left:?}"
+    );
 }

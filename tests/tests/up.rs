@@ -27,7 +27,7 @@ fn left(machine: &Machine) -> String {
 fn up_installs_what_a_host_needs_and_down_removes_it() {
     let lab = Lab::new("up-systemd");
     let host = machine(&lab, Init::Systemd, "host-a", 1);
-    assert_eq!(left(&host), "", "nothing is there before");
+    assert_eq!(left(&host), "", "the machine starts without warren files");
     let up = host.run(&format!("{WARREN} up --region lab"));
     assert_eq!(up.ok().stdout.lines().next(), Some("Region lab is up on host-a (192.0.2.1)."));
     let status = host.status();
@@ -50,7 +50,7 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     host.run("warren up --region other").refused(6, &["region of this host is lab", "warren down"]);
     host.run("warren down").ok();
     assert_eq!(left(&host), "", "nothing is left");
-    host.run(&format!("{WARREN} down")).refused(4, &["in no region", "warren up"]);
+    host.run(&format!("{WARREN} down")).refused(4, &["not in a region", "warren up"]);
 }
 
 /// The token that `warren up` or `warren invite` has printed.
@@ -67,7 +67,7 @@ fn hosts_move_to_another_region_leave_it_and_return() {
         .map(|(name, number)| machine(&lab, Init::Systemd, name, number));
     let first = a.run(&format!("{WARREN} up --region lab")).ok().stdout.clone();
     let up = format!("{WARREN} up {}", token(&first));
-    // Many people start on both hosts, and so create two regions.
+    // A common mistake: running `warren up` without a token on both hosts creates two regions.
     b.run(&format!("{WARREN} up --region mistake")).ok();
     let joined = b.run(&up).ok().stdout.clone();
     assert!(joined.starts_with("Joined lab: 2 hosts, host-a answers in "), "{joined}");
@@ -91,7 +91,7 @@ fn hosts_move_to_another_region_leave_it_and_return() {
     assert_eq!(left(&b), "");
     let hosts = a.run("warren hosts -o name").ok().stdout.clone();
     assert_eq!(hosts, "host-a\n");
-    // It has another key, and the name is free.
+    // The host rejoins with a new key, because its name is free again.
     let joined = b.run(&format!("echo {} | {WARREN} up -", invite())).ok().stdout.clone();
     assert!(joined.starts_with("Joined lab: 2 hosts"), "{joined}");
 }
@@ -148,7 +148,7 @@ fn without_systemd_the_agent_runs_in_the_foreground() {
     let again = host.run(&format!("{WARREN} up"));
     assert!(again.ok().stdout.contains("Region lab is up"), "{again:?}");
 
-    // With other settings, another agent takes over.
+    // With different settings, a new agent replaces the running one.
     let second = Foreground::up(&host, WARREN, "--port 7950");
     first.ended();
     assert!(host.run(&format!("{WARREN} hosts")).ok().stdout.contains("192.0.2.1:7950"));

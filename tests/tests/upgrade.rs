@@ -1,5 +1,5 @@
 //! A rolling upgrade under traffic, from the binary in `WARREN_PREVIOUS_BIN` to this commit's. `make upgrade-check`
-//! builds that of the last release. Without one, a copy of this commit's binary takes its place.
+//! builds the last release. If the variable is not set, the test uses a copy of this commit's binary.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -25,7 +25,7 @@ struct Member {
 }
 
 impl Member {
-    /// Attaches a new container, with the `warren` that its host has.
+    /// Attaches a new container, using its host's `warren` binary.
     #[track_caller]
     fn attach(host: &Host, app: &str) -> Member {
         let container = host.container(&format!("{app}-{}", host.name()));
@@ -115,7 +115,7 @@ fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
     members.iter().zip(members.iter().cycle().skip(1))
 }
 
-/// Restarts the agent from another binary. That loses no datagram, and the new agent reads all files of the old one.
+/// Restarts the agent from another binary. Checks that no datagram is lost and that all state files can be read.
 #[track_caller]
 fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
     let pulses: Vec<Pulse> =
@@ -169,7 +169,7 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
         runs(host, &current, &current);
         region_works(&hosts, &webs, &format!("engine{upgraded}"));
         if upgraded == 1 {
-            // An old agent that does not know the request is a gap in the map.
+            // An old agent that does not support the request appears as a gap in the map.
             let map = &host.warren(&["map", NETWORK, "-o", "json"]).json()[0];
             assert!(
                 map["gaps"].as_array().unwrap().iter().all(|gap| gap["host"] == hosts[2].name()),

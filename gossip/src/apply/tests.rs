@@ -22,7 +22,7 @@ fn deltas_apply_only_without_a_gap() {
     check((0, 5, 0), (0, 0), Replace { gc: 0 });
     check((0, 9, 5), (5, 3), Replace { gc: 5 });
     check((0, 9, 0), (5, 3), Replace { gc: 3 });
-    // 16: a snapshot that is older than the stored state would remove keys.
+    // A snapshot that is older than the stored state would remove keys.
     check((0, 6, 3), (10, 0), Duplicate);
     // A partial delta merges if the stored version is within its range.
     check((3, 9, 0), (3, 0), Merge);
@@ -238,7 +238,7 @@ proptest! {
     }
 }
 
-/// chitchat ends its task when it sends two records of one version (`assert!` in its `delta.rs`).
+/// chitchat's task panics when it sends two records of one version (`assert!` in its `delta.rs`).
 #[tokio::test]
 async fn s18_two_records_of_one_version_are_refused() {
     let mut held = chitchat(1);
@@ -251,8 +251,8 @@ async fn s18_two_records_of_one_version_are_refused() {
     let both = of(0, 5, vec![record("a", 5), record("b", 5)]);
     let valid = |_: &SealedRecords<'_>| Ok(());
     assert_eq!(apply(&mut held, &both, valid), Err(MalformedDelta::Twice));
-    // Two deltas must not produce duplicate versions either. The versions of single keys are not sealed, so the second
-    // may contradict the first.
+    // Two deltas must not produce duplicate versions either. The versions of individual keys are not sealed, so the
+    // second may contradict the first.
     assert_eq!(apply(&mut held, &of(0, 5, vec![record("a", 5)]), valid), Ok(ApplyOutcome::Replace { gc: 0 }));
     let older = of(0, 7, vec![record("a", 3), record("b", 5)]);
     assert_eq!(apply(&mut held, &older, valid), Ok(ApplyOutcome::Replace { gc: 0 }));

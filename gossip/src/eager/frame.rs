@@ -10,7 +10,7 @@ use crate::delta::{Delta, KeyValue, STATE_BYTES_MAX, VersionRange};
 use crate::interner::{Interner, Unpacked};
 use crate::packed::{pack, unpack};
 
-/// The only frame format, written and read.
+/// The only supported frame format.
 const FORMAT: u8 = 1;
 
 /// The part of a frame before its keys.

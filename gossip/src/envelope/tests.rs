@@ -69,7 +69,7 @@ async fn chitchat(version: ProtocolVersion) -> (chitchat::ChitchatHandle, UdpSoc
 }
 
 #[tokio::test]
-async fn chitchat_reads_what_is_left_of_its_messages() {
+async fn chitchat_reads_rewritten_messages() {
     let mut codec = Codec::open().await.unwrap();
     for version in [ProtocolVersion::V0, ProtocolVersion::V1] {
         let (_chitchat, peer) = chitchat(version).await;

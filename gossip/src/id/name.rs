@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{AppId, MalformedId, Name, NetworkId, Region};
 
-/// What ids begin with.
+/// The prefixes of ids.
 const PREFIXES: [&str; 2] = ["pn-", "ap-"];
 
 /// A network or an app as people write it: by its id, or by a name that stands for the id.

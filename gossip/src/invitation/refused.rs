@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::HostId;
 
-/// Why a host cannot join, and what to do. A host of the region sends it, or the joining host finds it out itself.
+/// Why a host cannot join, and what to do. A host of the region sends it, or the joining host detects it locally.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinRefused {
@@ -41,10 +41,10 @@ pub enum JoinRefused {
     /// No host answers.
     #[error("no host answers at {}; check that an agent runs there, and allow its UDP port", list(.addresses))]
     Unreachable {
-        /// Where hosts were asked.
+        /// The addresses that were tried.
         addresses: Vec<SocketAddr>,
     },
-    /// A host answers, but does not reach the issuer.
+    /// A host answers, but cannot reach the issuer.
     #[error(
         "{issuer}, which printed the token, does not answer ({error}); start its agent, or run `warren invite` on another host"
     )]
@@ -116,7 +116,7 @@ impl JoinRefused {
 
 fn names(hosts: &[HostId]) -> String {
     if hosts.is_empty() {
-        return "a host that can".to_owned();
+        return "another issuer".to_owned();
     }
     hosts.iter().map(HostId::as_str).collect::<Vec<_>>().join(", ")
 }

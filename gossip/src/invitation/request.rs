@@ -1,4 +1,4 @@
-//! What a joining host asks, and the answer. Pure.
+//! A joining host's request, and the response. Pure.
 
 use std::net::SocketAddr;
 
@@ -16,11 +16,11 @@ use crate::trust::statement::{self, Signed, Statement};
 pub struct JoinRequest {
     /// The public key of the invitation.
     pub invitation: VerifyingKey,
-    /// The host that has printed the token.
+    /// The host that printed the token.
     pub issuer: HostId,
-    /// The key that the joining host has.
+    /// The joining host's key.
     pub key: VerifyingKey,
-    /// What it wants.
+    /// The requested certificate.
     pub wanted: WantedCertificate,
 }
 
@@ -31,11 +31,11 @@ pub struct WantedCertificate {
     pub host: HostId,
     /// Where other hosts will reach it.
     pub address: SocketAddr,
-    /// The time there, in seconds since 1970.
+    /// The joining host's time, in seconds since 1970.
     pub at: i64,
 }
 
-/// A [`WantedCertificate`] as the token's key approves it.
+/// A [`WantedCertificate`] in the form that the token's key signs.
 #[derive(Serialize, Deserialize)]
 struct Invited {
     issuer: HostId,

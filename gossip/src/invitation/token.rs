@@ -31,7 +31,7 @@ pub struct Token {
     addresses: Vec<SocketAddr>,
 }
 
-/// Why a text is not a token.
+/// Why a string is not a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedToken {
     /// A character is wrong or missing.
@@ -43,7 +43,8 @@ pub enum MalformedToken {
 }
 
 impl Token {
-    /// Invites to the region of a CA, with a new secret. `addresses` are gossip addresses of its hosts, best first.
+    /// Creates an invitation to a CA's region, with a new secret. `addresses` are gossip addresses of its hosts, best
+    /// first.
     pub fn new(ca: &CertificateDer<'_>, issuer: HostId, mut addresses: Vec<SocketAddr>) -> Self {
         addresses.truncate(ADDRESSES_MAX);
         Self { ca: CertificateHash::of(ca), secret: rand::random(), issuer, addresses }
@@ -54,7 +55,7 @@ impl Token {
         &self.issuer
     }
 
-    /// Where hosts of the region are reached.
+    /// Gossip addresses of hosts in the region.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
@@ -99,7 +100,7 @@ impl fmt::Display for Token {
 impl FromStr for Token {
     type Err = MalformedToken;
 
-    /// White space is ignored, as a mail or a terminal may have wrapped the text.
+    /// Ignores whitespace, because an email client or a terminal may have wrapped the text.
     fn from_str(text: &str) -> Result<Self, MalformedToken> {
         let text: String = text.split_whitespace().collect();
         let Some(encoded) = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_BYTES_MAX) else {

@@ -9,7 +9,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 enum Signal {
     /// This generation sends heartbeats.
     Beats(u64),
-    /// This generation is known and not live, as chitchat lists new ones too.
+    /// This generation is known but not live. chitchat lists new generations this way too.
     Silent(u64),
     /// This generation is live, but its heartbeat does not change.
     Stuck(u64),
@@ -36,7 +36,7 @@ fn sample(signal: Signal, tick: u64) -> HeartbeatSample {
     }
 }
 
-/// Plays `signals`, each from a second on, and compares the liveness at the seconds in `expected`.
+/// Plays `signals`, each starting at its given second, and compares the liveness at the seconds in `expected`.
 fn check(signals: &[(f64, Signal)], expected: &[(f64, Liveness)]) {
     check_at(INTERVAL, signals, expected);
 }
@@ -59,7 +59,7 @@ fn check_at(interval: Duration, signals: &[(f64, Signal)], expected: &[(f64, Liv
 }
 
 #[test]
-fn a_new_host_without_heartbeats_is_dead_after_the_detection_bound() {
+fn a_new_host_without_heartbeats_is_dead_after_the_detection_time() {
     check(&[(0.0, Silent(1))], &[(0.0, Alive), (5.9, Alive), (6.0, Dead)]);
 }
 
@@ -93,7 +93,7 @@ fn at_intervals_of_one_second_a_crashed_host_is_dead_after_less_than_six() {
 }
 
 #[test]
-fn a_host_that_chitchat_gives_up_too_early_is_never_dead() {
+fn a_host_stays_up_if_chitchat_declares_it_dead_too_early() {
     check(
         &[(0.0, Beats(1)), (10.0, Stuck(1)), (12.0, Silent(1)), (13.0, Beats(1))],
         &[(12.0, Suspect), (12.9, Suspect), (13.0, Alive), (60.0, Alive)],
@@ -109,7 +109,7 @@ fn a_host_is_suspect_after_half_of_the_failure_timeout() {
 }
 
 #[test]
-fn a_silent_host_is_dead_after_the_detection_bound_even_if_chitchat_finds_it_live() {
+fn a_silent_host_is_dead_after_the_detection_time_even_if_chitchat_finds_it_live() {
     check(&[(0.0, Beats(1)), (10.0, Stuck(1))], &[(15.8, Suspect), (16.0, Dead), (60.0, Dead)]);
 }
 
@@ -135,7 +135,7 @@ fn a_dead_host_is_alive_again_after_five_intervals_of_uninterrupted_heartbeats()
 }
 
 #[test]
-fn a_dead_host_that_restarts_has_to_send_heartbeats_for_as_long() {
+fn a_restart_does_not_shorten_the_stabilization_period_of_a_dead_host() {
     check(
         &[(0.0, Beats(1)), (10.0, Silent(1)), (20.0, Silent(2)), (21.0, Beats(2))],
         &[(20.0, Dead), (23.4, Dead), (23.5, Alive)],
@@ -144,8 +144,8 @@ fn a_dead_host_that_restarts_has_to_send_heartbeats_for_as_long() {
 
 #[test]
 fn a_late_heartbeat_does_not_revive_a_host_that_died_before_it_was_alive_again() {
-    // It returns at 20 s and crashes a second later. chitchat finds it live for a while, and at 23 s, a host that was cut off
-    // brings a newer heartbeat.
+    // It returns at 20 s and crashes a second later. chitchat finds it live for a while, and at 23 s, a host that was
+    // cut off brings a newer heartbeat.
     check(
         &[
             (0.0, Beats(1)),

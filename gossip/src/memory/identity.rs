@@ -1,4 +1,4 @@
-//! Identities of simulated hosts. Their keys follow from their names, so each run has the same ones.
+//! Identities of simulated hosts. Their keys are derived from their names, so each run has the same ones.
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ pub struct Link {
     pub delay: Delay,
     /// Share of lost messages, 0 to 1.
     pub loss: f64,
-    /// Extra delay of a lost message that the transport repeats; `None` if it does not.
+    /// Extra delay of a lost message that the transport retransmits; `None` if it does not.
     pub loss_delay: Option<Duration>,
     /// Share of duplicated messages, 0 to 1. It applies to frames and chitchat's ACKs only: other envelopes cannot be
     /// copied, and requests use one stream.
@@ -51,9 +51,9 @@ pub enum Delay {
     Uniform(RangeInclusive<Duration>),
     /// `base`, and up to `tail` more for a `share` of the messages.
     LongTail {
-        /// The least latency.
+        /// The minimum latency.
         base: Duration,
-        /// The most that is added.
+        /// The maximum additional latency.
         tail: Duration,
         /// Share of messages with additional latency, 0 to 1.
         share: f64,
@@ -108,7 +108,7 @@ pub(super) struct Links {
     cards: BTreeMap<SocketAddr, Card>,
 }
 
-/// Until when a host's network card is busy, per direction.
+/// When a host's network card becomes idle, per direction.
 #[derive(Debug, Default)]
 struct Card {
     sends_until: Option<Instant>,

@@ -66,7 +66,7 @@ impl Meter {
         };
         let outcome = tokio::task::unconstrained(looping).now_or_never();
         let RecvOutcome { envelope, num_bytes_received, .. } =
-            outcome.expect("a loop in memory never waits").expect("a loop in memory never fails");
+            outcome.expect("in-memory loopback never waits").expect("in-memory loopback never fails");
         (ChitchatEnvelope { version, ..envelope }, num_bytes_received)
     }
 }

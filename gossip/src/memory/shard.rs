@@ -1,4 +1,4 @@
-//! Shards: runtimes in parallel. What one does to another is deferred until all of them are idle.
+//! Shards are runtimes that run in parallel. Actions on another shard are deferred until all shards are idle.
 
 use std::fmt;
 use std::mem;

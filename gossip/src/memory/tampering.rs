@@ -1,4 +1,4 @@
-//! The transport of a Byzantine host. Ordinary gossip runs on top of it, so the host is a member of its region, but
+//! The transport of a Byzantine host. Ordinary gossip runs on top of it, so the host belongs to its region, but
 //! the transport changes, drops and adds messages.
 
 mod forgery;
@@ -36,7 +36,7 @@ const FLOOD_REQUESTS: usize = 4;
 pub enum Tampering {
     /// Sends well-formed frames and responses with records that their owners never published.
     Forge,
-    /// Changes what seals do not cover: versions of single records, tombstones, and the hosts of a snapshot.
+    /// Changes what seals do not cover: versions of individual records, tombstones, and the hosts of a snapshot.
     Distort,
     /// Adds malformed records to its own and seals them, differently for each receiver.
     Equivocate,
@@ -48,7 +48,7 @@ pub enum Tampering {
     Flood,
 }
 
-/// A transport that tampers with messages. It hides revocations from its host, which therefore never gives up.
+/// A transport that tampers with messages. It hides revocations from its host, which therefore never leaves the region.
 #[derive(Clone)]
 pub struct TamperingWire {
     wire: Arc<MemoryWire>,
@@ -155,7 +155,7 @@ impl TamperingWire {
         lock(&self.state).captured.iter().choose(&mut rand::rng()).cloned()
     }
 
-    /// What to send instead of the true response to a request, if anything.
+    /// What to send instead of the genuine response to a request, if anything.
     fn false_response(&self, victim: SocketAddr, request: &[u8], response: &[u8]) -> Option<Vec<u8>> {
         let mut possible = vec![Tampering::Forge, Tampering::Distort, Tampering::Replay];
         possible.retain(|tampering| self.does(victim, *tampering));

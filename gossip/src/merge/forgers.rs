@@ -10,11 +10,11 @@ use crate::id::HostId;
 
 /// How long the frames of a forger are ignored. The records also arrive from others.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
-/// How long the view names a forger.
+/// How long the view lists a forger.
 const NAMED_FOR: Duration = Duration::from_secs(3600);
 
 impl ViewBuilder {
-    /// Names the host in the view, and ignores its frames for a while.
+    /// Lists the host as a forger in the view, and ignores its frames for a while.
     pub(crate) fn avoid(&mut self, host: HostId, now: Instant) {
         self.forgers.insert(host, now);
     }

@@ -1,7 +1,7 @@
 //! Parses the records of hosts that have changed.
 //!
-//! All records of such a host are parsed again. The versions of single records cannot tell which ones have changed: seals
-//! do not cover them, so a relaying host can lower them.
+//! All records of such a host are parsed again. The versions of individual records cannot tell which ones have changed:
+//! seals do not cover them, so a relaying host can lower them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl ViewBuilder {
     }
 
     /// Restores whether a known host is down, even if its records are the same. What this agent has received itself
-    /// takes precedence, and once it gossips it detects for itself who is up.
+    /// takes precedence, and once it gossips it detects liveness itself.
     fn restore_liveness(&mut self, known: &KnownRecords<'_>, now: Instant) {
         let tracker = self.tracker_for(known, now);
         let gossips = self.published.is_some();

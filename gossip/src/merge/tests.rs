@@ -120,7 +120,7 @@ async fn a_generation_counts_once_its_host_record_has_arrived() {
     assert!(!region.builder.view().hosts.contains_key(&"b".parse::<HostId>().unwrap()));
     region.read_state(seen("b", 5, 3, &[member(1), member(2), host("b")]));
     assert_eq!(region.members("b"), 2);
-    // The next generation arrives in prefixes.
+    // The next generation arrives in parts.
     region.read_state(seen("b", 6, 1, &[member(1)]));
     assert_eq!(region.members("b"), 2);
     let view = region.read_state(seen("b", 6, 2, &[member(1), host("b")]));
@@ -139,7 +139,7 @@ async fn within_a_generation_the_view_never_goes_back() {
         region.read_state(seen("b", 5, version, &[]));
         assert_eq!(region.members("b"), 2, "at version {version}");
     }
-    // It was collected, and comes back.
+    // The state was garbage-collected, and is received again.
     region.seen.pop();
     region.after(INTERVAL);
     assert_eq!(region.members("b"), 2);
@@ -191,7 +191,7 @@ async fn stored_hosts_stay_in_the_view_until_gossip_replaces_them() {
     let view = region.after(Duration::ZERO);
     let id: HostId = "b".parse().unwrap();
     assert_eq!((view.hosts[&id].liveness, region.members("b"), view.complete), (Liveness::Alive, 2, false));
-    // The same generation arrives in prefixes: nothing is lost meanwhile.
+    // The same generation arrives in parts: nothing is lost meanwhile.
     region.read_state(seen("b", 5, 3, &[member(1), host("b")]));
     assert_eq!(region.members("b"), 2);
     let view = region.read_state(seen("b", 5, 5, &[member(2), host("b")]));
@@ -208,7 +208,7 @@ async fn a_view_is_complete_if_alone_or_after_a_live_host_has_sent_its_records()
     newborn.live = true;
     assert!(!region.read_state(newborn).complete, "live, and its records are on their way");
     assert!(region.read_state(seen("b", 5, 1, &[host("b")])).complete);
-    assert!(region.read_state(seen("c", 5, 0, &[])).complete, "once whole, whole");
+    assert!(region.read_state(seen("c", 5, 0, &[])).complete, "a complete view stays complete");
 }
 
 #[tokio::test(start_paused = true)]
@@ -244,7 +244,7 @@ async fn a_host_of_three_that_reaches_no_other_is_isolated() {
         for other in others {
             region.read_state(other);
         }
-        assert!(!region.after(Duration::ZERO).isolated, "newborns answer");
+        assert!(!region.after(Duration::ZERO).isolated, "new hosts count as reachable");
         assert_eq!(region.after(Duration::from_secs(7)).isolated, expected);
     };
     check(vec![], false);
@@ -328,7 +328,7 @@ async fn a_newer_agent_with_the_same_name_is_a_duplicate_host() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_own_generation_does_not_declare_others_dead() {
+async fn starting_a_new_generation_does_not_mark_other_hosts_dead() {
     let mut region = Region::of(&[]);
     region.read_state(seen("b", 5, 1, &[host("b")]));
     let view = region.after(Duration::from_secs(100));
@@ -358,7 +358,7 @@ async fn a_forgotten_host_leaves_nothing_behind() {
     let gone = Duration::from_secs(6 + 15 * 60 + 1);
     region.after(Duration::from_secs(7));
     let view = region.after(gone);
-    assert_eq!((view.hosts.len(), view.members().count()), (2, 0), "gone, and not forgotten");
+    assert_eq!((view.hosts.len(), view.members().count()), (2, 0), "expired, but still in the view");
     assert_eq!(region.after(Duration::from_secs(24 * 3600)).hosts.len(), 1);
 }
 

@@ -46,7 +46,7 @@ impl ViewBuilder {
     }
 
     /// Adds members that another host reports as vanished, unless their own host has them. `known` and `key_values` are
-    /// the last records that had them; `members` has their keys, and since when they are missing.
+    /// the last records that had them; `members` has their keys, and when they went missing.
     pub(crate) fn add_vanished<'a>(
         &mut self,
         known: &KnownRecords<'_>,

@@ -44,8 +44,8 @@ pub(super) struct OpenHandshakes {
 }
 
 impl OpenHandshakes {
-    /// Decides about a connection. The address of a `known` host always has one slot: other senders may share its IP
-    /// address, but not its port.
+    /// Decides whether to accept a connection. The address of a `known` host always has one slot: other senders may
+    /// share its IP address, but not its port.
     pub(super) fn decide(
         &mut self,
         from: SocketAddr,
@@ -79,7 +79,7 @@ impl OpenHandshakes {
 pub(super) struct OpenJoins(Vec<IpAddr>);
 
 impl OpenJoins {
-    /// Whether another one may be served now. Call [`end`](Self::end) afterwards.
+    /// Whether another joining host may be served now. Call [`end`](Self::end) afterwards.
     pub(super) fn begin(&mut self, from: IpAddr) -> bool {
         let open = self.0.iter().filter(|other| **other == source(from)).count();
         let is_free = self.0.len() < JOINS_MAX && open < JOINS_MAX_PER_SOURCE;

@@ -1,4 +1,4 @@
-//! The hello: both sides of a new connection say who they are, and check it.
+//! The hello: both sides of a new connection identify themselves and verify each other.
 
 use std::net::SocketAddr;
 
@@ -39,7 +39,7 @@ pub(super) enum Ended {
     #[error("refused by this host: {0}")]
     ByUs(Rejection),
     /// The other host rejected this one.
-    #[error("refused by the peer: {0}")]
+    #[error("refused by the other host: {0}")]
     ByPeer(Rejection),
     /// The host is unreachable, or the connection failed.
     #[error(transparent)]
@@ -94,14 +94,14 @@ impl From<ReadToEndError> for Ended {
     }
 }
 
-/// Exchanges hellos. [`check`] the other one before anything else.
+/// Exchanges hellos. The caller must [`check`] the received hello before using the connection.
 pub(super) async fn exchange(connection: &Connection, own: &Hello) -> Result<Hello, Ended> {
     if presented(connection).is_none() {
-        // TLS does not require one, because hosts that want to join have none.
+        // TLS does not require a certificate, because joining hosts have none.
         return Err(Ended::ByUs(Rejection::Tls("no host certificate".into())));
     }
     let mut stream = connection.open_uni().await.map_err(Ended::from_connection)?;
-    let words = serde_json::to_vec(own).expect("a hello has a JSON form");
+    let words = serde_json::to_vec(own).expect("a hello is serializable");
     stream.write_all(&words).await?;
     // Fails if the connection is gone, which the next read reports.
     _ = stream.finish();

@@ -32,14 +32,14 @@ pub struct JoinQuestion {
     pub from: SocketAddr,
     /// The request, which is untrusted input.
     pub body: Vec<u8>,
-    /// Takes the answer.
+    /// The channel for the response.
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
 /// Why a host did not respond to a request.
 #[derive(Debug)]
 pub(crate) enum Unanswered {
-    /// Its certificate is of another CA.
+    /// Its certificate is from another CA.
     OtherCa,
     /// There was no answer, for this reason.
     Silent(String),
@@ -86,8 +86,8 @@ async fn deliver(send: &mut SendStream, answer: &[u8]) -> Option<()> {
     send.stopped().await.ok().map(|_| ())
 }
 
-/// Asks the host at an address, if its certificate is of this CA. Returns the certificates that it presented, the CA's
-/// among them, and its answer.
+/// Asks the host at an address, if its certificate is from this CA. Returns the certificates that it presented, the
+/// CA's among them, and its answer.
 pub(crate) async fn ask(
     at: SocketAddr,
     ca: CertificateHash,

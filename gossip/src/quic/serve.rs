@@ -124,7 +124,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, succeeded: impl FnOnce()
             succeeded();
             connection(shared, established, None).await;
         }
-        // Its handshake keeps its slot like a failed one, because anybody can get here.
+        // Its handshake keeps its slot like a failed one, because the client is not authenticated.
         Ok(Admitted::Joining(connection)) => join::serve(&shared, connection).await,
         Err(ended) => shared.report_rejection(address, &ended),
     }
@@ -226,7 +226,7 @@ async fn answer(shared: &Shared, established: &Established, mut send: SendStream
     };
     shared.counters.message("out", "response", answer.len());
     if send.write_all(&answer).await.is_ok() {
-        // Likewise.
+        // Fails if the sender is gone.
         _ = send.finish();
     }
 }

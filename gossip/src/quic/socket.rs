@@ -98,7 +98,7 @@ mod tests {
         }
 
         fn local_addr(&self) -> io::Result<SocketAddr> {
-            unreachable!("the socket around it has an address")
+            unreachable!("the wrapper stores the address")
         }
     }
 

@@ -155,7 +155,7 @@ async fn s05_a_flood_of_handshakes_keeps_no_host_out() {
         flood.send_to(packet, host.advertise()).await.unwrap();
         until("the packet is answered", || counted("begun") + counted("retried") == sent).await;
     }
-    assert!(counted("begun") < 50, "{} handshakes of one sender without an address", counted("begun"));
+    assert!(counted("begun") < 50, "{} handshakes from one unvalidated sender", counted("begun"));
 
     // Repeat from a sender with a validated address.
     let mut endpoint = Endpoint::client(loopback(3)).unwrap();
@@ -230,7 +230,7 @@ async fn s38_forged_heartbeats_do_not_silence_a_host_however_often_they_come() {
     let (b, address) = joined(b, &[at]).await;
     let is_up = || a.view().borrow().hosts_up().any(|(host, _)| host.as_str() == "b");
     until("they know each other", is_up).await;
-    // Ten times as long as the detection of a failure takes.
+    // Ten times as long as failure detection takes.
     let (started, mut generations) = (Instant::now(), BTreeSet::new());
     while started.elapsed() < Duration::from_secs(12) {
         forger.shared.peer(at).envelopes.push(forged_heartbeat("b", b.generation(), address, u64::MAX));
@@ -253,13 +253,13 @@ async fn forged_heartbeats_keep_a_dead_host_alive() {
     until("they know each other", is_up).await;
     let generation = b.generation();
     drop(b);
-    // Five times as long as the detection of a failure takes.
+    // Five times as long as failure detection takes.
     for heartbeat in 1..=120 {
         forger.shared.peer(at).envelopes.push(forged_heartbeat("b", generation, address, 10 + heartbeat));
         time::sleep(Duration::from_millis(50)).await;
     }
     assert!(is_up());
-    until("it is dead without them", || !is_up()).await;
+    until("the host is dead once forging stops", || !is_up()).await;
 }
 
 #[tokio::test]
@@ -328,7 +328,7 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
         () = asking => {}
     }
     let rejected = host.counters().get("gossip_connections_rejected_total", &[("reason", "tls")]);
-    assert_eq!(rejected, 2, "the one that wanted another CA, and the one without a certificate");
+    assert_eq!(rejected, 2, "one client expected a different CA, and one had no certificate");
 }
 
 #[tokio::test]

@@ -98,7 +98,7 @@ fn transport() -> TransportConfig {
         .stream_receive_window(VarInt::from_u32(MESSAGE_BYTES_MAX as u32 + 1))
         .receive_window(VarInt::from_u32(RECEIVE_WINDOW_BYTES))
         .datagram_receive_buffer_size(None)
-        // Regions are metropolitan; the default of 333 ms would repeat a lost first packet late.
+        // Latency within a region is low. The default of 333 ms would retransmit a lost first packet too late.
         .initial_rtt(Duration::from_millis(50))
         .congestion_controller_factory(Arc::new(congestion));
     transport

@@ -1,5 +1,5 @@
-//! Decides in the TLS handshake whether the other side belongs to the region, and presents this host's certificate. Both
-//! the trust and the certificate may change at any time, so each handshake reads them.
+//! Decides in the TLS handshake whether the other side belongs to the region, and presents this host's certificate.
+//! Both the trust and the certificate may change at any time, so each handshake reads them.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Whom this host trusts.
+/// The hosts that this host trusts.
 #[derive(Debug)]
 pub(super) enum Trusted {
     /// The hosts of its region.
@@ -105,8 +105,8 @@ impl Presenter {
         Ok(Arc::new(Self { identity: identity.clone(), key }))
     }
 
-    /// A joining host knows only the hash of a CA, and gets all CAs. Others get only the successor of the CA, which they
-    /// may not know yet.
+    /// A joining host knows only the hash of a CA, and gets all CAs. Others get only the successor of the CA, which
+    /// they may not know yet.
     fn present(&self, to_joining_host: bool) -> Option<Arc<CertifiedKey>> {
         let trust = self.identity.trust.current();
         let cas = trust.authorities().cas.iter().skip(usize::from(!to_joining_host));
@@ -173,7 +173,7 @@ impl ServerCertVerifier for RegionVerifier {
 }
 
 impl ClientCertVerifier for RegionVerifier {
-    /// Hosts that want to join have no certificate. All others are checked when they say hello.
+    /// Joining hosts have no certificate. All others are checked during the hello exchange.
     fn client_auth_mandatory(&self) -> bool {
         false
     }

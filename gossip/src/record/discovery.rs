@@ -11,7 +11,7 @@ const SHARED_BYTES: usize = PORTS_MAX * r#""udp/65535:abcdefghijklmno","#.len();
 /// What a container's runtime reports for DNS. It can change while the container runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discovery {
-    /// More names of the member: the container's name, and its network aliases.
+    /// The member's other names: the container's name, and its network aliases.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Name>,
     /// Its Compose project. For short names, containers prefer members of their own project.

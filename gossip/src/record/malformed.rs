@@ -17,7 +17,7 @@ pub enum MalformedRecord {
     #[error("key {0:?} is not one of host, net/<pn>, mem/<pn>/<member>")]
     Key(String),
     /// Longer than [`VALUE_BYTES_MAX`].
-    #[error("value of {key} has {bytes} bytes, at most {VALUE_BYTES_MAX} fit")]
+    #[error("value of {key} has {bytes} bytes; the limit is {VALUE_BYTES_MAX}")]
     Oversized {
         /// The record's key.
         key: Key,
@@ -29,7 +29,7 @@ pub enum MalformedRecord {
     Value {
         /// The record's key.
         key: Key,
-        /// What the parser says.
+        /// The parser's error.
         error: String,
     },
     /// An unsupported format.
@@ -68,7 +68,7 @@ pub enum MalformedRecord {
     /// The member's address lies outside of [`SUBNET_RANGES`], or its IPv6 address is not unique local (RFC 4193).
     #[error("{0} is not a private address")]
     Address(IpAddr),
-    /// A name that does not stand for the id beside it.
+    /// A network or app name that does not match its id.
     #[error("{name} is not the name of {id}")]
     Name {
         /// The name.

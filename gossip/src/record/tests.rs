@@ -134,7 +134,7 @@ fn forwarding_is_on_until_it_is_disabled() {
 }
 
 #[test]
-fn a_port_of_a_newer_version_is_passed_on_and_left_out() {
+fn a_port_in_a_newer_format_is_preserved_but_ignored() {
     let value = MEM.replace(r#""state""#, r#""ports":["tcp/3000:http","sctp/9"],"state""#);
     let key = format!("mem/{NETWORK}/0000000000000005");
     let record = Record::decode("a", &key, &value).unwrap();

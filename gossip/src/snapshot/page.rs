@@ -15,7 +15,7 @@ use crate::record::{Key, SEAL_KEY};
 use crate::seal::SealedRecords;
 use crate::view::{RecordSource, ago, milliseconds};
 
-/// The only page format, written and read.
+/// The only supported page format.
 const FORMAT: u8 = 1;
 /// A page ends with the host that exceeds this length, uncompressed.
 const PAGE_BYTES: usize = 512 * 1024;
@@ -54,7 +54,7 @@ pub(crate) struct HostDelta<'a> {
     pub(super) generation: u64,
     pub(super) address: SocketAddr,
     pub(crate) range: VersionRange,
-    /// For how many milliseconds it has been down.
+    /// How long it has been down, in milliseconds.
     pub(crate) down_ms: Option<u64>,
     #[serde(borrow)]
     key_values: Vec<KeyValue<'a>>,
@@ -76,7 +76,7 @@ pub(super) struct RetainedHost {
 pub(super) struct VanishedMembers {
     /// The last records that had them.
     pub(super) last: RetainedHost,
-    /// Their keys, and for how many milliseconds they have been missing.
+    /// Their keys, and how long they have been missing, in milliseconds.
     pub(super) members: Vec<(String, u64)>,
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn unpacked(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl<'a> Page<'a> {
-    /// The node id of each host, and for how many milliseconds it has been down.
+    /// The node id of each host, and how long it has been down, in milliseconds.
     pub(super) fn down_times(&mut self) -> impl Iterator<Item = (&str, &mut Option<u64>)> {
         let held = self.deltas.iter_mut().map(|host| (host.node_id, &mut host.down_ms));
         held.chain(self.retained.iter_mut().map(|host| (&*host.node_id, &mut host.down_ms)))
@@ -138,7 +138,7 @@ impl<'a> Page<'a> {
         page
     }
 
-    /// Adds a host's newest generation, and the one that counts if that is another. Returns the approximate length.
+    /// Adds a host's newest generation, and its current one if that is different. Returns the approximate length.
     fn add(&mut self, node_id: &'a str, track: &TrackedHost, chitchat: &'a Chitchat, now: Instant) -> usize {
         let accepted = track.accepted();
         let down_ms = track.silent_since().map(|since| milliseconds(since, now));

@@ -105,7 +105,7 @@ async fn a_busy_host_redirects_to_another() {
     let snapshot = fetch(&wire(&network, 3), [address(1)], u64::MAX).await.unwrap();
     let mut joiner = builder();
     snapshot.restore(&mut joiner, &mut verifier(), Instant::now()).unwrap();
-    assert_eq!(joiner.build().unwrap().hosts.len(), 5, "of the host that was named");
+    assert_eq!(joiner.build().unwrap().hosts.len(), 5, "the suggested host served the snapshot");
     // A host that does not request the next page has given up.
     time::sleep(ASKER_TIMEOUT).await;
     let snapshot = fetch(&wire(&network, 3), [address(1)], u64::MAX).await.unwrap();
@@ -138,7 +138,7 @@ async fn dead_and_expired_hosts_keep_their_age() {
     let mut tasks = JoinSet::new();
     let mut peer = Peer::knowing(3, 2, Vec::new());
     let timings = Timings::of(INTERVAL);
-    // No heartbeats arrive: all hosts are dead after one detection bound, and expire much later.
+    // No heartbeats arrive: all hosts are dead after the detection time, and expire much later.
     let beats = |peer: &mut Peer| peer.builder.update_liveness(std::iter::empty(), Instant::now());
     beats(&mut peer);
     time::sleep(timings.detection).await;
@@ -188,7 +188,7 @@ async fn s20_records_that_their_host_did_not_publish_are_left_out() {
     assert_eq!(names, ["n0", "n2"]);
 }
 
-/// A host may have many generations at a time, each with as many records as possible.
+/// A host may have many generations at a time, each with the maximum number of records.
 #[tokio::test(start_paused = true)]
 async fn s34_a_host_cannot_make_snapshots_too_long() {
     let mut peer = Peer::knowing(3, 1, Vec::new());

@@ -21,11 +21,11 @@ use crate::wire::Wire;
 /// Minimum time between new generations caused by forged heartbeats, in multiples of the maximum detection time.
 const OUTRUN_PERIODS: u32 = 10;
 
-/// Responses in a row that must name a higher generation. A single host may lie.
+/// Number of consecutive responses that must report a higher generation. A single report may be false.
 const REPORTS_MIN: usize = 3;
 
 impl GossipTask {
-    /// Notes which generation of this host another one knows.
+    /// Records the generation that another host reports for this host.
     pub(super) fn note_generation(&mut self, reported: Option<u64>) {
         match reported.filter(|reported| *reported > self.generation.load(Ordering::Relaxed)) {
             Some(higher) => self.higher_generations.push(higher),
@@ -69,10 +69,10 @@ impl GossipTask {
             .is_some_and(|(id, _)| chitchat.failure_detection_timeout(id).is_none())
     }
 
-    /// Publishes all records again in a higher generation, unless it did so a short while ago.
+    /// Publishes all records again in a higher generation, unless that happened recently.
     pub(super) async fn restart(&mut self) -> bool {
         let (now, detection) = (Instant::now(), self.context.config.timings.detection);
-        // Other hosts keep each generation for some minutes. If an attacker keeps forging the heartbeats of all hosts,
+        // Other hosts keep each generation for a few minutes. If an attacker keeps forging the heartbeats of all hosts,
         // the region's digests must not become too long.
         let is_outrun = !self.ended && self.superseded.is_none();
         let pause = if is_outrun { OUTRUN_PERIODS * detection } else { detection };

@@ -14,8 +14,8 @@ use crate::snapshot::{self, Snapshot};
 use crate::transport::{ADMISSION_BYTES_MAX, digest_bytes};
 use crate::view::{Host, View};
 
-/// A seed is contacted every Nth interval even if all is well. Two parts of a region that do not know each other meet
-/// there.
+/// A seed is contacted every Nth interval even in a healthy region, so that parts of a region that are unaware of each
+/// other can merge.
 const SEED_PERIOD: u64 = 10;
 /// Suspects to contact in one interval: at least eight, or as many as digests of this total size allow.
 const SUSPECTS_MIN: usize = 8;
@@ -65,7 +65,8 @@ impl GossipTask {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
         if let Err(error) = snapshot.restore(&mut self.builder, &mut self.seals, now) {
-            // Its sender is not to blame: it re-encoded the records, and their owner may have encoded them differently.
+            // The sender is not necessarily a forger: it re-encoded the records, and their owner may have encoded them
+            // differently.
             self.context.wire.counters().invalid_seal(snapshot.from, "snapshot", &error);
         }
         snapshot.apply(&mut chitchat, &mut self.seals, &self.context.config.interner);

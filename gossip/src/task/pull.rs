@@ -12,7 +12,7 @@ use crate::request::RequestKind;
 
 /// How long a response may take.
 const BOUND: Duration = Duration::from_secs(1);
-/// Requests that may be open. Beyond this, gossip brings the records.
+/// Maximum number of requests in flight. Beyond this, the records arrive by gossip.
 const WAITING_MAX: usize = 64;
 
 /// A host's response, if there was one.
@@ -40,7 +40,7 @@ impl GossipTask {
         }));
     }
 
-    /// Applies a response. Without a valid one, gossip brings the records.
+    /// Applies a response. Without a valid one, the records arrive by gossip.
     pub(super) async fn apply_pulled(&mut self, Pulled { from, answer }: Pulled) {
         let outcome = match answer {
             Some(frame) if frame.is_empty() => return,

@@ -1,4 +1,4 @@
-//! Eager push: sends own changes, and applies and forwards those of other hosts.
+//! Eager push: sends this host's changes, and applies and forwards those of other hosts.
 
 use std::net::SocketAddr;
 
@@ -64,9 +64,7 @@ impl GossipTask {
             }
             PushOutcome::Gap { owner, pull: Some(wanted) } => self.pull(&owner.node_id, wanted, from).await,
             PushOutcome::Rejected(error) => self.reject(from, Some(host), "frame", &error),
-            PushOutcome::Malformed => {
-                self.context.wire.counters().malformed(from, "frame", &"not a frame of an agent")
-            }
+            PushOutcome::Malformed => self.context.wire.counters().malformed(from, "frame", &"invalid frame"),
             _ => {}
         }
     }
@@ -116,8 +114,8 @@ impl GossipTask {
         }
     }
 
-    /// Counts records with an invalid seal. If the sender must have forged them, it is avoided for a while. `host` is the
-    /// name in its certificate; without it, the sender is the host that was asked at `from`.
+    /// Counts records with an invalid seal. If the sender must have forged them, it is avoided for a while. `host` is
+    /// the name in its certificate; without it, the sender is the host that was asked at `from`.
     pub(super) fn reject(
         &mut self,
         from: SocketAddr,

@@ -111,7 +111,7 @@ async fn a_region_recovers_from_a_partition_longer_than_chitchats_grace_period()
         network.cut(address(3), address(other));
         network.cut(address(other), address(3));
     }
-    until("a misses c", views[0].clone(), |view| !answers(view, &id)).await;
+    until("a detects that c is down", views[0].clone(), |view| !answers(view, &id)).await;
     until("c is cut off", views[2].clone(), |view| view.isolated).await;
     time::sleep(Duration::from_secs(20 * 60)).await;
     let liveness = views[0].borrow().hosts[&id].liveness;

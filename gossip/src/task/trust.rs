@@ -1,4 +1,4 @@
-//! Follows the region's statements: passes new ones on, and removes the hosts that they revoke.
+//! Processes the region's statements: forwards new ones, and removes the hosts that they revoke.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::trust::{Statements, Trust};
 use crate::wire::FRAME_BYTES_MAX;
 
 impl GossipTask {
-    /// Applies the statements in a frame. [`apply_trust`](Self::apply_trust) passes on what was new.
+    /// Applies the statements in a frame. [`apply_trust`](Self::apply_trust) forwards the new ones.
     pub(super) fn receive_statements(
         &mut self,
         from: SocketAddr,

@@ -35,7 +35,7 @@ impl Authority {
     /// An authority with an existing certificate.
     ///
     /// # Errors
-    /// The certificate is not an authority's, or has another key.
+    /// The certificate is not an authority's, or does not match the key.
     pub fn open(certificate: CertificateDer<'static>, key: SigningKey) -> Result<Self, MalformedCertificate> {
         let certified = AuthorityCertificate::read(&certificate)?;
         if certified.key != key.verifying_key() {

@@ -23,7 +23,7 @@ pub const SERVER_NAME: &str = "warren.internal";
 /// Tolerated clock skew in seconds. Certificates are backdated by this much.
 pub const CLOCK_SLACK_S: i64 = 3600;
 
-/// When a certificate is valid, in seconds since 1970.
+/// A certificate's validity period, in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     /// The first second.
@@ -80,7 +80,7 @@ pub struct HostCertificate {
     pub host: HostId,
     /// The host's key.
     pub key: VerifyingKey,
-    /// When it is valid.
+    /// The validity period.
     pub validity: Validity,
 }
 
@@ -93,7 +93,7 @@ pub struct AuthorityCertificate {
     pub host: Option<HostId>,
     /// The key that signs certificates and statements.
     pub key: VerifyingKey,
-    /// When it is valid.
+    /// The validity period.
     pub validity: Validity,
 }
 
@@ -103,7 +103,7 @@ pub enum MalformedCertificate {
     /// Not a certificate.
     #[error("it is not an X.509 certificate")]
     Format,
-    /// Another kind of key.
+    /// An unsupported key type.
     #[error("its key is not an Ed25519 key")]
     Algorithm,
     /// It names no host.
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_renewed_after_two_thirds_of_its_time() {
+    fn a_certificate_is_renewed_after_two_thirds_of_its_lifetime() {
         let (now, day) = (1_800_000_000, 86_400);
         let validity = Validity::after(now, 90 * day);
         assert_eq!((validity.issued(), validity.renewal()), (now, now + 60 * day));

@@ -110,7 +110,7 @@ impl Statement for Revocation {
 impl Signed {
     /// Signs a statement.
     pub fn new<S: Statement>(statement: &S, key: &SigningKey) -> Self {
-        let text = serde_json::to_string(statement).expect("statements have a JSON form");
+        let text = serde_json::to_string(statement).expect("statements are serializable");
         let signature = key.sign(S::PURPOSE, text.as_bytes());
         Self { text, signer: key.verifying_key(), signature }
     }
@@ -146,7 +146,7 @@ impl Signed {
     }
 }
 
-/// Writes certificates as a list of base64 texts.
+/// Writes certificates as a list of base64 strings.
 pub fn encode<S: Serializer>(certificates: &[CertificateDer<'_>], to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(certificates.iter().map(|certificate| BASE64.encode(certificate)))
 }

@@ -53,7 +53,7 @@ impl TrustStore {
         self.trust.subscribe()
     }
 
-    /// Adds new statements. They are on disk before anybody is notified. Returns whether there were any.
+    /// Adds new statements. They are on disk before subscribers are notified. Returns whether there were any.
     ///
     /// # Errors
     /// See [`Trust::merged`].

@@ -232,7 +232,7 @@ fn all_hosts_break_a_tie_between_lists_the_same_way() {
 }
 
 #[test]
-fn a_revocation_lasts_until_all_cas_are_younger() {
+fn a_revocation_lasts_until_all_cas_are_newer() {
     let (old, key) = (ca("r"), SigningKey::generate());
     let later = NOW + YEAR;
     let validity = Validity::after(later, YEAR);

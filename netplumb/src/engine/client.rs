@@ -102,7 +102,7 @@ impl EngineClient {
     /// Adds an interface named `id`, without peers.
     ///
     /// # Errors
-    /// As [`super::Engine::add`], and [`EngineError::Unreachable`], like all calls.
+    /// As [`super::Engine::add`], and [`EngineError::Unreachable`].
     pub fn add(&self, id: &str, interface: Interface) -> Result<(), EngineError> {
         let record = InterfaceRecord { interface, uapi: self.listen(id), peers: Default::default() };
         let mut state = self.shared.execute(&record.request(id), &record.descriptors())?;
@@ -178,7 +178,7 @@ impl EngineClient {
     /// Replaces the interface's private key. See [`super::Engine::set_key`].
     ///
     /// # Errors
-    /// [`EngineError::Outdated`], and like all calls.
+    /// [`EngineError::Outdated`], and the errors common to all calls.
     pub fn set_key(&self, id: &str, key: PrivateKey) -> Result<(), EngineError> {
         if let Some(pid) = self.shared.wait_for_engine().outdated() {
             return Err(EngineError::Outdated { pid });
@@ -321,7 +321,7 @@ impl SharedClient {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits a moment until an engine is connected, and returns the state.
+    /// Waits briefly until an engine is connected, and returns the state.
     fn wait_for_engine(&self) -> MutexGuard<'_, ClientState> {
         let waited = self
             .reconnected
@@ -372,7 +372,7 @@ impl SharedClient {
         }
         let request = Request::SetPeersBatch { interfaces };
         let done = matches!(state.ask(&request, &[]), Ok(Reply::Done));
-        let Request::SetPeersBatch { interfaces } = request else { unreachable!("as it was made") };
+        let Request::SetPeersBatch { interfaces } = request else { unreachable!("constructed above") };
         if !done {
             return Err(interfaces);
         }
@@ -451,7 +451,7 @@ impl SharedClient {
     }
 }
 
-/// Waits until the other side closes `socket`, or `time` is over. Returns true if `stop` was signalled.
+/// Waits until the other side closes `socket`, or `time` has elapsed. Returns true if `stop` was signalled.
 fn wait(stop: &OwnedFd, socket: Option<BorrowedFd<'_>>, time: Option<Duration>) -> bool {
     let time =
         time.map(|time| Timespec { tv_sec: time.as_secs() as i64, tv_nsec: time.subsec_nanos().into() });
@@ -468,7 +468,7 @@ impl ClientState {
         };
         let reply = connection.request(request, descriptors);
         if matches!(reply, Err(EngineError::Unreachable(_))) {
-            // A late reply would be taken for the reply to the next request.
+            // A late reply would be mistaken for the reply to the next request.
             self.disconnect();
         }
         reply

@@ -91,7 +91,7 @@ impl EventLoop {
             match epoll::wait(&self.interfaces.epoll, spare_capacity(&mut events), timeout.as_ref()) {
                 Ok(_) | Err(Errno::INTR) => (),
                 Err(error) => {
-                    tracing::error!(%error, "epoll failed: a thread of the WireGuard engine ends");
+                    tracing::error!(%error, "epoll failed: stopping a WireGuard engine thread");
                     return;
                 }
             }

@@ -1,4 +1,4 @@
-//! Changes of keys, on either side and at any time.
+//! Key rotation, on either side and at any time.
 
 use std::collections::VecDeque;
 
@@ -24,7 +24,7 @@ impl TestHost {
 }
 
 #[test]
-fn sessions_outlast_a_change_of_the_own_key() {
+fn sessions_survive_a_local_key_rotation() {
     let (mut a, mut b) = pair();
     a.sends(&udp(1, 2));
     settle(&mut a, &mut b);

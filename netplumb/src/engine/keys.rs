@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::state::PrivateKey;
 
-/// How long an interface answers to its former key. An unreachable host cannot learn the new key, so this exceeds
-/// the time for which agents keep their tunnels to such a host.
+/// How long an interface accepts handshakes for its former key. An unreachable host cannot learn the new key, so this
+/// exceeds the time for which agents keep their tunnels to such a host.
 const FORMER_KEY_TTL: Duration = Duration::from_secs(30 * 60);
 
 /// Handshake messages per second that are handled without a cookie. Each takes about 0.3 ms. When 50 members
@@ -28,7 +28,7 @@ pub(super) struct KeyPair {
     pub(super) uncounted_limiter: Arc<RateLimiter>,
 }
 
-/// The keys that an interface answers to.
+/// The keys that an interface accepts handshakes for.
 pub(super) struct InterfaceKeys {
     pub(super) current: Arc<KeyPair>,
     /// The key before the last change, and when it was replaced. Peers use it until they learn the new one.
@@ -53,7 +53,7 @@ impl InterfaceKeys {
         InterfaceKeys { current: Arc::new(KeyPair::new(key)), former: None }
     }
 
-    /// Replaces the key. The interface still answers to the former one.
+    /// Replaces the key. The former key stays valid for a while.
     pub(super) fn replace(&mut self, key: &PrivateKey, now: Instant) {
         if self.current.private.to_bytes() != key.0 {
             let former = std::mem::replace(&mut self.current, Arc::new(KeyPair::new(key)));
@@ -61,7 +61,7 @@ impl InterfaceKeys {
         }
     }
 
-    /// The former key, while the interface answers to it.
+    /// The former key, while it is still valid.
     pub(super) fn former(&self, now: Instant) -> Option<&Arc<KeyPair>> {
         let (former, replaced_at) = self.former.as_ref()?;
         (now.duration_since(*replaced_at) < FORMER_KEY_TTL).then_some(former)

@@ -247,7 +247,7 @@ pub(super) mod tests {
             ("icmp without type", packet4([10, 240, 0, 2], [10, 240, 0, 9], ICMP, &[]), false),
             ("multicast", packet4([10, 240, 0, 2], [224, 0, 0, 251], 17, &[0; 8]), false),
             ("broadcast", packet4([10, 240, 0, 2], [255; 4], 17, &[0; 8]), false),
-            ("from nowhere", packet4([0; 4], [10, 240, 0, 9], 17, &[0; 8]), false),
+            ("unspecified source", packet4([0; 4], [10, 240, 0, 9], 17, &[0; 8]), false),
             ("later fragment", with(|p| p[7] = 1), false),
             ("udp over ipv6", packet6("fd00::9", 17, &[0; 8]), true),
             ("echo request over ipv6", packet6("fd00::9", ICMPV6, &[128, 0]), true),

@@ -320,7 +320,7 @@ impl LivePeer {
     }
 }
 
-/// Whether the endpoint is set: neither address nor port are zero.
+/// Whether the endpoint is set: neither address nor port is zero.
 fn is_set(endpoint: SocketAddrV4) -> bool {
     !endpoint.ip().is_unspecified() && endpoint.port() != 0
 }

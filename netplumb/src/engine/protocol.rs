@@ -54,7 +54,7 @@ pub struct PeerConfig {
     pub initiate_handshake: bool,
 }
 
-/// A request of the agent.
+/// A request from the agent.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     /// Return all interfaces and stored descriptors.
@@ -94,7 +94,7 @@ pub(super) enum Request {
     ReplacePeers { id: String, peers: Vec<(PublicKey, PeerConfig)> },
 }
 
-/// A reply of the engine.
+/// A reply from the engine.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Reply {
     /// The request was carried out.
@@ -172,7 +172,7 @@ mod tests {
     /// An engine outlives the agent that started it, so later builds must understand these bytes.
     #[test]
     fn the_frames_of_versions_3_and_4_never_change() {
-        assert_eq!(VERSION, 4, "a new version gets vectors of its own, and these stay");
+        assert_eq!(VERSION, 4, "add test vectors for the new version, and keep these");
         let id = || "m".to_owned();
         let (address, address6) = ([10, 240, 0, 1].into(), Some("fd00::1".parse().unwrap()));
         let config = || InterfaceConfig { private_key: PrivateKey([7; 32]), mtu: 1390, address, address6 };

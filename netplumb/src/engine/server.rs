@@ -1,4 +1,4 @@
-//! The engine's process. Packets are handled by the engine's threads, requests of agents by the main thread.
+//! The engine's process. Packets are handled by the engine's threads, requests from agents by the main thread.
 //!
 //! The server stores nothing on disk and makes no decisions. It returns everything it holds to the next agent
 //! that connects. A new agent is served even while the old one's connection is open.
@@ -136,14 +136,14 @@ impl EngineServer {
         Ok(ready.map(|(position, _)| position).collect())
     }
 
-    /// Whether the engine should keep running after the time `alone` without an agent.
+    /// Whether the engine should keep running when no agent has been connected for the duration `alone`.
     fn should_run(&self, state: &mut ServerState, alone: Duration, ever_connected: bool) -> io::Result<bool> {
         if alone >= STORED_FDS_TTL && !state.stored_fds.is_empty() {
             tracing::warn!(
                 "no agent connected for {} s: closing stored DNS sockets",
                 STORED_FDS_TTL.as_secs()
             );
-            // In parallel: closing a socket that owns an nft table blocks for some milliseconds.
+            // In parallel: closing a socket that owns an nft table blocks for a few milliseconds.
             for descriptors in std::mem::take(&mut state.stored_fds).into_values() {
                 let _ = std::thread::Builder::new().spawn(move || drop(descriptors));
             }
@@ -283,7 +283,7 @@ impl ServerState {
                     tracing::warn!(threads, %error, "failed to start engine threads");
                 }
             }
-            Request::Inventory | Request::Shutdown => unreachable!("answered where they arrive"),
+            Request::Inventory | Request::Shutdown => unreachable!("handled by the caller"),
         }
         Ok(Reply::Done)
     }

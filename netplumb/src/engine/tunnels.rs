@@ -43,8 +43,8 @@ pub(super) struct Tunnels {
     mtu: usize,
     address: Ipv4Addr,
     address6: Option<Ipv6Addr>,
-    /// Peers by slot. A session's index on the wire is number and slot xor `index_mask`, so that indexes from
-    /// before a restart match no peer.
+    /// Peers by slot. A session's index on the wire is its number and the slot, XORed with `index_mask`, so that
+    /// indexes from before a restart match no peer.
     peers: Vec<Option<PeerTunnel>>,
     free: Vec<u32>,
     index_mask: u32,
@@ -344,7 +344,7 @@ impl Tunnels {
         }
     }
 
-    /// Handles data for a session that does not exist here. After a restart of ours, the peer would use the
+    /// Handles data for a session that does not exist here. After this engine restarts, the peer would use the
     /// old session for another 15 s unless we initiate.
     fn handle_unknown_session(&mut self, from: SocketAddrV4, cx: &mut Context<'_>) {
         self.counters.no_session += 1;

@@ -28,7 +28,7 @@ pub(super) fn path(directory: &Path, id: &str) -> PathBuf {
     directory.join(format!("wr{short}.sock"))
 }
 
-/// Listens at `path`, for root only. Replaces the socket of a former agent.
+/// Listens at `path`, for root only. Replaces the socket of a previous agent.
 pub(super) fn listen(path: &Path) -> io::Result<OwnedFd> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;

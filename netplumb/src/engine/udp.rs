@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::tun::ReadOutcome;
 
-/// Enough for some milliseconds at full speed, in each direction.
+/// Enough for a few milliseconds at full speed, in each direction.
 const SOCKET_BUFFER: usize = 4 << 20;
 
 /// Maximum messages per batch. Older kernels accept no more.

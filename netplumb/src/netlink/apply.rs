@@ -18,8 +18,8 @@ use crate::op::{BindingChange, ContainerChange, FabricChange, Op};
 use crate::state::{InterfaceRef, Mac, OwnedObjects, Vtep};
 
 impl Host {
-    /// Applies ops in order until an essential one fails. Successive changes in one container share one visit
-    /// to its namespace, and successive peer updates are sent to the engine together.
+    /// Applies ops in order until an essential one fails. Successive changes in one container enter its namespace only
+    /// once, and successive peer updates are sent to the engine together.
     pub(super) fn apply_all(&self, ops: &[Op]) -> Vec<Result<(), Error>> {
         let mut results = Vec::with_capacity(ops.len());
         while let Some(op) = ops.get(results.len()) {

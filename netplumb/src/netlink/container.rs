@@ -43,7 +43,7 @@ pub(crate) fn apply(
     }
 }
 
-/// Applies changes of one container in order, in one visit to its namespace. Stops after an essential one
+/// Applies changes of one container in order, entering its namespace only once. Stops after an essential one
 /// that failed. All must satisfy [`ContainerChange::runs_in_container`].
 pub(crate) fn apply_all(
     wireguard: &Wireguard,
@@ -82,7 +82,7 @@ fn apply_in_order(
     results
 }
 
-/// A visit to a container's namespace. Opens its socket when it needs one.
+/// A series of changes in a container's namespace. Opens its socket on demand.
 struct ContainerSession<'a> {
     wireguard: &'a Wireguard,
     member: &'a str,

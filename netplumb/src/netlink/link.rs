@@ -245,7 +245,7 @@ impl Rtnl {
     }
 
     /// Creates `vxlan0` in `target`. Its UDP socket stays in this socket's namespace. Not bound to a lower
-    /// interface, because it would be removed together with that.
+    /// interface, because it would be removed together with that interface.
     pub(crate) fn create_vxlan(
         &mut self,
         target: BorrowedFd<'_>,

@@ -40,7 +40,7 @@ impl Rtnl {
         })
     }
 
-    /// Sets a static entry of the bridge. No port learns, so no frame can change it.
+    /// Sets a static entry of the bridge. Learning is disabled on all ports, so no frame can change it.
     pub(crate) fn set_local_fdb(&mut self, port: u32, mac: Mac) -> io::Result<()> {
         self.request(RouteNetlinkMessage::NewNeighbour(local_entry(port, mac)), REPLACE)
     }

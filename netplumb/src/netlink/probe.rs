@@ -59,7 +59,7 @@ fn probe_objects(wireguard: &Wireguard, nf_tables: bool) -> Vec<Problem> {
 /// A feature of the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Feature {
-    /// Its name, mostly that of the kernel module.
+    /// Its name, usually that of the kernel module.
     pub name: &'static str,
     /// Why it is not available. None if it is.
     pub missing: Option<String>,

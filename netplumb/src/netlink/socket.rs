@@ -39,7 +39,7 @@ impl Rtnl {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // The reply is always there after a request. Waiting would mean that it was lost.
+        // The reply is ready as soon as the request is sent. Waiting would mean that it was lost.
         socket.set_non_blocking(true)?;
         // Otherwise the kernel adds the request to each error.
         socket.set_cap_ack(true)?;

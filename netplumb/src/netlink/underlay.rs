@@ -13,8 +13,8 @@ use crate::error::Error;
 const FAR: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 41, 0, 4));
 const FAR6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0x503, 0xba3e, 0, 0, 0, 2, 0x30));
 
-/// The source address of the default route, in the calling thread's namespace. None without a default route, and if other
-/// hosts cannot reach the address: it is a link-local one.
+/// The source address of the default route, in the calling thread's namespace. None if there is no default route, or if
+/// the address is link-local and other hosts cannot reach it.
 pub fn default_address(ipv6: bool) -> Option<IpAddr> {
     let address = source_address(if ipv6 { FAR6 } else { FAR }).ok()?;
     let is_local = match address {

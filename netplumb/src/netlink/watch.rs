@@ -1,8 +1,8 @@
 //! Watches many namespaces for changes with a single socket (NETLINK_LISTEN_ALL_NSID, netlink(7)).
 //!
 //! The socket is in the host's namespace. It receives the messages of every namespace that has an id there
-//! (RTM_NEWNSID). Unlike a socket, the id does not keep a container's namespace alive. Messages are not
-//! evaluated: they only tell where to look.
+//! (RTM_NEWNSID). Unlike a socket, the id does not keep a container's namespace alive. Messages only indicate which
+//! namespace to observe again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -108,7 +108,7 @@ impl NamespaceWatch {
 
     fn register(&self) -> Option<AsyncFd<OwnedFd>> {
         let same = self.socket.as_ref()?.as_fd().try_clone_to_owned().ok()?;
-        // SAFETY: the descriptor is owned by what it is registered with, and closed with it.
+        // SAFETY: the `AsyncFd` owns the descriptor and closes it on drop.
         unsafe { AsyncFd::register_with_interest(same, Interest::READABLE) }.ok()
     }
 

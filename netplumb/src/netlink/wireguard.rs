@@ -27,9 +27,9 @@ use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
 /// The WireGuard implementation of this host.
 pub(crate) enum Wireguard {
-    /// The kernel's.
+    /// The kernel's WireGuard.
     Kernel,
-    /// The engine's.
+    /// The userspace engine.
     Userspace(Arc<EngineClient>),
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn interface_group(member: &str) -> u32 {
 }
 
 impl Wireguard {
-    /// Creates the interface with its key and port, down. Does nothing if it exists.
+    /// Creates the interface with its key and port, and leaves it down. Does nothing if it exists.
     pub(crate) fn create(
         &self,
         member: &str,
@@ -135,8 +135,8 @@ impl Wireguard {
         }
     }
 
-    /// Replaces the private key. Connections continue: in the engine with the sessions that exist, in the kernel
-    /// after a handshake, for which packets wait.
+    /// Replaces the private key. Connections survive: the engine keeps its sessions, and the kernel queues packets
+    /// until a new handshake completes.
     pub(crate) fn set_key(
         &self,
         member: &str,

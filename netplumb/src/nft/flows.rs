@@ -72,7 +72,7 @@ const DATAGRAMS: FlowSet = FlowSet { name: "datagrams", has_port: true, size: 38
 const COLLECTION_INTERVAL_MS: u32 = 60_000;
 /// More than the dump of a full set.
 const DUMP_BYTES_MAX: usize = 256 * 1024;
-/// Datagrams to this port and above are taken for replies.
+/// Datagrams to this port and above are treated as replies.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
 /// Offsets in the TCP header, and its flags.
@@ -96,7 +96,7 @@ pub struct Flows {
     pub refused_ports: FlowCounts,
     /// Received UDP datagrams.
     pub datagrams: FlowCounts,
-    /// Whether new peers or ports may have found no room.
+    /// Whether new peers or ports may have been missed because a set is full.
     pub is_full: bool,
 }
 

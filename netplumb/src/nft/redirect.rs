@@ -42,11 +42,11 @@ pub enum Bypass {
 }
 
 /// The netlink socket that owns the redirect in one namespace. It keeps the namespace alive, and works from any thread.
-/// Closing its last copy blocks for some milliseconds.
+/// Closing its last copy blocks for a few milliseconds.
 pub struct RedirectOwner(NftSocket);
 
 impl RedirectOwner {
-    /// Opens one in the calling thread's namespace.
+    /// Opens the socket in the calling thread's namespace.
     pub fn open() -> Result<RedirectOwner, NftError> {
         open().map(RedirectOwner)
     }

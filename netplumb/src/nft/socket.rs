@@ -55,7 +55,7 @@ impl NftSocket {
         Ok(NftSocket { socket, sequence: 0 })
     }
 
-    /// Continues with the socket of another process. Discards the replies that it has not read.
+    /// Takes over another process's socket and discards any unread replies.
     pub(super) fn adopt(socket: OwnedFd) -> NftSocket {
         // SAFETY: the descriptor is open, and its ownership moves to the socket.
         let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };

@@ -83,7 +83,7 @@ proptest! {
     }
 
     #[test]
-    fn local_only_pruning_keeps_everything_of_remote_members(from in any_desired(), to in any_desired()) {
+    fn local_only_pruning_keeps_the_objects_of_remote_members(from in any_desired(), to in any_desired()) {
         block_on(async {
             let kernel = kernel();
             converge(&kernel, &from).await;

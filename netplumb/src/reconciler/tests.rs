@@ -80,7 +80,7 @@ struct Handshakes(Reconciler<MemoryKernel>);
 #[derive(Clone, Copy)]
 enum Remote {
     Absent,
-    /// No handshake is wanted: it is not ready yet, or has been ready for long.
+    /// No handshake is wanted: it is not ready yet, or has been ready for a long time.
     Quiet,
     /// A handshake is wanted.
     Initiate,

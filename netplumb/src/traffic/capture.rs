@@ -43,7 +43,7 @@ pub struct CapturedSegment<'a> {
     pub payload: &'a [u8],
 }
 
-/// A capture on one interface. It keeps the namespace alive, and dropping it blocks for some milliseconds.
+/// A capture on one interface. It keeps the namespace alive, and dropping it blocks for a few milliseconds.
 pub struct Capture(Socket);
 
 impl Capture {
@@ -69,7 +69,7 @@ impl Capture {
             sll_addr: [0; 8],
         };
         let length = size_of_val(&address) as libc::socklen_t;
-        // SAFETY: the call reads `length` bytes of `address`, which has as many.
+        // SAFETY: the call reads `length` bytes of `address`, which is that long.
         let result = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
         if result == 0 { Ok(Capture(socket)) } else { Err(io::Error::last_os_error()) }
     }
@@ -105,7 +105,7 @@ impl Capture {
     pub fn has_dropped(&self) -> bool {
         let mut counts = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
         let mut length = size_of_val(&counts) as libc::socklen_t;
-        // SAFETY: the option writes at most `length` bytes to `counts`, which has as many.
+        // SAFETY: the option writes at most `length` bytes to `counts`, which is that long.
         let result = unsafe {
             libc::getsockopt(
                 self.as_raw_fd(),

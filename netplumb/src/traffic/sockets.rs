@@ -43,11 +43,12 @@ pub struct TcpSocket {
     pub peer: SocketAddr,
     /// The smoothed round-trip time, in microseconds.
     pub rtt_us: u32,
-    /// Segments that it has sent again.
+    /// Number of retransmitted segments.
     pub retransmits: u32,
 }
 
-/// The sockets of the calling thread's namespace, and whether these are all. The kernel walks the whole host's table.
+/// The sockets of the calling thread's namespace, and whether the list is complete. The kernel walks the whole host's
+/// table.
 ///
 /// # Errors
 /// The kernel lacks the module `tcp_diag`.

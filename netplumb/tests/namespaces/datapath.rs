@@ -269,8 +269,7 @@ async fn objects_of_a_lost_journal_are_removed() {
     assert!(!kernel.inspect_container(&source).await.unwrap().has_leftovers);
 }
 
-/// The agent was restarted and lost one member's journal entry and container. The network's other member
-/// lives on.
+/// The agent was restarted and lost one member's journal entry and container. The network's other member keeps running.
 #[tokio::test]
 async fn objects_of_a_vanished_member_are_removed_without_affecting_others() {
     let mut world = World::new();
@@ -345,7 +344,7 @@ async fn the_agent_does_not_keep_containers_alive_or_change_host_sysctls() {
     // The other end of `eth0` disappears only when the kernel destroys the namespace.
     let deadline = Instant::now() + PATIENCE;
     while hosts[0].space.succeeds("ip link show docker0") {
-        assert!(Instant::now() < deadline, "something keeps the container's namespace");
+        assert!(Instant::now() < deadline, "the container's namespace is still in use");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -33,7 +33,7 @@ link set wg0 up
 route add 10.9.0.0/24 dev wg0
 END
 sleep 0.1; [ $i = 20 ] || ip link del wg0";
-    // The kernel lists routes in order. These come first, and take the time in which the interface is renamed.
+    // The kernel lists routes in order. These come first, and slow the dump enough for the rename to happen during it.
     space.run(
         "seq 0 49999 | awk '{ printf \"route add 10.8.%d.%d dev lo\\n\", $1 / 256, $1 % 256 }' | ip -batch -",
     );

@@ -370,7 +370,7 @@ async fn drift_is_reported_and_repaired<T: Twin>() {
     assert!(reconciler.reconcile(&desired, &journal, Prune::All).await.is_clean());
     assert!(reconciler.audit(&desired, &journal, Prune::All).await.drift.is_empty());
     twin.forge_fdb_entry(identities[1].mac());
-    assert_eq!(reconciler.reconcile(&desired, &journal, Prune::All).await.applied(), 0, "not looked at");
+    assert_eq!(reconciler.reconcile(&desired, &journal, Prune::All).await.applied(), 0, "not observed");
     let report = reconciler.audit(&desired, &journal, Prune::LocalOnly).await;
     assert_eq!(report.drift.iter().map(|op| op.kind()).collect::<Vec<_>>(), ["fdb"]);
     assert!(report.is_clean());

@@ -1,4 +1,4 @@
-//! Hosts and containers as network namespaces, without members in the machine's own.
+//! Hosts and containers as network namespaces. No member is attached in the machine's own namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};

@@ -1,4 +1,4 @@
-//! Tests on the real kernel, with hosts and containers as network namespaces. Need root.
+//! Tests on the real kernel, with hosts and containers as network namespaces. Needs root.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

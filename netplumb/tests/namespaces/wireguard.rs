@@ -1,4 +1,4 @@
-//! Tests of the kernel's WireGuard, which they need: `make e2e-kernel`.
+//! Tests that need WireGuard in the kernel. Run them with `make e2e-kernel`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};

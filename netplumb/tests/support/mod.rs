@@ -22,11 +22,11 @@ impl Netns {
         let thread = std::thread::spawn(move || {
             // SAFETY: only the network namespace is unshared, no memory or descriptors.
             unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
-                .expect("these tests need root: they make network namespaces");
+                .expect("these tests need root to create network namespaces");
             born.send(rustix::thread::gettid().as_raw_nonzero().get()).unwrap();
             work.into_iter().for_each(|job| job());
         });
-        let tid = birth.recv().expect("these tests need root: they make network namespaces");
+        let tid = birth.recv().expect("these tests need root to create network namespaces");
         let netns = Netns { jobs: Some(jobs), thread: Some(thread), tid };
         netns.sh("ip link set lo up");
         netns

@@ -25,7 +25,7 @@ pub fn passes(client: &Netns, server: &Netns, address: &'static str, length: usi
     stream.read_to_end(&mut returned).unwrap();
     writing.join().unwrap();
     assert_eq!(echo.join().unwrap(), length as u64, "{address}");
-    assert!(returned.iter().copied().eq(noise().take(length)), "{address}: other bytes");
+    assert!(returned.iter().copied().eq(noise().take(length)), "{address}: the echoed bytes differ");
 }
 
 /// Pseudorandom bytes, the same in each run.

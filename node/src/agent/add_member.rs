@@ -99,7 +99,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(AddOutcome::New(Box::new(entry), self.hosts_in(network)))
     }
 
-    /// The container is a member of the network already: the same attach changes nothing, and a different one fails.
+    /// Handles a container that is already a member of the network: an identical attach changes nothing, and a
+    /// different one fails.
     fn add_again(
         &mut self,
         entry: Entry,
@@ -128,7 +129,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
         let detached = || Error::conflict("the member was detached while it was being attached");
         let entry = entry.cloned().ok_or_else(detached)?;
-        // Wait until it is built: a socket that is bound while `lo` is down responds from another address.
+        // Listen only after the member is built: a socket that is bound while `lo` is down responds from another
+        // address.
         self.dns.listen(&entry, &self.journal)?;
         Ok(entry)
     }
@@ -157,7 +159,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Why this host cannot allocate anything yet.
     pub(super) fn not_joined(&self) -> Option<String> {
-        let reason = self.region.not_joined.as_deref().unwrap_or("it is joining");
+        let reason = self.region.not_joined.as_deref().unwrap_or("the join is in progress");
         self.region.gossip.is_none().then(|| format!("this host has not joined the region: {reason}"))
     }
 
@@ -253,6 +255,6 @@ fn check_same(entry: &Entry, name: &str, options: &AttachOptions) -> Result<(), 
     }
     let (network, ifname) = (entry.network(), &entry.ifname);
     let differences = differences.join("; ");
-    Err(Error::conflict(format!("the container is in {network} already, as {ifname}: {differences}"))
+    Err(Error::conflict(format!("the container is already in {network} as {ifname}: {differences}"))
         .hint("detach it first to change a value, or omit the value to keep it"))
 }

@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_millis(20);
 /// Shortest delay that is reported to the caller.
 const NOTICEABLE: Duration = Duration::from_millis(500);
 
-/// Who holds what, and who decides.
+/// The allocation state: the holders of resources, and their coordinators.
 pub(super) struct Resources {
     pub(super) ledger: Ledger,
     pub(super) coordinators: Coordinators,
@@ -60,7 +60,7 @@ impl Resources {
         }
     }
 
-    /// Stops tracking the claims of all networks but these and those that were requested lately.
+    /// Stops tracking the claims of all networks but these and those that were requested recently.
     pub(super) fn untrack_others(&mut self, mut keep: BTreeSet<NetworkId>) {
         keep.append(&mut self.requested);
         self.ledger.untrack_others(&keep);

@@ -1,5 +1,5 @@
 //! Attaching a container. A task opens its namespace, has the event loop add the member, waits until the kernel has it
-//! and other hosts have confirmed it, and publishes it as ready. A failure undoes all of it.
+//! and other hosts have confirmed it, and publishes it as ready. A failure undoes every step.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::store::Store;
 /// How long an attach waits for a container of the same name to end: when a container restarts, the old one ends while
 /// the new one begins.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval for checking whether it has ended.
+/// Interval for checking whether that container has ended.
 const NAME_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an attach waits for other hosts unless the caller says otherwise.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
@@ -30,9 +30,9 @@ pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Which other hosts of the network have a new member in their kernels, and how long its attach was delayed.
 #[derive(Debug, Clone, Default)]
 pub struct Propagation {
-    /// Hosts that confirmed it.
+    /// Hosts that confirmed the member.
     pub applied: Vec<HostId>,
-    /// Hosts that did not confirm it in time.
+    /// Hosts that did not confirm the member in time.
     pub missing: Vec<HostId>,
     /// How long the attach waited until the region could allocate.
     pub delay: AllocationDelay,
@@ -45,8 +45,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.run_attach(request, pending).await
     }
 
-    /// As [`attach`](Self::attach), for a caller that may disconnect. Dropping this undoes the attach, in a task of its
-    /// own.
+    /// As [`attach`](Self::attach), for a caller that may disconnect. Dropping the future undoes the attach, in a task
+    /// of its own.
     pub async fn attach_cancellable(self, request: AttachRequest) -> Result<(Entry, Propagation), Error>
     where
         S: 'static,
@@ -120,7 +120,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// Has the event loop allocate what the member needs and publish it as joining. Returns the hosts that have to
-    /// confirm it, or none if the container was a member already.
+    /// confirm it, or none if the container was already a member.
     async fn add_member(
         &self,
         request: &AttachRequest,
@@ -151,8 +151,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         }
     }
 
-    /// Detaches the member that has the new container's name if its container has ended, and otherwise gives it a
-    /// moment to end.
+    /// Detaches the member that has the new container's name if its container has ended. Otherwise waits briefly for
+    /// that container to end.
     async fn release_name(&self, entry: Entry, deadline: Instant) -> Result<(), Error> {
         if !self.kernel.netns_exists(&entry.netns, entry.inode).await {
             tracing::info!(member = %entry.member, container = %entry.container, "container restarted: detaching its previous member");

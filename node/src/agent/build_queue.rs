@@ -13,7 +13,7 @@ use crate::store::Store;
 /// every member of the network.
 const GROUP: usize = 6;
 
-/// The queue.
+/// The members that are waiting to be built.
 #[derive(Default)]
 pub(super) struct BuildQueue {
     waiting: VecDeque<(MemberId, oneshot::Sender<u64>)>,

@@ -1,4 +1,4 @@
-//! What tasks ask of the event loop.
+//! Commands that tasks send to the event loop.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -50,14 +50,14 @@ pub(super) enum Command {
     BindEndpoint(Box<EndpointBinding>, Box<Attempt>, oneshot::Sender<Round<(Entry, Vec<HostId>)>>),
     /// Set a member's app, names and health.
     IdentifyMember(Box<(MemberId, MemberSpec)>, Box<Attempt>, oneshot::Sender<Round<Entry>>),
-    /// The namespace that the runtime will move a member's interface into exists.
+    /// The container's namespace now exists; the runtime will move the member's interface into it.
     SandboxFound(MemberId, NetnsRef, oneshot::Sender<()>),
     /// The runtime has moved the interface into the container. The flag says whether the container has IPv6.
     InterfaceMoved(Box<Entry>, bool, oneshot::Sender<()>),
 
     /// Allocate new resources for a member that lost its own in a conflict.
     ResolveConflict(MemberId, Box<Attempt>, oneshot::Sender<Round<()>>),
-    /// Ask a coordinator for a resource. Replies with nothing if it does not respond in time.
+    /// Ask a coordinator for a resource. Replies with `None` if the coordinator does not respond in time.
     AskCoordinator(HostId, AllocationRequest, oneshot::Sender<Option<AllocationResponse>>),
     /// Recover these members, using another host's copy of this host's records.
     RecoverMembers(Vec<PublishedMember>),
@@ -128,7 +128,7 @@ impl From<Error> for Blocked {
 
 /// The result of adding a member.
 pub(super) enum AddOutcome {
-    /// The container is a member of the network already.
+    /// The container is already a member of the network.
     Existing(Box<Entry>),
     /// The member is published as joining. These hosts have members of its network.
     New(Box<Entry>, Vec<HostId>),

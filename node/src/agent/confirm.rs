@@ -88,7 +88,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Requests overdue records from their hosts.
     pub(super) fn pull_missing_records(&mut self) {
-        // Take them even without gossip (on a revoked host), or an overdue pull would keep waking the event loop.
+        // Take the late hosts even without gossip (on a revoked host), or an overdue pull would keep waking the event
+        // loop.
         let late = self.confirmations.take_late(Instant::now());
         let Some(gossip) = &self.region.gossip else { return };
         for host in late {
@@ -96,7 +97,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Confirms all members that the kernel has by now, and those of networks without members here.
+    /// Confirms all members that are now in the kernel, and those of networks without members here.
     pub(super) fn answer_confirmations(&mut self) {
         let built = self.handle.kernel_status.borrow().revision;
         let now = Instant::now();
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
     use crate::allocation::fixtures::{self, pn};
 
-    /// Otherwise a hundred hosts of a network would each exchange digests with the host that attaches.
+    /// Pulling earlier would make every host of a network exchange digests with the attaching host.
     #[tokio::test(start_paused = true)]
     async fn only_late_records_are_pulled_and_once_from_each_host() {
         let start = Instant::now();
@@ -153,8 +154,8 @@ mod tests {
         assert_eq!(waiting.next_pull(), None);
     }
 
-    /// A container may send as soon as it is ready. A packet that arrives before this host has built the member is lost,
-    /// and WireGuard repeats the handshake only after 5 s.
+    /// A container may send as soon as it is ready. A packet that arrives before this host has built the member is
+    /// lost, and WireGuard repeats the handshake only after 5 s.
     #[test]
     fn this_host_starts_the_handshake_with_members_that_it_confirmed_late() {
         for (state, is_awaited, expected) in [

@@ -1,5 +1,5 @@
-//! Conflicts after a partition: networks take the record that won, and members that lost an address or ordinal get a new
-//! one.
+//! Conflicts after a partition: networks adopt the winning record, and members that lost an address or ordinal get a
+//! new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -57,7 +57,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Gives members and created networks the network record that won. Returns whether anything changed.
+    /// Applies the winning network record to members and created networks. Returns whether anything changed.
     pub(super) fn apply_network_changes(&mut self) -> bool {
         let winner = |network: NetworkId, old: &NetworkRecord| {
             self.resources.ledger.networks.get(network).filter(|record| record != old)
@@ -197,7 +197,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         (holder.member != entry.member).then_some(holder)
     }
 
-    /// What a member needs in place of what it lost; nothing if it lost nothing.
+    /// The replacements that a member needs for lost resources, if it lost any.
     fn lost_resources(&self, entry: &Entry) -> Option<Requirements> {
         let key = (self.here.host.clone(), entry.network, entry.member.clone());
         let record = entry.record();
@@ -257,8 +257,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 }
 
-/// The member with new resources. A new address is a new claim. A new ordinal leaves the age of the address's claim as it
-/// is: a younger one could lose the address as well.
+/// The member with new resources. A new address is a new claim. A new ordinal leaves the age of the address's claim
+/// unchanged: a newer claim could lose the address as well.
 fn with_resources(mut entry: Entry, address: Option<Ipv4Addr>, ordinal: Option<u32>, counter: u64) -> Entry {
     if let Some(address) = address {
         entry.address = address;

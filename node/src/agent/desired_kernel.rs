@@ -146,7 +146,7 @@ impl DesiredKernel {
         } else {
             self.ambiguous.remove(&network)
         };
-        // An equal network keeps its allocation: comparing it again is a comparison of pointers.
+        // Reuse the `Arc` of an unchanged network, so that later comparisons only compare pointers.
         let differs = last.is_none_or(|last| **last != projected.network);
         if differs {
             self.state.networks.insert(name, Arc::new(projected.network));

@@ -1,4 +1,4 @@
-//! Detaching a container, and what follows: its address cools down before it is reused.
+//! Detaching a container. Its address then cools down before it is reused.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ const DETACH_ALL_TIMEOUT: Duration = Duration::from_secs(60);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Detaches a member. When this returns, the member is out of DNS and its release is on disk. The kernel follows at
-    /// once and retries failures; an attach into the same container waits for it.
+    /// Detaches a member. When this returns, the member is out of DNS and its release is on disk. The reconciler starts
+    /// removing it at once and retries failures; an attach into the same container waits for the removal.
     ///
     /// # Errors
     /// The disk cannot be written: the member has ended, but returns if the agent restarts before the disk recovers.
@@ -56,8 +56,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Ok(is_unknown)
     }
 
-    /// The release of a member without a journal entry reaches the disk only with the recovery. Waits a moment for that,
-    /// because a crash before it would bring the member back. Returns whether it had to wait.
+    /// The release of a member without a journal entry reaches the disk only with the recovery. Waits a moment for
+    /// that, because a crash before it would bring the member back. Returns whether it had to wait.
     async fn wait_for_recovery(&self, member: &MemberId) -> Result<bool, Error> {
         let (deadline, mut has_waited) = (Instant::now() + RECOVERY_TIMEOUT, false);
         while Instant::now() < deadline

@@ -21,9 +21,9 @@ use crate::model::Entry;
 use crate::projection;
 use crate::store::Store;
 
-/// Time limit of the first echo. It includes a WireGuard handshake with its first retries.
+/// Time limit for the first echo. It includes a WireGuard handshake with its first retries.
 pub(super) const FIRST_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time limit of an echo after one was answered.
+/// Time limit for an echo after one was answered.
 const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Length of a small packet in bytes, as `ping` sends it.
 pub(super) const SMALL: u32 = 84;
@@ -42,7 +42,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
     }
 
-    /// Sends echoes from one of this host's members to another member, and responds with what came back.
+    /// Sends echoes from one of this host's members to another member, and responds with the results.
     pub(super) fn probe(&mut self, request: &ProbeRequest, reply: oneshot::Sender<Vec<u8>>) {
         let entry =
             self.journal.durable().find(|e| e.member == request.member && e.network == request.network);
@@ -83,7 +83,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
     }
 
-    /// What the event loop knows, before the kernel is observed.
+    /// The event loop's state of the path, before the kernel is observed.
     fn known_of(&self, query: PathQuery) -> PathInputs {
         let entry = self.journal.durable().find(|e| e.member == query.member && e.network == query.network);
         let key =
@@ -136,7 +136,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 }
 
-/// Echoes from one place to one address.
+/// Sends echo requests from one source to one address.
 pub(super) struct Echoes<'a, K> {
     pub(super) kernel: &'a K,
     pub(super) from: EchoSource,
@@ -148,13 +148,13 @@ impl<K: Kernel> Echoes<'_, K> {
     async fn small_and_full(&self, full: u32) -> (PingResult, PingResult) {
         let small = self.send(SMALL, FIRST_TIMEOUT).await;
         let long = if small.arrived() { self.send(full, NEXT_TIMEOUT).await } else { PingResult::Timeout };
-        // Once more: one lost packet does not mean that the path's MTU is too small.
+        // Retry once: one lost packet does not mean that the path's MTU is too small.
         let long =
             if small.arrived() && !long.arrived() { self.send(full, NEXT_TIMEOUT).await } else { long };
         (small, long)
     }
 
-    /// The longest packet that is answered, of less than `full` bytes.
+    /// Finds the largest packet size below `full` bytes that gets a reply.
     async fn longest(&self, full: u32) -> u32 {
         let (mut passes, mut fails) = (SMALL, full);
         while fails - passes > 1 {

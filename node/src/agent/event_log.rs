@@ -1,4 +1,4 @@
-//! The last events on this host. They are saved to disk, and their numbers continue after a restart.
+//! The most recent events on this host. They are saved to disk, and their numbers continue after a restart.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl EventLog {
         log.push_back(Event { number: self.count, at: rfc3339(at_ms, UtcOffset::UTC), at_ms, kind, detail });
     }
 
-    /// Adds and logs which hosts have died and which are alive again: one event for all hosts of a kind, because half of a
+    /// Records and logs which hosts have died and which are alive again. Each group gets one event, because half of a
     /// region may die at once.
     pub(super) fn add_host_changes(&mut self, changes: &ViewChanges<'_>) {
         let (mut dead, mut alive) = (Vec::new(), Vec::new());

@@ -20,23 +20,23 @@ use crate::state::{JournalStatus, KernelStatus};
 use crate::store::Store;
 use crate::traffic::Observer;
 
-/// Time limit of an attach. The wait for other hosts is not part of it.
+/// Time limit for an attach. The wait for other hosts is not part of it.
 pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit of a write to disk.
+/// Time limit for a write to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends commands to the agent's event loop. Clones refer to the same agent.
 pub struct Handle<K, S> {
     /// The kernel, to inspect namespaces.
     pub kernel: Arc<K>,
-    /// Storage for what is not in the journal. Only the agent writes the journal.
+    /// Storage for data that is not in the journal. Only the agent writes the journal.
     pub store: S,
     pub(super) commands: mpsc::Sender<Command>,
     /// What the reconciler has built.
     pub kernel_status: watch::Receiver<Arc<KernelStatus>>,
     /// How much of the journal is on disk.
     pub journal_status: watch::Receiver<Arc<JournalStatus>>,
-    /// Attach containers although the kernel has no nf_tables.
+    /// Attach containers even if the kernel has no nf_tables.
     pub(super) unguarded: bool,
     /// This host's certificate. None in a simulation.
     pub(super) certificates: Option<Certificates>,
@@ -66,7 +66,7 @@ impl<K, S: Clone> Clone for Handle<K, S> {
 }
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Whether the event loop responds within that time.
+    /// Whether the event loop responds within the time limit.
     pub async fn is_responsive(&self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, self.send(Command::JournalRevision))
             .await
@@ -84,7 +84,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         response.unwrap_or_else(|error| Err(error.message))
     }
 
-    /// Creates a network, with this subnet or any. It is on disk when this returns.
+    /// Creates a network, with the given subnet or an automatically chosen one. It is on disk when this returns.
     pub async fn create_network(
         self,
         network: IdOrName<NetworkId>,
@@ -109,7 +109,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
     }
 
-    /// Turns forwarding of other DNS names, or observation of requests, on or off for a network.
+    /// Turns forwarding of public DNS names, or observation of requests, on or off for a network.
     pub async fn update_network(
         self,
         network: IdOrName<NetworkId>,
@@ -148,7 +148,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         response.await.map_err(|_| stopping())
     }
 
-    /// Waits until this item is on disk as the journal has it now.
+    /// Waits until the current version of this item is on disk.
     pub(super) async fn wait_for_disk(&self, item: ItemId) -> Result<(), Error> {
         let revision = self.send(Command::JournalRevision).await?;
         let mut status = self.journal_status.clone();
@@ -188,7 +188,7 @@ pub(super) fn kernel_timeout() -> Error {
         .hint("see the agent's log for the operation that hangs")
 }
 
-/// The error of a change that took effect and could not be saved.
+/// The error for a change that took effect but could not be saved.
 pub(super) fn lost_at_restart(error: Error) -> Error {
     let message = format!("applied but not saved, so a restart of the agent undoes it: {}", error.message);
     Error { message, ..error }

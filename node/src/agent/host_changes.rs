@@ -1,4 +1,4 @@
-//! Follows changes of the host while the agent runs: underlay, clock and certificate. A task reads them; the event loop
+//! Tracks changes to the host while the agent runs: underlay, clock and certificate. A task reads them; the event loop
 //! applies what it can and reports the rest.
 
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use crate::store::Store;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two readings, however often the kernel reports changes.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A clock that is off by more than this since the last reading was set. NTP corrects it far more slowly.
+/// A larger offset since the last reading counts as a clock step. NTP adjusts the clock far more slowly.
 const CLOCK_STEP_S: i64 = 2;
 
-/// Reads the facts regularly, and when the underlay or the region's trust changes. Ends with the last receiver.
+/// Reads the facts regularly, and when the underlay or the region's trust changes. Ends when the last receiver is
+/// dropped.
 pub(super) async fn watch_host<K: Kernel>(
     kernel: Arc<K>,
     clock: WallClock,

@@ -18,7 +18,7 @@ use crate::explain::{PathQuery, ProbeRequest};
 use crate::store::Store;
 use crate::traffic::LogQuery;
 
-/// What one agent asks another.
+/// A request from one agent to another.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum HostRequest {
@@ -26,7 +26,7 @@ pub(super) enum HostRequest {
     ConfirmMember(PublishedClaim),
     /// Allocate a resource that you coordinate.
     Allocate(AllocationRequest),
-    /// Which of my members do you remember?
+    /// List the requesting host's members that are in your view.
     ListMyMembers,
     /// A diagnostic request from a `warren` command.
     Diagnose(DiagnosticRequest),
@@ -34,13 +34,14 @@ pub(super) enum HostRequest {
     Certificate(CertificateRequest),
 }
 
-/// What hosts ask of one that can issue certificates.
+/// A request to an issuer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateRequest {
     /// From a host without a certificate: a [`JoinRequest`]. Any host may pass it on.
     Join(Signed),
-    /// The chain of a certificate to renew. Anybody may have it renewed, because it is of use only with its key.
+    /// The chain of a certificate to renew. Any host may request this, because a certificate is useless without its
+    /// key.
     Renew(
         #[serde(serialize_with = "statement::encode", deserialize_with = "statement::decode")]
         Vec<CertificateDer<'static>>,
@@ -66,7 +67,7 @@ pub(super) struct ConfirmationRequest {
     pub(super) is_new: bool,
 }
 
-/// What `warren explain`, `doctor`, `map` and `requests` ask a host.
+/// A request that `warren explain`, `doctor`, `map` or `requests` sends to a host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiagnosticRequest {
@@ -75,7 +76,7 @@ pub enum DiagnosticRequest {
     Path(PathQuery),
     /// Which echoes from your member to another one are answered: [`crate::explain::ProbeResults`].
     Probe(ProbeRequest),
-    /// The operations that would repair your kernel, in words.
+    /// The operations that would repair your kernel, as text.
     Drift,
     /// Your time in milliseconds since 1970.
     Clock,
@@ -85,7 +86,7 @@ pub enum DiagnosticRequest {
     Requests(LogQuery),
 }
 
-/// A member as another host has it in its view.
+/// A member as it appears in another host's view.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PublishedMember {
     pub(super) network: NetworkId,
@@ -94,7 +95,7 @@ pub(super) struct PublishedMember {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Handles the request of another host. Dropping the reply refuses it.
+    /// Handles a request from another host. Dropping the reply refuses it.
     pub(super) fn handle_request(&mut self, request: NodeRequest) {
         match serde_json::from_slice(&request.body) {
             Ok(HostRequest::ConfirmMember(claim)) => self.confirm_member(request, claim),

@@ -35,12 +35,12 @@ const SEEDS_MAX: usize = 5;
 pub struct NewInvitation {
     /// The secret that a new host needs.
     pub token: Token,
-    /// When it ends, in seconds since 1970.
+    /// When the invitation expires, in seconds since 1970.
     pub expires: i64,
 }
 
 /// Answers hosts without a certificate. They may ask any host of the region, which passes the request on to the issuer.
-/// Ends when the wire closes.
+/// Ends when the transport closes.
 pub async fn answer_joining_hosts<K: Kernel, S: Store + Clone>(wire: Arc<Quic>, agent: Handle<K, S>) {
     let mut answering = JoinSet::new();
     while let Some(JoinQuestion { from, body, reply }) = wire.recv_join().await {
@@ -49,7 +49,7 @@ pub async fn answer_joining_hosts<K: Kernel, S: Store + Clone>(wire: Arc<Quic>, 
         let signed = serde_json::from_slice::<Signed>(&body).ok();
         let request = signed.and_then(|signed| Some((JoinRequest::verify(&signed)?, signed)));
         let Some((JoinRequest { issuer, wanted, .. }, signed)) = request else {
-            tracing::debug!(%from, "an invalid request to join");
+            tracing::debug!(%from, "invalid join request");
             continue;
         };
         let agent = agent.clone();
@@ -93,7 +93,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Ok(NewInvitation { token, expires })
     }
 
-    /// Asks a host for a certificate, which may be this one. Fails with a reason if it does not respond.
+    /// Asks a host, which may be this one, for a certificate. Fails with a reason if the host does not respond.
     pub(super) async fn request_certificate(
         &self,
         issuer: HostId,
@@ -193,8 +193,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// Records that a name belongs to a key before its certificate is renewed. The host must have sealed its records with
-    /// that key. Otherwise, an issuer could invent hosts that no operator sees, and have others renew them.
+    /// Records that a name belongs to a key before its certificate is renewed. The host must have sealed its records
+    /// with that key. Otherwise, an issuer could invent hosts that no operator sees, and have others renew them.
     pub(super) fn claim_name(&mut self, host: HostId, key: VerifyingKey) -> Result<(), JoinRefused> {
         if self.published_key(&host) != Some(key) {
             return Err(JoinRefused::Altered);
@@ -247,7 +247,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         issuers.map(|(host, _)| host.clone()).collect()
     }
 
-    /// Where a new host finds the region: here, and at some other hosts.
+    /// The seeds for a new host: this host and some others.
     pub(super) fn seeds(&self) -> Vec<SocketAddr> {
         let others = self.region.live_hosts().map(|(_, host)| host.address);
         [self.settings.advertise].into_iter().chain(others).take(SEEDS_MAX).collect()

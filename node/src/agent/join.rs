@@ -32,7 +32,7 @@ pub(super) struct Joiner<S, W> {
 
 /// The progress of a join.
 pub(super) enum JoinProgress {
-    /// The region's records are here, and nothing is published yet.
+    /// The region's records have arrived, and nothing is published yet.
     Probed(Box<JoinAttempt>),
     Joined(Gossip, mpsc::Receiver<NodeRequest>),
     Failed(JoinError),
@@ -145,7 +145,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.region.view = gossip.view().borrow().clone();
         // The journal may have changed since the join began.
         self.region.republish();
-        // Before gossip is set: members that were there before this host do not count as recent.
+        // Update before `gossip` is set, so that members that existed before this host joined do not count as recent.
         self.update().await;
         self.region.gossip = Some(gossip);
         self.region.joined_at = Some(now);
@@ -154,7 +154,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.update().await;
     }
 
-    /// Gives up addresses that a member of a live host has by now. The claim of this host gets the highest counter, so
+    /// Gives up addresses that a member of a live host now holds. The claim of this host gets the highest counter, so
     /// that it loses in every view.
     fn yield_taken_addresses(&mut self) {
         // A host that is known only from disk may be long gone.
@@ -181,8 +181,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 }
 
-/// Stores a generation before it is used. An agent whose first start is on a full disk joins without that, so that
-/// containers which it recovers stay in DNS. Its next start asks other hosts for the generation, as after a lost file.
+/// Stores a generation before it is used. An agent whose first start is on a full disk joins without storing it, so
+/// that containers which it recovers stay in DNS. Its next start asks other hosts for the generation, as after a lost
+/// file.
 fn store_generation(store: &impl Store, generation: u64) -> io::Result<()> {
     match store.set_generation(generation) {
         Err(error) if is_disk_full(&error) => {

@@ -1,4 +1,4 @@
-//! Joining by invitation and renewing certificates, with real agents that talk QUIC on loopback.
+//! Joining by invitation and renewing certificates, with real agents that use QUIC on loopback.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -41,7 +41,7 @@ fn id(name: &str) -> HostId {
     name.parse().unwrap()
 }
 
-/// Each host has an address of its own, and the port that is free there.
+/// Each host has its own address and uses any free port.
 fn anywhere(last: u8) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::new(127, 0, 9, last), 0))
 }

@@ -6,8 +6,8 @@ use super::EventLoop;
 use crate::store::Store;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Publishes the removal of this host itself, which takes effect when it no longer responds. A later start undoes it:
-    /// it has a higher generation.
+    /// Publishes this host's own removal, which takes effect once the host stops responding. A later start undoes the
+    /// removal, because it uses a higher generation.
     pub(super) fn leave(&mut self) {
         let Some(generation) = self.region.own_host().map(|own| own.generation) else { return };
         tracing::info!("leaving the region when this agent stops");

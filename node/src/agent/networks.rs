@@ -138,7 +138,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// The network's record with this setting, which all its members here get at once.
+    /// Returns the network's record with this setting, and applies it to all local members at once.
     pub(super) fn with_forwarding(
         &mut self,
         network: NetworkId,

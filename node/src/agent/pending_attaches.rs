@@ -1,5 +1,5 @@
-//! Attaches in progress, by network and container name. A detach cancels them and waits for their end, so that none
-//! completes after the detach that followed it: runtimes kill a plugin that takes too long, and then detach.
+//! Attaches in progress, by network and container name. A detach cancels them and waits for them to finish, so that
+//! none completes after the detach that followed it: runtimes kill a plugin that takes too long, and then detach.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ mod tests {
     use crate::error::ErrorKind;
 
     #[tokio::test]
-    async fn a_detach_cancels_the_attaches_of_its_container_and_waits_for_their_end() {
+    async fn a_detach_cancels_the_attaches_of_its_container_and_waits_for_them() {
         let (all, network) = (PendingAttaches::default(), NetworkId::random());
         let [first, second, other] = ["c1", "c1", "c2"].map(|container| all.begin(network, container));
         let mut detach = std::pin::pin!(all.cancel(network, "c1"));

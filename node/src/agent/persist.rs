@@ -15,13 +15,13 @@ use crate::model::{Item, ItemId, Journal};
 use crate::state::JournalStatus;
 use crate::store::Store;
 
-/// Time until a failed write is retried: the first and the longest.
+/// The initial and maximum delay before a failed write is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// Hands the journal to the task that writes it.
 pub(super) struct JournalWriter(watch::Sender<JournalRevision>);
 
-/// The journal as it has to be on disk.
+/// A revision of the journal to write to disk.
 #[derive(Clone, Default)]
 pub(super) struct JournalRevision {
     revision: u64,
@@ -79,14 +79,14 @@ pub(super) async fn persist<S: Store>(
     }
 }
 
-/// Writes what differs, once. Returns what could not be written.
+/// Makes one attempt to write the changed items. Returns the items that could not be written.
 async fn write<S: Store>(
     store: &S,
     stored: &mut BTreeMap<ItemId, Item>,
     journal: &Journal,
 ) -> BTreeMap<ItemId, String> {
     let (changed, gone) = journal.diff(stored);
-    // All at once: syncing many files takes about as long as syncing one.
+    // Run concurrently: syncing many files takes about as long as syncing one.
     let removed = join_all(gone.iter().map(|id| store.remove(id)));
     let put = join_all(changed.iter().map(|item| put(store, item)));
     let (removed, put) = tokio::join!(removed, put);
@@ -106,8 +106,8 @@ async fn write<S: Store>(
     failed
 }
 
-/// Writes an item. If a released member cannot be written because the disk is full, its entry is removed instead: only the
-/// cool-down of its address is lost at a restart.
+/// Writes an item. If a released member cannot be written because the disk is full, its entry is removed instead: only
+/// the cool-down of its address is lost at a restart.
 async fn put<S: Store>(store: &S, item: &Item) -> std::io::Result<()> {
     match (store.put(item).await, item) {
         (Err(_), Item::Member(entry)) if entry.state == MemberState::Released => {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_disk_takes_released_members_at_once_and_the_rest_when_it_has_space() {
+    async fn on_a_full_disk_releases_are_saved_at_once_and_the_rest_when_space_is_free() {
         let store = MemoryStore::default();
         let mut disk = Disk::new(&store);
         disk.change(|journal| journal.insert(entry(1, MemberState::Ready)));

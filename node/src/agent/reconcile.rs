@@ -18,7 +18,7 @@ use crate::state::KernelStatus;
 
 /// Time between two audits.
 const AUDIT_PERIOD: Duration = Duration::from_secs(30);
-/// Time until a failed operation is retried: the first and the longest.
+/// The initial and maximum delay before a failed operation is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// Time between the first reported change and the check, so that related changes are checked together.
 const SETTLE: Duration = Duration::from_millis(200);
@@ -27,13 +27,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long flushed firewall rules are reported.
 const FLUSHED_REPORT: Duration = Duration::from_secs(600);
 
-/// What the reconciler has to establish.
+/// The state that the reconciler must reach.
 #[derive(Clone)]
 pub(super) struct Target {
     /// 0 until there is a desired state.
     pub(super) revision: u64,
     pub(super) desired: Arc<Desired>,
-    /// The kernel objects that are ours to change.
+    /// The kernel objects that warren owns and may change.
     pub(super) owned: Arc<OwnedObjects>,
     pub(super) prune: Prune,
 }
@@ -54,8 +54,8 @@ enum Trigger {
     Changes(BTreeSet<Location>),
 }
 
-/// Reconciles when the target changes, when the kernel reports a change, and after an error. Changes that the kernel does
-/// not report are found by the audit.
+/// Reconciles when the target changes, when the kernel reports a change, and after an error. Changes that the kernel
+/// does not report are found by the audit.
 pub(super) async fn reconcile<K: Kernel>(
     kernel: Arc<K>,
     mut targets: watch::Receiver<Target>,
@@ -158,7 +158,7 @@ fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
     status
 }
 
-/// Changes that the kernel reported, until it is time to check them.
+/// Changes that the kernel reported, collected until the next check.
 #[derive(Default)]
 struct ReportedChanges {
     locations: BTreeSet<Location>,

@@ -21,7 +21,7 @@ use crate::store::Store;
 
 /// Whether members without a journal entry may still be recovered.
 pub(super) struct Recovery {
-    /// The journal was complete, or the members that it lacked were looked for.
+    /// The journal was complete, or the search for its missing members has finished.
     pub(super) is_done: bool,
     /// Members that were detached before the region could tell whether this host had them.
     pub(super) detached: BTreeSet<MemberId>,
@@ -54,7 +54,7 @@ pub(super) async fn release_dead_entries<K: Kernel>(
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Recovers members that another host remembers, unless that has happened already.
+    /// Recovers members that another host remembers, unless that has already happened.
     pub(super) async fn recover_once(&mut self, remembered: Vec<PublishedMember>) {
         if !self.recovery.is_done {
             self.recover_members(remembered).await;
@@ -62,9 +62,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Recovers members that the region remembers and whose interfaces still exist, and removes everything of ours that
-    /// no entry names. Call it only once the region's records are known, or if this is the only host: before that,
-    /// leftovers may belong to live members.
+    /// Recovers members that the region remembers and whose interfaces still exist, and removes all of warren's kernel
+    /// objects that no entry names. Call it only once the region's records are known, or if this is the only host:
+    /// before that, leftovers may belong to live members.
     pub(super) async fn recover_members(&mut self, remembered: Vec<PublishedMember>) {
         self.recovery.is_done = true;
         let here = self.here.host.clone();
@@ -121,7 +121,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         // detached meanwhile.
         let is_kept = record.state == MemberState::Ready && !self.recovery.detached.contains(&member);
         let entry = Entry {
-            // The caller's name is lost.
+            // The caller's name for the container is lost.
             container: member.to_string(),
             member,
             network,

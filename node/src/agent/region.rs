@@ -38,7 +38,7 @@ pub(super) struct Region {
 struct Published {
     journal: Arc<Journal>,
     records: BTreeMap<Key, Record>,
-    /// Without its counter.
+    /// The host record, without its counter.
     host: HostRecord,
 }
 

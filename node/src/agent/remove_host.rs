@@ -11,8 +11,8 @@ use crate::state::EventKind;
 use crate::store::Store;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Removes a dead host from the region. This host publishes the removal, so that a host that is isolated now learns of
-    /// it later.
+    /// Removes a dead host from the region. This host publishes the removal, so that a host that is isolated now learns
+    /// of it later.
     ///
     /// # Errors
     /// The host is unknown, or may be alive.

@@ -1,4 +1,4 @@
-//! Renews this host's certificate in time. The host keeps its key, and its connections.
+//! Renews this host's certificate before it expires. The host keeps its key, and its connections.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! New WireGuard keys for long-lived members.
 //!
-//! 1. All hosts of the network confirm that they have the member's current key. So none is left with an older one,
+//! 1. All hosts of the network confirm that they have the member's current key. No host is then left with an older key,
 //!    whatever happens next.
-//! 2. The interface gets the new key. It still answers to the current one.
-//! 3. The new key is published. Each host moves to it when it learns it.
+//! 2. The interface gets the new key. It still accepts handshakes for the current one.
+//! 3. The new key is published. Each host switches to it when the record arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,15 +24,15 @@ use crate::store::Store;
 
 /// How long to wait for other hosts and for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest time between two changes of a key. An interface answers to its last two keys, and a handshake with the one
-/// before them may still be under way.
+/// Shortest time between two changes of a key. An interface accepts only its last two keys, and a handshake with an
+/// older key may still be under way.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Interval for looking for keys that are too old.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Keys that change.
+/// The state of key rotation.
 pub(super) struct KeyRotation {
-    /// The age at which keys are replaced; none if they are not.
+    /// The age at which keys are replaced; `None` if keys are never replaced automatically.
     age_max: Option<Duration>,
     next_check: Instant,
     /// Members with an unpublished key, and the kernel revision that contains it.
@@ -58,7 +58,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         results
     }
 
-    /// `silent` are hosts that have not confirmed another key. They are not asked again.
+    /// `silent` are hosts that failed to confirm an earlier member's key. They are not asked again.
     async fn rotate_key(&self, member: &MemberId, silent: &mut BTreeSet<HostId>) -> Result<PublicKey, Error> {
         // A restarted agent then has the current key or the new one, and both are valid.
         self.wait_for_disk(ItemId::Member(member.clone())).await?;

@@ -1,6 +1,6 @@
-//! Attaching for a runtime that asks for an address before the container has a namespace (Docker's libnetwork): reserve an
-//! address, bind it to an interface that waits in the host's namespace, and finish once the runtime has moved that into
-//! the container.
+//! Attaching for a runtime that asks for an address before the container has a namespace (Docker's libnetwork): reserve
+//! an address, bind it to an interface that waits in the host's namespace, and finish once the runtime has moved that
+//! into the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -31,7 +31,7 @@ use crate::store::Store;
 const HOST_NETNS: &str = "/proc/self/ns/net";
 /// Interval for checking whether the runtime has moved the interface.
 const SANDBOX_INTERVAL: Duration = Duration::from_millis(5);
-/// How long the fast polling lasts. After that, the agent's tick checks it.
+/// How long the fast polling lasts. After that, the agent's tick takes over.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reserved address or a waiting interface is kept without a container.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,8 +85,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.allocate(Some(Instant::now() + ATTACH_TIMEOUT), command).await
     }
 
-    /// Updates a member from what its runtime reports. One that was bound without its app and name is in DNS as soon as
-    /// it is in its container.
+    /// Updates a member from what its runtime reports. A member that was bound without its app and name then enters DNS
+    /// as soon as its interface is in the container.
     ///
     /// # Errors
     /// The member has ended, or another one has its ordinal.
@@ -164,8 +164,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 }
 
-/// The interface's name in the container, once the runtime has configured it. The runtime adds the route last, and fails
-/// if the address or routes are already set.
+/// The interface's name in the container, once the runtime has configured it. The runtime adds the route last, and
+/// fails if the address or routes are already set.
 fn moved_interface(container: &Container, entry: &Entry) -> Option<String> {
     let has_address = container.addresses.iter().any(|net| net.addr() == entry.address);
     let subnet = IpNet::V4(entry.claim.subnet.trunc());

@@ -26,7 +26,7 @@ pub(super) struct SavedHosts<S> {
     task: Option<AbortHandle>,
 }
 
-/// The properties of a host whose change makes saving it worthwhile.
+/// The properties of a host that trigger a save when they change.
 #[derive(Debug, PartialEq)]
 struct SavedHost {
     generation: u64,
@@ -46,7 +46,7 @@ impl SavedHost {
         SavedHost { generation: host.generation, version: host.version, silent }
     }
 
-    /// What does not change with the host's records.
+    /// The properties that are independent of the host's records.
     fn liveness(&self) -> (u64, Option<(Duration, u64)>) {
         (self.generation, self.silent)
     }
@@ -103,7 +103,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         );
     }
 
-    /// Saves at once that a host has died: an agent that restarts must not consider it alive.
+    /// Saves immediately when a host has died: an agent that restarts must not consider it alive.
     pub(super) fn save_hosts_that_died(&mut self) {
         let same = |last: &SavedHost, now: &SavedHost| last.liveness() == now.liveness();
         self.saved_hosts.save(

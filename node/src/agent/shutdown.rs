@@ -10,7 +10,7 @@ use crate::metrics::Metrics;
 use crate::state::AgentState;
 use crate::store::Store;
 
-/// A running agent. Dropping it is a crash: its tasks end at once, and the region is not notified.
+/// A running agent. Dropping it acts like a crash: its tasks end at once, and the region is not notified.
 pub struct Agent<K, S> {
     /// Attaches, detaches and changes settings.
     pub handle: Handle<K, S>,
@@ -34,13 +34,13 @@ impl<K, S> Agent<K, S> {
 
 impl<K, S> Drop for Agent<K, S> {
     fn drop(&mut self) {
-        // Without it, the event loop would see a closed channel and stop gracefully.
+        // Without the abort, the event loop would see a closed channel and stop gracefully.
         self.task.abort();
     }
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Announces the restart, or the end, to the region and ends all tasks.
+    /// Announces the restart, or the host's departure, to the region and ends all tasks.
     pub(super) async fn shut_down(mut self) {
         if let Some(gossip) = self.region.gossip.take() {
             let restart_window_s = self.settings.timings.restart_window_max.as_secs() as u32;

@@ -46,7 +46,7 @@ use crate::projection::{self, LocalHost};
 use crate::state::{AgentState, HostFacts, JournalStatus, KernelStatus};
 use crate::store::{Store, StoredState};
 
-/// Why an agent that has just started has not joined.
+/// The initial reason for not having joined the region.
 const NOT_JOINED: &str = "the agent has just started";
 
 /// What an agent runs on. The simulation replaces these and nothing else.
@@ -162,7 +162,7 @@ async fn read_facts<K: Kernel>(
     Ok((mtu, HostFacts { address, address_key, mtu: Some(mtu), certificate, issues, clock_set_s: 0 }))
 }
 
-/// What the last run of the agent left.
+/// The state restored from the agent's previous run.
 struct Restored {
     generation: u64,
     items: BTreeMap<ItemId, Item>,
@@ -173,13 +173,13 @@ struct Restored {
     draining: bool,
     invitations: Invitations,
     events: EventLog,
-    /// Without it, members may have to be recovered from the region's records.
+    /// If false, members may have to be recovered from the region's records.
     is_journal_complete: bool,
     join_delay: Duration,
 }
 
 impl Restored {
-    /// Takes the journal out. Released addresses are reused after `cool_down_ends`.
+    /// Moves the restored state into a journal. Released addresses are reused after `cool_down_ends`.
     fn journal(&mut self, cool_down_ends: Instant) -> Journal {
         let mut journal =
             Journal::restore(mem::take(&mut self.entries), mem::take(&mut self.networks), cool_down_ends);

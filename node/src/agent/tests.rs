@@ -24,7 +24,7 @@ use crate::store::{MemoryStore, Store as _};
 async fn shows<S>(agent: &Agent<MemoryKernel, S>, what: impl Fn(&AgentState) -> bool) -> AgentState {
     let mut snapshot = agent.state.clone();
     let shown = timeout(Duration::from_secs(60), snapshot.wait_for(|snapshot| what(snapshot))).await;
-    shown.expect("it is shown").unwrap().clone()
+    shown.expect("the state meets the condition").unwrap().clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,7 +154,7 @@ async fn a_crashed_host_that_returns_at_another_address_joins_as_soon_as_its_dea
         agent_with(config(2, 3), &network, &kernels[2], MemoryStore::default(), gossip::unix_ns).await;
     shows(&returned, |state| state.not_joined.as_ref().is_some_and(|why| why.contains("in use"))).await;
     shows(&returned, |state| state.not_joined.is_none()).await;
-    // The region misses two hosts' heartbeats after two seconds. Other failed joins are retried only after five.
+    // Missing heartbeats are detected after 2 s. Joins that fail for other reasons are retried only after 5 s.
     assert!(crashed.elapsed() < Duration::from_secs(5), "{:?}", crashed.elapsed());
 }
 

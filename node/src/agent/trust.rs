@@ -21,7 +21,7 @@ const RETURN: &str = "to join again, run `warren down` here, and `warren up` wit
 /// Who belongs to the region, and whether this host still does.
 pub(super) struct FollowedTrust {
     identity: Arc<Identity>,
-    /// As last reported.
+    /// The trust state that was last reported.
     reported: Arc<Trust>,
 }
 
@@ -54,7 +54,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         is_revoked
     }
 
-    /// Leaves the region if this host was revoked, or the one that issued its certificate.
+    /// Leaves the region if this host or the issuer of its certificate was revoked.
     pub(super) fn leave_if_revoked(&mut self) -> bool {
         let Some(revocation) = self.trust.revocation() else { return false };
         let since = rfc3339(u64::try_from(revocation.at).unwrap_or(0) * 1000, UtcOffset::UTC);
@@ -69,7 +69,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         tracing::error!("{what}: containers here reach only each other");
         self.region.gossip = None;
         self.region.not_joined = Some(format!("{what}; {RETURN}"));
-        // Complete, so that all members of other hosts are removed.
+        // Mark the view as complete, so that all members of other hosts are removed.
         self.region.view = Arc::new(View { complete: true, ..View::default() });
         true
     }

@@ -1,4 +1,4 @@
-//! Probes the tunnels to hosts that share a network with this one. Gossip finds a way around a broken path, so two agents
+//! Probes the tunnels to hosts that share a network with this one. Gossip routes around a broken path, so two agents
 //! may respond to each other while their containers are not connected.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ enum TunnelChange {
 }
 
 impl Tunnels {
-    /// The hosts whose silence was reported, and since when they are silent.
+    /// The hosts whose silence was reported, with the time at which it began.
     pub(super) fn broken(&self) -> BTreeMap<HostId, Instant> {
         let broken = self.silent.iter().filter(|(_, silence)| silence.is_reported);
         broken.map(|(host, silence)| (host.clone(), silence.since)).collect()
@@ -86,7 +86,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             .filter(|(_, h, _)| matches!(h.liveness, Liveness::Alive | Liveness::Suspect))
             .map(|(host, _, probe)| (host, probe))
             .collect();
-        // A dead host, or one without a common network, says nothing about the tunnel.
+        // Ignore dead hosts and hosts without a shared network: their silence does not indicate a broken tunnel.
         self.tunnels.silent.retain(|host, _| shared.contains_key(host));
         let drawn = shared.keys().copied().sample(&mut rand::rng(), PROBED_MAX);
         let probed: BTreeSet<&HostId> = drawn.into_iter().chain(self.tunnels.silent.keys()).collect();

@@ -20,7 +20,7 @@ use crate::projection;
 use crate::state::{AgentState, EventKind, KernelStatus};
 use crate::store::Store;
 
-/// What follows from the journal alone, until it changes.
+/// State derived from the journal alone, cached until the journal changes.
 #[derive(Default)]
 pub(super) struct OwnRecords {
     journal: Option<Arc<Journal>>,
@@ -30,7 +30,7 @@ pub(super) struct OwnRecords {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Updates everything that follows from the journal and the view. Networks that have not changed are skipped.
+    /// Updates everything that is derived from the journal and the view. Networks that have not changed are skipped.
     pub(super) async fn update(&mut self) {
         let mut changed = ChangedNetworks::default();
         self.update_view(&mut changed);
@@ -130,7 +130,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Arc::new(view)
     }
 
-    /// Gives a member an IPv6 address if its container and the region's MTU allow one, and takes it away if they do
+    /// Gives a member an IPv6 address if its container and the region's MTU allow one, and removes it if they do
     /// not. Returns whether anything changed.
     fn update_ipv6_addresses(&mut self) -> bool {
         if self.desired.mtu == 0 {
@@ -146,7 +146,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         !outdated.is_empty()
     }
 
-    /// Takes the IPv6 address away from members whose container refused it, and so out of DNS.
+    /// Removes the IPv6 address of members whose container refused it, which also removes it from DNS.
     pub(super) async fn remove_refused_ipv6(&mut self, status: &KernelStatus) {
         let refused =
             |e: &&Entry| e.ipv6 && e.state == MemberState::Ready && status.without_ipv6.contains(&e.member);
@@ -206,7 +206,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.journal.initial_records().into_iter().chain([Record::Host(host)]).collect()
     }
 
-    /// Shows the agent's state to the API and the runtime integrations.
+    /// Publishes the agent's state to the API and the runtime integrations.
     pub(super) fn publish_state(&self) {
         self.state.send_replace(AgentState {
             view: self.view.clone(),

@@ -25,7 +25,7 @@ use super::resource::Resource;
 /// an attempt asks for an address, one after another.
 pub const ROUNDS_MAX: u32 = 5;
 
-/// Decides allocations, from everything that a decision depends on.
+/// Decides allocations. Holds all inputs of a decision.
 pub struct Allocator<'a> {
     /// Who holds what. Tracks the network of the request.
     pub ledger: &'a Ledger,
@@ -97,7 +97,8 @@ pub enum Next {
 }
 
 impl Allocator<'_> {
-    /// The claims that block a chosen resource. Claims of dead hosts do not: their members are replaced this way.
+    /// The claims that block a chosen resource. Claims of dead hosts do not block it, so that their members can be
+    /// replaced.
     fn blocking<'c>(&self, claims: &'c [Claim]) -> impl Iterator<Item = &'c Claim> {
         // To an isolated host, all others look dead.
         let isolated = self.coordinators.is_isolated();

@@ -15,7 +15,8 @@ pub struct ChangedNetworks {
 /// The changed members of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangedMembers {
-    /// The members at these addresses. Empty if only retained claims changed, or if the ledger does not track the network.
+    /// The members at these addresses. Empty if only retained claims changed, or if the ledger does not track the
+    /// network.
     Addresses(BTreeSet<Ipv4Addr>),
     /// All members.
     All,

@@ -1,8 +1,8 @@
 //! Which host coordinates a resource, and whether this host is ready to be a coordinator. Pure.
 //!
-//! A host hands a resource over at once, and takes it over late. It stops coordinating the resource as soon as it sees a
-//! live host that ranks higher. It takes over only after the previous coordinator has been down for the stabilization
-//! period: by then, everything that coordinator granted is in every view.
+//! A host hands a resource over at once, and takes one over only after a delay. It stops coordinating the resource as
+//! soon as it sees a live host that ranks higher. It takes over only after the previous coordinator has been down for
+//! the stabilization period: by then, everything that coordinator granted is in every view.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::resource::{Resource, hash, rank};
 use super::view_changes::ViewChanges;
 
-/// Shortest time between two suspensions that the same host causes: a host that comes and goes must not keep the others
+/// Shortest time between two suspensions that the same host causes: a flapping host must not keep the others
 /// from coordinating.
 const SUSPENSION_PERIOD: Duration = Duration::from_secs(60);
 
@@ -35,7 +35,7 @@ pub struct Coordinators {
     isolated: bool,
     /// Whether this host has no seeds and knows no other host.
     alone: bool,
-    /// Where another machine uses this host's name.
+    /// The address of another machine that uses this host's name.
     duplicate: Option<SocketAddr>,
     /// This host grants nothing until then: it may have missed what others granted.
     suspended: Option<Instant>,
@@ -191,8 +191,8 @@ impl Candidate {
         }
     }
 
-    /// Updates the candidate. Returns whether it returns from behind a partition, where it may have granted resources: it
-    /// was down for the stabilization period and did not restart.
+    /// Updates the candidate. Returns whether it is back from behind a partition, where it may have granted resources:
+    /// it was down for the stabilization period and did not restart.
     fn update(&mut self, host: &Host, stabilization_period: Duration, now: Instant) -> bool {
         let eligible = is_eligible(host.liveness);
         let was_down_long = self.down_since.is_some_and(|since| now >= since + stabilization_period);

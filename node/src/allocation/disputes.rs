@@ -1,9 +1,9 @@
-//! Keeps a host from taking what a member of another host holds. Pure.
+//! Keeps a host from taking a resource that a member of another host holds. Pure.
 //!
-//! The lowest counter wins a conflict, but a host chooses its own counters. So each agent also checks the order in which
-//! claims arrive. A claim is *late* if its host was alive long enough to see that the resource has a holder. The agent
-//! leaves a late claim out of its view for as long as it would win. The holder's host lowers the holder's counter, which
-//! settles the conflict for agents that did not see the order.
+//! The lowest counter wins a conflict, but a host chooses its own counters. So each agent also checks the order in
+//! which claims arrive. A claim is *late* if its host was alive long enough to see that the resource has a holder. The
+//! agent leaves a late claim out of its view for as long as it would win. The holder's host lowers the holder's
+//! counter, which settles the conflict for agents that did not see the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -53,7 +53,7 @@ pub struct Disputes {
     /// For each host, the latest view whose claims it must have seen: the host was alive then, and a period later.
     seen_by: BTreeMap<HostId, Arc<View>>,
     late_claims: BTreeSet<Dispute>,
-    /// The late claims that would win, each with the holder's counter, and since when.
+    /// The late claims that would win, each with the holder's counter and the time at which it was first seen.
     undefended: BTreeMap<(Dispute, u64), Instant>,
     /// Hosts that publish another subnet for a network that they knew. That would replace all its addresses.
     late_subnets: BTreeSet<(HostId, NetworkId)>,
@@ -240,15 +240,15 @@ impl Disputes {
     fn check_new_claim(&mut self, rival: &MemberKey, resource: &Exclusive, ledger: &Ledger) {
         for holder in resource.holders(rival.1, ledger, &self.view) {
             let seen = self.seen_by.get(&rival.0).and_then(|seen| resource.counter(seen, &holder));
-            // Keys are random, so the second claim to one is a copy.
+            // Keys are random, so a second claim to the same key must be a copy.
             if seen.is_some() || matches!(resource, Exclusive::Key(_)) {
                 self.reject(Dispute { resource: resource.clone(), holder, rival: rival.clone() });
             }
         }
     }
 
-    /// If two hosts claim a resource with counter 0, one of them lies. An agent that has not seen which claim came
-    /// first rejects both, except its own.
+    /// If two hosts claim a resource with counter 0, one of the claims is forged. An agent that has not seen which
+    /// claim came first rejects both, except its own.
     fn add_zero_claim(&mut self, member: &MemberKey, resource: Exclusive, before: &View) {
         let (host, network, id) = member;
         let hosts = self.at_zero.entry((*network, resource.clone())).or_default();

@@ -136,7 +136,7 @@ pub enum Edit {
 pub fn edit() -> impl Strategy<Value = Edit> {
     let state =
         prop_oneof![Just(MemberState::Joining), Just(MemberState::Ready), Just(MemberState::Released)];
-    // Some members have the key of another one.
+    // Some members have the same key as another member.
     let key = prop::option::weighted(0.1, 1u8..5);
     let member = (0u64..6, 1u16..5, prop::option::of(1u32..4), state, key).prop_map(
         |(counter, last, number, state, key)| {

@@ -20,7 +20,7 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// No grants. Each one lasts for `lifetime`.
+    /// Creates an empty set. Each grant lasts for `lifetime`.
     pub fn new(lifetime: Duration) -> Grants {
         Grants { lifetime, members: BTreeMap::new(), networks: BTreeMap::new() }
     }

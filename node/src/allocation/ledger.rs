@@ -1,6 +1,7 @@
 //! Who holds what, computed from the view. Pure.
 //!
-//! The ledger follows the view by its changes. Equal views give equal ledgers, whatever happened before.
+//! The ledger is updated incrementally from changes to the view. Equal views give equal ledgers, whatever happened
+//! before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -26,7 +27,7 @@ pub const COUNTER_FIRST: u64 = 1 << 20;
 /// What changed when the ledger applied the changes of a view.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct LedgerChanges {
-    /// The networks whose members, VNI or subnet changed, or the hosts of their members.
+    /// The networks whose members, members' hosts, VNI or subnet changed.
     pub networks: ChangedNetworks,
     /// Members that are new in the view.
     pub new_members: Vec<MemberKey>,
@@ -160,8 +161,8 @@ impl Ledger {
         (self.counter_max + 1).min(COUNTER_MAX - 1)
     }
 
-    /// The counter for a claim to these resources. If a dead host or a vanished member still claims one of them, the new
-    /// counter is lower, so that the new claim wins in every view even after the host returns.
+    /// The counter for a claim to these resources. If a dead host or a vanished member still claims one of them, the
+    /// new counter is lower, so that the new claim wins in every view even after the host returns.
     pub fn claim_counter(
         &self,
         network: NetworkId,
@@ -188,8 +189,8 @@ impl Ledger {
         holder.is_some_and(|holder| !holder.is_of(key))
     }
 
-    /// Applies the changes of one host. Adds to `rivals` the other members that claim an ordinal which a member of this host
-    /// claims now, or claimed before.
+    /// Applies the changes of one host. Adds to `rivals` the other members that claim an ordinal which a member of this
+    /// host claims now, or claimed before.
     fn apply_host(
         &mut self,
         HostChange { host: id, old, new }: &HostChange,

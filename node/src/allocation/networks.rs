@@ -13,9 +13,9 @@ use super::view_changes::each_change;
 
 /// The networks of the region.
 ///
-/// Several hosts publish a record of the same network. The record with the lowest (counter, host) wins, together with the
-/// latest settings of any host, and with a name and IPv6 if any host has them. If two networks have the same VNI, the one with the lower (counter, network)
-/// keeps it, and the other takes its next candidate.
+/// Several hosts publish a record of the same network. The record with the lowest (counter, host) wins, together with
+/// the latest settings of any host, and with a name and IPv6 if any host has them. If two networks have the same VNI,
+/// the one with the lower (counter, network) keeps it, and the other takes its next candidate.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Networks {
     /// The winning record of each network.
@@ -28,13 +28,12 @@ pub struct Networks {
     unsettled: BTreeMap<NetworkId, Option<Winner>>,
 }
 
-/// The winning record of a network. Records of expired hosts win only if no other host has one: the region may have moved
-/// on.
+/// The winning record of a network. Records of expired hosts win only if no other host has one: they may be outdated.
 #[derive(Debug, Clone, PartialEq)]
 struct Winner {
     expired: bool,
     host: HostId,
-    /// With the settings of all hosts.
+    /// The record, with the settings of all hosts.
     record: NetworkRecord,
 }
 
@@ -66,7 +65,7 @@ impl SharedSettings {
     }
 }
 
-/// A change of one host's record of a network.
+/// A change to one host's record of a network.
 struct RecordChange<'a> {
     host: &'a HostId,
     expired: bool,
@@ -79,7 +78,7 @@ impl Winner {
         (self.expired, self.record.counter, &self.host)
     }
 
-    /// The winner after a change. None if only the records of all hosts can tell.
+    /// The winner after a change. None if the records of all hosts must be compared.
     fn after(current: Option<&Winner>, change: RecordChange<'_>) -> Option<Winner> {
         let RecordChange { host, expired, old, new } = change;
         let settings = |record: &NetworkRecord| SharedSettings::of(record);
@@ -112,7 +111,7 @@ impl Winner {
     }
 }
 
-/// Whether a change of one host may remove a setting that the network has from this host.
+/// Whether a change to one host may remove a setting that the network has from this host.
 fn is_lost(
     all: Option<&SharedSettings>,
     before: Option<&SharedSettings>,
@@ -137,7 +136,8 @@ impl Networks {
         Some(NetworkRecord { vni, ..record.clone() })
     }
 
-    /// A network's record with the settings of all hosts, without the cost of a ledger. Its VNI may have lost a conflict.
+    /// A network's record with the settings of all hosts, without the cost of a ledger. Its VNI may have lost a
+    /// conflict.
     pub fn settings(view: &View, network: NetworkId) -> Option<NetworkRecord> {
         Winner::of(view, network).map(|winner| winner.record)
     }
@@ -249,7 +249,7 @@ impl Networks {
         let mut replaced = BTreeMap::new();
         for (_, network) in losers {
             let is_free = |vni: &u32| !self.vnis.contains_key(vni) && !taken.contains(vni);
-            // As many candidates as there are VNIs.
+            // Try as many candidates as there are VNIs.
             let Some(vni) = (0..1 << 24).map(|i| vni_candidate(*network, i)).find(is_free) else { continue };
             taken.insert(vni);
             replaced.insert(*network, vni);

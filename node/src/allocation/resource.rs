@@ -6,7 +6,7 @@ use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
 use gossip::id::{AppId, NetworkId, ProcessType};
 
-/// Something that one holder has at a time.
+/// A resource, which has one holder at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
     /// An address of a network.
@@ -18,8 +18,8 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// The hash that ranks hosts for this resource. All ordinals of a process type have the same hash, so one coordinator
-    /// assigns them in order.
+    /// The hash that ranks hosts for this resource. All ordinals of a process type have the same hash, so one
+    /// coordinator assigns them in order.
     pub(super) fn hash(&self) -> u64 {
         match self {
             // Blake2 is too slow here: choosing an address ranks a thousand of them. `rank` mixes the bits.

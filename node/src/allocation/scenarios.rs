@@ -440,7 +440,7 @@ proptest! {
         });
     }
 
-    /// Invariants 2 and 6, without time.
+    /// Invariants 2 and 6, ignoring timing.
     #[test]
     fn the_ledger_counts_what_is_attached_and_what_was_detached(changes in prop::collection::vec((0usize..3, any::<bool>(), 0usize..8), 1..80)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();

@@ -21,7 +21,7 @@ pub struct ViewChanges<'v> {
     pub view: &'v View,
 }
 
-/// A change of one vanished member.
+/// A change to one vanished member.
 #[derive(Debug, Clone, Copy)]
 pub struct VanishedChange<'v> {
     /// The member.

@@ -25,10 +25,10 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many connections a listener serves at a time, and what happens to the next one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Limit {
-    /// The next one replaces the oldest. For listeners that anybody can connect to: responses are quick, so the oldest
-    /// connection is one that a client merely keeps open.
+    /// A new connection replaces the oldest. For listeners that anybody can connect to: responses are quick, so the
+    /// oldest connection is one that a client merely keeps open.
     CloseOldest(usize),
-    /// The next one waits until another one ends.
+    /// A new connection waits until another one ends.
     Wait(usize),
 }
 

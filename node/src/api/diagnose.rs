@@ -1,4 +1,5 @@
-//! `/v1/explain`, `/v1/ping` and `/v1/doctor`: ask the agents of several hosts for their state, and ping between members.
+//! `/v1/explain`, `/v1/ping` and `/v1/doctor`: ask the agents of several hosts for their state, and ping between
+//! members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,8 @@ use crate::store::Store;
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a host may take to send probes: the first ones may be lost, and then it searches for the longest that passes.
+/// How long a host may take to send probes: the first ones may be lost, and then it searches for the largest packet
+/// that passes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(9);
 /// The longest packet, in bytes.
 const PACKET_BYTES_MAX: u32 = 65_535;
@@ -172,7 +174,8 @@ pub(super) async fn ask<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PingQuery {
-    /// The container to ping from: a member or container of this host. Default: any in a network of the other one.
+    /// The container to ping from: a member or container of this host. Default: any that shares a network with the
+    /// target.
     from: Option<String>,
     /// The container to ping: a member, a container of this host, an address or a private name.
     to: String,

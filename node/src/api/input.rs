@@ -1,4 +1,5 @@
-//! Extractors for path, query and body that reject invalid input with a problem and document themselves.
+//! Extractors for path, query and body. They reject invalid input with problem details, and supply their OpenAPI
+//! descriptions.
 
 use aide::OperationInput;
 use aide::generate::GenContext;

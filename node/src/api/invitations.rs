@@ -19,11 +19,11 @@ pub const LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// Maximum number of hosts per invitation.
 pub const USES_MAX: usize = 1000;
 
-/// What an invitation is for. Without a body, one host may join within an hour.
+/// The limits of a new invitation. Without a body, one host may join within an hour.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct InvitationRequest {
-    /// How long it lasts, in seconds: 1 to 2592000.
+    /// How long the invitation is valid, in seconds: 1 to 2592000.
     pub ttl_s: u64,
     /// How many hosts may join: 1 to 1000.
     pub uses: usize,
@@ -43,7 +43,7 @@ pub struct Invitation {
     /// The host that issues the certificates: this one.
     #[schemars(with = "schema::HostId")]
     pub issuer: HostId,
-    /// When it ends, in seconds since 1970.
+    /// When the invitation expires, in seconds since 1970.
     pub expires: i64,
     /// How many hosts may join.
     pub uses: usize,
@@ -60,7 +60,7 @@ pub(super) async fn invite<K: netplumb::Kernel, S: Store + Clone>(
         return Err(Error::invalid(message).hint("choose 1 s to 30 days"));
     }
     if !(1..=USES_MAX).contains(&uses) {
-        let message = format!("an invitation cannot be for {uses} hosts");
+        let message = format!("an invitation cannot admit {uses} hosts");
         return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
     }
     let invited = api.agent.invite(lifetime, uses).await?;

@@ -19,9 +19,9 @@ use crate::state::AgentState;
 /// The result of a DNS lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Lookup {
-    /// The name asked.
+    /// The queried name.
     pub name: String,
-    /// The response code, `NOERROR` or the like; `FORWARD` where upstreams would be asked.
+    /// The response code, such as `NOERROR`; `FORWARD` if the query would go to an upstream.
     pub rcode: String,
     /// Addresses, A before AAAA, shuffled as for a container.
     pub addresses: Vec<IpAddr>,
@@ -41,7 +41,7 @@ pub struct ServiceTarget {
     pub name: String,
     /// The port.
     pub port: u16,
-    /// The lowest is tried first.
+    /// The priority; the lowest is tried first.
     pub priority: u16,
 }
 
@@ -49,7 +49,7 @@ pub struct ServiceTarget {
 pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -> Result<Lookup, Error> {
     let name = Name::from_str(name).map_err(|_| {
         Error::invalid(format!("{name:?} is not a valid DNS name"))
-            .hint("a name has labels of 1 to 63 characters between its dots, and 253 in all")
+            .hint("a name has labels of 1 to 63 characters between its dots, and at most 253 in total")
     })?;
     let is_asker = |e: &&Entry| {
         asker.is_none_or(|asker| {

@@ -17,9 +17,9 @@ use crate::schema;
 /// A private name with its addresses.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct NameRow {
-    /// The name with ids.
+    /// The DNS name, using ids.
     pub name: String,
-    /// The same with names in place of ids, if the network has a name.
+    /// The short form, with names in place of ids, if the network has a name.
     pub short_name: Option<String>,
     /// The name's A records.
     pub addresses: Vec<Ipv4Addr>,
@@ -59,7 +59,8 @@ pub(super) async fn list<K, S: Clone>(
 pub(super) struct LookupQuery {
     /// The name to resolve.
     name: String,
-    /// The member or container of this host that asks. Default: a container in all networks with members on this host.
+    /// The member or container of this host that sends the query. Default: a container in all networks with members on
+    /// this host.
     #[serde(rename = "as")]
     client: Option<String>,
 }

@@ -36,7 +36,7 @@ use crate::store::Store;
 use crate::traffic::{Edge, TrafficMap};
 use scene::Scene;
 
-/// How long all viewers share a network's map.
+/// How long a network's map is cached for all viewers.
 const MAP_LIFETIME: Duration = Duration::from_secs(2);
 /// The time between the end of one path check and the start of the next.
 const EXPLAIN_PAUSE: Duration = Duration::from_secs(1);
@@ -48,8 +48,8 @@ const COLLECTIONS_MAX: usize = 8;
 /// How many requests are served at a time. The listener's other connections stay free for metrics and health checks.
 const VISITORS_MAX: usize = 32;
 
-/// The agent collects a few maps, renders one page and checks one path at a time. Separate tasks hold the locks, so that
-/// a client cannot release them by closing its connection.
+/// The agent collects a few maps, renders one page and checks one path at a time. Separate tasks hold the locks, so
+/// that a client cannot release them by closing its connection.
 #[derive(Clone)]
 pub(super) struct PageLimits {
     visitors: Arc<Semaphore>,
@@ -111,7 +111,7 @@ impl PageLimits {
         task.await.map_err(stopping)
     }
 
-    /// Runs `check`, unless another check keeps running.
+    /// Runs `check`. Fails if another check does not finish in time.
     async fn explain<T: Send + 'static>(
         &self,
         check: impl Future<Output = T> + Send + 'static,

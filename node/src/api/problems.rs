@@ -52,7 +52,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     let conflicts: usize = ledger.all_claims().map(|(_, claims)| claims.count_addresses().conflicts).sum();
     if conflicts > 0 {
         problems.push(format!(
-            "{} waiting for a new address after a conflict. If this lasts, find the hosts with `warren ps --all` and \
+            "{} waiting for a new address after a conflict. If this persists, find the hosts with `warren ps --all` and \
              check their agents",
             count(conflicts, "member")
         ));
@@ -65,12 +65,12 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
 fn suspicious_hosts(state: &AgentState) -> impl Iterator<Item = String> {
     let forgers = state.view.forgers.iter().map(|host| {
         format!(
-            "host {host} sent records in another host's name; exclude it with `warren region revoke {host}`"
+            "host {host} sent records in another host's name; expel it with `warren region revoke {host}`"
         )
     });
     forgers.chain(state.rejected_claims.iter().map(|(host, what)| {
         format!(
-            "host {host} claims {what}, which this agent rejects. If this lasts, compare `warren status` on several \
+            "host {host} claims {what}, which this agent rejects. If this persists, compare `warren status` on several \
              hosts, and expel the host that most of them name with `warren region revoke`"
         )
     }))
@@ -114,7 +114,7 @@ pub(super) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<S
     })
 }
 
-/// Dead hosts with members of `networks`, and live hosts that no packets reach, with the time since when.
+/// Dead hosts with members of `networks`, and live hosts that no packets reach, each with the duration of the outage.
 fn unreachable_hosts(
     view: &View,
     networks: &BTreeSet<NetworkId>,
@@ -122,7 +122,7 @@ fn unreachable_hosts(
     vxlan_port: u16,
     now: Instant,
 ) -> Vec<String> {
-    // Then the problem is this host, which `not_ready` reports.
+    // In that case the problem is this host, which `not_ready` reports.
     if view.isolated || view.seeds_unreachable {
         return Vec::new();
     }
@@ -165,7 +165,7 @@ fn kernel_errors(status: &KernelStatus) -> impl Iterator<Item = String> {
     status
         .errors
         .iter()
-        .map(|error| format!("{error}. The agent retries; if this lasts, run `warren doctor`"))
+        .map(|error| format!("{error}. The agent retries; if this persists, run `warren doctor`"))
 }
 
 /// Firewall rules that another program removed.
@@ -193,7 +193,7 @@ fn journal(status: &JournalStatus) -> Option<String> {
 /// Reports a full disk before a change is lost to it.
 fn full_disk(state_dir: &Path) -> Option<String> {
     let disk = rustix::fs::statvfs(state_dir).ok()?;
-    // Some filesystems have no limit of files, and report 0 of 0.
+    // Some filesystems have no inode limit, and report 0 of 0.
     let is_full = disk.f_bfree == 0 || (disk.f_ffree == 0 && disk.f_files > 0);
     is_full.then(|| {
         format!(
@@ -213,14 +213,14 @@ fn other_address_family(state: &AgentState, config: &Config) -> impl Iterator<It
     others.map(move |(host, h)| projection::address_family_error(own, host, h.records.host.vtep))
 }
 
-/// Containers in two networks whose subnets overlap since a partition healed.
+/// Containers in two networks whose subnets have overlapped since a partition healed.
 fn overlapping_networks(state: &AgentState) -> Vec<String> {
     let eclipsed = state.journal.shadowed();
     let pairs = eclipsed.iter().filter_map(|(member, by)| {
         let (entry, by) = (state.journal.get(member)?, state.journal.get(by)?);
         let (network, other) = (entry.network(), by.network());
         Some(format!(
-            "container {} is in {other} ({}) and {network} ({}), which overlap since a partition healed, so it does not \
+            "container {} is in {other} ({}) and {network} ({}), which have overlapped since a partition healed, so it does not \
              reach {network}: detach it from one of them, and attach it to a network with another subnet",
             entry.container, by.claim.subnet, entry.claim.subnet
         ))

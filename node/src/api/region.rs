@@ -90,7 +90,7 @@ pub struct RevocationRow {
 }
 
 impl RegionDetail {
-    /// What the agent trusts.
+    /// The authorities and revocations that the agent uses.
     ///
     /// # Errors
     /// A certificate or a statement cannot be read.
@@ -245,7 +245,7 @@ pub(super) async fn add_statements<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Body(SignedStatements(statements)): Body<SignedStatements>,
 ) -> Result<Json<RegionDetail>, Error> {
-    // It writes to disk before it tells the others.
+    // The statements are written to disk before they are sent to other hosts.
     let trust = api.identity.trust.clone();
     let merged = tokio::task::spawn_blocking(move || trust.merge(&statements)).await;
     merged

@@ -71,7 +71,7 @@ pub struct EngineProcess {
     pub pid: Option<u32>,
     /// Seconds since its start.
     pub uptime_s: u64,
-    /// How often it was restarted since the agent started.
+    /// How many times it was restarted since the agent started.
     pub restarts: u64,
     /// Number of WireGuard interfaces that it serves; 0 with WireGuard in the kernel.
     pub interfaces: usize,

@@ -1,5 +1,5 @@
-//! Chooses the subnets of networks, and checks that they overlap nothing in a container: traffic for one would otherwise be
-//! routed to the other. Pure.
+//! Chooses the subnets of networks, and checks that they overlap nothing in a container: traffic for one would
+//! otherwise be routed to the other. Pure.
 
 use std::net::Ipv4Addr;
 
@@ -15,8 +15,8 @@ use crate::projection;
 /// The range for automatically assigned subnets.
 const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12);
 
-/// The subnet of a new network. One that is made by id gets the default. One with a name gets a subnet of its own, outside of
-/// `occupied`, so that a container can join several of them.
+/// The subnet of a new network. A network created by id gets the default subnet. A named network gets a subnet of its
+/// own, outside of `occupied`, so that a container can join several of them.
 pub fn new_subnet(
     network: &IdOrName<NetworkId>,
     id: NetworkId,
@@ -31,7 +31,8 @@ pub fn new_subnet(
         .unwrap_or(DEFAULT_SUBNET)
 }
 
-/// A subnet of the default size that overlaps nothing in `occupied` and no network of the region: the first one after `start`.
+/// A subnet of the default size that overlaps nothing in `occupied` and no network of the region: the first one after
+/// `start`.
 fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start: usize) -> Option<Ipv4Net> {
     let taken: Vec<IpNet> = occupied.chain(networks.iter().map(|(_, record)| record.subnet.into())).collect();
     let candidates: Vec<Ipv4Net> = RANGE.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();

@@ -28,7 +28,7 @@ pub fn find(state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
     let others = seeds.iter().copied().chain(known.iter().filter_map(gossip::KnownHost::vtep));
     let address = choose(others, default_address(false), default_address(true)).map_err(not_found)?;
     for seed in seeds {
-        // Without a route to the seed, nothing contradicts the address.
+        // Without a route to the seed, the address cannot be checked, so accept it.
         if let Some(other) = source_address(seed).ok().filter(|other| *other != address) {
             let why = format!("the default route uses {address}, but this host reaches {seed} from {other}");
             bail!(not_found(&why));
@@ -70,7 +70,8 @@ fn addresses(seeds: &[String]) -> Vec<IpAddr> {
     seeds.iter().filter_map(|seed| Some(seed.parse::<SocketAddr>().ok()?.ip())).collect()
 }
 
-/// Chooses between the default addresses of both families. The other hosts of the region decide, if any are known.
+/// Chooses between the default addresses of both families. Uses the family of the region's other hosts, if any are
+/// known.
 fn choose(
     others: impl Iterator<Item = IpAddr>,
     ipv4: Option<IpAddr>,

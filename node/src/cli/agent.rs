@@ -78,16 +78,16 @@ pub fn start(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Limits glibc to one heap (mallopt(3)). With a heap per thread, the agent needs half as much memory again.
+/// Limits glibc to one heap (mallopt(3)). With a heap per thread, the agent needs 50% more memory.
 fn use_one_heap() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: sets a number before other threads start.
+    // SAFETY: sets an allocator parameter before other threads start.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
 }
 
-/// Returns free pages to the kernel once a minute (malloc_trim(3)). glibc alone returns only the end of its heap.
+/// Returns free pages to the kernel once a minute (malloc_trim(3)). By itself, glibc returns only the end of its heap.
 async fn return_free_memory() {
     #[cfg(target_env = "gnu")]
     loop {
@@ -124,7 +124,7 @@ async fn serve(
     // The directory has the namespaces of one agent; another one would remove them.
     let _held = crate::store::lock_directory(&config.run_dir, "run_dir")
         .with_context(|| format!("cannot use run_dir {}", config.run_dir.display()))?;
-    raise_fd_limit().context("cannot raise the limit of open files")?;
+    raise_fd_limit().context("cannot raise the open file limit")?;
     let engine = Arc::new(engine::find(&config, log)?);
     let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())
         .context("cannot access the kernel's network configuration")?;
@@ -168,7 +168,7 @@ async fn serve(
     let is_inherited = socket.is_some();
     let api = Api::serve(api, socket).await?;
     tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
-    service::ready(&format!("serves host {} of region {}", config.host, config.region));
+    service::ready(&format!("serving host {} of region {}", config.host, config.region));
     tokio::select! {
         _ = stop.recv() => {}
         _ = interrupt.recv() => {}

@@ -29,7 +29,7 @@ pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
     let (certificate, key) = (dir.join("ca.pem"), dir.join(certificates::CA_KEY));
     if certificate.exists() {
         // Never replaced: hosts with certificates of different CAs reject each other.
-        return Err(Error::conflict(format!("{} exists already", certificate.display())).hint(
+        return Err(Error::conflict(format!("{} already exists", certificate.display())).hint(
             "use another directory for another region, or replace this CA with `warren region rotate`",
         ));
     }
@@ -117,7 +117,7 @@ pub fn valid_for(lifetime: Duration) -> Validity {
 
 fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result<(), Error> {
     write_whole(path, text.as_bytes(), mode, replace).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Error::conflict(format!("{} exists already", path.display()))
+        io::ErrorKind::AlreadyExists => Error::conflict(format!("{} already exists", path.display()))
             .hint("replace a host's certificate with `warren region issue --force`"),
         _ => Error::failed(format!("cannot write {}: {error}", path.display())),
     })

@@ -19,7 +19,7 @@ pub enum DnsCommand {
     Lookup {
         /// The name
         name: String,
-        /// The member or container that asks [default: a container in all networks of this host]
+        /// The member or container that sends the query [default: a container in all networks of this host]
         #[arg(long = "as", value_name = "MEMBER")]
         asker: Option<String>,
     },

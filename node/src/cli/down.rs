@@ -31,7 +31,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     require_root()?;
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     if !settings.has("region") && !Path::new(DEFAULT_STATE_DIR).exists() {
-        return Err(Error::not_found("this host is in no region").hint("`warren up` starts one"));
+        return Err(Error::not_found("this host is not in a region").hint("`warren up` starts one"));
     }
     let is_member = settings.has("region");
     if !is_member {

@@ -28,7 +28,7 @@ pub struct AttachArgs {
     id: Option<String>,
 }
 
-/// The member that a container becomes.
+/// The options of the new member.
 #[derive(Debug, Args)]
 pub struct What {
     /// The private network, by name or id

@@ -27,7 +27,7 @@ enum NetworkCommand {
         long_about = "Create a network with its own subnet. A network with a name appears in Docker and Podman on \
                       every host. The network exists until `warren network rm` on this host. Succeeds if the network \
                       exists with the same subnet.\n\nA network with a name gets a free /22 of private addresses, so that \
-                      containers can join several of them. A network that is made by id gets 10.240.0.0/22."
+                      containers can join several of them. A network created by id gets 10.240.0.0/22."
     )]
     Create {
         /// The private network, by name or id
@@ -47,7 +47,7 @@ enum NetworkCommand {
         /// The private network, by name or id
         network: IdOrName<NetworkId>,
     },
-    /// Update a network on all of its hosts; this host must have members of it
+    /// Update a network on all of its hosts; this host must have created it or have members in it
     #[command(visible_alias = "set", group = clap::ArgGroup::new("settings").required(true).multiple(true))]
     Update {
         /// The private network, by name or id

@@ -1,5 +1,5 @@
-//! The output of commands: tables, JSON or names. Every line passes through this module, which escapes control characters
-//! that could come from other hosts.
+//! The output of commands: tables, JSON or names. Every line passes through this module, which escapes control
+//! characters that could come from other hosts.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -149,7 +149,7 @@ impl Output {
         }
     }
 
-    /// Whether the format is text for people.
+    /// Whether the format is human-readable text.
     pub fn is_for_people(&self) -> bool {
         matches!(self.format, Format::Table | Format::Wide)
     }

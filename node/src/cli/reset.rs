@@ -109,7 +109,7 @@ fn clear(run_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// A missing file is as good as a removed one.
+/// Treats a missing file as removed.
 pub fn gone(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

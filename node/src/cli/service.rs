@@ -1,5 +1,5 @@
-//! Integration with the service manager: inherited sockets (sd_listen_fds(3)), notifications (sd_notify(3)), and an exit
-//! when any part of the process panics.
+//! Integration with the service manager: inherited sockets (sd_listen_fds(3)), notifications (sd_notify(3)), and an
+//! exit when any part of the process panics.
 
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -12,7 +12,7 @@ use sd_notify::NotifyState;
 pub struct Inherited(Vec<UnixListener>);
 
 impl Inherited {
-    /// Takes them from the environment. No other thread may read it meanwhile.
+    /// Takes the listeners from the environment. No other thread may read it meanwhile.
     pub fn take_all() -> Inherited {
         let mut given = ListenFd::from_env();
         let listeners = (0..given.len()).filter_map(|i| match given.take_unix_listener(i) {
@@ -35,12 +35,12 @@ impl Inherited {
     }
 }
 
-/// Notifies that the process is ready.
+/// Notifies the service manager that the process is ready.
 pub fn ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Notifies that the process is stopping.
+/// Notifies the service manager that the process is stopping.
 pub fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
@@ -58,9 +58,9 @@ pub fn alive() {
 /// The exit code after a panic, the same as Rust's own.
 const PANIC_EXIT_CODE: i32 = 101;
 
-/// Makes a panic in any thread or task end this process, with the reason as the last line of its log. Otherwise only that
-/// task would end, and the rest would continue in an undefined state. The service manager then restarts the agent, and the
-/// agent restarts the engine.
+/// Makes a panic in any thread or task end this process, with the reason as the last line of its log. Otherwise only
+/// that task would end, and the rest would continue in an undefined state. The service manager then restarts the agent,
+/// and the agent restarts the engine.
 pub fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();

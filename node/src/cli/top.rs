@@ -111,7 +111,7 @@ fn frame(last: &TrafficCounters, next: &TrafficCounters, time: Duration) -> Fram
 }
 
 fn text(frame: &Frame) -> Vec<String> {
-    // As an integer: the sum of no values is -0.0, which prints its sign.
+    // Convert to an integer: an empty sum is -0.0, which prints its sign.
     let queries = frame.dns_queries_per_s.values().sum::<f64>().round() as u64;
     let summary = format!(
         "{}: {}, rx {}, tx {}, {queries} DNS queries/s",

@@ -36,7 +36,7 @@ pub use files::InstalledFiles;
 pub use membership::Membership;
 pub use progress::Progress;
 
-/// How long the agent may take until it is ready.
+/// How long the agent may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -73,7 +73,7 @@ struct HostUp {
     address: SocketAddr,
     /// Number of hosts in the region.
     hosts: usize,
-    /// For the next host. Only a host that can issue certificates invites others.
+    /// An invitation for the next host. Only a host that can issue certificates invites others.
     #[serde(skip_serializing_if = "Option::is_none")]
     invitation: Option<Invitation>,
 }
@@ -144,7 +144,7 @@ fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error>
         settings.set("region", region.as_str())?;
     }
     if !settings.has("host") {
-        // The machine's hostname may change, the name in the certificate does not.
+        // The machine's hostname may change, but the name in the certificate does not.
         let Tls { ca, cert, key, .. } = &config.tls;
         let certified = Identity::load(ca, cert, key).map(|identity| identity.host);
         let host = certified.unwrap_or_else(|_| args.host.as_ref().unwrap_or(&config.host).clone());
@@ -194,8 +194,8 @@ fn check_ports(config: &Config) -> Result<(), Error> {
     }
 }
 
-/// Creates the host's certificate if it has no valid one, and the region's CA if this is the first host. Returns whether
-/// the certificate is new.
+/// Creates the host's certificate if it has no valid one, and the region's CA if this is the first host. Returns
+/// whether the certificate is new.
 ///
 /// # Errors
 /// The certificate must come from another host or from an operator.
@@ -224,7 +224,7 @@ fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool
     Ok(true)
 }
 
-/// Whether the configuration names files of certificates. `warren up` does not change those.
+/// Whether the configuration specifies certificate files. `warren up` does not change those.
 fn has_operators_certificate(settings: &ConfigDocument) -> bool {
     ["tls.ca", "tls.cert", "tls.key"].iter().any(|key| settings.has(key))
 }
@@ -302,7 +302,7 @@ fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<Status, 
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
             return Err(Error::unavailable(message).hint("it keeps trying; `warren status` shows the state"));
         }
-        // Every agent reports problems while it joins. They matter only if they last.
+        // Every agent reports problems while it joins. They matter only if they persist.
         let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
         progress.waits_for(&format!("waiting for the region{reason}"));
         pause(Duration::from_millis(20));

@@ -26,7 +26,7 @@ pub(super) struct ConfigFile {
     /// Name of the region, as in the certificates.
     #[schemars(with = "String")]
     region: Region,
-    /// Name of this host, as in its certificate. Without it, the machine's hostname.
+    /// Name of this host, as in its certificate. Default: the machine's hostname.
     #[schemars(with = "Option<String>")]
     host: Option<HostId>,
     /// Directory for this host's members, their keys and the last known hosts. It must survive a reboot.
@@ -63,7 +63,7 @@ pub(super) struct ConfigFile {
     /// Encryption between containers.
     #[serde(default)]
     wireguard: WireguardSection,
-    /// Attach containers although the kernel has no nf_tables. The agent then cannot install its guard: neighbours on a
+    /// Attach containers even if the kernel has no nf_tables. The agent then cannot install its guard: neighbours on a
     /// container's other networks can reach its private address, and the name server occupies port 53 in the container.
     #[serde(default)]
     unguarded: bool,
@@ -72,15 +72,15 @@ pub(super) struct ConfigFile {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct GossipSection {
-    /// Address and UDP port of this agent, for example `192.0.2.1:7946`. Without it, `underlay.address` with port 7946.
+    /// Address and UDP port of this agent, for example `192.0.2.1:7946`. Default: `underlay.address` with port 7946.
     listen: Option<SocketAddr>,
-    /// Address and port at which other hosts reach this agent. Without it, the value of `gossip.listen`, with
+    /// Address and port at which other hosts reach this agent. Default: the value of `gossip.listen`, with
     /// `underlay.address` instead of `0.0.0.0` or `::`.
     advertise: Option<SocketAddr>,
     /// Hosts to join through, as `address:port` or `name:port`. The agent tries them until one answers. A region of one
     /// host has none.
     seeds: Vec<String>,
-    /// Time between gossip rounds in milliseconds, 20 to 60000. Without it, 500, or 1000 in a region of more than 500
+    /// Time between gossip rounds in milliseconds, 20 to 60000. Default: 500, or 1000 in a region of more than 500
     /// hosts.
     interval_ms: Option<u64>,
 }
@@ -88,13 +88,13 @@ struct GossipSection {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct TlsSection {
-    /// Certificate of the region's certificate authority. Without it, `ca.pem` in `state_dir`.
+    /// Certificate of the region's certificate authority. Default: `ca.pem` in `state_dir`.
     ca: Option<PathBuf>,
-    /// Certificate of this host. Without it, `host.pem` in `state_dir`.
+    /// Certificate of this host. Default: `host.pem` in `state_dir`.
     cert: Option<PathBuf>,
-    /// Private key of this host. Without it, `host.key` in `state_dir`.
+    /// Private key of this host. Default: `host.key` in `state_dir`.
     key: Option<PathBuf>,
-    /// Lifetime of the certificates that this host issues, in seconds, 10 to 315360000. Without it, 90 days. Hosts
+    /// Lifetime of the certificates that this host issues, in seconds, 10 to 315360000. Default: 90 days. Hosts
     /// renew theirs after two thirds of that time.
     lifetime_s: Option<u64>,
 }
@@ -118,9 +118,9 @@ impl TlsSection {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct UnderlaySection {
-    /// Address of this host's tunnel endpoint. All hosts of a region use one address family. Without it, the address of
-    /// `gossip.advertise` or `gossip.listen`. Without these, the source address of the default route, which the agent
-    /// follows when it changes.
+    /// Address of this host's tunnel endpoint. All hosts of a region use one address family. Default: the address of
+    /// `gossip.advertise` or `gossip.listen`. If neither is set, the source address of the default route, which the
+    /// agent follows when it changes.
     address: Option<IpAddr>,
     /// UDP port of VXLAN, the same on all hosts.
     vxlan_port: u16,
@@ -137,15 +137,15 @@ impl Default for UnderlaySection {
 struct DnsSection {
     /// Domain of all private names.
     zone: String,
-    /// How long clients may keep an address, in seconds. It is 5 s for a minute after a network has changed.
+    /// How long clients may cache an address, in seconds. It is 5 s for a minute after a network has changed.
     ttl_s: u32,
     /// Address of the name server in every container, in 127.0.0.0/8.
     listen: Ipv4Addr,
-    /// Name servers for all other names, as `address` or `address:port`. Without it, those of the host's
+    /// Name servers for all other names, as `address` or `address:port`. Default: those of the host's
     /// `/etc/resolv.conf`.
     #[schemars(with = "Option<Vec<String>>")]
     upstreams: Option<Vec<Upstream>>,
-    /// Whether containers on this host can resolve other names.
+    /// Whether containers on this host can resolve public names.
     forward: bool,
 }
 
@@ -182,7 +182,8 @@ impl Default for DockerSection {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct WatchSection {
-    /// API sockets of the engines to watch. Without it, `docker.socket` and `/run/podman/podman.sock`. Empty: none.
+    /// API sockets of the container runtimes to watch. Default: `docker.socket` and `/run/podman/podman.sock`. Empty:
+    /// none.
     sockets: Option<Vec<PathBuf>>,
 }
 
@@ -202,7 +203,7 @@ impl Default for CdiSection {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct HttpSection {
-    /// Address and TCP port. Everything there is read-only.
+    /// Address and TCP port. The listener is read-only.
     listen: SocketAddr,
 }
 
@@ -221,8 +222,8 @@ struct WireguardSection {
     /// Threads of the userspace WireGuard, 1 to 64. A new value applies to new interfaces, and to all of them when the
     /// engine restarts.
     threads: u16,
-    /// Hours after which a container gets a new key, 1 to 87600. Connections continue. Without it, a container keeps its
-    /// key until it is detached.
+    /// Hours after which a container gets a new key, 1 to 87600. Connections continue. By default, a container keeps
+    /// its key until it is detached.
     rotate_keys_h: Option<u32>,
 }
 

@@ -22,9 +22,9 @@ host = \"host-b\" # set by `warren up`
 seeds = [\"192.0.2.1:7946\"] # set by `warren up`
 ```
 
-Everything that you add or change stays. `warren down` removes only the lines with that comment.
+Your own additions and changes are preserved. `warren down` removes only the lines with that comment.
 
-The agent finds this host's address by its default route. If other hosts reach this one at another address, set
+The agent finds this host's address from its default route. If other hosts reach this one at another address, set
 `underlay.address`.
 
 A key can also be set by an environment variable (`WARREN_GOSSIP_LISTEN` for `gossip.listen`) or a flag (`--set

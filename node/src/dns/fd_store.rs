@@ -1,5 +1,5 @@
-//! DNS sockets that outlive the agent. The engine process holds copies, so that queries wait during a restart instead of
-//! failing.
+//! DNS sockets that outlive the agent. The engine process holds copies, so that queries wait during a restart instead
+//! of failing.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -78,9 +78,9 @@ impl DnsSockets for FdStore {
         let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), address)?;
         let mut owner =
             netns.enter(RedirectOwner::open).map_err(io::Error::other)?.map_err(io::Error::other)?;
-        // At once, and before the call to the engine: the container's first process is about to start.
+        // Install the rules before calling the engine: the container's first process is about to start.
         if let Err(error) = owner.install(address, redirect::bypass(forward)) {
-            // The last redirect may still own the table. The renewal tries again, and reports its errors.
+            // The previous redirect may still own the table. The renewal tries again, and reports its errors.
             tracing::debug!("{error}");
         }
         self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd(), owner.as_fd()]);

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// If the agent hangs or keeps failing at its start, queries fall back to Docker within this time. If it has ended, they
-/// do so earlier: when the engine closes its copy of the [`RedirectOwner`].
+/// If the agent hangs or keeps failing at its start, queries fall back to Docker within this time. If it has ended,
+/// they do so earlier: when the engine closes its copy of the [`RedirectOwner`].
 const LEASE: Duration = Duration::from_secs(20);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -41,7 +41,7 @@ impl Redirect {
         Redirect { netns: netns.clone(), sockets: Some(sockets), listener: None, forward }
     }
 
-    /// Starts to answer, unless it does already.
+    /// Starts answering queries, unless they are already being served.
     pub(super) fn serve(
         &mut self,
         scope: watch::Receiver<Arc<Scope>>,

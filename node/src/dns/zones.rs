@@ -25,7 +25,7 @@ pub(super) struct Zones {
     ttl_s: u32,
     current: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
     builders: BTreeMap<NetworkId, ZoneBuilder>,
-    /// Until when each recently changed network has a lower TTL.
+    /// When the lower TTL of each recently changed network ends.
     recent: BTreeMap<NetworkId, Instant>,
 }
 
@@ -44,7 +44,7 @@ impl Zones {
         self.current.clone()
     }
 
-    /// Whether a network's TTL rises.
+    /// Whether a network's TTL is due to return to normal.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.recent.values().any(|until| *until <= now)
     }

@@ -1,5 +1,5 @@
-//! One host's state of the path from its member to another one. Pure: combines what the agent knows with what the kernel
-//! has.
+//! One host's state of the path from its member to another one. Pure: combines what the agent knows with what the
+//! kernel has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -126,13 +126,13 @@ impl Towards<'_> {
                 "br0 is missing or down, or has the wrong MTU or multicast snooping setting",
             ),
             FabricChange::Vxlan { .. } => {
-                (StepKind::Fabric, "vxlan0 is missing, or has another address or MTU")
+                (StepKind::Fabric, "vxlan0 is missing, or has the wrong address or MTU")
             }
             FabricChange::RemoveVxlan => {
-                (StepKind::Fabric, "vxlan0 has another VNI or port, or learns addresses")
+                (StepKind::Fabric, "vxlan0 has the wrong VNI or port, or learns addresses")
             }
             FabricChange::VxlanPort => {
-                (StepKind::Fabric, "vxlan0 is down, not in br0, or has other flooding or learning flags")
+                (StepKind::Fabric, "vxlan0 is down, not in br0, or has the wrong flooding or learning flags")
             }
             FabricChange::RemoveNamespace => (StepKind::Fabric, "this host no longer needs the network"),
             FabricChange::FdbEntries(rows) if rows.contains_key(&self.mac) => {
@@ -155,14 +155,14 @@ impl Towards<'_> {
             }
             BindingChange::RemoveNamespace => (StepKind::Fabric, "the member is being removed"),
             BindingChange::Veth { .. } => {
-                (StepKind::Fabric, "the veth pair is missing, or has another MAC address or MTU")
+                (StepKind::Fabric, "the veth pair is missing, or has the wrong MAC address or MTU")
             }
             BindingChange::Port => (
                 StepKind::Fabric,
-                "the member's port is down, not in br0, or has other flooding or learning flags",
+                "the member's port is down, not in br0, or has the wrong flooding or learning flags",
             ),
             BindingChange::Ethernet { .. } => {
-                (StepKind::Fabric, "eth0 in the binding namespace is down, or has another address")
+                (StepKind::Fabric, "eth0 in the binding namespace is down, or has the wrong address")
             }
             BindingChange::LocalFdbEntry { .. } => {
                 (StepKind::Fdb, "br0 has no FDB entry for the host's member")
@@ -190,10 +190,10 @@ impl Towards<'_> {
                 (StepKind::Interface, "the nftables rules were changed")
             }
             ContainerChange::Interface { .. } => {
-                (StepKind::Interface, "the interface is missing, or has another port")
+                (StepKind::Interface, "the interface is missing, or has the wrong port")
             }
-            ContainerChange::InterfaceKey(_) => (StepKind::Interface, "the interface has another key"),
-            ContainerChange::InterfaceMtu(_) => (StepKind::Interface, "the interface has another MTU"),
+            ContainerChange::InterfaceKey(_) => (StepKind::Interface, "the interface has the wrong key"),
+            ContainerChange::InterfaceMtu(_) => (StepKind::Interface, "the interface has the wrong MTU"),
             ContainerChange::Address(_) | ContainerChange::RemoveAddress(_) => {
                 (StepKind::Interface, "the interface has the wrong address")
             }

@@ -12,7 +12,7 @@ use super::{
 const SESSION_S: u64 = 180;
 
 const REPAIRED: &str = "the agent repairs this within 30 s. If it does not, `warren status` says why. If it happens again and \
-                        again (metric warren_drift_total), another program changes these objects";
+                        again (metric warren_drift_total), another program is changing these objects";
 
 /// Checks the path from one member to another, given what both hosts reported.
 pub fn check_path(from: PathEnd, to: PathEnd, near: &HostSide, far: &HostSide) -> Explanation {
@@ -96,7 +96,7 @@ impl PathCheck<'_> {
         }
     }
 
-    /// The direction in which packets are lost, as far as the hosts' counts of them tell.
+    /// The direction in which packets are lost, according to the hosts' packet counts.
     fn lost(&self, probes: &ProbeResults) -> String {
         let (a, b) = (&self.from.host, &self.to.host);
         let arrived =
@@ -281,7 +281,7 @@ fn agent(here: &PathEnd, there: &PathEnd, side: &HostSide) -> Step {
     }
 }
 
-/// A step that the kernel's state decides.
+/// Evaluates a step from the kernel's state.
 fn kernel(step: StepKind, end: &PathEnd, side: &HostSide) -> Step {
     let host = Some(&end.host);
     let Ok(state) = &side.state else { return not_reported(step, &end.host) };

@@ -1,5 +1,5 @@
-//! Writes a CDI file with a device for each private network, and another one for its name. Container engines then call `warren hook` for containers with
-//! such a device (Container Device Interface, `SPEC.md`).
+//! Writes a CDI file with a device for each private network, and another one for its name. Container engines then call
+//! `warren hook` for containers with such a device (Container Device Interface, `SPEC.md`).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +22,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// A network, and the name of its device.
 type Device = (NetworkId, IdOrName<NetworkId>);
 
-/// The hook that engines call.
+/// The hook that container runtimes call.
 #[derive(Debug, Clone)]
 pub struct Hook {
     /// The absolute path of `warren`.
@@ -31,8 +31,8 @@ pub struct Hook {
     pub socket: PathBuf,
 }
 
-/// Updates `file` when networks change, until the agent stops. The file remains: if a container starts while no agent runs,
-/// the hook fails with an explanatory error.
+/// Updates `file` when networks change, until the agent stops. The file remains: if a container starts while no agent
+/// runs, the hook fails with an explanatory error.
 pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentState>) {
     let mut written = None;
     let mut logged = None;

@@ -123,7 +123,7 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
 }
 
 fn config(text: &str, environment: &BTreeMap<String, String>) -> Result<NetworkConfig, CniError> {
-    // VERSION alone may come without a configuration.
+    // Only VERSION may come without a configuration.
     let text = if text.trim().is_empty() && environment.get("CNI_COMMAND").is_some_and(|c| c == "VERSION") {
         "{}"
     } else {
@@ -137,7 +137,7 @@ fn config(text: &str, environment: &BTreeMap<String, String>) -> Result<NetworkC
     Ok(config)
 }
 
-/// The member that a container becomes.
+/// The options of the new member.
 #[derive(Debug, PartialEq)]
 struct MemberOptions {
     app: IdOrName<AppId>,
@@ -302,7 +302,7 @@ impl Invocation {
             let stale = container.filter(|name| name.starts_with(&ours) && !valid.contains(name));
             let deleted =
                 stale.map(|name| self.client().delete_if_exists(&member_path(&network.into(), &name)));
-            // An error does not stop the others (CNI specification, "GC").
+            // An error does not stop the remaining detaches (CNI specification, "GC").
             collected = collected.and(deleted.unwrap_or(Ok(())));
         }
         Ok(collected?)

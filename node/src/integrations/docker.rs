@@ -53,7 +53,7 @@ impl Drop for Plugin {
     }
 }
 
-/// What the plugin's handlers work with.
+/// The state shared by the plugin's handlers.
 struct Driver<K, S> {
     api: ApiState<K, S>,
     engine: Engine,
@@ -108,7 +108,7 @@ impl Plugin {
     }
 }
 
-/// Handles a call of the engine. Calls of later protocol versions get 404, which the protocol allows.
+/// Handles a call from Docker. Calls of later protocol versions get 404, which the protocol allows.
 async fn call<K: netplumb::Kernel, S: Store + Clone>(
     State(driver): State<Driver<K, S>>,
     UrlPath(method): UrlPath<String>,
@@ -149,7 +149,7 @@ async fn call<K: netplumb::Kernel, S: Store + Clone>(
     ([(header::CONTENT_TYPE, MEDIA_TYPE)], Json(answer)).into_response()
 }
 
-/// An error in the protocol's format. The engine shows the text to its user.
+/// An error in the protocol's format. Docker shows the text to its user.
 fn error_response(method: &str, error: &Error) -> Value {
     let hint = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
     let text = format!("{error}{hint}");
@@ -165,7 +165,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
         return Err(Error::invalid(detail).hint("try again"));
     }
     let malformed = |error| {
-        let detail = format!("invalid request of the plugin protocol: {error}");
+        let detail = format!("invalid plugin request: {error}");
         Error::invalid(detail)
     };
     serde_json::from_slice(body).map_err(malformed)
@@ -182,7 +182,7 @@ fn value(answer: impl Serialize) -> Result<Value, Error> {
     serde_json::to_value(answer).map_err(|e| Error::failed(e.to_string()))
 }
 
-/// Runs `work` in its own task, so that it finishes even if the engine disconnects.
+/// Runs `work` in its own task, so that it finishes even if Docker disconnects.
 async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {

@@ -1,5 +1,5 @@
-//! The OCI hook: `createRuntime` attaches a container before its first process starts, `poststop` detaches it (OCI runtime
-//! specification, "POSIX-platform Hooks"). If the attach fails, the container does not start.
+//! The OCI hook: `createRuntime` attaches a container before its first process starts, `poststop` detaches it (OCI
+//! runtime specification, "POSIX-platform Hooks"). If the attach fails, the container does not start.
 
 mod image;
 
@@ -48,13 +48,14 @@ impl State {
         image::container_name(&self.bundle, &self.id)
     }
 
-    /// The name for the agent. It includes part of the id: after a rename, another container may get the same name.
+    /// The name under which the agent knows the container. It includes part of the id: after a rename, another
+    /// container may get the same name.
     fn unique_name(&self) -> String {
         self.name().map_or_else(|| self.id.clone(), |name| format!("{name}-{:.6}", self.id))
     }
 }
 
-/// Attaches or detaches the container. The state tells which hook this is.
+/// Attaches or detaches the container. The state indicates which hook this is.
 pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
     if let (Some(file), Some(dns)) = (&args.resolv_conf, &args.dns) {
         resolv_conf::add_when_written(file, dns)
@@ -127,7 +128,7 @@ impl OwnAnnotations<'_> {
 
     fn app(&self, container: Option<&str>) -> Result<IdOrName<AppId>, Error> {
         self.get("app")?.or_else(|| app_of_container(container?).ok()).ok_or_else(|| {
-            Error::invalid("the container has no annotation warren.app, which says which app it runs").hint(
+            Error::invalid("the container has no annotation warren.app to name its app").hint(
                 "add --annotation warren.app=NAME; an annotation that the image sets to the same value is ignored",
             )
         })

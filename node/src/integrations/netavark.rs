@@ -1,5 +1,6 @@
-//! The netavark plugin for Podman networks (`podman network create --driver warren`). Netavark runs `warren` with arguments
-//! and JSON on standard input (netavark's `plugin-API.md`), which contains a container's name and aliases, but no labels.
+//! The netavark plugin for Podman networks (`podman network create --driver warren`). Netavark runs `warren` with
+//! arguments and JSON on standard input (netavark's `plugin-API.md`), which contains a container's name and aliases,
+//! but no labels.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -116,7 +117,7 @@ fn create(mut whole: Map<String, Value>) -> Result<Value, Error> {
     of_options(&network)?;
     if network.subnets.is_some_and(|subnets| !subnets.is_empty()) {
         let error = Error::invalid("Podman cannot choose the subnet of a private network");
-        return Err(error.hint("omit --subnet; `warren network create PN --subnet` chooses one"));
+        return Err(error.hint("omit --subnet; `warren network create NAME --subnet` chooses one"));
     }
     whole.insert("dns_enabled".into(), json!(false));
     whole.insert("ipam_options".into(), json!({ "driver": "none" }));

@@ -1,6 +1,6 @@
 //! Creates a network in Docker and Podman for each named network of the region.
 //!
-//! A stopped container cannot start again once its network was removed. So a missing record removes nothing: only
+//! A stopped container cannot start again once its network has been removed. So a missing record removes nothing: only
 //! `warren network rm` and `warren down` do. Networks that the user has made are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,10 +31,10 @@ const NETWORKS_MAX: usize = 512;
 /// How many callers can wait for an update.
 const REQUESTS_MAX: usize = 64;
 
-/// What the runtimes should have.
+/// The networks that the runtimes should have.
 #[derive(Default, PartialEq)]
 struct WantedNetworks {
-    /// With the subnet, if all hosts agree on it.
+    /// The named networks, each with its subnet if all hosts agree on it.
     named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
     removed: BTreeSet<NetworkId>,
     is_leaving: bool,

@@ -26,7 +26,7 @@ pub fn container(name: &str) -> Result<Container, Error> {
         Error::failed(format!("cannot run podman: {error}")).hint("install Podman, or use --pid instead")
     })?;
     if !output.status.success() {
-        // The error follows warnings.
+        // The error is the last line, after any warnings.
         let text = String::from_utf8_lossy(&output.stderr);
         let why = text.lines().rfind(|line| !line.is_empty()).unwrap_or("unknown error");
         let detail = format!("podman: {}", why.trim_start_matches("Error: "));

@@ -1,5 +1,5 @@
-//! The name servers of a Podman container: ours, so that it needs no `--dns`, and then the host's, which answer while no
-//! agent runs.
+//! The name servers of a Podman container: ours, so that it needs no `--dns`, and then the host's, which answer while
+//! no agent runs.
 
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -67,14 +67,14 @@ fn add_name_server(file: &Path, dns: &ResolvConf) -> io::Result<()> {
     let Some(text) = with_name_server(&read(file)?, &host_files(), dns) else {
         return Ok(());
     };
-    // In place, because the file is mounted already. It is never empty meanwhile.
+    // Write in place, because the file is mounted already. It is never empty meanwhile.
     let file = fs::File::options().write(true).open(file)?;
     file.write_all_at(text.as_bytes(), 0)?;
     file.set_len(text.len() as u64)
 }
 
-/// Puts our name server before the host's name servers. None if the container has others, from `--dns` or a Podman network: it
-/// would lose their names.
+/// Puts our name server before the host's name servers. None if the container has others, from `--dns` or a Podman
+/// network: it would lose their names.
 fn with_name_server(container: &str, host: &str, dns: &ResolvConf) -> Option<String> {
     let is_hosts = |address| host.lines().any(|line| name_server(line) == Some(address));
     (!container.is_empty() && container.lines().filter_map(name_server).all(is_hosts)).then(|| {

@@ -1,5 +1,5 @@
-//! Follows the containers of Docker or Podman: those that already run when the agent or the engine starts, and then the
-//! engine's events. Updates the names and the health of members, and attaches containers with the label
+//! Follows the containers of Docker or Podman: those that already run when the agent or the runtime starts, and then
+//! the runtime's events. Updates the names and the health of members, and attaches containers with the label
 //! `warren.network`. These are detached when their network namespace ends.
 
 use std::collections::BTreeMap;
@@ -22,12 +22,12 @@ use crate::store::Store;
 
 /// The label that names the private network.
 const NETWORK: &str = "warren.network";
-/// The delay before connecting again to an engine that does not respond.
+/// The delay before connecting again to a runtime that does not respond.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
-/// The delay before retrying a failed attach: the first one and the longest.
+/// The initial and maximum delay before a failed attach is retried.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
-/// Watches the engine at a socket (Docker or Podman). Waits for it if it does not run. Never returns.
+/// Watches the runtime at a socket (Docker or Podman). Waits for it if it does not run. Never returns.
 pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: PathBuf) {
     let joins_by_label = api.config.watch.contains(&socket);
     Watcher { api, joins_by_label, engine: Engine::new(&socket), failed: BTreeMap::new() }.run().await;
@@ -59,9 +59,10 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         }
     }
 
-    /// Handles running containers, then new ones, until the engine stops.
+    /// Handles running containers, then new ones, until the runtime stops.
     async fn follow(&mut self) -> Result<(), Error> {
-        // Events since now cover containers that start while the list is read. Attaching twice is harmless.
+        // Subscribing from this time on covers containers that start while the list is read. Attaching twice is
+        // harmless.
         let since = gossip::unix_ns() / 1_000_000_000;
         for id in self.engine.running().await? {
             self.adopt(&id, true).await;
@@ -73,7 +74,7 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         Ok(())
     }
 
-    /// The next container that has changed or is due for a retry, and whether it is new. None if the engine stopped.
+    /// The next container that has changed or is due for a retry, and whether it is new. None if the runtime stopped.
     async fn next(&self, events: &mut ContainerEvents) -> Option<(String, bool)> {
         let due = self.failed.iter().min_by_key(|(_, failed)| failed.next);
         let wait = async {

@@ -1,4 +1,4 @@
-//! A member of this host, as the journal has it.
+//! A member of this host, as recorded in the journal.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -10,8 +10,8 @@ use gossip::record::{Discovery, MemberRecord, MemberState, NetworkRecord, Public
 use netplumb::state::{NetnsRef, PrivateKey};
 use serde::{Deserialize, Serialize};
 
-/// A member of this host, from the claim of its address until the end of the address's cool-down. It identifies everything
-/// that the agent owns in the kernel.
+/// A member of this host, from the claim of its address until the end of the address's cool-down. It identifies
+/// everything that the agent owns in the kernel.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     /// The member.
@@ -70,8 +70,8 @@ pub struct Entry {
     pub endpoint: Option<RuntimeEndpoint>,
 }
 
-/// An endpoint in libnetwork's protocol. The runtime reserves an address, creates the endpoint, and then moves the interface
-/// into the container.
+/// An endpoint in libnetwork's protocol. The runtime reserves an address, creates the endpoint, and then moves the
+/// interface into the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RuntimeEndpoint {

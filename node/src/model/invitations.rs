@@ -8,7 +8,7 @@ use gossip::trust::certificate::CLOCK_SLACK_S;
 use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
 
-/// How long an invitation is remembered after its end, to say that it has expired.
+/// How long an invitation is remembered after it expires, so that the refusal can give that reason.
 const KEPT_S: i64 = 7 * 86_400;
 
 /// Invitations by their public key, and the owners of host names.
@@ -22,7 +22,7 @@ pub struct Invitations {
 /// One invitation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OpenInvitation {
-    /// When it ends, in seconds since 1970.
+    /// When the invitation expires, in seconds since 1970.
     pub expires: i64,
     /// How many hosts may join with it.
     pub uses: usize,
@@ -47,7 +47,7 @@ impl Invitations {
         self.names.insert(host, key);
     }
 
-    /// The key that a name belongs to, as far as this host has issued its certificate.
+    /// The key that a name belongs to, if this host has issued its certificate.
     pub fn owner(&self, host: &HostId) -> Option<&VerifyingKey> {
         self.names.get(host)
     }
@@ -57,13 +57,13 @@ impl Invitations {
         &self.names
     }
 
-    /// Releases the name of a host that has left the region by itself.
+    /// Releases the name of a host that has left the region voluntarily.
     pub fn remove_owner(&mut self, host: &HostId) {
         self.names.remove(host);
     }
 
-    /// Decides about a request, and counts it as a use of its invitation unless it is a repeated one. `here` is this host,
-    /// `owner` the key that the name belongs to by now.
+    /// Accepts or refuses a request, and counts it as a use of its invitation unless it is a repeated one. `here` is
+    /// this host, `owner` the key that the name currently belongs to.
     ///
     /// # Errors
     /// The host may not join.

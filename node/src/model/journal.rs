@@ -10,11 +10,11 @@ use tokio::time::Instant;
 
 use super::{Entry, Invitations, Item, ItemId, RuntimeEndpoint};
 
-/// Own members, from the claim of their address until the end of its cool-down.
+/// This host's members, from the claim of their address until the end of its cool-down.
 #[derive(Debug, Default, Clone)]
 pub struct Journal {
     entries: BTreeMap<MemberId, Entry>,
-    /// Members that are on disk. The kernel gets no others, so that a restarted agent can clean up.
+    /// Members that are on disk. Only these are built in the kernel, so that a restarted agent can clean up.
     durable: BTreeSet<MemberId>,
     released: BTreeMap<MemberId, Released>,
     /// Members whose new key is not published yet, with the key that other hosts still use.
@@ -221,8 +221,8 @@ impl Journal {
         self.created.insert(network, record);
     }
 
-    /// Removes a network that was created on this host. Returns whether there was one. The network exists as long as it has
-    /// members.
+    /// Removes a network that was created on this host. Returns whether there was one. The network exists as long as it
+    /// has members.
     pub fn remove_network(&mut self, network: NetworkId) -> bool {
         self.changed.insert(network);
         self.drop_removed_network(network);
@@ -279,7 +279,7 @@ impl Journal {
         &mut self.invitations
     }
 
-    /// The records of own members.
+    /// The records of this host's members.
     pub fn member_records(&self) -> BTreeMap<(NetworkId, MemberId), MemberRecord> {
         let record = |e: &Entry| {
             let record = e.record();
@@ -288,8 +288,8 @@ impl Journal {
         self.entries.values().map(|e| ((e.network, e.member.clone()), record(e))).collect()
     }
 
-    /// The records of the networks that this host publishes. Released members have an old record of their network, which
-    /// counts only if the network has no live member here.
+    /// The records of the networks that this host publishes. Released members have an old record of their network,
+    /// which counts only if the network has no live member here.
     pub fn network_records(&self) -> BTreeMap<NetworkId, NetworkRecord> {
         let mut networks = BTreeMap::new();
         for entry in self.live().chain(self.entries.values()) {
@@ -299,8 +299,8 @@ impl Journal {
         networks
     }
 
-    /// Compares the journal with what is `stored`. Returns the items to write and the items to remove. An address that a
-    /// runtime has only reserved is not stored: the runtime requests it again after a restart.
+    /// Compares the journal with what is `stored`. Returns the items to write and the items to remove. An address that
+    /// a runtime has only reserved is not stored: the runtime requests it again after a restart.
     pub fn diff(&self, stored: &BTreeMap<ItemId, Item>) -> (Vec<Item>, Vec<ItemId>) {
         let is_stored = |entry: &Entry| {
             let stored = stored.get(&ItemId::Member(entry.member.clone()));
@@ -337,9 +337,9 @@ impl Journal {
 
 /// The shadowed members, each with the member that shadows it.
 ///
-/// A container cannot use two networks whose subnets overlap. An attach to such a network is refused, but two sides of a
-/// partition may have given a network different subnets. The member with the older claim stays, if its address is in its
-/// network's subnet.
+/// A container cannot use two networks whose subnets overlap. An attach to such a network is refused, but two sides of
+/// a partition may have given a network different subnets. The member with the older claim stays, if its address is in
+/// its network's subnet.
 pub(crate) fn shadowed<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeMap<MemberId, MemberId> {
     let mut live: Vec<&Entry> = entries.filter(|e| e.state != MemberState::Released).collect();
     live.sort_by_key(|e| (e.netns.cookie, !e.claim.subnet.contains(&e.address), e.counter, &e.member));

@@ -45,7 +45,7 @@ pub enum NetworkUpdate {
     Unchanged,
     /// The new desired state.
     Changed(Network),
-    /// Only [`project_network`] can tell.
+    /// The network must be projected again with [`project_network`].
     Ambiguous,
 }
 
@@ -59,8 +59,8 @@ struct AddressedPeer {
 
 /// Projects a network from all its members. None if this host has no member in it. `own` are this host's members.
 ///
-/// A member that lost its address is nobody's peer, so an address has one key in any view. A local member that
-/// lost its address keeps its interface, without peers, until it has a new address.
+/// A member that lost its address is not a peer of any member, so an address has one key in any view. A local member
+/// that lost its address keeps its interface, without peers, until it has a new address.
 pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Option<ProjectedNetwork> {
     let Inputs { ledger, here, mtu, .. } = *inputs;
     let claim = ledger.networks.get(id)?;
@@ -95,7 +95,7 @@ pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Op
     Some(ProjectedNetwork { network, ambiguous })
 }
 
-/// Updates the desired state `last` after a change of the members at these addresses. `last` must not be ambiguous.
+/// Updates the desired state `last` after a change to the members at these addresses. `last` must not be ambiguous.
 pub fn update_network(
     inputs: &Inputs<'_>,
     id: NetworkId,
@@ -153,8 +153,8 @@ impl AddressedPeer {
     }
 }
 
-/// The peer for the holder of an address. None if the holder's host has expired, and for an own member that is not on disk
-/// yet.
+/// The peer for the holder of an address. None if the holder's host has expired, and for a local member that is not on
+/// disk yet.
 fn addressed_peer(
     inputs: &Inputs<'_>,
     id: NetworkId,

@@ -54,7 +54,7 @@ fn a_member_that_is_not_on_disk_is_not_in_the_kernel() {
 }
 
 #[test]
-fn a_network_without_own_members_is_not_in_the_kernel() {
+fn a_network_without_local_members_is_not_in_the_kernel() {
     let view = view(&[("b", Liveness::Alive, &[entry(3, MemberState::Ready)])]);
     assert_eq!(project(&view, &[]).0, Desired::default());
 }
@@ -141,7 +141,7 @@ fn a_host_initiates_handshakes_with_recent_members_that_are_ready() {
 }
 
 #[test]
-fn a_member_that_lost_its_address_is_no_peer() {
+fn a_member_that_lost_its_address_is_not_a_peer() {
     let own = [entry(1, MemberState::Ready)];
     let mut loser = entry(9, MemberState::Ready);
     loser.address = own[0].address;

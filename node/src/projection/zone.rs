@@ -1,4 +1,4 @@
-//! The members of a network as DNS has them. Pure.
+//! The members of a network as they appear in DNS. Pure.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -14,9 +14,9 @@ use super::address6_of;
 use super::network::held;
 use crate::allocation::{Ledger, MemberKey};
 
-/// The member that DNS has at an address: it holds the address and is ready, and its host is up and not draining. While this
-/// host is isolated, members of dead hosts stay: those hosts are probably up. A member that lost its ordinal has no numbered
-/// name.
+/// The member to publish in DNS for an address: it holds the address and is ready, and its host is up and not draining.
+/// While this host is isolated, members of dead hosts stay: those hosts are probably up. A member that lost its ordinal
+/// has no numbered name.
 pub fn zone_member(
     view: &View,
     ledger: &Ledger,
@@ -63,8 +63,8 @@ fn txt_record(key: &MemberKey, record: &MemberRecord) -> TxtRecord {
         .collect()
 }
 
-/// The SOA serial of a zone, from the sum of its members' fingerprints. All hosts compute the same serial, in whatever order
-/// the members were added.
+/// The SOA serial of a zone, from the sum of its members' fingerprints. All hosts compute the same serial, in whatever
+/// order the members were added.
 pub fn serial(prints: u64) -> u32 {
     (prints >> 32) as u32
 }

@@ -1,11 +1,11 @@
-//! Events: what happened on this host that an operator wants to know.
+//! Events: changes on this host that matter to an operator.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use time::format_description::well_known::Rfc3339;
 use time::{OffsetDateTime, UtcOffset};
 
-/// Something that happened.
+/// An event on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
     /// Number of the event on this host, from 1. Numbers continue after a restart.
@@ -16,7 +16,7 @@ pub struct Event {
     pub at_ms: u64,
     /// What kind of event it is.
     pub kind: EventKind,
-    /// What happened, in words.
+    /// A description of the event.
     pub detail: String,
 }
 
@@ -34,7 +34,7 @@ pub enum EventKind {
     VniChanged,
     /// A network had two subnets after a partition, and this host's members take the other one.
     SubnetChanged,
-    /// Forwarding of other DNS names was turned on or off for a network.
+    /// Forwarding of public DNS names was turned on or off for a network.
     ForwardingChanged,
     /// Observation of HTTP requests was turned on or off for a network.
     RequestsChanged,
@@ -42,13 +42,13 @@ pub enum EventKind {
     Draining,
     /// A dead host was removed from the region through this one.
     HostRemoved,
-    /// A host got its certificate by an invitation of this one.
+    /// A host got its certificate through an invitation from this host.
     HostAdmitted,
     /// The region revoked a host, which may be this one.
     HostRevoked,
     /// A member lost the ordinal that its caller chose.
     OrdinalLost,
-    /// A member has the ordinal that its caller chose again.
+    /// A member regained the ordinal that its caller chose.
     OrdinalRestored,
     /// Another host took a member's address while this host was away.
     AddressLost,

@@ -15,17 +15,17 @@ pub struct HostFacts {
     pub certificate: Option<String>,
     /// Whether this host has a key to issue certificates.
     pub issues: bool,
-    /// By how many seconds the clock was set forward since the agent started; negative for back.
+    /// By how many seconds the clock was set forward since the agent started; negative if it was set back.
     pub clock_set_s: i64,
 }
 
 impl HostFacts {
-    /// What is wrong now, in sentences.
+    /// Describes the current problems.
     pub fn problems(&self) -> impl Iterator<Item = String> {
         self.missing_underlay().into_iter().chain(self.certificate.clone())
     }
 
-    /// The problem that no interface has the underlay address.
+    /// The problem to report if no interface has the underlay address.
     pub fn missing_underlay(&self) -> Option<String> {
         let next = match self.address_key {
             Some(key) => format!("restore the address, or change `{key}` and restart the agent"),
@@ -40,7 +40,7 @@ impl HostFacts {
         })
     }
 
-    /// What has changed since an earlier reading, in sentences.
+    /// Describes the changes since an earlier reading.
     pub(crate) fn changes_since(&self, before: &HostFacts) -> Vec<String> {
         let mtu = (self.mtu != before.mtu).then(|| match (before.mtu, self.mtu) {
             (Some(before), Some(now)) => format!("the MTU of the underlay changed from {before} to {now}"),

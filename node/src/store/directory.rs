@@ -29,7 +29,7 @@ const STATEMENTS: &str = "statements.json";
 const DRAINING: &str = "draining";
 /// The invitations of this host.
 const INVITATIONS: &str = "invitations.json";
-/// The last events on this host.
+/// The most recent events on this host.
 const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
@@ -42,8 +42,8 @@ pub struct DirStore {
 }
 
 impl DirStore {
-    /// Opens the directory. Creates it with mode 0700 if it is missing. Subdirectories are created with their first file,
-    /// so that an agent can start on a full disk.
+    /// Opens the directory. Creates it with mode 0700 if it is missing. Subdirectories are created with their first
+    /// file, so that an agent can start on a full disk.
     ///
     /// # Errors
     /// The directory cannot be created or written, or another agent uses it.
@@ -67,7 +67,7 @@ impl DirStore {
     }
 
     fn docker_path(&self, id: &str) -> io::Result<PathBuf> {
-        // The id comes from outside. It must not name a file in another directory.
+        // The id is untrusted. It must not name a file in another directory.
         let is_file_name = !id.is_empty() && id.len() <= 64 && id.bytes().all(|b| b.is_ascii_alphanumeric());
         is_file_name.then(|| self.dir.join("docker").join(id)).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("{id:?} is not the id of a Docker network"))
@@ -158,7 +158,7 @@ fn read_json<T: DeserializeOwned>(path: &Path, damaged: &mut Vec<PathBuf>) -> io
     }
 }
 
-/// Renames a damaged file, so that people can look at it.
+/// Renames a damaged file, so that an operator can inspect it.
 fn set_aside(path: &Path, damaged: &mut Vec<PathBuf>) -> io::Result<()> {
     let aside = path.with_extension("damaged");
     fs::rename(path, &aside)?;
@@ -166,7 +166,7 @@ fn set_aside(path: &Path, damaged: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// The files in a directory, sorted. None if it is missing.
+/// The files in a directory, sorted. Empty if it is missing.
 fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -20,7 +20,7 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::rename(&new, path)
 }
 
-/// Writes a file for people or programs, completely or not at all. Replaces one that exists only if `replace`.
+/// Writes a file atomically. Replaces an existing file only if `replace` is set.
 ///
 /// # Errors
 /// The file cannot be written. `AlreadyExists` if it is not to be replaced.

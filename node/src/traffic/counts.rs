@@ -13,7 +13,7 @@ const STEPS: u16 = 16;
 /// The bucket of 2^32 µs, about an hour.
 const BUCKET_MAX: u16 = 32 * STEPS;
 
-/// What has happened on an edge.
+/// The cumulative counters of an edge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Totals {
@@ -21,7 +21,7 @@ pub(super) struct Totals {
     pub refused: Count,
     pub in_bytes: Count,
     pub out_bytes: Count,
-    /// By the first digit of the status; at 0 those without a response.
+    /// Requests by the first digit of their status; index 0 counts those without a response.
     pub statuses: [Count; 6],
 }
 
@@ -74,7 +74,7 @@ impl Latencies {
         }
     }
 
-    /// By nearest rank.
+    /// A percentile, by the nearest-rank method.
     pub fn percentile_us(&self, percent: u8) -> Option<u64> {
         let rank = (u128::from(self.count_up_to(BUCKET_MAX)) * u128::from(percent)).div_ceil(100).max(1);
         let mut seen = 0;

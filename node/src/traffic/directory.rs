@@ -19,7 +19,7 @@ pub(super) struct Party {
     pub member: MemberId,
     pub app: AppId,
     pub workload: Workload,
-    /// Such as `api.web.2`.
+    /// The display name, such as `api.web.2`.
     pub name: String,
     pub key: PublicKey,
     pub is_live: bool,

@@ -16,7 +16,7 @@ use netplumb::traffic::CapturedSegment;
 
 /// Limits the requests that wait for a response, and each generation of remembered connections.
 const CONNECTIONS_MAX: usize = 2048;
-/// Longer paths are cut.
+/// Longer paths are truncated.
 pub(super) const PATH_BYTES_MAX: usize = 200;
 const METHOD_BYTES_MAX: usize = 16;
 const HEADERS_MAX: usize = 48;
@@ -214,7 +214,7 @@ fn parse_status(payload: &[u8], follows_version: bool) -> Option<u16> {
     status.filter(|status| (100..600).contains(status))
 }
 
-/// None if the headers do not tell.
+/// The length of the body. None if the headers do not specify it.
 fn body_bytes(headers: &[httparse::Header<'_>]) -> Option<usize> {
     let find = |name| headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
     match (find("transfer-encoding"), find("content-length")) {
@@ -224,8 +224,8 @@ fn body_bytes(headers: &[httparse::Header<'_>]) -> Option<usize> {
     }
 }
 
-/// The path of a request target in printable ASCII, and `…` if it was cut. Leaves out the parts that often hold secrets:
-/// query, parameters, and the authority of a URL.
+/// The path of a request target in printable ASCII, and `…` if it was truncated. Leaves out the parts that often hold
+/// secrets: query, parameters, and the authority of a URL.
 fn path_of(target: &[u8], is_complete: bool) -> String {
     let end = target.iter().position(|byte| b"?#;".contains(byte));
     let mut bytes = &target[..end.unwrap_or(target.len())];

@@ -25,7 +25,7 @@ pub struct LoggedRequest {
     pub to: String,
     /// The method; null if only the response was recognized.
     pub method: Option<String>,
-    /// The path without its query. It ends in `…` if it was cut.
+    /// The path without its query. It ends in `…` if it was truncated.
     pub path: Option<String>,
     /// The status; null if the connection ended without a response.
     pub status: Option<u16>,
@@ -36,7 +36,7 @@ pub struct LoggedRequest {
 /// How far a log has been read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// Tells a log from the one before a restart.
+    /// Distinguishes a log from the one before a restart.
     pub log: u32,
     /// The number of requests before this position.
     pub requests: u64,
@@ -56,7 +56,7 @@ pub struct LogQuery {
 /// The response to a [`LogQuery`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct LogPage {
-    /// The oldest first.
+    /// The requests, oldest first.
     pub requests: Vec<LoggedRequest>,
     /// The position after them.
     pub end: LogPosition,
@@ -67,7 +67,7 @@ pub struct LogPage {
 }
 
 impl LogPage {
-    /// Enforces the limits of an honest host on another host's page.
+    /// Enforces the log's limits on a page from another host, which is untrusted.
     pub fn checked(mut self) -> LogPage {
         self.requests.truncate(REQUESTS_MAX);
         for LoggedRequest { from, to, method, path, .. } in &mut self.requests {

@@ -28,7 +28,8 @@ use crate::state::AgentState;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Rates cover this much time at most.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
-/// Listing a member's sockets walks the whole host's table. Lists are cached for this long times the member count.
+/// Listing a member's sockets walks the whole host's table. Lists are cached for this duration multiplied by the number
+/// of members.
 const SOCKET_REUSE: Duration = Duration::from_millis(100);
 const SOCKET_REUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -201,7 +202,7 @@ async fn read_members(
         readings.collect()
     };
     let mut readings = spawn_blocking(read_all).await.unwrap_or_default();
-    // After the flows, so that every client in them has sent bytes.
+    // Read this after the flows, so that every client in them has sent bytes.
     for traffic in kernel.traffic(&owned).await {
         if let Some(reading) = readings.get_mut(&traffic.member) {
             reading.bytes.insert(traffic.peer, (traffic.received, traffic.sent));

@@ -9,10 +9,10 @@ use super::counts::{Count, Latencies, Totals};
 use super::directory::{Directory, Party};
 use super::map::{Edge, EdgeRequests, Gap, Workload};
 
-/// A host counts this many edges in a network. Further clients count as [`Workload::other`].
+/// A host counts at most this many edges in a network. Further clients count as [`Workload::other`].
 pub(super) const EDGES_MAX: usize = 2000;
 const PORTS_MAX: usize = 16;
-/// The share of errors from which an edge is failing.
+/// The error ratio at which an edge counts as failing.
 const FAILING_RATIO: f64 = 0.05;
 
 /// One host's part of the map.

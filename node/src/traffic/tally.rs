@@ -1,4 +1,5 @@
-//! All that this host has counted in one network. Connections, bytes and requests count on the server's host only. Pure.
+//! Everything that this host has counted in one network. Connections, bytes and requests count on the server's host
+//! only. Pure.
 
 mod reading;
 mod samples;
@@ -51,7 +52,7 @@ pub(super) struct Tally {
 struct CountedMember {
     party: Arc<Party>,
     flows: Flows,
-    /// Received and sent. None if the counters are older than this agent and have not been read.
+    /// Bytes received and sent, by peer. None if the counters are older than this agent and have not been read.
     bytes: Option<BTreeMap<PublicKey, (u64, u64)>>,
     sockets: SocketSummary,
     counter_problem: Option<String>,
@@ -72,7 +73,7 @@ struct EdgeTally {
     unread: Totals,
     /// The increase between the last two readings.
     increase: Totals,
-    /// Of this period and the one before.
+    /// The latencies of this period and the one before.
     recent: [Latencies; 2],
     state: EdgeState,
     used_at: Instant,
@@ -113,7 +114,7 @@ impl Tally {
     }
 
     /// Adds a member. `earlier` is what the kernel counted before this agent started. It is left out, because
-    /// an autoscaler would take it for a burst.
+    /// an autoscaler would mistake it for a burst.
     pub fn add_member(&mut self, party: Arc<Party>, earlier: Option<Flows>) {
         let member = CountedMember {
             party,
@@ -250,7 +251,7 @@ impl Tally {
         self.servers.entry(server.workload.clone()).or_default()
     }
 
-    /// Adds to a server of this host, and to its edge.
+    /// Adds to the counters of a local server and of its edge.
     fn count(
         &mut self,
         client: Option<&Party>,

@@ -18,7 +18,7 @@ use super::exchanges::Exchanges;
 use super::tally::Tally;
 use crate::state::AgentState;
 
-/// The pause between two batches. The kernel stamps the segments, so waiting does not change durations.
+/// The pause between two batches. The kernel timestamps the segments, so waiting does not change durations.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Segments in a batch. With the pause, this limits a member to less than 25,000 counted requests per second.
 const BATCH_SEGMENTS: usize = 512;
@@ -107,8 +107,8 @@ impl Tap {
     }
 }
 
-/// The wall clock minus the time since `started`. Preemption between the two reads lowers the result and would look like
-/// a jump, so this takes the highest of three.
+/// The wall clock minus the time since `started`. Preemption between the two reads lowers the result and would look
+/// like a jump, so this takes the highest of three.
 fn clock_offset_us(started: Instant) -> u64 {
     let read = || wall_clock_us().saturating_sub(started.elapsed().as_micros() as u64);
     read().max(read()).max(read())

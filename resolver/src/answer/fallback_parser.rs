@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 /// hickory-server requires a source address. It does not affect parsing.
 const SOURCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// Why a query gets an error, whatever its name is.
+/// Why a query is rejected, regardless of the queried name.
 pub(crate) struct ParseError {
     pub(crate) rcode: u16,
     pub(crate) edns: Option<Edns>,

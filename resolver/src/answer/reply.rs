@@ -70,7 +70,7 @@ impl<'o> Reply<'o> {
         self.authoritative = true;
     }
 
-    /// Answers with as many of `records` as fit. Clients that ignore the TC flag can use a part of them.
+    /// Answers with as many of `records` as fit. Clients that ignore the TC flag can use the partial answer.
     pub(crate) fn answer(&mut self, records: &RecordSet, rng: &mut impl Rng) {
         let room = self.end.saturating_sub(self.out.len());
         let appended = records.append(self.out, room, rng);

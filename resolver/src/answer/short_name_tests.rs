@@ -75,7 +75,7 @@ fn names_of_apps_and_networks_resolve_and_all_others_are_forwarded() {
 }
 
 #[test]
-fn a_name_ends_with_its_last_member() {
+fn a_name_is_removed_with_its_last_member() {
     let zones = &mut [network("pn-1", Some("shop"), &[named("api", "web", 1), named("api", "web", 2)])];
     zones[0].remove([10, 240, 0, 1].into());
     assert_eq!(ask(zones, "api", rtype::A), SECOND);

@@ -108,7 +108,7 @@ fn large_srv_replies_are_truncated_or_lack_addresses() {
         assert!(message.metadata.truncation);
         assert_eq!(lines(&message.answers).len(), message.answers.len(), "no duplicates");
     }
-    // All answers fit, but not all additional addresses. That is no truncation.
+    // All answers fit, but not all additional addresses. That does not count as truncation.
     let (bytes, message) = ask("_http._tcp.web", rtype::SRV, Transport::Tcp, &scope_of(&members[..440]));
     assert_eq!((message.answers.len(), message.metadata.truncation), (440, false));
     assert!(bytes.len() > 60_000 && (1..440).contains(&message.additionals.len()));

@@ -236,7 +236,7 @@ fn the_header_and_question_are_echoed() {
 }
 
 #[test]
-fn replies_have_edns_only_if_the_query_has() {
+fn replies_use_edns_only_if_the_query_does() {
     let scope = scope_of(&members("web", 1));
     let name = format!("{APP}.{NETWORK}.{Z}");
     for asked in [rtype::A, rtype::AAAA] {

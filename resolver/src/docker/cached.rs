@@ -9,14 +9,14 @@ const GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Cached<T> {
-    /// With the time at which it expires.
+    /// The value and its expiry time.
     value: watch::Sender<Option<(T, Instant)>>,
     /// Held while the value is read, so that a burst of queries reads it once.
     reading: Mutex<()>,
 }
 
 impl<T: Clone> Cached<T> {
-    /// Looks at the value without waiting. None if the caller has to [`get`](Self::get) it.
+    /// Reads the value without waiting. None if the caller has to [`get`](Self::get) it.
     pub(super) fn peek<R>(&self, look: impl FnOnce(&T) -> R) -> Option<R> {
         let (current, now) = (self.value.borrow(), Instant::now());
         let (value, expiry) = current.as_ref()?;

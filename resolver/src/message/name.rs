@@ -81,7 +81,7 @@ impl QuestionName {
     }
 }
 
-/// The common end of a zone's names.
+/// The common suffix of a zone's names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Suffix {
     wire: Box<[u8]>,

@@ -84,7 +84,7 @@ mod tests {
         limiter.spend(49, start);
         assert_eq!((limiter.next_query_at(start), limiter.next_query_at(ms(50))), (Some(ms(50)), None));
         limiter.spend(100, ms(1000));
-        assert_eq!(limiter.next_query_at(ms(1000)), None, "an idle second permits no longer burst");
+        assert_eq!(limiter.next_query_at(ms(1000)), None, "idle time does not extend the burst");
         limiter.spend(5, ms(1000));
         assert_eq!(limiter.next_query_at(ms(1000)), Some(ms(1005)));
         let unlimited = Limits::per_container(0).rate_limiter();

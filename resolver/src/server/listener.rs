@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct Listener {
     tasks: [JoinHandle<()>; 2],
-    /// Ends after the last socket is closed.
+    /// This channel closes after the last socket is closed.
     open: mpsc::Receiver<Infallible>,
 }
 

@@ -27,7 +27,7 @@ mod tests {
     #[test]
     fn panics_are_contained_only_while_they_are_caught() {
         assert_eq!(contain_panic(is_panic_contained), Some(true));
-        assert_eq!(contain_panic(|| panic!("a query of death")), None::<()>);
+        assert_eq!(contain_panic(|| panic!("test panic")), None::<()>);
         assert!(!is_panic_contained());
     }
 }

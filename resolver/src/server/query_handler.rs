@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// Limit on forwarded queries in flight for one container.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
-/// Limit on one container's queries that wait until Docker says whether it has a short name. We answer the excess
+/// Limit on one container's queries that wait until Docker reports whether it has a short name. We answer the excess
 /// directly: queries pile up only while Docker asks an upstream, which means that Docker does not have the name.
 const SHORT_NAMES_MAX: usize = 512;
 

@@ -14,7 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Connections of one container. Another one replaces the connection that has been idle longest.
+/// Connections of one container. At the limit, a new one replaces the connection that has been idle longest.
 const CONNECTIONS_MAX: usize = 16;
 /// Time after which a connection without queries, or one that accepts no reply, is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

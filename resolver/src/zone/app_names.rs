@@ -1,4 +1,4 @@
-//! The names of a network's apps. A name leads to the records of the app's id, so it needs none of its own.
+//! The names of a network's apps. A name maps to the records of the app's id, so it needs none of its own.
 
 use crate::message::name::Labels;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ impl AppNames {
         Arc::make_mut(&mut self.0).entry(name).or_insert(NamedApp { id, members: 0 }).members += 1;
     }
 
-    /// Undoes one [`add`](Self::add). A name ends with its last member.
+    /// Undoes one [`add`](Self::add). A name is removed with its last member.
     pub(super) fn remove(&mut self, name: &[u8]) {
         let apps = Arc::make_mut(&mut self.0);
         match apps.get_mut(name) {

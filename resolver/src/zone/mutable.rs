@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-/// The process type behind an app's own name.
+/// The process type that an app's own name resolves to.
 const DEFAULT_PROCESS_TYPE: &str = "web";
 
 /// Rebuilds a [`Zone`] as its members change. Each build encodes only the names that changed since the
@@ -143,7 +143,7 @@ impl MutableZone {
     /// Adds a member, replacing the one with the same address.
     ///
     /// # Errors
-    /// A name is not valid in DNS. The previous member is removed all the same.
+    /// A name is not valid in DNS. The previous member is still removed.
     pub fn insert(&mut self, member: ZoneMember) -> Result<(), ZoneError> {
         let address = member.address;
         self.remove(address);

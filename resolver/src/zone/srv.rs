@@ -15,7 +15,7 @@ pub struct PublishedPort {
     pub number: u16,
 }
 
-/// The target of a SRV record.
+/// The target of an SRV record.
 pub(crate) struct SrvTarget {
     /// Its host is suspect, so clients should try the other targets first.
     pub(crate) suspect: bool,
@@ -28,7 +28,7 @@ pub(crate) struct SrvTarget {
 
 /// All targets have the same weight, so clients choose each with the same probability.
 const WEIGHT: u16 = 1;
-/// Length of a SRV record's data before the target's name: priority, weight, port.
+/// Length of an SRV record's data before the target's name: priority, weight, port.
 const BEFORE_TARGET_BYTES: usize = 6;
 
 /// The SRV records of one name.

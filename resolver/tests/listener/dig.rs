@@ -64,8 +64,8 @@ const PROBES: &[(&str, &str, &str)] = &[
         "+nocookie +edns=1 +noednsneg +noad +norec +dnssec SOA ZONE",
         "BADVERS qr ra, 0+0, EDNS 0 do",
     ),
-    // All options are ignored. NSID and EXPIRE are for operators and secondaries, COOKIE protects from forged sources,
-    // which the socket rules out, and ECS is for answers that depend on the client's location.
+    // All options are ignored. NSID and EXPIRE are for operators and secondaries, COOKIE protects against forged
+    // sources, which the socket rules out, and ECS is for answers that depend on the client's location.
     (
         "8.2.10, optlist",
         "+edns=0 +noad +norec +cookie=0102030405060708 +nsid +expire +subnet=0.0.0.0/0 SOA ZONE",

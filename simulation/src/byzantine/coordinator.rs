@@ -1,4 +1,4 @@
-//! A coordinator that lies.
+//! A coordinator that sends false responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ enum Lie {
 
 const LIES: [Lie; 5] = [Lie::Held, Lie::Invalid, Lie::Taken, Lie::Redirect, Lie::Stall];
 
-/// Answers requests for resources with lies, and all others with random bytes. A host that asks again about a network
-/// gets the same kind of lie.
+/// Sends false responses to allocation requests, and random bytes to all others. Repeated requests from one host about
+/// one network get the same kind of response.
 pub(super) async fn lie(mut requests: mpsc::Receiver<NodeRequest>, views: watch::Receiver<Arc<View>>) {
     let mut lies = BTreeMap::new();
     while let Some(NodeRequest { from, body, reply }) = requests.recv().await {

@@ -36,7 +36,7 @@ pub(super) fn thief(first_view: &View, view: &View, resource: StolenResource) ->
     member(*network, record)
 }
 
-/// A member like another one, but with a free address, its own key, and no ordinal.
+/// A copy of a member with a free address, its own key, and no ordinal.
 fn harmless(view: &View, like: &MemberRecord) -> anyhow::Result<MemberRecord> {
     let mut free =
         DEFAULT_SUBNET.hosts().filter(|free| view.members().all(|(.., held)| held.address != *free));

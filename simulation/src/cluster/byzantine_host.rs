@@ -29,7 +29,7 @@ impl Cluster {
                 interner: Interner::default(),
                 now_ns: self.hosts[0].clock.wall(),
             };
-            // It wins races: hosts that start fetch their snapshot from the first host that responds.
+            // Make it the fastest host, because starting hosts fetch their snapshot from the first host that responds.
             let fast = Link { delay: Delay::Uniform(Duration::ZERO..=Duration::ZERO), ..Link::default() };
             for host in &self.hosts {
                 self.conditions.network.set_link(address, host.address, fast.clone());

@@ -27,9 +27,9 @@ use super::{EXPIRY, RETENTION};
 
 /// MTU of every underlay, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
-/// How long a kernel may stay wrong after a fault: one check of all networks, and the longest pause after an error.
+/// Maximum time to repair a kernel after a fault: one audit of all networks, plus the longest backoff after an error.
 pub const REPAIR_TIME: Duration = Duration::from_secs(65);
-/// Number of seeds: the first machines.
+/// Number of seed hosts. The first machines are the seeds.
 pub const SEEDS: u16 = 2;
 
 /// A machine.
@@ -48,7 +48,7 @@ pub struct Host {
     pub state: HostState,
     /// All starts of the agent.
     pub starts: Vec<Instant>,
-    /// Whether the agent has had the time to find all others since its start.
+    /// Whether the agent has run long enough to discover all other hosts.
     pub knows_region: bool,
     /// When the running agent joined the region.
     pub joined: Option<Instant>,
@@ -56,7 +56,7 @@ pub struct Host {
     pub has_duplicate: bool,
     /// When the agent last stopped gracefully. `None` after an agent with this name has joined again.
     pub stopped_at: Option<Instant>,
-    /// When the kernel was last changed behind the agent's back, or last began or ceased to fail.
+    /// When drift was last injected, or kernel failures were last enabled or disabled.
     pub kernel_fault_at: Option<Instant>,
     /// Durations of a slow disk's writes, and when each ended.
     pub(super) slow_disk: Vec<(Duration, Option<Instant>)>,
@@ -83,13 +83,13 @@ pub struct Host {
 /// Whether a host's agent runs, and since when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostState {
-    /// It was never started.
+    /// The agent was never started.
     New,
-    /// It runs.
+    /// The agent is running.
     Running(Instant),
-    /// It stopped gracefully.
+    /// The agent stopped gracefully.
     Stopped(Instant),
-    /// It was killed.
+    /// The agent was killed.
     Crashed(Instant),
     /// The machine was removed.
     Destroyed(Instant),
@@ -148,7 +148,7 @@ pub struct RunningAgent {
     pub(super) agent: Agent<MemoryKernel, MemoryStore>,
     pub(super) identity: Arc<Identity>,
     pub(super) counters: Arc<Counters>,
-    /// Attaches and detaches. They end with the agent.
+    /// Pending attaches and detaches. They are aborted when the agent stops.
     pub(super) calls: JoinSet<()>,
     _observer: AbortOnDrop,
 }
@@ -237,7 +237,7 @@ impl Host {
         if self.id.as_str() == plain { plain } else { format!("{} (machine {})", self.id, self.number) }
     }
 
-    /// Whether the agent runs.
+    /// Whether the agent is running.
     pub fn is_running(&self) -> bool {
         matches!(self.state, HostState::Running(_))
     }
@@ -307,7 +307,7 @@ impl Host {
         }
     }
 
-    /// Duration of the slowest journal entry since `since`.
+    /// Duration of the slowest journal write since `since`.
     pub fn slowest_write(&self, since: Instant) -> Duration {
         let slow = self.slow_disk.iter().filter(|(_, until)| until.is_none_or(|until| until >= since));
         slow.map(|(slow, _)| *slow).max().unwrap_or_default()

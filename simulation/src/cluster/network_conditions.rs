@@ -18,7 +18,7 @@ pub struct NetworkConditions {
     links: Link,
     /// Directed links that drop all messages.
     cuts: BTreeSet<(usize, usize)>,
-    /// Since when there are no cuts.
+    /// When the last cut ended. `None` while a link is cut.
     connected_since: Option<Instant>,
     /// Last change of the link between two machines, by the lower and the higher number.
     link_changes: BTreeMap<(usize, usize), Instant>,
@@ -70,7 +70,7 @@ impl NetworkConditions {
         self.links != Link::default() || !self.delayed.is_empty()
     }
 
-    /// Whether there is so much loss that live hosts may be declared dead, or was less than `time` ago.
+    /// Whether, within the last `time`, loss was high enough for live hosts to be declared dead.
     pub fn were_lossy_within(&self, time: Duration) -> bool {
         self.has_heavy_loss() || self.last_heavy_loss.is_some_and(|at| at.elapsed() < time)
     }
@@ -116,7 +116,7 @@ impl NetworkConditions {
         self.all_changed();
     }
 
-    /// Delays all messages from and to a machine. 0 ends the delay.
+    /// Delays all messages from and to a machine. 0 removes the delay.
     pub fn set_delay(&mut self, (host, address): (usize, SocketAddr), delay: Duration) {
         if delay.is_zero() {
             self.network.set_slow(address, None);
@@ -146,7 +146,7 @@ impl NetworkConditions {
         is_good.then(|| self.link_changes.get(&(a.min(b), a.max(b))).copied())
     }
 
-    /// Since when all machines are connected. `None` while there is a cut.
+    /// When all machines last became connected. `None` while a link is cut.
     pub fn connected_since(&self) -> Option<Instant> {
         self.connected_since
     }

@@ -62,7 +62,7 @@ pub(super) async fn observe(
     }
 }
 
-/// Checks that the zones follow from the view. Agents often have equal views, which are checked only once.
+/// Checks that the zones match the view. Agents often have equal views, which are checked only once.
 fn check_zones(
     host: &str,
     state: &AgentState,

@@ -51,7 +51,7 @@ pub struct Conflict {
     pub left: BTreeSet<MemberId>,
 }
 
-/// A member that must exist until it is detached or its container ends.
+/// A member that must exist until it is detached or its container exits.
 #[derive(Clone)]
 pub struct ExpectedMember {
     /// The machine.
@@ -74,7 +74,7 @@ pub struct ExpectedMember {
     pub may_change_key: bool,
     /// How often its key has changed.
     pub key_changes: usize,
-    /// A detach has started or failed, so the member may exist or not.
+    /// A detach has started or failed, so the member may or may not exist.
     pub leaving: bool,
 }
 
@@ -83,7 +83,7 @@ pub struct ExpectedMember {
 pub enum EndReason {
     /// It was detached.
     Detached,
-    /// Its container ended.
+    /// Its container exited.
     ContainerEnded,
     /// Its machine was removed.
     MachineDestroyed,
@@ -100,7 +100,7 @@ pub struct EndedMember {
     pub at: Instant,
 }
 
-/// What a member's container runs. Known as soon as an agent's journal has its claim.
+/// A member's network, app and process type. Known as soon as an agent's journal has its claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
     /// Its network.
@@ -232,7 +232,7 @@ impl ReferenceModel {
         self.begin(PendingCall::Detach { host, member: id.clone(), began: Instant::now() }, shard)
     }
 
-    /// Returns the members of the host too.
+    /// Registers a key rotation. Returns the affected members and a sender for the result.
     pub(super) fn begin_rotation(&mut self, host: usize, shard: usize) -> (Vec<MemberId>, ResultSender) {
         let members = self.members.iter_mut().filter(|(_, member)| member.host == host && !member.leaving);
         let members = members.map(|(id, member)| {
@@ -248,12 +248,12 @@ impl ReferenceModel {
         ResultSender { call: self.calls, shard, observations: self.observations.clone() }
     }
 
-    /// Number of calls that have not ended.
+    /// Number of pending calls.
     pub fn pending_calls(&self) -> usize {
         self.pending.len()
     }
 
-    /// What a member's container runs.
+    /// A member's network, app and process type.
     pub fn origin(&self, member: &MemberId) -> Option<Origin> {
         lock(&self.observations).origins.get(member).cloned()
     }
@@ -288,7 +288,7 @@ impl ReferenceModel {
             .try_for_each(|((network, address), conflict)| check(*network, *address, conflict))
     }
 
-    /// Attaches that have not ended.
+    /// The attaches that are still in progress.
     pub fn pending_attaches(&self) -> Vec<AttachResult> {
         let attach = |call: &PendingCall| match call {
             PendingCall::Attach(attach) => {
@@ -300,7 +300,7 @@ impl ReferenceModel {
         self.pending.values().filter_map(attach).collect()
     }
 
-    /// Machine and start time of the detaches that have not ended.
+    /// The machine and start time of each pending detach.
     pub fn pending_detaches(&self) -> impl Iterator<Item = (usize, Instant)> {
         self.pending.values().filter_map(|call| match call {
             PendingCall::Detach { host, began, .. } => Some((*host, *began)),
@@ -308,14 +308,14 @@ impl ReferenceModel {
         })
     }
 
-    /// Drops the pending calls of an agent that ended, except those with a result.
+    /// Drops the pending calls of an agent that stopped, except those with a result.
     pub(super) fn agent_ended(&mut self, host: usize) {
         let finished: BTreeSet<u64> =
             lock(&self.observations).results.values().flatten().map(|(call, ..)| *call).collect();
         self.pending.retain(|number, call| call.host() != host || finished.contains(number));
     }
 
-    /// Ends all members of a machine.
+    /// Marks all members of a machine as ended.
     pub(super) fn end_all(&mut self, host: usize, reason: EndReason) {
         let of_host = self.members.iter().filter(|(_, member)| member.host == host);
         let members: Vec<MemberId> = of_host.map(|(id, _)| id.clone()).collect();

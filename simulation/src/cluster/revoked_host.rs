@@ -32,7 +32,7 @@ impl Cluster {
         let authority = memory::authority(&self.region);
         let statements = node::region::revoke(&trust.current(), &authority, id, key, now)?;
         self.trace.add(format_args!("{id} is revoked"));
-        // Its gossip task, which is notified, may run on another thread.
+        // This notifies the agent's gossip task, which may run on another thread.
         self.shards.of(by).within(async { trust.merge(&statements) }).await.context("a valid statement")?;
         Ok(())
     }

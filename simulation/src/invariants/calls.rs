@@ -9,13 +9,13 @@ use tokio::time::Instant;
 use super::claims::was_undisturbed;
 use crate::cluster::{AttachResult, Cluster};
 
-/// Time for five coordinators that do not respond. Those that start to coordinate later add the stabilization period.
+/// Time to try five unresponsive coordinators. A new coordinator adds the stabilization period.
 const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
 /// 250 ms to wait for other hosts, plus 500 ms to create the interfaces. In-memory kernels need no time themselves.
 const CREATION: Duration = Duration::from_millis(3 * 250);
 /// Time limit of a whole call while its host joins or its kernel fails.
 const WHOLE_CALL: Duration = Duration::from_secs(15);
-/// Journal entries written during an attach: the claim and the member, each after the entry that is being written.
+/// Journal writes that an attach waits for: the claim and the member, each queued behind one write in progress.
 const WRITES: u32 = 4;
 /// Time limit of a detach with a failing kernel and a slow disk.
 const DETACH: Duration = Duration::from_secs(17);
@@ -34,7 +34,7 @@ pub fn check_attaches(cluster: &mut Cluster) -> anyhow::Result<()> {
     for attach in cluster.model.pending_attaches() {
         let label = cluster.hosts[attach.host].label();
         let (takes, limit) = (attach.began.elapsed(), time_limit(cluster, &attach));
-        ensure!(takes <= limit, "an attach on {label} has not ended after {takes:?}, more than {limit:?}");
+        ensure!(takes <= limit, "an attach on {label} is still pending after {takes:?}, more than {limit:?}");
     }
     Ok(())
 }
@@ -63,7 +63,7 @@ fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {
 pub fn check_detaches(cluster: &Cluster) -> anyhow::Result<()> {
     for (host, began) in cluster.model.pending_detaches() {
         let label = cluster.hosts[host].label();
-        ensure!(Instant::now() - began <= DETACH, "a detach on {label} has not ended after {DETACH:?}");
+        ensure!(Instant::now() - began <= DETACH, "a detach on {label} is still pending after {DETACH:?}");
     }
     Ok(())
 }

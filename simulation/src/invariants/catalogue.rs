@@ -1,11 +1,11 @@
-//! The invariants by number. A failed run prints the sentence.
+//! The numbered invariants. A failed run prints the description of the violated one.
 
 use std::fmt;
 
 /// What must hold in every region. `docs/design/allocation.md` explains invariants 1 to 8; property tests check 1 and
 /// 8.
 ///
-/// A region is quiet when all faults have ended and every agent has had the time to recover.
+/// A region is quiet when all faults have ended and every agent has had time to recover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
     NoConflictWithoutFaults = 2,
@@ -39,7 +39,7 @@ impl Invariant {
                 "Soon after the last fault each resource has one holder, and each conflict moves at most one member."
             }
             Invariant::NoWrongContainer => "A packet to an address never reaches the wrong container.",
-            Invariant::MembersStay => "A member stays a member until it is detached or its container ends.",
+            Invariant::MembersStay => "A member stays a member until it is detached or its container exits.",
             Invariant::HeldByLiveMembers => "After all cool-downs, every resource is held by a live member.",
             Invariant::CallsEnd => "Every attach and detach ends within its time limit.",
             Invariant::LiveHostsInDns => "A live host that can be reached stays in DNS.",

@@ -23,7 +23,7 @@ pub fn undisturbed_since(cluster: &Cluster) -> Option<Instant> {
     last.filter(|_| cluster.conditions.are_normal() && !has_clone)
 }
 
-/// Whether no such event happened in the two stabilization periods before `at`.
+/// Whether the two stabilization periods before `at` were free of disturbances.
 pub fn was_undisturbed(cluster: &Cluster, at: Instant) -> bool {
     undisturbed_since(cluster).is_some_and(|since| since + 2 * cluster.timings.stabilization <= at)
 }
@@ -165,7 +165,7 @@ struct Records<'v> {
 }
 
 impl PartialEq for Records<'_> {
-    /// Agents share the records that they parse, so most comparisons end at the pointers.
+    /// Agents share the records that they parse, so comparing pointers is usually enough.
     fn eq(&self, other: &Self) -> bool {
         self.generation == other.generation
             && (std::ptr::eq(self.networks, other.networks) || self.networks == other.networks)

@@ -16,7 +16,7 @@ fn discovery_time(cluster: &Cluster) -> Duration {
     cluster.timings.detection + cluster.timings.stabilization + 4 * cluster.interval
 }
 
-/// Updates which hosts have joined, and which have had the time to find all others.
+/// Updates which hosts have joined, and which have had time to find all others.
 pub fn update_hosts(cluster: &mut Cluster) {
     let connected = cluster.conditions.connected_since();
     let is_in = |host: &Host| host.agent_state().is_some_and(|state| state.not_joined.is_none());
@@ -43,7 +43,7 @@ pub fn update_hosts(cluster: &mut Cluster) {
     }
 }
 
-/// Updates when hosts last were in contact. In a large region only for the hosts whose paths are checked.
+/// Records when hosts were last in contact. In a large region, covers only the hosts whose paths are checked.
 pub fn update_contacts(cluster: &mut Cluster) {
     let hosts = cluster.hosts.len();
     let observers = 0..hosts.min(SMALL_REGION);
@@ -70,13 +70,13 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether `observer` has had the time to find `other`, and is still connected to it.
+/// Whether `observer` has had time to find `other`, and is still connected to it.
 fn must_know(cluster: &Cluster, observer: usize, other: usize) -> bool {
     let (observing, observed) = (&cluster.hosts[observer], &cluster.hosts[other]);
     if observer == other || observing.has_duplicate || observed.has_duplicate {
         return false;
     }
-    // Two hosts that never met cannot find each other while both are disconnected from the seeds.
+    // Two hosts that were never in contact cannot find each other while both are disconnected from the seeds.
     let have_met = observing.knows_region && observed.knows_region;
     let (Some(connected), Some(here), Some(there)) =
         (cluster.conditions.link_since(observer, other), observing.joined, observed.joined)
@@ -92,16 +92,16 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     let running: BTreeSet<&HostId> =
         cluster.hosts.iter().filter(|host| host.is_running()).map(|host| &host.id).collect();
     let hosts = cluster.hosts.iter().enumerate();
-    // The agent of a revoked host runs until it learns of it. `check_revoked_hosts` covers it.
+    // A revoked host's agent runs until it learns of the revocation. `check_revoked_hosts` covers that case.
     let is_down = |host: &Host| !running.contains(&host.id) && host.revoked_at.is_none();
     let down: Vec<(usize, &Host)> = hosts.filter(|(_, host)| is_down(host)).collect();
     for (observer, host, state) in cluster.agents().filter(|(_, host, _)| !host.has_duplicate) {
-        // Before its join an agent only knows its last view. On a full disk that may take long.
+        // Until it joins, an agent has only its saved view. Joining can be slow on a full disk.
         let Some(joined) = host.joined else { continue };
         let since = Some(joined).max(cluster.conditions.last_late_delivery());
         for (number, other) in down.iter().copied() {
             let Some(dead_since) = dead_since(cluster, host, other) else { continue };
-            // Over bad links, or by way of other hosts, heartbeats arrive irregularly.
+            // Over bad links, or through other hosts, heartbeats arrive irregularly.
             let is_irregular =
                 cluster.conditions.have_bad_links() || !cluster.conditions.is_connected(observer, number);
             // The last heartbeat circulates for 4 intervals in a region of 40 hosts, and longer if a single host

@@ -106,7 +106,7 @@ fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::
 fn is_recovering(cluster: &Cluster, number: usize) -> bool {
     let host = &cluster.hosts[number];
     let Some(lost) = host.state_lost_at else { return false };
-    // Recovery starts with the join, which may take long on a full disk.
+    // Recovery starts with the join, which can be slow on a full disk.
     is_isolated(cluster, number)
         || host.joined.is_none_or(|joined| {
             let connected = cluster.conditions.last_change().unwrap_or(joined);

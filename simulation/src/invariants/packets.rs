@@ -11,7 +11,7 @@ use super::underlay::{Sender, Underlay};
 use crate::cluster::{Cluster, EXPIRY, ExpectedMember, REPAIR_TIME, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
-/// A packet to an address reaches a container of the app and type that the sender's agent has for it, or is dropped.
+/// A packet is dropped, or reaches a container of the app and type that the sender's agent expects at that address.
 pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
     let underlay = Underlay::of(cluster);
     for (number, host, state) in cluster.agents().filter(|(number, ..)| is_sampled(cluster, *number)) {
@@ -27,7 +27,7 @@ pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
         for ((network, address), holder) in holders {
             for sender in &senders[&network] {
                 let (from, Some(receiver)) = (sender.member, sender.send(address)) else { continue };
-                // In a conflict a member still has the address itself, and its packets to it stay local.
+                // During a conflict, the sender may still have this address itself, so the packet stays local.
                 if receiver == from || receiver == holder.id.as_str() {
                     continue;
                 }
@@ -161,7 +161,7 @@ pub fn check_all_reachable(cluster: &Cluster) -> anyhow::Result<()> {
                     "{from} on {} sends to {address}, which is {to} on {}, but {} receives it",
                     cluster.hosts[sender.host].label(),
                     cluster.hosts[receiver.host].label(),
-                    reached.unwrap_or("nobody")
+                    reached.unwrap_or("no member")
                 );
             }
         }

@@ -5,9 +5,9 @@ use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 
-/// No agent has a revoked host in its view, once it has been in contact with the others since.
+/// No agent has a revoked host in its view once the revocation has had time to reach it.
 pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
-    // While hosts are cut off, nothing may reach them.
+    // A revocation may not reach hosts that are cut off.
     let Some(connected) = cluster.conditions.connected_since() else { return Ok(()) };
     let bad_links = cluster.conditions.have_bad_links();
     // Most hosts receive the revocation within milliseconds. Each also syncs with another host every two intervals.

@@ -66,7 +66,7 @@ fn other_id() -> MemberId {
 #[tokio::test(start_paused = true)]
 async fn a_dead_host_that_stays_in_dns_is_detected() {
     let crash = |cluster: &mut Cluster| {
-        let HostState::Running(long_ago) = cluster.hosts[1].state else { panic!("it runs") };
+        let HostState::Running(long_ago) = cluster.hosts[1].state else { panic!("the agent is running") };
         cluster.hosts[1].state = HostState::Crashed(long_ago);
     };
     assert_violation(crash, Invariant::DeadHostsLeaveDns).await;
@@ -202,7 +202,7 @@ async fn missing_fdb_entries_are_detected_by_plan_records_and_packets() {
     let error = kernels::check_entries(&cluster).unwrap_err();
     assert!(format!("{error:#}").contains("the FDB has"), "{error:#}");
     let error = packets::check_all_reachable(&cluster).unwrap_err();
-    assert!(error.to_string().contains("nobody receives it"), "{error:#}");
+    assert!(error.to_string().contains("no member receives it"), "{error:#}");
 }
 
 /// Another app's container has the key, the MAC address and the IP address of the intended receiver.

@@ -1,5 +1,5 @@
-//! Follows packets from kernel to kernel by routes, neighbours, FDB entries and keys, without any view. So it finds a
-//! wrong entry even if all agents agree on it.
+//! Traces packets between kernels by routes, neighbours, FDB entries and keys. It uses no view, so it finds a wrong
+//! entry even if all agents agree on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};

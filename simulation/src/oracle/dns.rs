@@ -15,7 +15,7 @@ use resolver::Zone;
 use super::{address_holders, ordinal_holders, ordinal_of};
 use crate::trace::Fingerprint;
 
-/// Complete names with their addresses.
+/// Fully qualified names with their addresses.
 pub type Names = BTreeMap<String, BTreeSet<Ipv4Addr>>;
 
 const ZONE: &str = "private-network.internal";

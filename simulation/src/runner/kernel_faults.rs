@@ -1,4 +1,4 @@
-//! Changes kernel objects behind the agents' backs.
+//! Injects drift: changes kernel objects without going through the agent.
 
 use anyhow::Context as _;
 use netplumb::observed::{ObservedNetwork, PortFlags};

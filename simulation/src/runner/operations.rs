@@ -181,7 +181,7 @@ impl Runner {
         self.networks[number]
     }
 
-    /// A member of a host that is not leaving, by its index.
+    /// The host's member at this index, not counting members that are leaving.
     fn member(&self, host: usize, index: usize) -> anyhow::Result<MemberId> {
         let of_host = self.cluster.model.members.iter().filter(|(_, m)| m.host == host && !m.leaving);
         let members: Vec<&MemberId> = of_host.map(|(id, _)| id).collect();
@@ -309,7 +309,7 @@ impl Runner {
         }
     }
 
-    /// Repeats the detaches that failed or ended with their agent.
+    /// Retries the detaches that failed or were aborted when their agent stopped.
     fn repeat_detaches(&mut self) -> anyhow::Result<()> {
         let leaving = self.cluster.model.members.iter().filter(|(_, member)| member.leaving);
         let leaving: Vec<(MemberId, usize)> = leaving.map(|(id, member)| (id.clone(), member.host)).collect();

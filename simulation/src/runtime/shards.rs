@@ -1,6 +1,6 @@
 //! Runs the hosts of a large region on several threads, with the same trace in every run.
 //!
-//! Each shard has a part of the hosts. Virtual time advances by a millisecond, the tick of tokio's timers, in all
+//! Each shard runs some of the hosts. Virtual time advances by a millisecond, the tick of tokio's timers, in all
 //! shards at once, and every message takes at least as long. So within a tick the shards are independent. Between two
 //! ticks all of them are idle: then messages between shards are delivered in a fixed order, and the runner performs its
 //! operations.
@@ -22,8 +22,8 @@ use tokio::time::{self, Instant};
 use super::{STACK_BYTES, clock, entropy};
 use crate::trace::Trace;
 
-/// Number of shards of a large region. More than most machines have cores, because within a tick some shards have more
-/// work than others: on two cores, 1,000 hosts take 330 s with 8 shards, 400 s with two, and 550 s on one thread.
+/// Number of shards in a large region. It exceeds the usual core count, because the load within a tick is uneven. On
+/// two cores, 1,000 hosts take 330 s with 8 shards, 400 s with two, and 550 s on one thread.
 pub const SHARDS: usize = 8;
 /// Step of the virtual time.
 const TICK: Duration = Duration::from_millis(1);
@@ -40,7 +40,7 @@ pub struct Shards {
     _threads: Option<Arc<Threads>>,
 }
 
-/// The runtime of a part of the hosts.
+/// The runtime for a subset of the hosts.
 pub struct Shard {
     /// The shard's number on the network.
     pub number: usize,

@@ -1,4 +1,4 @@
-//! The scenario `byzantine-host`. The seed decides on the attacks, their order, and what honest hosts do meanwhile.
+//! The scenario `byzantine-host`. The seed determines the attacks, their order, and what honest hosts do meanwhile.
 
 use gossip::memory::Tampering;
 use rand::seq::SliceRandom as _;

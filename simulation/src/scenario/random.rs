@@ -25,7 +25,7 @@ const SPREAD: Duration = Duration::from_secs(5);
 
 /// Draws the number of hosts.
 pub fn hosts(rng: &mut SmallRng) -> u16 {
-    // Prefers small regions: they run faster and find as many errors.
+    // Prefers small regions: they run faster and find as many bugs.
     let (a, b) = (rng.random_range(HOSTS), rng.random_range(HOSTS));
     a.min(b)
 }
@@ -271,7 +271,7 @@ fn cloneable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| runner.cluster.hosts[host].is_running() && is_unique(host))
 }
 
-/// A host that another one can revoke, because it knows the certificate. The seeds are needed by hosts that start.
+/// A host that can be revoked, because another host knows its certificate. Excludes seeds, which starting hosts need.
 fn revocable(runner: &Runner, rng: &mut SmallRng, by: usize) -> Option<usize> {
     let view = runner.cluster.hosts[by].agent_state()?.view;
     cloneable(runner, rng).filter(|host| {

@@ -342,7 +342,7 @@ pub(super) fn replaced_members(Size { hosts, .. }: Size) -> Vec<Operation> {
         ],
         // The replacements keep their addresses, even after a restart.
         vec![Restart(0), Settle, Start(last), Settle, ExpectMoves(1)],
-        // The host is removed while another one is disconnected. That one learns of it later.
+        // The host is removed while another host is disconnected, which learns of the removal later.
         vec![
             Destroy(last),
             seconds(10),

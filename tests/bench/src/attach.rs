@@ -240,7 +240,7 @@ fn until_idle(hosts: &[Host], containers: &[&Container]) -> Duration {
 /// Whether the calling thread's namespace has a warren interface or DNS socket.
 fn has_leftovers() -> bool {
     let read = |name: &str| fs::read_to_string(Path::new("/proc/thread-self/net").join(name));
-    // 61053 as the kernel prints it.
+    // The DNS listener's port, 61053, in hexadecimal.
     read("dev").is_ok_and(|text| text.contains("wg")) || read("udp").is_ok_and(|text| text.contains(":EE7D"))
 }
 

@@ -37,9 +37,9 @@ use tests::wait::timed;
 const LO: u32 = 1;
 /// Interface index requested for `eth0`.
 const ETH0: u32 = 2;
-/// The value that warren uses on an underlay of 1500 bytes.
+/// The VXLAN MTU that warren uses on a 1500-byte underlay.
 const FABRIC_MTU: u32 = 1450;
-/// The value that warren uses on an underlay of 1500 bytes.
+/// The WireGuard MTU that warren uses on a 1500-byte underlay.
 const MTU: u32 = 1390;
 const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 22);
 const ULA: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 1, 2, 3, 0, 0, 0, 0), 64);

@@ -1,8 +1,8 @@
 //! DNS: CPU time per query, compared with well-known name servers in the same run, and the cost of a thousand
 //! containers.
 //!
-//! Servers run on one CPU and the client on another; they take turns round by round, and a figure is the median
-//! of its rounds. CPU time is the kernel's own count of the server's threads, loopback's work included.
+//! The servers run in turn on one CPU, and the client runs on another. Each result is the median over all rounds. CPU
+//! time comes from the kernel's accounting of the server's threads, and includes loopback processing.
 
 mod containers;
 mod hickory;
@@ -26,7 +26,7 @@ use tests::wait::{eventually, seconds};
 
 use crate::report::{Row, Samples};
 
-/// The first argument of this benchmark's child processes, before its name and number.
+/// The first argument of this benchmark's child processes. A name and a number follow it.
 pub const SERVE: &str = "dns-server";
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
@@ -38,7 +38,7 @@ const PACED: Duration = Duration::from_millis(1500);
 /// Limit for our CPU time relative to NSD's, by kind.
 const TARGETS: [(Kind, f64); 2] = [(Kind::One, 1.0), (Kind::Twenty, 0.9)];
 
-/// Runs as one of this bench's processes; `number` is a server's port, or how many containers there are.
+/// Runs as a child process of this benchmark. `number` is a server's port, or the number of containers.
 pub fn serve(name: &str, number: u16) -> io::Result<()> {
     match name {
         containers::NAME => containers::serve(number),
@@ -46,7 +46,7 @@ pub fn serve(name: &str, number: u16) -> io::Result<()> {
     }
 }
 
-/// Runs the benchmark; `dir` is for the servers' files, `plot` for the picture.
+/// Runs the benchmark. Writes the servers' files to `dir` and the chart to `plot`.
 pub fn measure(dir: &Path, plot: &Path) -> io::Result<Vec<Row>> {
     need(&servers::PROGRAMS);
     loopback_up()?;
@@ -66,7 +66,7 @@ pub fn measure(dir: &Path, plot: &Path) -> io::Result<Vec<Row>> {
     let short_names = short_names(&all[0], &all[1])?;
     let latencies = latencies(&all)?;
     fs::write(plot, plot::bars(&servers::NAMES, &Kind::ALL.map(Kind::name), &costs))?;
-    println!("the picture: {}", plot.display());
+    println!("chart: {}", plot.display());
     Ok(rows(&costs, &latencies).into_iter().chain([short_names]).chain(containers).collect())
 }
 
@@ -76,7 +76,7 @@ fn loopback_up() -> io::Result<()> {
     if ended.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }
 }
 
-/// Waits until it has loaded the zone and answers correctly.
+/// Waits until the server has loaded the zone and answers correctly.
 fn wait_for(server: &Server) {
     let questions = names::questions(Kind::One);
     eventually(seconds(60), &format!("{} answers", server.name), || {
@@ -89,7 +89,7 @@ fn wait_for(server: &Server) {
     });
 }
 
-/// Nanoseconds of CPU for each query, by server and kind: medians.
+/// Median CPU time per query in nanoseconds, by server and kind.
 fn costs(servers: &[Server]) -> io::Result<Vec<Vec<f64>>> {
     let mut rounds = vec![vec![Vec::new(); Kind::ALL.len()]; servers.len()];
     for round in 0..ROUNDS {
@@ -111,12 +111,12 @@ fn cost(server: &Server, address: SocketAddr, kind: Kind, questions: &[Vec<u8>])
     let ReplyStats { answered, wrong, .. } = Client::of(address)?.flood(kind, questions, ROUND)?;
     if wrong > 0 || answered == 0 {
         let (name, kind) = (server.name, kind.name());
-        return Err(io::Error::other(format!("{name}, {kind}: {answered} right, {wrong} wrong replies")));
+        return Err(io::Error::other(format!("{name}, {kind}: {answered} correct, {wrong} wrong replies")));
     }
     Ok((server.cpu_ns() - before) as f64 / answered as f64)
 }
 
-/// Short names as a Docker container asks for them, beside NSD's answer with the same addresses.
+/// Measures short names as a Docker container queries them, compared with NSD returning the same addresses.
 fn short_names(warren: &Server, nsd: &Server) -> io::Result<Row> {
     let (kind, most) = TARGETS[1];
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());

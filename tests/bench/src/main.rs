@@ -2,8 +2,8 @@
 //! appends one JSON object per row to `target/bench.jsonl`:
 //! `{"bench","metric","value","unit","peer","peer_value","ratio","target","ok"}`.
 //!
-//! Exit 0 when everything was measured, whatever the results: `ok` in the rows says which targets were
-//! met. 1 when something could not be measured, 2 for an unknown benchmark.
+//! Exits with 0 if everything was measured, even if targets were missed: see `ok` in each row. Exits with 1 if a
+//! measurement failed, and with 2 for an unknown benchmark.
 
 #![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
         }
     }
     if wanted("datapath") && !datapath::is_observation_only() {
-        // Outside of the namespaces, which have no network.
+        // Install the tools before entering the namespaces, which have no network access.
         let installed = datapath::install(&target);
         if let Err(error) = installed {
             eprintln!("datapath: not measured: {error}");
@@ -106,7 +106,7 @@ fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
 /// Without root, adds a user namespace.
 fn enter(target: &Path) -> ExitCode {
     let failed = |what: String| {
-        eprintln!("the bench cannot run: {what}");
+        eprintln!("the benchmark cannot run: {what}");
         ExitCode::FAILURE
     };
     let dir = target.join(format!("bench-{}", std::process::id()));
@@ -114,7 +114,7 @@ fn enter(target: &Path) -> ExitCode {
         return failed(format!("cannot create {}: {error}", dir.display()));
     }
     let ended = stage::run_inside(INSIDE, &dir);
-    // Best effort: it is below `target`.
+    // Best effort: leftovers under `target` are harmless.
     let _ = fs::remove_dir_all(&dir);
     match ended {
         Ok(status) => ExitCode::from(status.code().unwrap_or(1) as u8),
@@ -156,7 +156,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     }
 }
 
-/// Runs as one of the DNS bench's servers, which run as processes of this program.
+/// Runs as a server process of the DNS benchmark.
 fn serve(name: &str, port: &str) -> ExitCode {
     let served = port.parse().map_err(io::Error::other).and_then(|port| dns::serve(name, port));
     served.map_or_else(

@@ -32,7 +32,7 @@ const EMBEDDED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 5
 /// The HTTP server that each container runs.
 const SERVE: &str = "mkdir /www; echo here > /www/index.html; exec busybox httpd -f -p 3000 -h /www";
 
-/// Runs the benchmark; `picture` is where the plot goes.
+/// Runs the benchmark and writes the chart to `picture`.
 pub fn measure(picture: &Path) -> io::Result<Vec<Row>> {
     let sides = [Side::private()?, Side::swarm()?];
     let mut reached: [Vec<Duration>; 2] = Default::default();
@@ -69,7 +69,7 @@ struct Side {
     private: bool,
     waiting: Netns,
     dockers: Vec<Docker>,
-    // Dropped after their engines.
+    // Dropped after their Docker daemons.
     _hosts: Vec<Host>,
     _lab: Lab,
 }

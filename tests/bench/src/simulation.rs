@@ -20,7 +20,7 @@ const SEEDS: &str = "1..200";
 const SEEDS_HOSTS: usize = 25;
 const SEEDS_S: f64 = 120.0;
 
-/// How long it takes, and how much memory.
+/// Measures the simulation's run time and memory usage.
 ///
 /// # Errors
 /// The simulation's binary is missing, or an invariant was violated.
@@ -53,7 +53,7 @@ fn run(args: &[&str]) -> io::Result<(Duration, f64)> {
     Ok((began.elapsed(), peak))
 }
 
-/// Starts a program from the directory of this one. Its progress goes to stderr.
+/// Starts a program from this executable's directory. Its progress goes to stderr.
 pub fn start(name: &str, args: &[&str], out: Stdio) -> io::Result<Child> {
     let program = env::current_exe()?.with_file_name(name);
     Command::new(&program)

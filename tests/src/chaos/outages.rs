@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 pub type Span = Range<Instant>;
 
 /// Time for an agent to rebuild everything after the engine has died too. It first waits up to 2 s for the region. If
-/// the agent ends sooner, the next one starts over.
+/// the agent exits sooner, the next one starts over.
 const REBUILD_TIME: Duration = Duration::from_secs(2);
 
 /// The faults so far, by host number.

@@ -26,7 +26,7 @@ impl Host {
         let old = std::mem::replace(&mut self.address, self.site.address(number));
         let prefix = if old.is_ipv6() { 64 } else { 24 };
         self.netns.run(&format!("ip address del {old}/{prefix} dev eth0"));
-        // Add it afterwards: deleting a primary address also deletes secondary ones.
+        // Add the new address last: deleting a primary address also deletes secondary ones.
         add_address(&self.netns, self.address);
         if self.has_default_route {
             self.add_default_route();

@@ -1,5 +1,5 @@
 // Looks names up as Node does: `stub.mjs lookup|resolve4 TIMES NAME ...` prints a line for each lookup.
-// `lookup` is libc's, `resolve4` c-ares'.
+// `lookup` uses libc, and `resolve4` uses c-ares.
 import dns from 'node:dns/promises';
 
 const [how, ...asked] = process.argv.slice(2);

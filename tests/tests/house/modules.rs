@@ -81,7 +81,7 @@ impl Crate {
         found
     }
 
-    /// Groups of sibling modules that need each other, directly or through others.
+    /// Groups of sibling modules that depend on each other, directly or through others.
     ///
     /// A module uses a sibling if anything below it names anything below the sibling. Names that a parent re-exports
     /// lead to the module that defines them.
@@ -134,7 +134,7 @@ impl Crate {
         }
     }
 
-    /// Follows `rest` down from `module`, through what its modules import and re-export.
+    /// Resolves `rest` relative to `module`, following imports and re-exports.
     fn descend(&self, mut module: ModulePath, rest: &[String], depth: usize) -> Option<ModulePath> {
         for (at, name) in rest.iter().enumerate() {
             let child: ModulePath = module.iter().cloned().chain([name.clone()]).collect();

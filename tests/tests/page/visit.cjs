@@ -15,7 +15,7 @@ const shows = (page, selector, text) =>
 const focused = (page) => page.evaluate(() => document.activeElement.id);
 const flatten = (node) => [`${node.role}: ${node.name}`, ...(node.children ?? []).flatMap(flatten)];
 
-// On each screen, dark and light: axe-core finds nothing, and the page does not scroll sideways.
+// For each screen size and colour scheme: axe-core finds no violations, and the page does not scroll sideways.
 async function audit(page, name, fullPage = true) {
   await page.evaluate(axe.source);
   for (const [screen, viewport] of Object.entries(SCREENS)) {

@@ -1,4 +1,4 @@
-//! Turns true frames and snapshots into false ones that are still well-formed.
+//! Turns genuine frames and snapshots into forged ones that are still well-formed.
 
 use bytes::Bytes;
 use chitchat::ChitchatId;
@@ -26,7 +26,7 @@ const MALFORMED: [(&str, &str); 4] = [
     ("mem/pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c/00000000000000ab", "[]"),
 ];
 
-/// Makes a newer state of another host out of a whole one. Its members are gone or released.
+/// Forges a newer version of another host's whole state, in which the members are missing or released.
 pub(super) fn forge(frame: &[u8], forger: &Identity) -> Option<Bytes> {
     rewrite(frame, |delta| {
         let certificate = certificate_value(forger);
@@ -44,7 +44,7 @@ pub(super) fn forge(frame: &[u8], forger: &Identity) -> Option<Bytes> {
             2 => delta.owner.generation_id += AHEAD,
             3 => delta.owner.node_id = "invented".into(),
             4 => set(&mut delta, CERTIFICATE_KEY, &certificate),
-            // The receiver cannot tell who is wrong, and asks the forger for the whole state.
+            // The receiver cannot tell which state is wrong, and asks the forger for the whole state.
             5 => delta.range.from = version,
             _ => {}
         }
@@ -77,7 +77,7 @@ pub(super) fn add_malformed(frame: &[u8], owner: &Identity) -> Option<Bytes> {
     })
 }
 
-/// Leaves hosts out of a snapshot's page, or reports them as dead. If it `forges`, some get a higher version too.
+/// Leaves hosts out of a snapshot's page, or reports them as dead. If `forges` is set, some get a higher version too.
 pub(super) fn falsify_snapshot(response: &[u8], forges: bool) -> Option<Vec<u8>> {
     let bytes = page::unpacked(response)?;
     let Answer::Page(mut page) = Answer::decode(&bytes)? else { return None };

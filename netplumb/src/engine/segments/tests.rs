@@ -134,13 +134,13 @@ fn headers_that_do_not_match_the_packet_are_rejected() {
     let (Some(partial), Some(is)) = (header.partial, header.gso) else { panic!("both are there") };
     let with = |partial, large| VnetHeader { partial, gso: large };
     let cases = [
-        ("no checksum to be made", with(None, Some(is))),
+        ("no partial checksum", with(None, Some(is))),
         ("empty segments", with(Some(partial), Some(Gso { segment_bytes: 0, ..is }))),
         ("IPv6", with(Some(partial), Some(Gso { kind: GsoKind::Tcp6, ..is }))),
         ("UDP", with(Some(partial), Some(Gso { kind: GsoKind::Udp, ..is }))),
         ("in the IP header", with(Some(PartialChecksum { start: 4, ..partial }), Some(is))),
         ("at the end", with(Some(PartialChecksum { start: packet.len(), ..partial }), Some(is))),
-        ("behind the end", with(Some(PartialChecksum { start: 65_535, offset: 65_535 }), None)),
+        ("past the end", with(Some(PartialChecksum { start: 65_535, offset: 65_535 }), None)),
         (
             "a checksum across the end",
             with(Some(PartialChecksum { start: packet.len() - 1, offset: 0 }), None),

@@ -3,7 +3,7 @@
 //! The library has pitfalls that this module works around:
 //! - It creates a missing interface, so every call first checks that ours exists, in the same namespace.
 //! - Its dumps split large peers, so parts are merged by key.
-//! - Its errors contain keys, so their texts are dropped.
+//! - Its errors contain keys, so their messages are dropped.
 //! - It cannot update a peer without creating it, so only the reconciler may write to an interface.
 //! - Its userspace backend can start `wireguard-go`, so it is never used.
 

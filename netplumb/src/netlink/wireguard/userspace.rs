@@ -21,7 +21,7 @@ use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 /// Matches the maximum number of peers in one op.
 const PEERS_AT_ONCE: usize = 256;
 
-/// Opens TUN device and UDP socket in the binding namespace, and moves the TUN device to the container.
+/// Opens the TUN device and UDP socket in the binding namespace, and moves the TUN device to the container.
 pub(super) fn create(
     member: &str,
     interface: &InterfaceRef,

@@ -1,4 +1,4 @@
-//! Rules that let a container list other name servers after ours, for the time when no agent runs. Pure.
+//! Rules that let a container list other name servers after ours, as a fallback while no agent is running. Pure.
 //!
 //! glibc and Go ask one server after another, and need a refusal to move on without a timeout. musl sends each query to
 //! all servers at once and takes the first reply, so its copies are dropped unless our listener is closed.
@@ -78,8 +78,8 @@ fn key_description() -> Vec<u8> {
     item(KEY_TYPEOF, &list(&[number(CONCATENATION), list(&[SOURCE_PORT, DNS_ID].map(field))]))
 }
 
-/// They follow the rules that map port 53 to the listener's. Loopback refuses a query before the client's system call
-/// returns, so the query has left the set when its copies are sent.
+/// These rules come after those that map port 53 to the listener's. Loopback refuses a query before the client's system
+/// call returns, so the query has left the set when its copies are sent.
 pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 4] {
     let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
     let remember = [

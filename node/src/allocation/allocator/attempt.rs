@@ -47,8 +47,8 @@ pub struct Attempt {
     first_asked: BTreeMap<HostId, Instant>,
     /// No request is sent before then.
     pub(super) not_before: Option<Instant>,
-    /// The pause after a response that names another coordinator. All pauses together last for the stabilization period:
-    /// by then, the views agree.
+    /// The pause after a response that names another coordinator. All pauses together last for the stabilization
+    /// period: by then, the views agree.
     retry_interval: Duration,
     /// Why a chosen resource is unavailable.
     pub(super) error: Option<AllocationError>,
@@ -72,8 +72,8 @@ impl Attempt {
     /// How long a coordinator has to respond.
     pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 
-    /// Begins a round. Returns the deadline of the attempt: time for silent rounds, and for one coordinator that becomes
-    /// ready.
+    /// Begins a round. Returns the deadline of the attempt: time for silent rounds, and for one coordinator that
+    /// becomes ready.
     pub(super) fn begin_round(&mut self, stabilization_period: Duration, now: Instant) -> Instant {
         self.retry_interval = stabilization_period / ROUNDS_MAX;
         self.silent_rounds += u32::from(std::mem::take(&mut self.is_silent));
@@ -193,7 +193,7 @@ impl Attempt {
         true
     }
 
-    /// Drops grants that may have expired, and grants of resources that another member holds by now.
+    /// Drops grants that may have expired, and grants of resources that another member now holds.
     pub(super) fn drop_stale(&mut self, allocator: &Allocator, requirements: &Requirements) {
         let lifetime = allocator.coordinators.stabilization_period() / 2;
         let is_old = |requested: Instant| allocator.now >= requested + lifetime;

@@ -55,8 +55,8 @@ impl Allocator<'_> {
         }
     }
 
-    /// Grants the preferred address if it is free, else another free one. If no address is free anywhere, grants the one that
-    /// was released or vanished first.
+    /// Grants the preferred address if it is free, else another free one. If no address is free anywhere, grants the
+    /// one that was released or vanished first.
     fn grant_any_address(
         &mut self,
         requester: &HostId,
@@ -107,8 +107,8 @@ impl Allocator<'_> {
         AllocationResponse::Address(address)
     }
 
-    /// Refuses a resource that was granted to another host. The same host may repeat its request, because the response may
-    /// have been lost; it settles conflicts between its own members.
+    /// Refuses a resource that was granted to another host. The same host may repeat its request, because the response
+    /// may have been lost; it settles conflicts between its own members.
     fn granted_to_another(&self, requester: &HostId, resource: &Resource) -> Option<AllocationResponse> {
         let other = self.grants.holder(resource, self.now).filter(|host| *host != requester)?;
         Some(AllocationResponse::Taken { host: other.clone(), member: None })

@@ -23,7 +23,7 @@ const VNI_CANDIDATES_MAX: usize = 16;
 type Addressed = (HostId, AllocationRequest);
 
 impl Allocator<'_> {
-    /// Runs one round of an attempt. Decides at once what this host coordinates itself.
+    /// Runs one round of an attempt. Immediately decides the requests that this host coordinates itself.
     pub fn allocate(&mut self, needed: &Requirements, attempt: &mut Attempt, rng: &mut impl Rng) -> Next {
         let deadline = attempt.begin_round(self.coordinators.stabilization_period(), self.now);
         attempt.drop_stale(self, needed);
@@ -52,7 +52,8 @@ impl Allocator<'_> {
         Next::Ask(requests)
     }
 
-    /// Decides what this host coordinates. Returns the requests to other hosts, and those to this host while it is not ready.
+    /// Decides the requests that this host coordinates. Returns the requests to other hosts, and those to this host
+    /// while it is not ready.
     fn decide_local(
         &mut self,
         needed: &Requirements,
@@ -151,8 +152,8 @@ impl Allocator<'_> {
             let request = AllocationRequest::Ordinal { network, app, process: process.clone(), chosen };
             return self.to_coordinator(request, attempt, || format!("an ordinal of {process}")).map(Some);
         }
-        // The coordinator is silent, so this host decides. If another host takes the same ordinal, one of them gets a new
-        // ordinal later.
+        // The coordinator is silent, so this host decides. If another host takes the same ordinal, one of them gets a
+        // new ordinal later.
         let ordinal = chosen.unwrap_or_else(|| self.lowest_free_ordinal(network, app, process));
         let claims = self.ledger.claims(network).ordinal_claims(app, process, ordinal);
         if let Some(holder) = self.blocking(claims).next() {
@@ -190,8 +191,8 @@ impl Allocator<'_> {
         }
     }
 
-    /// An address to request, with its coordinator. In order of preference: a free address that this host coordinates, a free
-    /// address whose coordinator has not declined, an address to reuse.
+    /// An address to request, with its coordinator. In order of preference: a free address that this host coordinates,
+    /// a free address whose coordinator has not declined, an address to reuse.
     fn address_candidate(
         &self,
         network: NetworkId,

@@ -116,7 +116,7 @@ fn an_agent_that_starts_during_an_attack_accepts_only_its_own_claim() {
 }
 
 #[test]
-fn the_counter_decides_about_a_claim_that_the_rival_could_not_see() {
+fn the_counter_decides_if_the_rival_could_not_see_the_claim() {
     let mut agent = TestAgent::new("w", region(victim(), &[]));
     agent.wait(5);
     agent.receive(region(victim(), &[thief()]));

@@ -125,7 +125,8 @@ impl Claims {
         self.addresses.iter().filter_map(|(address, claims)| Some((*address, claims.first()?)))
     }
 
-    /// The addresses to reuse when no address is free: released ones first, then retained ones, each with the oldest first.
+    /// The addresses to reuse when no address is free: released ones first, then retained ones, each with the oldest
+    /// first.
     pub fn reusable(&self, subnet: Ipv4Net) -> Vec<Ipv4Addr> {
         let claims = self.addresses();
         let reusable = claims.filter(|(address, c)| subnet.contains(address) && c.state != ClaimState::Live);

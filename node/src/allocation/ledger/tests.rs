@@ -13,7 +13,7 @@ fn key(name: &str, id: u64) -> MemberKey {
 }
 
 #[test]
-fn the_lower_counter_then_host_then_member_holds() {
+fn the_claim_with_the_lowest_counter_host_and_member_wins() {
     use MemberState::*;
     let cases = [
         ("counter", ("b", 1, record(4, 1, Some(1), Ready)), ("a", 2, record(5, 1, Some(1), Ready))),
@@ -131,7 +131,7 @@ fn the_latest_forwarding_setting_of_any_host_applies() {
 }
 
 #[test]
-fn a_network_has_its_name_and_ipv6_from_any_host() {
+fn a_network_gets_its_name_and_ipv6_from_any_host() {
     let mut region = TestRegion::of(&["a", "b"]);
     region.put_network("a", PN, network_record(1, 10));
     let shop = Some("shop".parse().unwrap());

@@ -66,7 +66,7 @@ impl Canvas {
             all if all > edges.len() => format!(
                 "<p class=note>Showing {} of {all} edges: failing ones first, then the busiest, and none \
                  within an app. \
-                 <a href=#apps>Select an app</a> to see its own.</p>",
+                 <a href=#apps>Select an app</a> to see its edges.</p>",
                 edges.len()
             ),
             _ => String::new(),

@@ -3,7 +3,7 @@
 //! Nodes are in the even layers. An edge has a slot in every layer that it crosses, and its label is in one of them.
 //! Slots never overlap, so no edge or label covers a node or another label.
 
-/// How often the slots move towards their neighbours.
+/// How many times the slots move towards their neighbours.
 const SWEEPS: usize = 48;
 
 /// The space that each kind of slot takes within its layer, in pixels.
@@ -29,7 +29,7 @@ pub(super) struct Slot {
 /// An arranged graph.
 pub(super) struct Layout {
     pub nodes: Vec<Slot>,
-    /// For each edge, the slots from its source to its target. The last but one has the label.
+    /// For each edge, the slots from its source to its target. The second-to-last has the label.
     pub routes: Vec<Vec<Slot>>,
     pub layers: usize,
     /// The space that the layers take, in pixels.

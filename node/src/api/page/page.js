@@ -56,7 +56,7 @@ async function explain({ query, title }) {
     if (response.ok) $('#steps').innerHTML = await response.text();
     else $('#steps').textContent = await response.json().then(({ detail, hint }) => `${detail}: ${hint}`);
   } catch {
-    if (!signal.aborted) $('#steps').textContent = 'The agent does not respond. Check that it runs, and try again.';
+    if (!signal.aborted) $('#steps').textContent = 'The agent does not respond. Check that it is running, and try again.';
   }
 }
 

@@ -94,7 +94,7 @@ impl<'a> Scene<'a> {
         servers.any(|server| self.map.gaps.iter().any(|gap| gap.host == *server.host))
     }
 
-    /// The host of an app's members, or their number if there are several.
+    /// The host of an app's members, or the number of hosts if there are several.
     pub(super) fn hosts(&self, app: &Workload) -> String {
         let hosts: BTreeSet<&HostId> =
             self.apps.get(app).into_iter().flatten().map(|member| member.host).collect();
@@ -162,7 +162,7 @@ pub(super) fn network_name(network: NetworkId, name: &Option<Name>) -> String {
     IdOrName::new(network, name.clone()).to_string()
 }
 
-/// The order of magnitude of an edge's bytes per second. It changes rarely, which keeps the map still.
+/// The order of magnitude of an edge's bytes per second. It changes rarely, which keeps the map stable.
 pub(super) fn magnitude(edge: &Edge) -> u32 {
     if is_idle(edge) { 0 } else { bytes_per_s(edge).max(1000).ilog10() }
 }

@@ -15,9 +15,10 @@ use crate::text::duration;
 
 /// The oldest kernel that works: it has SO_NETNS_COOKIE.
 const KERNEL_MIN: (u32, u32) = (5, 14);
-/// Warn when the state directory has less free space, in bytes.
+/// Warn when the state directory has fewer free bytes than this.
 const DISK_BYTES_MIN: u64 = 64 << 20;
-/// Warn when clocks differ by more, in milliseconds. Generations and certificates tolerate that; comparing logs is hard.
+/// Warn when clocks differ by more milliseconds than this. Generations and certificates tolerate the skew, but it makes
+/// logs hard to compare.
 const CLOCK_MS_MAX: i64 = 2_000;
 /// The smallest underlay MTU that carries IPv6 in containers: 1280 (RFC 8200 §5) + 60 for WireGuard + 50 for VXLAN.
 const UNDERLAY_MTU_IPV6: u32 = 1390;
@@ -42,11 +43,11 @@ pub struct Finding {
 pub enum Health {
     /// No problem.
     Ok,
-    /// It could not be checked.
+    /// The check could not run.
     Unknown,
-    /// It works with restrictions, or will fail soon.
+    /// The component works with restrictions, or will fail soon.
     Warning,
-    /// It does not work.
+    /// The component does not work.
     Failed,
 }
 
@@ -72,7 +73,7 @@ impl Finding {
     }
 }
 
-/// `release` is that of uname(2).
+/// Checks the kernel version. `release` comes from uname(2).
 pub fn kernel(release: &str) -> Finding {
     let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next());
@@ -144,8 +145,10 @@ pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> Finding {
     match (owners.is_empty(), ours, agent) {
         (true, _, false) => finding("gossip port", Health::Ok, format!("UDP {port} is free")),
         (false, true, _) => finding("gossip port", Health::Ok, format!("UDP {port} is used by {who}")),
-        (true, ..) => finding("gossip port", Health::Failed, format!("no process listens on UDP {port}"))
-            .hint("the agent does not use the configured port: restart it"),
+        (true, ..) => {
+            finding("gossip port", Health::Failed, format!("no process is listening on UDP {port}"))
+                .hint("the agent does not use the configured port: restart it")
+        }
         (false, ..) => finding("gossip port", Health::Failed, format!("UDP {port} is used by {who}"))
             .hint("stop that process, or set gossip.listen to another port"),
     }
@@ -240,7 +243,7 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
     let drift = match diagnosis.drift.as_slice() {
         [] => finding("drift", Health::Ok, "the kernel state is correct"),
         wrong => finding("drift", Health::Warning, list(wrong.iter().cloned())).hint(
-            "the agent repairs it within 30 s; if it comes back, another program changes these objects",
+            "the agent repairs it within 30 s; if it comes back, another program is changing these objects",
         ),
     };
     let others = diagnosis.hosts.iter().flat_map(|host| [clock(host), vxlan(host, vxlan_port)]);

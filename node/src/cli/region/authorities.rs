@@ -121,7 +121,7 @@ pub fn rotate(
     Ok(report(out, &done, left_behind))
 }
 
-/// The region, unless the agent's knowledge of it may be outdated.
+/// Reads the region's details. Fails if the agent's view may be outdated.
 fn current_region(client: &Client) -> Result<RegionDetail, Error> {
     if !client.get::<Status>("/v1/status")?.ready {
         return Err(Error::unavailable("the agent is not ready, so it may not know all hosts")

@@ -52,7 +52,7 @@ impl SigningArgs {
                 [] => String::new(),
                 _ => format!(", or run the command on {}", issuers.join(" or ")),
             };
-            let message = format!("{} has no key of region {}", dir.display(), region.region);
+            let message = format!("{} has no signing key for region {}", dir.display(), region.region);
             Error::permission_denied(message)
                 .hint(format!("use `--dir` with the directory that has ca.key{elsewhere}"))
         })

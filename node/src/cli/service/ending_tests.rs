@@ -142,7 +142,7 @@ impl DnsSockets for NotAccepting {
     fn open(&self, _netns: &NetnsRef, _listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let connected = std::net::TcpStream::connect(listener.local_addr()?)?;
-        // Its peer closes it, so it is readable.
+        // Close the other end, so that the socket becomes readable.
         drop(listener.accept()?);
         let tcp = std::net::TcpListener::from(OwnedFd::from(connected));
         Ok(Some(Sockets { udp: std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?, tcp }))

@@ -1,4 +1,4 @@
-//! Changes to the configuration file. Whatever an operator wrote in it stays.
+//! Changes to the configuration file. An operator's own edits are preserved.
 
 use std::fs;
 use std::io;
@@ -10,7 +10,7 @@ use crate::config::{Config, FindAddress};
 use crate::error::{Error, ErrorKind};
 use crate::store::write_whole;
 
-/// Follows each value that `warren up` has set, so that `warren down` removes these and no others.
+/// The comment after each value that `warren up` has set, so that `warren down` removes these and no others.
 const MARK: &str = " # set by `warren up`";
 
 /// The configuration file.

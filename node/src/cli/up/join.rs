@@ -36,8 +36,8 @@ pub fn read_token(text: &str) -> Result<Token, Error> {
     token.parse().map_err(|error: gossip::invitation::MalformedToken| Error::invalid(error.to_string()))
 }
 
-/// Gets a certificate for this host, unless it belongs to the token's region already. Leaves a region in which this host
-/// is alone: many people create one on each host first. Returns whether the certificate is new.
+/// Gets a certificate for this host, unless it belongs to the token's region already. Leaves a region in which this
+/// host is alone: many people create one on each host first. Returns whether the certificate is new.
 ///
 /// # Errors
 /// The token is refused, or this host's current region has other hosts or containers.

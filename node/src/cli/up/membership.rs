@@ -19,7 +19,7 @@ use crate::store::{DirStore, Store as _, known_hosts, lock_directory};
 /// How long an agent may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// This host's part in its region.
+/// This host's membership in its region.
 pub struct Membership {
     /// Number of containers in private networks.
     pub members: usize,
@@ -30,7 +30,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Asks the agent, or reads what the last one has stored.
+    /// Asks the agent, or reads the state that its last run stored.
     ///
     /// # Errors
     /// The agent does not respond, or its files cannot be read.
@@ -51,7 +51,7 @@ impl Membership {
         Ok(Membership { members, other_hosts, agent: None })
     }
 
-    /// Whether the agent's program was replaced since it has started.
+    /// Whether the agent's binary has been replaced since the agent started.
     pub fn has_old_program(&self) -> bool {
         let program = self.agent.as_ref().map(|agent| fs::read_link(format!("/proc/{}/exe", agent.pid)));
         program.is_some_and(|path| path.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")))
@@ -77,7 +77,7 @@ impl Membership {
         if systemd::is_running() && systemd::is_installed() {
             systemd::stop(progress)?;
         }
-        // It may have been started by hand.
+        // The agent may have been started by hand.
         let pid = self.agent.as_ref().and_then(|agent| Pid::from_raw(agent.pid.try_into().ok()?));
         if let Some(pid) = pid.filter(|_| is_agent_running(config)) {
             kill_process(pid, Signal::TERM)

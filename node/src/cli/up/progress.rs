@@ -15,7 +15,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins now.
+    /// Starts the timer.
     pub fn new() -> Progress {
         Progress { since: Instant::now(), shown: String::new() }
     }

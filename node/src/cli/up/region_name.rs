@@ -22,7 +22,7 @@ pub fn random() -> Region {
 }
 
 #[test]
-fn each_name_is_a_region() {
+fn each_name_is_a_valid_region_name() {
     for name in COLOURS.iter().flat_map(|colour| ANIMALS.map(|animal| format!("{colour}-{animal}"))) {
         assert!(name.parse::<Region>().is_ok(), "{name}");
     }

@@ -1,12 +1,12 @@
-//! Makes this program known to container runtimes that call programs: CNI plugins, netavark drivers and OCI hooks. Docker
-//! and Podman's API need nothing.
+//! Registers this binary with container runtimes that run external programs: CNI plugins, netavark drivers and OCI
+//! hooks. Docker and Podman's API need nothing.
 
 use std::io;
 use std::path::Path;
 
 use super::files::InstalledFiles;
 
-/// Directories of runtimes, and the links there by which they find a plugin.
+/// The runtimes' directories, and the plugin link to create in each.
 const PLUGINS: [(&str, &str); 3] = [
     ("/opt/cni/bin", "/opt/cni/bin/warren"),
     ("/usr/lib/cni", "/usr/lib/cni/warren"),

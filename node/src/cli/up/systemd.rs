@@ -92,17 +92,17 @@ fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result
     })
 }
 
-/// Starts the agent, now and at each boot. `restart` ends one that is running.
+/// Starts the agent, now and at each boot. With `restart`, restarts a running agent.
 ///
 /// # Errors
-/// The agent does not start: its own error.
+/// The agent fails to start. The error is the one that the agent logged.
 pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
     let verb = if restart { "restart" } else { "start" };
     systemctl(&[verb, "warren.service"], progress, STARTING).map_err(|error| last_error().unwrap_or(error))
 }
 
-/// Stops an agent that systemd starts again and again because it fails: it would answer no request.
+/// Stops an agent that is in a restart loop, because it would not answer any request.
 ///
 /// # Errors
 /// systemd does not stop it.
@@ -163,7 +163,7 @@ fn parse_error(log: &str) -> Option<Error> {
     let hint = lines[at..].iter().find_map(|line| line.strip_prefix("hint: "));
     Some(match hint {
         Some(hint) => error.hint(hint),
-        None => error.hint("the whole log: `journalctl -u warren`"),
+        None => error.hint("for the full log, run `journalctl -u warren`"),
     })
 }
 

@@ -27,7 +27,7 @@ pub struct Engine {
     socket: Arc<PathBuf>,
 }
 
-/// One of its networks.
+/// A Docker network.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Network {
@@ -122,7 +122,7 @@ impl Container {
 pub struct Container {
     /// Its id.
     pub id: String,
-    /// Its name, with a slash before it.
+    /// Its name, with a leading slash.
     pub name: String,
     /// Its image's id; empty where it has none.
     #[serde(default)]
@@ -173,17 +173,17 @@ impl Network {
         self.labels.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// Its subnet, if the engine knows it.
+    /// Its subnet, if the runtime knows it.
     pub fn subnet(&self) -> Option<ipnet::Ipv4Net> {
         self.ipam.as_ref()?.config[0]["Subnet"].as_str()?.parse().ok()
     }
 
-    /// What was given with `--opt`.
+    /// The value of an option set with `--opt`.
     pub fn option(&self, key: &str) -> Option<&str> {
         self.options.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// What was given with `--ipam-opt`.
+    /// The value of an option set with `--ipam-opt`.
     pub fn ipam_option(&self, key: &str) -> Option<&str> {
         self.ipam.as_ref()?.options.as_ref()?.get(key).map(String::as_str)
     }
@@ -197,7 +197,7 @@ impl Endpoint {
 }
 
 impl Engine {
-    /// The engine at a socket.
+    /// A client for the runtime at a socket.
     pub fn new(socket: impl AsRef<Path>) -> Engine {
         Engine { socket: Arc::new(socket.as_ref().to_owned()) }
     }
@@ -205,7 +205,7 @@ impl Engine {
     /// A network by name or id, with its endpoints.
     ///
     /// # Errors
-    /// It does not exist, or the engine does not respond.
+    /// It does not exist, or the runtime does not respond.
     pub async fn network(&self, id: &str) -> Result<Network, Error> {
         self.get(&format!("/networks/{}", segment(id)), &format!("network {id}")).await
     }
@@ -213,7 +213,7 @@ impl Engine {
     /// All networks, without their endpoints.
     ///
     /// # Errors
-    /// The engine does not respond.
+    /// The runtime does not respond.
     pub async fn networks(&self) -> Result<Vec<Network>, Error> {
         self.get("/networks", "its networks").await
     }
@@ -221,7 +221,7 @@ impl Engine {
     /// Creates a network.
     ///
     /// # Errors
-    /// The network exists, the driver rejects it, or the engine does not respond.
+    /// The network exists, the driver rejects it, or the runtime does not respond.
     pub async fn create_network(&self, network: &serde_json::Value) -> Result<(), Error> {
         self.send(Method::POST, "/networks/create", network, "the network").await.map(|_| ())
     }
@@ -229,7 +229,7 @@ impl Engine {
     /// Removes a network.
     ///
     /// # Errors
-    /// Containers use it, or the engine does not respond.
+    /// Containers use it, or the runtime does not respond.
     pub async fn remove_network(&self, name: &str) -> Result<(), Error> {
         self.send(Method::DELETE, &format!("/networks/{}", segment(name)), &(), "the network")
             .await
@@ -239,7 +239,7 @@ impl Engine {
     /// A container as it is listed. Listing works while Docker holds the container's lock.
     ///
     /// # Errors
-    /// It does not exist, or the engine does not respond.
+    /// It does not exist, or the runtime does not respond.
     pub async fn listed(&self, name: &str) -> Result<Listed, Error> {
         let filters = json!({ "name": [format!("^/{name}$")] }).to_string();
         let path = format!("/containers/json?all=1&filters={}", segment(&filters));
@@ -250,19 +250,20 @@ impl Engine {
         found.ok_or_else(|| Error::not_found(format!("Docker has no container {name}")))
     }
 
-    /// A container by name or ID. Not during a Join call: Docker holds the container's lock until Join returns.
+    /// A container by name or ID. Do not use this during a Join call: Docker holds the container's lock until Join
+    /// returns.
     ///
     /// # Errors
-    /// It does not exist, or the engine does not respond.
+    /// It does not exist, or the runtime does not respond.
     pub async fn container(&self, name: &str) -> Result<Container, Error> {
         self.get(&format!("/containers/{}/json", segment(name)), &format!("container {name}")).await
     }
 
-    /// The labels of a container without those of its image. Engines merge both, but an image's author must not decide
+    /// The labels of a container without those of its image. Runtimes merge both, but an image's author must not decide
     /// which network a container joins. A label with the same value in both counts as the image's. Works during Join.
     ///
     /// # Errors
-    /// The image does not exist, or the engine does not respond.
+    /// The image does not exist, or the runtime does not respond.
     pub async fn own_labels(
         &self,
         labels: Option<&BTreeMap<String, String>>,
@@ -294,7 +295,7 @@ impl Engine {
     /// Whether a container uses a network, even a stopped one.
     ///
     /// # Errors
-    /// The engine does not respond.
+    /// The runtime does not respond.
     pub async fn has_containers(&self, network: &str) -> Result<bool, Error> {
         let filters = json!({ "network": [network] }).to_string();
         let path = format!("/containers/json?all=1&filters={}", segment(&filters));
@@ -304,7 +305,7 @@ impl Engine {
     /// The ids of the running containers.
     ///
     /// # Errors
-    /// The engine does not respond.
+    /// The runtime does not respond.
     pub async fn running(&self) -> Result<Vec<String>, Error> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -320,13 +321,13 @@ impl Engine {
     /// The containers that start or change after `since`, in seconds since 1970.
     ///
     /// # Errors
-    /// The engine does not respond.
+    /// The runtime does not respond.
     pub async fn changes(&self, since: u64) -> Result<ContainerEvents, Error> {
         let events = ["start", "rename", "health_status", "connect"];
         let filters = json!({ "type": ["container", "network"], "event": events }).to_string();
         let path = format!("/events?since={since}&filters={}", segment(&filters));
         let asked = http::stream(&self.socket, Method::GET, &path, Bytes::new());
-        // No timeout: an engine may respond only with its first event.
+        // No timeout: a runtime may respond only with its first event.
         let response = asked.await.map_err(|error| self.absent(&error))?;
         if !response.status().is_success() {
             let detail = format!("Docker returned {} for its events", response.status());
@@ -376,7 +377,7 @@ impl Engine {
     }
 }
 
-/// The engine's events about containers.
+/// The runtime's events about containers.
 pub struct ContainerEvents {
     body: Incoming,
     /// The beginning of the next line.
@@ -384,7 +385,7 @@ pub struct ContainerEvents {
 }
 
 impl ContainerEvents {
-    /// The ID of the next container, and whether it has just started; none if the engine stopped. Cancel safe.
+    /// The ID of the next container, and whether it has just started; none if the runtime stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<(String, bool)> {
         loop {
             while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {

@@ -84,7 +84,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         let pool: PoolId = asked.pool.parse()?;
         let (key, gateway) = wire::GATEWAY;
         if asked.options.as_ref().is_some_and(|o| o.get(key).is_some_and(|kind| kind == gateway)) {
-            // No traffic goes there, so use the address that no member can have.
+            // No traffic goes to the gateway, so use the address that no member can have.
             let none = Ipv4Net::new_assert(pool.subnet.network(), pool.subnet.prefix_len());
             return Ok(json!({ "Address": none.to_string(), "Data": {} }));
         }
@@ -106,7 +106,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(json!({ "Address": format!("{address}/32"), "Data": {} }))
     }
 
-    /// Whether an endpoint on this host has the address. A restarted engine requests the addresses of its containers again.
+    /// Whether an endpoint on this host has the address. After a restart, Docker requests the addresses of its
+    /// containers again.
     fn has(&self, network: &IdOrName<NetworkId>, address: Ipv4Addr) -> bool {
         let network = network.id(&self.api.config.region);
         let state = self.api.state.borrow();
@@ -114,7 +115,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         here.any(|e| e.endpoint.is_some())
     }
 
-    /// Releases reserved addresses. That of a running container is released with its endpoint.
+    /// Releases reserved addresses. A running container's address is released with its endpoint.
     pub(super) async fn release_address(&self, asked: wire::Address) -> Result<Value, Error> {
         let pool: PoolId = asked.pool.parse()?;
         let address: Ipv4Addr = asked.address.parse().map_err(|e| Error::invalid(format!("address: {e}")))?;

@@ -38,7 +38,7 @@ pub(in crate::integrations) fn discovery(
     discovery
 }
 
-/// Makes a valid name of one that only Docker and Compose accept, such as `2024` or `web_`.
+/// Derives a valid name from one that only Docker and Compose accept, such as `2024` or `web_`.
 fn escaped(name: &str) -> String {
     if name.len() <= 61 {
         return format!("x{name}x");
@@ -52,8 +52,8 @@ fn project_name(project: &str) -> Option<gossip::id::Name> {
     project.parse().or_else(|_| escaped(project).parse()).ok()
 }
 
-/// Reads the labels of the container `name`. The caller has removed those of the image. Without a label, the app has the
-/// name of the Compose service, or else that of the container.
+/// Reads the labels of the container `name`. The caller has removed those of the image. Without a label, the app has
+/// the name of the Compose service, or else that of the container.
 ///
 /// # Errors
 /// A label is invalid.

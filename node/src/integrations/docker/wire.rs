@@ -17,7 +17,7 @@ pub(super) struct CreateNetwork {
     pub(super) ipv4: Option<Vec<Pool>>,
 }
 
-/// An address range as an IPAM driver gave it.
+/// An address range returned by an IPAM driver.
 #[derive(Debug, Deserialize)]
 pub(super) struct Pool {
     #[serde(rename = "AddressSpace", default)]
@@ -40,7 +40,7 @@ pub(super) struct CreateEndpoint {
     pub(super) interface: Option<Interface>,
 }
 
-/// What an endpoint has from the IPAM driver.
+/// The addressing that the IPAM driver assigned to an endpoint.
 #[derive(Debug, Deserialize)]
 pub(super) struct Interface {
     #[serde(rename = "Address", default)]
@@ -84,7 +84,7 @@ pub(super) struct JoinResponse {
     pub(super) no_gateway: bool,
 }
 
-/// The interface as it is on the host, and the beginning of its name in the container.
+/// The interface's name on the host, and the prefix of its name in the container.
 #[derive(Debug, Serialize)]
 pub(super) struct InterfaceName {
     #[serde(rename = "SrcName")]

@@ -16,7 +16,7 @@ use crate::error::Error;
 /// Podman's lists of containers, next to the containers' directories. The second one lists containers that a reboot
 /// removes. If neither exists, the container is not Podman's.
 const LISTS: [&str; 2] = ["containers.json", "volatile-containers.json"];
-/// Prefixes of the file names of an image's manifests: in clear, and as base64 of `manifest-<digest>`.
+/// Prefixes of the file names of an image's manifests: in plain text, and as base64 of `manifest-<digest>`.
 const MANIFESTS: [&str; 2] = ["manifest", "=bWFuaWZlc3Qt"];
 
 #[derive(Deserialize)]

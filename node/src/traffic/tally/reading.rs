@@ -16,7 +16,7 @@ use crate::traffic::counts::Totals;
 use crate::traffic::directory::{Directory, Party};
 use crate::traffic::report::EdgeState;
 
-/// What the kernel has about one member.
+/// The kernel's counters for one member.
 pub struct MemberReading {
     pub member: MemberId,
     /// None if the counters were missing and start again.
@@ -31,7 +31,7 @@ pub struct MemberReading {
 #[derive(Default)]
 pub struct SocketSummary {
     incoming: BTreeMap<IpAddr, EdgeState>,
-    /// Only those with retransmissions: the server's host knows the rest.
+    /// Only connections with retransmissions: the server's host knows the rest.
     outgoing: BTreeMap<IpAddr, EdgeState>,
     pub problem: Option<String>,
 }

@@ -31,7 +31,9 @@ pub fn measure() -> io::Result<Vec<Row>> {
     let [(here, own), (there, other)] = &members;
     let _echo = there.echo(PORT);
     for (container, name) in [(here, &other.names[0]), (there, &own.names[0])] {
-        eventually(seconds(10), "they find each other", || want(!container.addresses(name).is_empty(), name));
+        eventually(seconds(10), "the containers resolve each other", || {
+            want(!container.addresses(name).is_empty(), name)
+        });
     }
     let pulse = Pulse::start(here.netns(), SocketAddr::new(other.address.into(), PORT));
     let polls = [Poll::dense(here.netns(), &other.names[0]), Poll::dense(there.netns(), &own.names[0])];
@@ -39,7 +41,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     for kill in 0..KILLS {
         eprint!("\rkilling the agent: {} of {KILLS}  ", kill + 1);
         hosts[0].kill_agent();
-        // Many starts within a minute would delay its join.
+        // Many starts within a minute would delay the agent's join.
         let _ = fs::remove_file(hosts[0].dir().join("state/starts"));
         hosts[0].start_agent();
         hosts[0].wait_ready();

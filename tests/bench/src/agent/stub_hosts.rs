@@ -104,7 +104,7 @@ async fn join_all(identities: Vec<Identity>, address: IpAddr, size: Size) -> io:
     let shared = (Interner::shared(), Arc::new(numbers));
     for (number, identity) in identities.into_iter().enumerate() {
         eprint!("\r{number} hosts have joined  ");
-        // The second one joins through the first one.
+        // The second host joins through the first.
         if joining.len() == CONCURRENT_JOINS || number == 1 {
             instances.extend(joining.join_next().await.transpose()?.transpose()?);
         }
@@ -146,7 +146,7 @@ async fn join_host(
     let attempt = JoinAttempt::probe(config, wire).await.map_err(io::Error::other)?;
     let (gossip, requests) = attempt.join(records, |_| Ok(())).await.map_err(io::Error::other)?;
     tokio::spawn(coordinate(requests, numbers));
-    // Wait until it sees another host, so that later hosts can join through it.
+    // Wait until this host sees another host, so that later hosts can join through it.
     let has_peer = |view: &Arc<gossip::View>| number == 0 || view.hosts_up().count() > 1;
     let mut views = gossip.view();
     views.wait_for(has_peer).await.map_err(io::Error::other)?;

@@ -1,5 +1,5 @@
-//! What observing the traffic costs. The same two containers take turns without flow counters, with them, and with
-//! requests on. A loss is the median of the losses within each round.
+//! Measures the overhead of observing traffic. The same two containers run without flow counters, with them, and with
+//! request capture. Each reported loss is the median over all rounds.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,7 +19,8 @@ enum Level {
     Requests,
 }
 
-/// Each with its target for a TCP stream, in percent. The second turn without counters shows the noise.
+/// The configurations, each with its target for a TCP stream, in percent. The second run without counters shows the
+/// noise.
 const TURNS: [(Level, &str, Option<f64>); 4] = [
     (Level::Off, "off", None),
     (Level::Counters, "flow counters", Some(1.0)),

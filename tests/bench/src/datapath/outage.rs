@@ -28,7 +28,7 @@ pub fn measure(host: &Host, members: &[(Container, Attached); 2]) -> io::Result<
         let pulse = Pulse::every(PERIOD, from.netns(), address);
         pause(Duration::from_millis(200));
         let old = host.kill_engine();
-        eventually(seconds(5), "another engine", || {
+        eventually(seconds(5), "a new engine is running", || {
             want(host.engine_pid().is_some_and(|pid| pid != old), old)
         });
         pause(Duration::from_millis(300));

@@ -62,7 +62,7 @@ pub struct Daemons {
 }
 
 impl Daemons {
-    /// Starts the daemon `name` twice, and gives each one a container and the other one as its peer.
+    /// Starts two instances of the daemon `name` as peers, each with its own container.
     pub fn start(
         name: &'static str,
         target: &Path,
@@ -119,7 +119,7 @@ fn daemon(program: &str, binding: &Netns, device: &str) -> io::Result<Child> {
     let mut command = binding.command(program);
     command.arg("-f").stdout(Stdio::null()).stderr(Stdio::null()).env("LOG_LEVEL", "error");
     if program.ends_with(BORINGTUN) {
-        // Otherwise it exits when run as root without a login session.
+        // Otherwise the daemon exits when run as root without a login session.
         command.arg("--disable-drop-privileges");
     }
     process::spawn({

@@ -41,7 +41,7 @@ fn set_threads(host: &Host, threads: u16) {
     host.stop_agent();
     host.restart_agent();
     let old = host.kill_engine();
-    eventually(seconds(5), "another engine", || {
+    eventually(seconds(5), "a new engine is running", || {
         let tasks =
             |pid| std::fs::read_dir(Path::new("/proc").join(format!("{pid}/task"))).map(Iterator::count);
         let pid = host.engine_pid().filter(|pid| *pid != old).ok_or("none")?;

@@ -1,6 +1,6 @@
 //! A thousand containers on one host: how long it takes to listen in all of them, and how much memory that uses.
 //!
-//! Their listeners are in a process of their own, opened as the agent does it, one after another.
+//! A separate process opens the listeners one after another, as the agent does.
 
 use std::fs;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use super::names::SUFFIX;
 use crate::report::{Row, ms};
 
-/// The listeners' process, by the name of [`super::SERVE`].
+/// The name that selects the listener process after [`super::SERVE`].
 pub const NAME: &str = "containers";
 const CONTAINERS: u16 = 1000;
 const NETWORK: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
@@ -75,11 +75,13 @@ pub fn measure(dir: &Path) -> io::Result<Vec<Row>> {
 fn figure(lines: &mut BufReader<ChildStdout>) -> io::Result<f64> {
     let mut line = String::new();
     lines.read_line(&mut line)?;
-    line.trim().parse().map_err(|_| io::Error::other(format!("the listeners' process says {line:?}")))
+    line.trim()
+        .parse()
+        .map_err(|_| io::Error::other(format!("unexpected output from the listener process: {line:?}")))
 }
 
-/// Listens in the namespaces `0` … in this directory until its input ends, and prints how long opening took (ms)
-/// and by how much its memory grew (MB), the latter again after a line of input.
+/// Listens in the numbered namespaces in this directory until stdin closes. Prints the time to open the listeners (ms)
+/// and the memory growth (MB). Prints the memory growth again after reading a line.
 pub fn serve(containers: u16) -> io::Result<()> {
     let places: Vec<NetnsRef> = (0..containers).map(place).collect::<io::Result<_>>()?;
     let runtime = tokio::runtime::Runtime::new()?;
@@ -139,7 +141,7 @@ fn zone(members: u16) -> Zone {
     let members: Vec<_> = (1..=members).map(member).collect();
     let subnet = ipnet::Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 22);
     Zone::build(NETWORK, SUFFIX, 30, 1, subnet, &members)
-        .unwrap_or_else(|error| panic!("the bench's zone: {error}"))
+        .unwrap_or_else(|error| panic!("invalid benchmark zone: {error}"))
 }
 
 /// This process's memory, in megabytes.

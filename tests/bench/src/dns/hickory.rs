@@ -12,14 +12,14 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 
 use super::names::{ORIGIN, SUFFIX, zone};
 
-/// Answers A questions.
+/// Answers queries for A records.
 pub struct Names {
     records: BTreeMap<LowerName, Vec<Record>>,
     soa: Record,
 }
 
 impl Names {
-    /// The bench's zone.
+    /// Builds the benchmark zone.
     pub fn new() -> io::Result<Names> {
         let name = |text: &str| Name::from_ascii(format!("{text}.")).map_err(io::Error::other);
         let (server, mailbox) = (name(&format!("ns.{SUFFIX}"))?, name(&format!("hostmaster.{SUFFIX}"))?);

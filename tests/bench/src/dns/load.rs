@@ -1,4 +1,4 @@
-//! A client that is never the bottleneck: many datagrams for each system call, and a check of every reply.
+//! A DNS load generator. It batches datagrams so that it is never the bottleneck, and checks every reply.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -26,7 +26,7 @@ pub struct ReplyStats {
     pub wrong: u64,
     /// Queries without a reply.
     pub lost: u64,
-    /// How long each reply took, where that was asked for.
+    /// The latency of each reply, if it was measured.
     pub took: Vec<Duration>,
 }
 
@@ -39,7 +39,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client on a port of its own.
+    /// Creates a client with its own port.
     pub fn of(server: SocketAddr) -> io::Result<Client> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         socket.connect(server)?;
@@ -51,7 +51,7 @@ impl Client {
         })
     }
 
-    /// Asks as fast as the server answers, for as long as `time`.
+    /// Sends queries as fast as the server answers, for the duration `time`.
     pub fn flood(&mut self, kind: Kind, questions: &[Vec<u8>], time: Duration) -> io::Result<ReplyStats> {
         let mut stats = ReplyStats::default();
         let started = clock();
@@ -77,7 +77,7 @@ impl Client {
         }
     }
 
-    /// Asks at a steady rate, whatever the server does, for as long as `time`.
+    /// Sends queries at a fixed rate, regardless of replies, for the duration `time`.
     pub fn pace(
         &mut self,
         kind: Kind,
@@ -107,7 +107,7 @@ impl Client {
         Ok(stats)
     }
 
-    /// Sends the questions from the `first` on; their ids are their numbers' lower 16 bits.
+    /// Sends queries starting at number `first`. A query's id is the low 16 bits of its number.
     fn ask(&mut self, questions: &[Vec<u8>], first: u64, count: usize) -> io::Result<u64> {
         let numbers = first..first + count as u64;
         let ids: Vec<[u8; 2]> = numbers.clone().map(|n| (n as u16).to_be_bytes()).collect();

@@ -1,4 +1,4 @@
-//! One zone for every server, and the questions they are asked.
+//! The zone that all servers load, and the queries for it.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -7,15 +7,15 @@ use std::path::Path;
 
 use resolver::{TxtRecord, Zone, ZoneMember};
 
-/// The network's zone, as long as real ones.
+/// The network's zone name, of realistic length.
 pub const ORIGIN: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c.private-network.internal";
 const NETWORK: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
 /// The suffix of all private names.
 pub const SUFFIX: &str = "private-network.internal";
-/// Applications, each with [`MEMBERS`] containers: twenty times what a network may have, so that they do not fit into
-/// the CPU cache.
+/// Number of apps, each with [`MEMBERS`] containers. The total is twenty times a network's limit, so that the zone does
+/// not fit into the CPU cache.
 const APPS: u32 = 1000;
-/// Containers of an application.
+/// Containers per app.
 pub const MEMBERS: u32 = 20;
 const TTL_S: u32 = 30;
 /// An OPT record that offers 1232 bytes.
@@ -26,14 +26,14 @@ const OPT: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 pub enum Kind {
     /// One container: one A record.
     One,
-    /// A process type with twenty containers: twenty A records, asked with EDNS.
+    /// A process type with twenty containers: twenty A records, queried with EDNS.
     Twenty,
-    /// A container that is not there.
+    /// A container that does not exist.
     Missing,
 }
 
 impl Kind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Kind; 3] = [Kind::One, Kind::Twenty, Kind::Missing];
 
     /// Its label in the table.
@@ -55,9 +55,9 @@ impl Kind {
     }
 }
 
-/// Questions of one kind, of all applications, in an order that favours no server.
+/// Queries of one kind for all apps, in an order that favours no server.
 pub fn questions(kind: Kind) -> Vec<Vec<u8>> {
-    // A stride prime to the number of applications visits each once.
+    // A stride coprime to the number of apps visits each app once.
     (0..APPS)
         .map(|n| {
             let app = app(n * 389 % APPS);
@@ -110,7 +110,7 @@ pub fn zone() -> Zone {
     let members: Vec<_> = (0..APPS * MEMBERS).map(member).collect();
     let subnet = ipnet::Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
     Zone::build(NETWORK, SUFFIX, TTL_S, 1, subnet, &members)
-        .unwrap_or_else(|error| panic!("the bench's zone: {error}"))
+        .unwrap_or_else(|error| panic!("invalid benchmark zone: {error}"))
 }
 
 /// The same zone as a master file (RFC 1035 §5), as Unbound's local data, and as a hosts file.

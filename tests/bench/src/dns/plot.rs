@@ -8,7 +8,7 @@ const BAR: f64 = 14.0;
 const GAP: f64 = 26.0;
 const COLOURS: [&str; 3] = ["#2f6f9f", "#d9822b", "#6b9a3e"];
 
-/// Bars (SVG): for each server one for each kind, in nanoseconds.
+/// Renders an SVG bar chart in nanoseconds, with one bar per server and kind.
 pub fn bars(servers: &[&str], kinds: &[&str], costs: &[Vec<f64>]) -> String {
     let most = costs.iter().flatten().copied().fold(1.0, f64::max);
     let group = BAR * kinds.len() as f64 + GAP;

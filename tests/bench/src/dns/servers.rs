@@ -1,4 +1,4 @@
-//! Name servers as processes, each with one worker, pinned away from the client.
+//! Runs name servers as single-worker processes, on a different CPU from the client.
 
 use std::fs;
 use std::io;
@@ -20,7 +20,7 @@ pub const NAMES: [&str; 6] = ["warren", "NSD", "Knot", "Unbound", "dnsmasq", "hi
 /// Debian packages of the programs.
 pub const PROGRAMS: [&str; 4] = ["nsd", "knotd", "unbound", "dnsmasq"];
 
-/// Where warren's process also listens as it does in place of Docker's resolver.
+/// The address of warren's second listener, which acts as the replacement for Docker's resolver.
 pub const FOR_DOCKER: (Ipv4Addr, u16) = (DockerResolver::ADDRESS, 5300);
 
 /// A running name server; killed when dropped.
@@ -31,7 +31,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts the `index`th of [`NAMES`], its files in `dir`, which holds the zone.
+    /// Starts the server at `index` in [`NAMES`]. `dir` holds the zone and the server's files.
     pub fn start(index: usize, dir: &Path) -> io::Result<Server> {
         let (name, port) = (NAMES[index], 5300 + index as u16);
         let mut command = match name {
@@ -48,7 +48,7 @@ impl Server {
         Ok(Server { name, address: (Ipv4Addr::LOCALHOST, port).into(), child })
     }
 
-    /// Puts every thread of it on `cpu`, whatever it chose itself.
+    /// Pins all of the server's threads to `cpu`, overriding its own affinity.
     pub fn pin(&self, cpu: usize) -> io::Result<()> {
         for thread in self.threads() {
             pin(Some(thread), cpu)?;
@@ -84,13 +84,13 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Their children die with the namespace at the latest.
+        // Any remaining child processes are killed when the PID namespace is removed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Puts a thread, or the calling one, on one CPU.
+/// Pins a thread to one CPU; by default, the calling thread.
 pub fn pin(thread: Option<u32>, cpu: usize) -> io::Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     set.set(cpu);
@@ -103,7 +103,7 @@ fn numbers(dir: &str) -> Vec<u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// A peer's command, with its configuration written.
+/// Writes a third-party server's configuration and returns its command.
 fn peer(name: &str, port: u16, dir: &Path) -> io::Result<Command> {
     let at = dir.display();
     let (program, config, arguments): (&str, String, Vec<String>) = match name {
@@ -154,7 +154,7 @@ fn peer(name: &str, port: u16, dir: &Path) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Runs one of the servers that are libraries, in this process and on one thread, for ever.
+/// Runs a library-based server on one thread of this process, until the process is killed.
 pub fn serve(name: &str, port: u16) -> io::Result<()> {
     let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
     let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;

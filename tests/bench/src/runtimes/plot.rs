@@ -12,7 +12,7 @@ const TOP: f64 = 60.0;
 const BOTTOM: f64 = 40.0;
 const COLOURS: [&str; 2] = ["#2f6f9f", "#d9822b"];
 
-/// A line for each side (SVG): the share of its containers that were reachable, over time in milliseconds.
+/// Renders an SVG chart with one line per side: the share of reachable containers over time, in milliseconds.
 pub fn distributions(titles: &[&str; 2], samples: &[Vec<Duration>; 2]) -> String {
     let most = samples.iter().flatten().copied().map(ms).fold(1.0, f64::max);
     let (across, down) = (WIDTH - LEFT - 30.0, HEIGHT - TOP - BOTTOM);

@@ -44,7 +44,7 @@ pub fn run(reporter: &mut Reporter) -> Option<()> {
     reporter.step("an agent is killed: names and addresses stay", || agent_killed(&topology, &members))?;
     let diagram = diagram(&topology);
     reporter.step("a host dies: only its members leave DNS", || host_dies(&topology, &members))?;
-    reporter.step("it comes back: names return, packets flow", || host_returns(&topology, &members))?;
+    reporter.step("the host is back: names return, packets flow", || host_returns(&topology, &members))?;
     reporter
         .step("a container dies: it leaves DNS and the kernel", || container_dies(&topology, &members))?;
     reporter.step("the remaining containers are detached", || detach(&topology))?;
@@ -236,7 +236,7 @@ fn container_dies(topology: &Topology, members: &Members<Attached>) -> ((), Stri
     topology.web1.destroy();
     resolves(&topology.worker, &name(&format!("web.{AP}"), PN), &[members.web2.address], seconds(5));
     let binding = topology.hosts[0].inner(&format!("bind-{}", members.web1.member));
-    eventually(seconds(5), "its namespace is gone", || want(!binding.exists(), "still there"));
+    eventually(seconds(5), "the container's namespace is gone", || want(!binding.exists(), "still there"));
     ((), "without a detach call".into())
 }
 

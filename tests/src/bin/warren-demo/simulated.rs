@@ -43,7 +43,7 @@ pub fn run(reporter: &mut Reporter) -> Option<()> {
     reporter.step("every form of name resolves on every host", || names(&members))?;
     reporter.step("another network sees nothing", || other_network(&members))?;
     reporter.step("a host dies: only its members leave DNS", || host_dies(&mut hosts, &members))?;
-    reporter.step("it comes back with the same address and names", || host_returns(&mut hosts, &members))?;
+    reporter.step("the host returns: same address, same names", || host_returns(&mut hosts, &members))?;
     reporter
         .simulated("a container dies: it leaves DNS and the kernel", || container_dies(&hosts, &members))?;
     Some(())
@@ -147,7 +147,7 @@ impl SimulatedHost {
     }
 
     fn agent(&self) -> &Agent<MemoryKernel, DirStore> {
-        self.agent.as_ref().expect("its agent runs")
+        self.agent.as_ref().expect("the agent is running")
     }
 
     /// Waits until the agent sees `n` hosts as up, including its own.
@@ -294,7 +294,7 @@ fn container_dies(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
     let alpha = &hosts.hosts[0];
     alpha.kernel.stop_container(&members.web1.entry.netns.path);
     resolves(&members.worker, &name(&format!("web.{AP}"), PN), &[&members.web2]);
-    eventually(seconds(5), "its kernel objects are gone", || {
+    eventually(seconds(5), "the container's kernel objects are gone", || {
         let state = alpha.kernel.state();
         let fabric = state.networks.get(PN).and_then(|network| network.fabric.as_ref());
         want(fabric.is_none(), fabric)

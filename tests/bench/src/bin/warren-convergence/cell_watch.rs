@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::gossip_cluster::GossipCluster;
 
-/// The gossip interval. A relay without news holds a request for this long.
+/// The gossip interval. A relay with no changes to report holds a request for this long.
 pub const INTERVAL: Duration = Duration::from_millis(500);
 const PORT: u16 = 7947;
 
@@ -36,13 +36,13 @@ enum CellRequest {
     Announce(usize),
 }
 
-/// Has all that a relay needs, so that any host of the cell can answer it.
+/// A self-contained request, so that any host in the cell can act as the relay.
 #[derive(Serialize, Deserialize)]
 struct WatchRequest {
     networks: Vec<NetworkId>,
-    /// Generation and version of the cell's hosts that the sender has, and whether they are up.
+    /// The sender's current generation, version and liveness for each host in the cell.
     known: BTreeMap<HostId, ((u64, u64), bool)>,
-    /// Of statements that the sender has.
+    /// The fingerprint of the sender's statements.
     fingerprint: Vec<u8>,
 }
 
@@ -56,7 +56,7 @@ struct WatchResponse {
 struct WatchedCell {
     hosts: BTreeMap<HostId, KnownHost>,
     relay: usize,
-    /// The watch continues until then, even if the cell shares no network: the relay may not have the records yet.
+    /// The watch lasts until this time even if the cell shares no network, because the relay may lack the records.
     until: Instant,
     task: AbortHandle,
 }
@@ -106,7 +106,7 @@ impl Watcher {
         cells.into_iter().for_each(|cell| self.restart_watch(cell, until));
     }
 
-    /// What this host has of a host in another cell.
+    /// This host's copy of the records of a host in another cell.
     pub fn copy_of(&self, cell: usize, host: &HostId) -> Option<KnownHost> {
         lock(&self.watched).get(&cell)?.hosts.get(host).cloned()
     }
@@ -270,7 +270,7 @@ impl WatchRequest {
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(message).expect("messages have a JSON form")
+    serde_json::to_vec(message).expect("messages serialize to JSON")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

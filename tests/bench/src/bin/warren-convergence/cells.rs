@@ -23,7 +23,7 @@ use super::statistics::ms;
 
 /// At the start, each host has one member in each of this many networks.
 const NETWORKS_PER_HOST: usize = 2;
-/// They are chosen at random from the whole region, so nearly every network spans as many cells.
+/// A network's hosts are chosen at random from the whole region, so they are usually all in different cells.
 const HOSTS_PER_NETWORK: usize = 5;
 /// Number of changes of each kind.
 const CHANGES: usize = 20;
@@ -48,7 +48,7 @@ struct CellRegion {
 /// Measures a region, and calls `report` for each metric.
 ///
 /// # Errors
-/// A step takes too long, a host has other records than it should, or `report` fails.
+/// A step takes too long, a host has the wrong records, or `report` fails.
 pub async fn measure(
     hosts: usize,
     cell_hosts: usize,
@@ -128,7 +128,7 @@ impl CellRegion {
         self.arrivals("new member", self.pairs(|(_, owner)| owners.contains(&owner))).await
     }
 
-    /// Hosts enter networks. They have to find the other hosts, and be found.
+    /// Hosts join new networks. Each must discover the network's other hosts, and be discovered by them.
     async fn first_members(&mut self) -> anyhow::Result<Metric> {
         let before = self.pairs(|_| true);
         for _ in 0..CHANGES {
@@ -138,7 +138,7 @@ impl CellRegion {
         self.arrivals("first member of a host in a network", self.pairs(|pair| !before.contains(&pair))).await
     }
 
-    /// Hosts enter an empty network at the same moment, so that no relay has their records when they first ask.
+    /// Hosts join an empty network at the same moment, so that no relay has their records when they first ask.
     async fn new_network(&mut self) -> anyhow::Result<Metric> {
         let (before, network) = (self.pairs(|_| true), self.add_network());
         for _ in 0..HOSTS_PER_NETWORK {
@@ -148,7 +148,7 @@ impl CellRegion {
             .await
     }
 
-    /// Cuts off the first cell. Meanwhile, a host on each side enters the same new network.
+    /// Cuts off the first cell. Meanwhile, a host on each side joins the same new network.
     async fn partition(&mut self) -> anyhow::Result<[Metric; 2]> {
         let size = self.cluster.cell_hosts;
         for inside in (0..size).map(watch_address) {
@@ -197,7 +197,8 @@ impl CellRegion {
         .await
     }
 
-    /// Checks that each host gossips with its cell alone, and otherwise has exactly the hosts of its networks.
+    /// Checks that each host gossips only within its cell. Of other cells, it must know exactly the hosts in its
+    /// networks.
     async fn check(&self) -> anyhow::Result<()> {
         let size = self.cluster.cell_hosts;
         wait("views of one cell", self.cluster.running(), |(_, host)| host.view().hosts.len() == size)
@@ -279,7 +280,7 @@ impl CellRegion {
     }
 }
 
-/// Measures for each item the time until it is done, to a millisecond or 2 %.
+/// Measures the time until each item is done, with a precision of 1 ms or 2 %.
 async fn wait<T: Copy>(
     name: &'static str,
     items: impl IntoIterator<Item = T>,

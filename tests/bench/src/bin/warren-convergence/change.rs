@@ -100,7 +100,7 @@ impl TrackedChange {
         self == CreateEntryUnderChurn
     }
 
-    /// Number of members of a host at the start. With 0 it is not in the network, with `None` not in the region.
+    /// A host's initial member count. 0 means that it is not in the network, and `None` that it is not in the region.
     pub fn initial_members(self, host: usize, hosts: usize) -> Option<usize> {
         match self {
             JoinNetwork | WriteAfterJoin if host + 1 == hosts => Some(0),

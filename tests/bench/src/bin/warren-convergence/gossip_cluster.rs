@@ -33,7 +33,7 @@ pub struct GossipCluster {
     pub network: MemoryNetwork,
     /// The gossip instances by host number. `None` for hosts that are down.
     pub instances: Vec<Option<GossipInstance>>,
-    /// Hosts of each cell: consecutive ones, with seeds of their own. By default, all hosts are in one cell.
+    /// Number of hosts per cell. A cell has consecutive hosts and its own seeds. By default, there is one cell.
     pub cell_hosts: usize,
     region: Region,
     parsed: Interner,
@@ -73,7 +73,7 @@ impl GossipInstance {
         self.gossip.counters().get("gossip_pushes_total", &[("outcome", outcome)])
     }
 
-    /// Publishes changes of own records.
+    /// Publishes changes to this host's records.
     pub async fn publish(&self, changes: Vec<Change>) -> anyhow::Result<()> {
         Ok(self.gossip.publish(changes).await?)
     }

@@ -4,7 +4,7 @@
 //! NetworkDB's test has links without delay and gossips every 200 ms. So the main model has links without delay too.
 //! Others have links of 0.3 to 1.5 ms, or no eager push, so that only gossip every 500 ms spreads a change.
 //!
-//! A program of its own, because the simulation replaces a process's randomness.
+//! This is a separate program, because the simulation replaces the randomness of the whole process.
 
 mod cell_watch;
 mod cells;

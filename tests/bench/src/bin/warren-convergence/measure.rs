@@ -12,7 +12,7 @@ use super::change::{Churn, Expectation, TrackedChange};
 use super::gossip_cluster::{GossipCluster, GossipInstance, Settings};
 use super::sample::Sample;
 
-/// Interval of checks, and so the error of each sample.
+/// The polling interval, which is also the resolution of each sample.
 const STEP: Duration = Duration::from_millis(1);
 /// Time limit for a sample.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -134,7 +134,7 @@ pub fn have_equal_views(cluster: &GossipCluster) -> bool {
 
 /// Which hosts have the change, and how they received it.
 struct Deliveries {
-    /// For each measured host. `None` while it does not have the change.
+    /// How each measured host received the change. `None` until it has.
     sources: Vec<Option<RecordSource>>,
     /// Whether the host met the expectation before the change.
     before: Vec<bool>,

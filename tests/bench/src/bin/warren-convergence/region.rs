@@ -1,5 +1,5 @@
 //! Measures a large region with the links of a metropolitan area: cold start, changes, idle traffic, dead hosts, a
-//! new host and revocations. Also measures what this costs this machine.
+//! new host and revocations. Also measures the CPU time and memory of the simulation.
 
 use std::process;
 use std::time::Duration;
@@ -35,7 +35,7 @@ const CHURN_WRITES: usize = 8;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Interval of checks for a write.
 const STEP: Duration = Duration::from_millis(1);
-/// Interval of comparisons of all views, which take long in a large region.
+/// How often all views are compared, which is slow in a large region.
 const COMPARE_STEP: Duration = Duration::from_millis(100);
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -113,7 +113,7 @@ impl CpuTime {
 }
 
 impl RegionMeasurement {
-    /// Measures everything. Calls `report` for each metric as soon as it is complete, because large regions take long.
+    /// Measures everything. Calls `report` for each metric as soon as it is complete, because large regions are slow.
     ///
     /// # Errors
     /// A step takes too long, or `report` fails.
@@ -256,7 +256,7 @@ fn pushed_bytes(cluster: &GossipCluster) -> Vec<f64> {
     cluster.running().map(|(_, instance)| instance.pushed_bytes() as f64).collect()
 }
 
-/// What became of the eager pushes that each host has received.
+/// The eager pushes that each host has received, by outcome.
 fn received_pushes(cluster: &GossipCluster) -> Vec<Metric> {
     let outcomes = [
         ("applied", "applied pushes"),
