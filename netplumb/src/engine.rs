@@ -21,6 +21,7 @@ mod gro;
 #[cfg(test)]
 mod key_tests;
 mod keys;
+mod optional_fds;
 mod output;
 mod output_queue;
 mod packet;

@@ -325,9 +325,9 @@ pub struct Problem {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Traffic {
     /// The network.
-    pub network: String,
+    pub network: Arc<str>,
     /// The local member.
-    pub member: String,
+    pub member: Arc<str>,
     /// The peer's public key.
     pub peer: PublicKey,
     /// Time since the last handshake.

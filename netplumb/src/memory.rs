@@ -292,8 +292,8 @@ impl Kernel for MemoryKernel {
                     .and_then(|i| i.interface.as_ref());
                 traffic.extend(interface.into_iter().flat_map(|interface| interface.peers.keys()).map(
                     |peer| Traffic {
-                        network: network.clone(),
-                        member: member.clone(),
+                        network: network.as_str().into(),
+                        member: member.as_str().into(),
                         peer: *peer,
                         last_handshake: None,
                         received: 0,

@@ -30,6 +30,7 @@ pub struct Metrics {
     registry: Mutex<Registry>,
     reconcile_ops: Family<Labels, Counter>,
     reconcile_duration: Histogram,
+    audit_duration: Histogram,
     drift: Family<Labels, Counter>,
     conflicts: Family<Labels, Counter>,
     attach_duration: Family<Labels, Histogram, fn() -> Histogram>,
@@ -53,6 +54,7 @@ impl Default for Metrics {
         let metrics = Metrics {
             reconcile_ops: Family::default(),
             reconcile_duration: seconds(),
+            audit_duration: seconds(),
             drift: Family::default(),
             conflicts: Family::default(),
             attach_duration: Family::new_with_constructor(seconds),
@@ -69,6 +71,7 @@ impl Default for Metrics {
         let r = &mut registry;
         register(r, "reconcile_ops_total", metrics.reconcile_ops.clone());
         register(r, "reconcile_duration_seconds", metrics.reconcile_duration.clone());
+        register(r, "audit_duration_seconds", metrics.audit_duration.clone());
         register(r, "drift_total", metrics.drift.clone());
         register(r, "conflicts_total", metrics.conflicts.clone());
         register(r, "attach_duration_seconds", metrics.attach_duration.clone());
@@ -86,6 +89,11 @@ fn register(registry: &mut Registry, name: &str, metric: impl Metric) {
 }
 
 impl Metrics {
+    /// Records an audit.
+    pub fn audited(&self, duration: Duration) {
+        self.audit_duration.observe(duration.as_secs_f64());
+    }
+
     /// Records a reconciliation.
     pub fn reconciled(&self, report: &Report, duration: Duration) {
         for step in &report.results {

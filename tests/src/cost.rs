@@ -3,15 +3,15 @@
 use std::fs;
 use std::io;
 
-/// Clock ticks per second in proc(5), the same on all current machines.
-const TICKS: f64 = 100.0;
-
-/// User and system time in seconds (`/proc/pid/stat`).
+/// User and system time in seconds, including that of threads that have ended.
 pub fn cpu_s(pid: i32) -> io::Result<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let ticks = fields.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok());
-    Ok(ticks.sum::<f64>() / TICKS)
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: each call writes one value, which outlives it.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid, &raw mut clock) == 0 && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    let seconds = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
+    is_read.then_some(seconds).ok_or_else(|| io::Error::other(format!("process {pid} does not exist")))
 }
 
 /// Resident memory in megabytes.

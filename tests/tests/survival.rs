@@ -246,3 +246,41 @@ fn wg_show_works_and_wg_set_is_refused() {
         want(!tests::host::wg_socket(&own.member).exists(), "it still exists")
     });
 }
+
+#[test]
+fn the_namespace_of_an_ended_container_is_freed_with_or_without_an_agent() {
+    let lab = Lab::new("freed");
+    let host = &lab.region(&["a"])[0];
+    let attach = |n: u8| {
+        let pair = [host.bare_container(&format!("mount{n}")), host.container_of_process(&format!("pid{n}"))];
+        for container in &pair {
+            container.join(PN, AP, "web");
+            let (name, netns) = (container.name(), container.netns().path().display());
+            host.netns().run(&format!("ip link add {name} type veth peer name witness netns {netns}"));
+        }
+        pair
+    };
+    // The host's end of the veth disappears only when the kernel destroys the namespace.
+    let end = |pair: [Container; 2]| {
+        pair.iter().for_each(Container::destroy);
+        eventually(seconds(10), "the namespaces are freed", || {
+            let links = host.netns().run("ip -br link");
+            want(pair.iter().all(|container| !links.contains(container.name())), links)
+        });
+    };
+    let [first, second, running] = [1, 2, 3].map(attach);
+    end(first);
+    // The descriptors of the namespaces' owners must survive both restarts.
+    host.kill_agent();
+    host.restart_agent();
+    host.kill_engine();
+    eventually(seconds(10), "the engine is replaced", || {
+        let restarts = host.metric("warren_engine_restarts_total", &[]);
+        want(restarts == 1.0, restarts)
+    });
+    host.kill_agent();
+    end(second);
+    for container in &running {
+        container.netns().run("ip link show wg0");
+    }
+}

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use self::connection::Connection;
 use self::inventory::{InterfaceRecord, Inventory};
+use super::optional_fds::OptionalFds;
 use super::protocol::{Reply, Request};
 use super::{EngineError, Interface, InterfaceState, PeerConfig, uapi};
 use crate::state::{PrivateKey, PublicKey};
@@ -99,12 +100,13 @@ impl EngineClient {
         Ok(EngineClient { shared, stop, watcher: Some(watcher) })
     }
 
-    /// Adds an interface named `id`, without peers.
+    /// Adds an interface named `id`, without peers. An engine without an agent removes it when `owner` is gone.
     ///
     /// # Errors
     /// As [`super::Engine::add`], and [`EngineError::Unreachable`].
-    pub fn add(&self, id: &str, interface: Interface) -> Result<(), EngineError> {
-        let record = InterfaceRecord { interface, uapi: self.listen(id), peers: Default::default() };
+    pub fn add(&self, id: &str, interface: Interface, owner: Option<OwnedFd>) -> Result<(), EngineError> {
+        let optional = OptionalFds { uapi: self.listen(id), netns_owner: owner };
+        let record = InterfaceRecord { interface, optional, peers: Default::default() };
         let mut state = self.shared.execute(&record.request(id), &record.descriptors())?;
         state.inventory.interfaces.insert(id.to_owned(), record);
         Ok(())

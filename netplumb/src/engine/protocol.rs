@@ -59,8 +59,7 @@ pub struct PeerConfig {
 pub(super) enum Request {
     /// Return all interfaces and stored descriptors.
     Inventory,
-    /// Add an interface. Its descriptors are a TUN device, a UDP socket and optionally the socket for `wg
-    /// show`.
+    /// Add an interface. Its descriptors are a TUN device, a UDP socket and the optional ones.
     Add { id: String, config: InterfaceConfig, peers: Vec<PeerConfig> },
     /// Remove an interface and close its descriptors.
     Remove { id: String },

@@ -19,8 +19,10 @@ use rustix::net::{SocketAddrUnix, SocketFlags};
 use tokio::time::Instant;
 
 use super::channel::{Channel, unix_socket};
+use super::optional_fds::OptionalFds;
 use super::protocol::{self, HELLO_BYTES, Reply, Request, VERSION};
 use super::{Engine, EngineError, Interface, PeerConfig, uapi};
+use crate::netns;
 use crate::state::InterfaceConfig;
 
 /// How long to keep stored descriptors without an agent. DNS queries wait in them during a restart. Afterwards they go
@@ -124,7 +126,7 @@ impl EngineServer {
     /// sockets for `wg show`.
     fn wait(&self, agents: &[AgentConnection], state: &ServerState) -> io::Result<BTreeSet<usize>> {
         let interval = Timespec { tv_sec: CHECK_INTERVAL.as_secs() as i64, tv_nsec: 0 };
-        let uapi = state.uapi.values().map(OwnedFd::as_fd);
+        let uapi = state.uapi().map(|(_, listener)| listener.as_fd());
         let watched =
             agents.iter().map(|agent| agent.channel.as_fd()).chain([self.listener.as_fd()]).chain(uapi);
         let mut watched: Vec<_> = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
@@ -148,6 +150,7 @@ impl EngineServer {
                 let _ = std::thread::Builder::new().spawn(move || drop(descriptors));
             }
         }
+        state.remove_ended_containers();
         if state.is_empty() && (ever_connected || alone >= FIRST_AGENT_TIMEOUT) {
             tracing::info!("no interfaces and no agent: exiting");
             return Ok(false);
@@ -233,21 +236,43 @@ impl AgentConnection {
 /// Everything that the process holds.
 struct ServerState {
     engine: Engine,
-    /// The socket for `wg show` of each interface.
-    uapi: BTreeMap<String, OwnedFd>,
+    /// By interface.
+    optional: BTreeMap<String, OptionalFds>,
     stored_fds: BTreeMap<String, Vec<OwnedFd>>,
     started: Instant,
 }
 
 impl ServerState {
     fn new(engine: Engine) -> ServerState {
-        ServerState { engine, uapi: BTreeMap::new(), stored_fds: BTreeMap::new(), started: Instant::now() }
+        ServerState {
+            engine,
+            optional: BTreeMap::new(),
+            stored_fds: BTreeMap::new(),
+            started: Instant::now(),
+        }
+    }
+
+    /// The socket for `wg show` of each interface.
+    fn uapi(&self) -> impl Iterator<Item = (&String, &OwnedFd)> {
+        self.optional.iter().filter_map(|(id, fds)| Some((id, fds.uapi.as_ref()?)))
+    }
+
+    /// Removes the interfaces of containers that have ended, so that the kernel can free their namespaces.
+    fn remove_ended_containers(&mut self) {
+        self.optional.retain(|id, fds| {
+            let has_ended = fds.netns_owner.as_ref().is_some_and(netns::owner::is_gone);
+            if has_ended {
+                tracing::info!(member = id, "container has ended: removing its interface");
+                self.engine.remove(id);
+            }
+            !has_ended
+        });
     }
 
     /// Answers `wg show` on the sockets that are ready.
     fn serve_uapi(&self, is_ready: impl Fn(usize) -> bool) {
         for (id, listener) in
-            self.uapi.iter().enumerate().filter(|(position, _)| is_ready(*position)).map(|(_, uapi)| uapi)
+            self.uapi().enumerate().filter(|(position, _)| is_ready(*position)).map(|(_, uapi)| uapi)
         {
             let look = || Some((self.engine.interface(id)?, self.engine.observe(id)?));
             if let Err(error) = uapi::serve(listener, look) {
@@ -265,7 +290,7 @@ impl ServerState {
         match request {
             Request::Add { id, config, peers } => self.add(id, config, peers, descriptors)?,
             Request::Remove { id } => {
-                drop(self.uapi.remove(&id));
+                drop(self.optional.remove(&id));
                 engine.remove(&id);
             }
             Request::SetKey { id, key } => engine.set_key(&id, key)?,
@@ -300,7 +325,7 @@ impl ServerState {
             return Err(EngineError::Io(Errno::BADF.into()));
         };
         self.engine.add(&id, Interface { tun: Arc::new(tun), udp: Arc::new(udp), config }, peers)?;
-        self.uapi.extend(descriptors.next().map(|listener| (id, listener)));
+        self.optional.insert(id, descriptors.collect());
         Ok(())
     }
 
@@ -317,8 +342,8 @@ impl ServerState {
                 allowed_ips: peer.allowed_ips,
                 initiate_handshake: false,
             });
-            let uapi = self.uapi.get(id).map(OwnedFd::as_fd);
-            let descriptors: Vec<_> = [tun.as_fd(), udp.as_fd()].into_iter().chain(uapi).collect();
+            let optional = self.optional.get(id).into_iter().flat_map(OptionalFds::iter);
+            let descriptors: Vec<_> = [tun.as_fd(), udp.as_fd()].into_iter().chain(optional).collect();
             let (id, peers) = (id.to_owned(), peers.collect());
             channel.send(&Reply::Interface { id, config, peers }, &descriptors)?;
         }

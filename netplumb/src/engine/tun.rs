@@ -28,7 +28,7 @@ pub enum Framing {
 /// Creates the TUN device `name` (at most 15 bytes) in the calling thread's network namespace. It has no
 /// packet information, and is nonblocking and close-on-exec.
 ///
-/// Create it in the binding namespace and move it: a TUN device keeps its original namespace alive.
+/// The descriptor keeps that namespace alive, even after the device has moved to another one.
 pub fn open_tun(name: &str, framing: Framing) -> io::Result<OwnedFd> {
     let header = if framing == Framing::VnetHeader { libc::IFF_VNET_HDR } else { 0 };
     let mut request = libc::ifreq {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 
@@ -113,6 +114,7 @@ impl Host {
         for (network, owned_members) in &owned.networks {
             for (member, owned_member) in owned_members {
                 let exchanged = self.wireguard.traffic(member, &owned_member.interface).into_iter();
+                let (network, member) = (Arc::<str>::from(&**network), Arc::<str>::from(&**member));
                 traffic.extend(exchanged.map(|is| Traffic {
                     network: network.clone(),
                     member: member.clone(),

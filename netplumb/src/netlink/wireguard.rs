@@ -97,9 +97,7 @@ impl Wireguard {
                 if is_owned || served_key.is_some() {
                     self.remove(member, interface)?;
                 }
-                let interface =
-                    userspace::create(member, interface, container.as_fd(), binding, port, config)?;
-                Ok(engine.add(member, interface)?)
+                userspace::create(engine, member, interface, container.as_fd(), binding, port, config)
             }
         }
     }
@@ -121,7 +119,7 @@ impl Wireguard {
         }
     }
 
-    /// Closes the descriptors of the member's interface, which keep the binding namespace alive.
+    /// Closes the descriptors of the member's interface, which keep its namespaces alive.
     pub(crate) fn close(&self, member: &str) {
         if let Wireguard::Userspace(engine) = self {
             engine.remove(member);

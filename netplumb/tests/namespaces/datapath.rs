@@ -329,7 +329,7 @@ async fn objects_of_a_vanished_member_are_removed_without_affecting_others() {
 }
 
 #[tokio::test]
-async fn the_agent_does_not_keep_containers_alive_or_change_host_sysctls() {
+async fn an_attach_changes_no_host_sysctls_and_the_engine_frees_ended_containers() {
     let mut world = World::new();
     world.hosts[0].space.run("echo 1 > /proc/sys/net/ipv4/ip_forward");
     world.attach().await;
@@ -338,7 +338,9 @@ async fn the_agent_does_not_keep_containers_alive_or_change_host_sysctls() {
     for name in [format!("net-{NETWORK}"), "bind-a".to_owned()] {
         assert_eq!(run_at(&world.hosts[0].netns_of(&name), sysctls), "0 1 ");
     }
-    let World { hosts, containers: [ended, _other], .. } = world;
+    let World { mut hosts, containers: [ended, _other], reconcilers, .. } = world;
+    drop(reconcilers);
+    hosts[0].stop_agent();
     assert!(hosts[0].space.succeeds("ip link show docker0"));
     drop(ended);
     // The other end of `eth0` disappears only when the kernel destroys the namespace.

@@ -111,10 +111,15 @@ impl Host {
         self.restart();
     }
 
-    /// Restarts agent and engine. No other clone of the kernel may exist.
-    pub fn crash(&mut self) {
+    /// Stops the agent; the engine keeps running. No other clone of the kernel may exist.
+    pub fn stop_agent(&mut self) {
         let elsewhere = tempfile::tempdir().unwrap();
         self.kernel = kernel(elsewhere.path(), self.backend);
+    }
+
+    /// Restarts agent and engine. No other clone of the kernel may exist.
+    pub fn crash(&mut self) {
+        self.stop_agent();
         engine(self.run_dir.path()).shut_down().unwrap();
         self.restart();
     }

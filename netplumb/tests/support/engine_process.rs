@@ -103,7 +103,7 @@ impl Member {
                 address6: None,
             },
         };
-        agent.add(&self.id(), interface).unwrap();
+        agent.add(&self.id(), interface, None).unwrap();
     }
 
     pub fn knows(&self, agent: &EngineClient, other: &Member) {

@@ -95,7 +95,9 @@ pub(super) async fn reconcile<K: Kernel>(
             Trigger::Target => reconciler.reconcile(&target.desired, &target.owned, target.prune).await,
             Trigger::Audit => {
                 audit = started + AUDIT_PERIOD;
-                reconciler.audit(&target.desired, &target.owned, target.prune).await
+                let report = reconciler.audit(&target.desired, &target.owned, target.prune).await;
+                metrics.audited(started.elapsed());
+                report
             }
             Trigger::Changes(locations) => {
                 reconciler.recheck(&locations, &target.desired, &target.owned, target.prune).await

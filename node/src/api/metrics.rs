@@ -68,10 +68,10 @@ fn engine(samples: &mut Samples, status: &EngineStatus) {
 }
 
 fn wireguard(samples: &mut Samples, traffic: &[Traffic]) {
-    let mut networks: Vec<&str> = traffic.iter().map(|t| t.network.as_str()).collect();
+    let mut networks: Vec<&str> = traffic.iter().map(|t| &*t.network).collect();
     networks.dedup();
     for network in networks {
-        let peers = || traffic.iter().filter(|t| t.network == network);
+        let peers = || traffic.iter().filter(|t| &*t.network == network);
         let labels = [("network", network)];
         let sent: u64 = peers().map(|t| t.sent).sum();
         samples.add("wireguard_transmit_bytes_total", &labels, sent as f64);

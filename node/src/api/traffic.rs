@@ -134,8 +134,8 @@ mod tests {
             journal.mark_durable(&entry.member);
         }
         let with = |peer: u8, handshake: Option<u64>, received, sent| Traffic {
-            network: pn().to_string(),
-            member: entries[0].member.to_string(),
+            network: pn().to_string().into(),
+            member: entries[0].member.as_str().into(),
             peer: PublicKey([peer; 32]),
             last_handshake: handshake.map(Duration::from_secs),
             received,

@@ -79,7 +79,7 @@ impl PathInputs {
             expected: towards.peer.map(|peer| peer_text(&peer.into())),
             actual: device.and_then(|device| device.peers.get(&key)).map(peer_text),
         };
-        let session = traffic.iter().find(|t| t.peer == key && t.member == self.query.member.as_str());
+        let session = traffic.iter().find(|t| t.peer == key && &*t.member == self.query.member.as_str());
         let handshake_s = session.and_then(|t| t.last_handshake).map(|age| age.as_secs());
         KernelPath { deviations, fdb, neighbour, peer, handshake_s }
     }

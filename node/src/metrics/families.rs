@@ -61,6 +61,12 @@ pub(crate) const FAMILIES: &[Family] = &[
     ),
     family("attach_duration_seconds", Histogram, &["source"], "Duration of attaches, in seconds"),
     family("attach_failures_total", Counter, &[], "Attaches that failed"),
+    family(
+        "audit_duration_seconds",
+        Histogram,
+        &[],
+        "Duration of the periodic checks of kernel state, in seconds",
+    ),
     family("build_info", Gauge, &["version"], "The running version"),
     family(
         "certificate_expiry_timestamp_seconds",

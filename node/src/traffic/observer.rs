@@ -204,7 +204,7 @@ async fn read_members(
     let mut readings = spawn_blocking(read_all).await.unwrap_or_default();
     // Read this after the flows, so that every client in them has sent bytes.
     for traffic in kernel.traffic(&owned).await {
-        if let Some(reading) = readings.get_mut(&traffic.member) {
+        if let Some(reading) = readings.get_mut(&*traffic.member) {
             reading.bytes.insert(traffic.peer, (traffic.received, traffic.sent));
         }
     }

@@ -127,13 +127,13 @@ pub fn table(rows: &[Row]) {
     println!("\n{:<68} {:>9} {:<5}  {:>10}  {:<4}  baseline", "", "value", "", "target", "");
     for row in rows {
         let target = row.target.map(|target| match target {
-            Target::AtMost(target) => format!("≤ {target:.1}"),
-            Target::AtLeast(target) => format!("≥ {target:.1}"),
+            Target::AtMost(target) => format!("≤ {target:.2}"),
+            Target::AtLeast(target) => format!("≥ {target:.2}"),
         });
         let target = target.unwrap_or_default();
         let mark = row.ok().map_or("", |ok| if ok { "ok" } else { "MISS" });
         let ratio = row.ratio().map(|ratio| format!(" (× {ratio:.2})")).unwrap_or_default();
-        let peer = row.peer.as_ref().map(|(name, value)| format!("{name} {value:.1}{ratio}"));
+        let peer = row.peer.as_ref().map(|(name, value)| format!("{name} {value:.2}{ratio}"));
         println!(
             "{:<68} {:>9.2} {:<5}  {target:>10}  {mark:<4}  {}",
             row.metric,

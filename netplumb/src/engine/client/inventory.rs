@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+use super::super::optional_fds::OptionalFds;
 use super::super::protocol::{Reply, Request};
 use super::super::{EngineError, Interface, PeerConfig};
 use crate::observed::{ObservedPeer, PeerTable};
@@ -21,8 +22,7 @@ pub(super) struct Inventory {
 /// An interface with its peers.
 pub(super) struct InterfaceRecord {
     pub(super) interface: Interface,
-    /// The socket for `wg show`.
-    pub(super) uapi: Option<OwnedFd>,
+    pub(super) optional: OptionalFds,
     pub(super) peers: PeerTable,
 }
 
@@ -35,9 +35,9 @@ impl Inventory {
                 let (Some(tun), Some(udp)) = (descriptors.next(), descriptors.next()) else {
                     return Err(super::unexpected());
                 };
-                let uapi = descriptors.next();
+                let optional = descriptors.collect();
                 let interface = Interface { tun: Arc::new(tun), udp: Arc::new(udp), config };
-                let mut record = InterfaceRecord { interface, uapi, peers: PeerTable::default() };
+                let mut record = InterfaceRecord { interface, optional, peers: PeerTable::default() };
                 record.set_peers(peers);
                 self.interfaces.insert(id, record);
             }
@@ -74,6 +74,6 @@ impl InterfaceRecord {
     /// The descriptors that accompany the request.
     pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let Interface { tun, udp, .. } = &self.interface;
-        [tun.as_fd(), udp.as_fd()].into_iter().chain(self.uapi.as_ref().map(OwnedFd::as_fd)).collect()
+        [tun.as_fd(), udp.as_fd()].into_iter().chain(self.optional.iter()).collect()
     }
 }

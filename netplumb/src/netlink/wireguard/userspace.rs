@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddrV4;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::Arc;
 
 use netlink_packet_route::link::LinkAttribute;
@@ -21,16 +21,27 @@ use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 /// Matches the maximum number of peers in one op.
 const PEERS_AT_ONCE: usize = 256;
 
-/// Opens the TUN device and UDP socket in the binding namespace, and moves the TUN device to the container.
+/// Opens the UDP socket in the binding namespace and the TUN device in the container, and passes both to the engine.
+///
+/// A TUN device keeps alive the namespace that it was created in. If the engine cannot detect the end of that namespace's
+/// owner, the device is created in the binding namespace and moved, which holds RTNL for about 16 ms.
 pub(super) fn create(
+    engine: &EngineClient,
     member: &str,
     interface: &InterfaceRef,
     container: BorrowedFd<'_>,
     binding: BorrowedFd<'_>,
     port: u16,
     config: &InterfaceConfig,
-) -> Result<Interface, Error> {
-    let name = format!("wr{:08x}", interface_group(member));
+) -> Result<(), Error> {
+    // Docker takes its interfaces from the host's namespace, which never ends.
+    let is_host = netns::cookie().is_ok_and(|host| host == interface.netns.cookie);
+    let owner = if is_host { None } else { netns::owner::open(&interface.netns.path) };
+    let (origin, name) = if is_host || owner.is_some() {
+        (container, interface.ifname.clone())
+    } else {
+        (binding, format!("wr{:08x}", interface_group(member)))
+    };
     let attributes = vec![
         LinkAttribute::NetNsFd(container.as_raw_fd()),
         LinkAttribute::IfName(interface.ifname.clone()),
@@ -38,25 +49,28 @@ pub(super) fn create(
         LinkAttribute::Group(interface_group(member)),
         LinkAttribute::GsoMaxSegs(SEGMENTS_MAX as u32),
     ];
-    let moved = || -> io::Result<()> {
+    let udp = netns::enter(binding, || open_udp(port)).flatten().map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => Error::PortInUse { port },
+        _ => refused("open the UDP socket of", interface, error),
+    })?;
+    let configure = || -> io::Result<()> {
         let mut rtnl = Rtnl::open()?;
         let index = rtnl.index(&name)?;
         rtnl.set_link(index, attributes, false)
     };
-    let made = netns::enter(binding, || -> Result<(OwnedFd, OwnedFd), Error> {
+    let open = || {
         let tun = open_tun(&name, Framing::VnetHeader).map_err(Error::NoTun)?;
-        let udp = open_udp(port).map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => Error::PortInUse { port },
-            _ => refused("open the UDP socket of", interface, error),
-        })?;
-        moved().map_err(|error| match error.raw_os_error() {
+        configure().map(|()| tun).map_err(|error| match error.raw_os_error() {
             Some(libc::EEXIST) => Error::NameTaken { ifname: interface.ifname.clone() },
-            _ => refused("move", interface, error),
-        })?;
-        Ok((tun, udp))
-    });
-    let (tun, udp) = made.map_err(|error| refused("create", interface, error))??;
-    Ok(Interface { tun: Arc::new(tun), udp: Arc::new(udp), config: config.clone() })
+            _ => refused("configure", interface, error),
+        })
+    };
+    let tun = netns::enter(origin, open).map_err(|error| refused("create", interface, error))??;
+    Ok(engine.add(
+        member,
+        Interface { tun: Arc::new(tun), udp: Arc::new(udp), config: config.clone() },
+        owner,
+    )?)
 }
 
 /// Adds or changes peers. Sends several members at once, up to a limit that keeps the engine responsive.

@@ -1,31 +1,33 @@
-//! Stub hosts that fill out a large region. Each gossips over QUIC with its own certificate and port, but has no
+//! Stub hosts that fill out a large region. Each has its own certificate, QUIC endpoint and records, but no
 //! containers. All share one namespace.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use chitchat::ChitchatId;
 use gossip::id::{HostId, NetworkId};
 use gossip::quic::Quic;
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
-use gossip::{Config, Gossip, Identity, Interner, JoinAttempt, NodeRequest, Timings};
+use gossip::{Config, Gossip, Identity, Interner, JoinAttempt, NodeRequest, Timings, Wire as _};
 use serde_json::{Value, json};
 use tests::host::GOSSIP_PORT;
 use tests::lab::warren;
-use tests::wait::{eventually, seconds, want};
 use tests::{Host, Lab};
+use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
-/// The gossip interval.
-const INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of concurrent joins.
-const CONCURRENT_JOINS: usize = 12;
+use super::heartbeats::{self, StubWire, Subject};
+
+/// The VXLAN port.
+const TUNNEL_PORT: u16 = 4789;
+/// Hosts that share their networks. The agent is in the first such group.
+const GROUP: usize = 100;
 /// VNI of the first network.
 const VNI: u32 = 5000;
 
@@ -34,15 +36,17 @@ const VNI: u32 = 5000;
 pub struct Size {
     /// Its hosts, including the one under test.
     pub hosts: usize,
-    /// Members of each host in each network.
+    /// Members of each host in each of its networks.
     pub members: usize,
-    /// Its networks.
+    /// Networks of each host.
     pub networks: usize,
+    /// The gossip interval for a region of this size.
+    pub interval: Duration,
 }
 
 /// The running stub hosts. They stop on drop.
 pub struct StubHosts {
-    instances: Vec<Gossip>,
+    instances: Vec<(Gossip, Arc<StubWire>, HostId)>,
     _runtime: Runtime,
 }
 
@@ -57,27 +61,35 @@ pub fn app(number: usize) -> String {
 }
 
 impl StubHosts {
-    /// Starts all hosts of a region but one, in the namespace of a host without an agent. The first one uses that
-    /// host's address and certificate. All see each other when this returns.
-    pub fn join(lab: &Lab, place: &Host, size: Size) -> io::Result<StubHosts> {
-        let (region, address) = (lab.dir().join("region"), place.address());
-        let identities = identities(&region, place, size.hosts - 1)?;
-        let netns = place.netns().clone();
+    /// Starts all hosts of the region except `subject`, in the namespace of a host without an agent. The first one uses
+    /// that host's address and certificate.
+    pub fn start(lab: &Lab, place: &Host, subject: &Host, size: Size) -> io::Result<StubHosts> {
+        let identities = identities(&lab.dir().join("region"), place, size.hosts - 1)?;
+        let subject = Subject {
+            host: subject.name().parse().map_err(io::Error::other)?,
+            region: identities[0].region.to_string(),
+            address: (subject.address(), GOSSIP_PORT).into(),
+        };
+        let (netns, vtep) = (place.netns().clone(), (place.address(), TUNNEL_PORT).into());
         // Threads inherit the namespace of the thread that spawns them.
-        let joining = std::thread::spawn(move || -> io::Result<StubHosts> {
+        let starting = std::thread::spawn(move || -> io::Result<StubHosts> {
             netns.enter_permanently()?;
-            let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-            let instances = runtime.block_on(join_all(identities, address, size))?;
-            Ok(StubHosts { instances, _runtime: runtime })
+            let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+            let instances = runtime.block_on(start_all(identities, vtep, subject, size));
+            Ok(StubHosts { instances: instances.map_err(io::Error::other)?, _runtime: runtime })
         });
-        let hosts = joining.join().map_err(|_| io::Error::other("the stub hosts' thread panicked"))??;
-        // Meanwhile all hosts connect to each other: 4,851 pairs.
-        eventually(seconds(300), "all hosts see each other", || {
-            let seen =
-                hosts.instances.iter().map(|instance| instance.view().borrow().hosts_up().count()).min();
-            want(seen == Some(size.hosts - 1), seen)
-        });
-        Ok(hosts)
+        starting.join().map_err(|_| io::Error::other("the stub hosts' thread panicked"))?
+    }
+
+    /// Lets the stubs' transports accept digests that name all stubs and this generation of the agent.
+    pub fn admit(&self, generation: u64) {
+        for (_, wire, _) in &self.instances {
+            let subject = ChitchatId::new(wire.subject.host.node_id(), generation, wire.subject.address);
+            let stubs = self.instances.iter().map(|(gossip, wire, host)| {
+                ChitchatId::new(host.node_id(), gossip.generation(), wire.advertise())
+            });
+            wire.quic.set_verified(&mut stubs.chain([subject]));
+        }
     }
 }
 
@@ -98,60 +110,61 @@ fn identities(region: &Path, place: &Host, count: usize) -> io::Result<Vec<Ident
     (0..count).map(load).collect()
 }
 
-async fn join_all(identities: Vec<Identity>, address: IpAddr, size: Size) -> io::Result<Vec<Gossip>> {
-    let (mut instances, mut joining) = (Vec::new(), JoinSet::new());
-    let numbers = AtomicU32::new((size.hosts * size.members) as u32);
-    let shared = (Interner::shared(), Arc::new(numbers));
-    for (number, identity) in identities.into_iter().enumerate() {
-        eprint!("\r{number} hosts have joined  ");
-        // The second host joins through the first.
-        if joining.len() == CONCURRENT_JOINS || number == 1 {
-            instances.extend(joining.join_next().await.transpose()?.transpose()?);
-        }
-        joining.spawn(join_host(number, Arc::new(identity), address, size, shared.clone()));
+async fn start_all(
+    identities: Vec<Identity>,
+    vtep: SocketAddr,
+    subject: Subject,
+    size: Size,
+) -> anyhow::Result<Vec<(Gossip, Arc<StubWire>, HostId)>> {
+    let ordinals = Arc::new(AtomicU32::new((GROUP * size.members) as u32));
+    let (mut instances, (rounds, started_rounds)) = (Vec::new(), mpsc::unbounded_channel());
+    for (number, identity) in (1..).zip(identities) {
+        let (at, host) = (SocketAddr::new(vtep.ip(), GOSSIP_PORT + number - 1), identity.host.clone());
+        let quic = Quic::bind(at, at, &identity).await?;
+        let (subject, rounds) = (subject.clone(), rounds.clone());
+        let wire = Arc::new(StubWire { quic, subject, announce: Default::default(), rounds });
+        let config = Config {
+            identity: Arc::new(identity),
+            listen: at,
+            advertise: at,
+            seeds: Vec::new(),
+            interval: size.interval,
+            known_hosts: Vec::new(),
+            generation_floor: 0,
+            timings: Timings::of(size.interval),
+            eager_push: false,
+            uncompressed_digests: false,
+            interner: Interner::default(),
+            now_ns: Arc::new(gossip::unix_ns),
+        };
+        let attempt = JoinAttempt::probe(config, wire.clone()).await?;
+        let (gossip, requests) = attempt.join(records(number.into(), &host, vtep, size)?, |_| Ok(())).await?;
+        tokio::spawn(coordinate(requests, ordinals.clone()));
+        instances.push((gossip, wire, host));
     }
-    while let Some(instance) = joining.join_next().await {
-        instances.push(instance??);
-    }
-    eprintln!();
+    let wires = instances.iter().map(|(_, wire, _)| wire.clone()).collect();
+    tokio::spawn(heartbeats::gossip(wires, started_rounds, size.interval));
+    tokio::spawn(answer_echoes(UdpSocket::bind(vtep).await?));
     Ok(instances)
 }
 
-async fn join_host(
-    number: usize,
-    identity: Arc<Identity>,
-    address: IpAddr,
-    size: Size,
-    (parsed, numbers): (Interner, Arc<AtomicU32>),
-) -> io::Result<Gossip> {
-    let place = |number: usize| SocketAddr::new(address, GOSSIP_PORT + number as u16);
-    let at = place(number);
-    let config = Config {
-        identity: identity.clone(),
-        listen: at,
-        advertise: at,
-        seeds: [0, number.saturating_sub(CONCURRENT_JOINS + 1)].map(|seed| place(seed).to_string()).into(),
-        interval: INTERVAL,
-        known_hosts: Vec::new(),
-        generation_floor: 0,
-        timings: Timings::of(INTERVAL),
-        // Eager push would send each joining host's records to every host eight times.
-        eager_push: false,
-        uncompressed_digests: false,
-        interner: parsed,
-        now_ns: Arc::new(gossip::unix_ns),
-    };
-    let records = records(number, &identity.host, size)?;
-    let wire = Quic::bind(at, at, &identity).await.map_err(io::Error::other)?;
-    let attempt = JoinAttempt::probe(config, wire).await.map_err(io::Error::other)?;
-    let (gossip, requests) = attempt.join(records, |_| Ok(())).await.map_err(io::Error::other)?;
-    tokio::spawn(coordinate(requests, numbers));
-    // Wait until this host sees another host, so that later hosts can join through it.
-    let has_peer = |view: &Arc<gossip::View>| number == 0 || view.hosts_up().count() > 1;
-    let mut views = gossip.view();
-    views.wait_for(has_peer).await.map_err(io::Error::other)?;
-    drop(views);
-    Ok(gossip)
+/// Answers the ICMP echo requests with which the agent probes its tunnels.
+async fn answer_echoes(vtep: UdpSocket) -> io::Result<()> {
+    // Offsets of the headers in a VXLAN packet.
+    let (ethernet, ip, icmp) = (8, 22, 42);
+    let mut packet = [0; 2048];
+    loop {
+        let (length, from) = vtep.recv_from(&mut packet).await?;
+        if i32::from(packet[ip + 9]) == libc::IPPROTO_ICMP {
+            // Swaps the addresses, and changes the type from 8 to 0 (RFC 1624 for the checksum).
+            packet[ethernet..][..12].rotate_left(6);
+            packet[ip + 12..][..8].rotate_left(4);
+            let (sum, carry) =
+                u16::from_be_bytes([packet[icmp + 2], packet[icmp + 3]]).overflowing_add(8 << 8);
+            packet[icmp..][..4].copy_from_slice(&(u32::from(sum) + u32::from(carry)).to_be_bytes());
+            vtep.send_to(&packet[..length], (from.ip(), TUNNEL_PORT)).await?;
+        }
+    }
 }
 
 /// Coordinates without an agent: grants whatever address is preferred, since only one agent asks.
@@ -174,23 +187,20 @@ fn answer(body: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
     serde_json::to_vec(&answer).ok()
 }
 
-fn records(number: usize, host: &HostId, size: Size) -> io::Result<Vec<Record>> {
+fn records(number: usize, host: &HostId, vtep: SocketAddr, size: Size) -> io::Result<Vec<Record>> {
     let mut records = Vec::new();
-    for network in 0..size.networks {
+    for network in (number / GROUP * size.networks..).take(size.networks) {
         let id: NetworkId = self::network(network).parse().map_err(io::Error::other)?;
         let subnet = "10.240.0.0/22".parse().map_err(io::Error::other)?;
         let vni = VNI + network as u32;
         let record = NetworkRecord::new(1, vni, subnet);
         records.push(Record::Network(id, record));
         for member in 0..size.members {
-            let place = number * size.members + member;
+            let place = number % GROUP * size.members + member;
             let name = format!("{number:04x}{network:04x}{member:08x}").parse().map_err(io::Error::other)?;
             records.push(Record::Member(id, name, self::member(network, place)?));
         }
     }
-    // No traffic goes there: tunnel endpoints are in a documentation network (RFC 5737).
-    let end = Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 1).to_bits() + number as u32);
-    let vtep = SocketAddr::from((end, 4789));
     records.push(Record::Host(HostRecord { counter: 1, ..HostRecord::new(host.clone(), vtep, 1500) }));
     Ok(records)
 }

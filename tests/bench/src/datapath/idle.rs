@@ -76,7 +76,7 @@ fn add(engine: &EngineClient, n: usize) -> io::Result<u16> {
             address6: None,
         },
     };
-    engine.add(&id(n), interface).map_err(io::Error::other)?;
+    engine.add(&id(n), interface, None).map_err(io::Error::other)?;
     let peers = (1..=PEERS).map(|peer| {
         let mut key = [n as u8; 32];
         key[..4].copy_from_slice(&(peer as u32).to_le_bytes());

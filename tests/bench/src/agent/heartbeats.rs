@@ -1,0 +1,169 @@
+//! The gossip rounds of the stub hosts.
+//!
+//! A thousand hosts that gossip with each other need more than one machine. So the stubs do not know each other, and one
+//! task runs their rounds with the agent: it returns the agent's own digest with newer heartbeats. The agent sends and
+//! receives as many digests, over as many QUIC connections, as in a real region.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use bytes::Bytes;
+use chitchat::transport::Socket as _;
+use chitchat::{ChitchatEnvelope, ChitchatId, ChitchatMessage, Deserializable as _, ProtocolVersion};
+use gossip::id::HostId;
+use gossip::quic::Quic;
+use gossip::wire::{ReceivedEnvelope, ReceivedFrame, Request};
+use gossip::{Counters, RequestError, Wire};
+use tokio::net::UdpSocket;
+use tokio::sync::{Notify, mpsc};
+
+/// chitchat's magic number, and the version with uncompressed digests.
+const HEADER: [u8; 3] = [0x53, 0xb0, 0];
+/// Stubs that send their records per round. More would overflow the agent's queue.
+const ANNOUNCED_MAX: usize = 16;
+
+/// The agent under test.
+#[derive(Clone)]
+pub struct Subject {
+    pub host: HostId,
+    pub region: String,
+    pub address: SocketAddr,
+}
+
+/// A stub's transport. Passes on only requests, so that the stub never learns of another host.
+pub struct StubWire {
+    pub quic: Quic,
+    pub subject: Subject,
+    /// Makes the stub send its records to the agent.
+    pub announce: Notify,
+    /// Takes the rounds that the agent starts, with the stub's address.
+    pub rounds: mpsc::UnboundedSender<(SocketAddr, ChitchatEnvelope)>,
+}
+
+#[async_trait]
+impl Wire for StubWire {
+    fn advertise(&self) -> SocketAddr {
+        self.quic.advertise()
+    }
+
+    fn send(&self, _to: SocketAddr, _envelope: ChitchatEnvelope) {}
+
+    async fn recv(&self) -> Option<ReceivedEnvelope> {
+        loop {
+            tokio::select! {
+                received = self.quic.recv() => self.rounds.send((self.advertise(), received?.envelope)).ok()?,
+                () = self.announce.notified() => break,
+            }
+        }
+        // The stub answers an empty digest with all its records.
+        let Subject { host, region, address } = self.subject.clone();
+        let message = ChitchatMessage::Syn { cluster_id: region, digest: Default::default() };
+        let envelope = ChitchatEnvelope { version: ProtocolVersion::V0, message };
+        Some(ReceivedEnvelope { from: address, host, envelope, heartbeats: Vec::new() })
+    }
+
+    fn push(&self, to: SocketAddr, frame: Bytes) {
+        self.quic.push(to, frame);
+    }
+
+    async fn recv_frame(&self) -> Option<ReceivedFrame> {
+        loop {
+            self.quic.recv_frame().await?;
+        }
+    }
+
+    async fn request(&self, _to: SocketAddr, _body: Vec<u8>) -> Result<Vec<u8>, RequestError> {
+        Err(RequestError::Timeout)
+    }
+
+    async fn recv_request(&self) -> Option<Request> {
+        self.quic.recv_request().await
+    }
+
+    async fn close(&self) {
+        self.quic.close().await;
+    }
+
+    fn counters(&self) -> Arc<Counters> {
+        self.quic.counters()
+    }
+}
+
+/// Answers each round of the agent. Within `interval`, a random stub then starts a round of its own.
+pub async fn gossip(
+    stubs: Vec<Arc<StubWire>>,
+    mut rounds: mpsc::UnboundedReceiver<(SocketAddr, ChitchatEnvelope)>,
+    interval: std::time::Duration,
+) -> Result<()> {
+    let (mut codec, subject) = (LoopbackCodec::open().await?, stubs[0].subject.clone());
+    while let Some((to, mut envelope)) = rounds.recv().await {
+        if !matches!(envelope.message, ChitchatMessage::Syn { .. }) {
+            continue;
+        }
+        envelope.version = ProtocolVersion::V0;
+        let mut syn = codec.encode(envelope).await?;
+        let (known, digest_end) = advance_heartbeats(&mut syn, subject.address)?;
+        let syn_ack = codec.decode(&[&HEADER, &[1][..], &syn[4..digest_end], &[0]].concat()).await?;
+        if let Some(stub) = stubs.iter().find(|stub| stub.advertise() == to) {
+            stub.quic.send(subject.address, syn_ack);
+        }
+        advance_heartbeats(&mut syn, subject.address)?;
+        let (syn, stub) = (codec.decode(&syn).await?, stubs[rand::random_range(..stubs.len())].clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(interval.mul_f64(rand::random())).await;
+            stub.quic.send(stub.subject.address, syn);
+        });
+        let unknown = stubs.iter().filter(|stub| !known.contains(&stub.advertise()));
+        unknown.take(ANNOUNCED_MAX).for_each(|stub| stub.announce.notify_one());
+    }
+    Ok(())
+}
+
+/// Raises the heartbeats of all stubs in an encoded SYN. Returns the digest's hosts, and where it ends.
+fn advance_heartbeats(syn: &mut [u8], subject: SocketAddr) -> Result<(BTreeSet<SocketAddr>, usize)> {
+    let (mut known, mut at) = (BTreeSet::new(), 6);
+    for _ in 0..u16::from_le_bytes([syn[4], syn[5]]) {
+        let mut rest = &syn[at..];
+        let address = ChitchatId::deserialize(&mut rest)?.gossip_advertise_addr;
+        at = syn.len() - rest.len();
+        let heartbeat =
+            u64::deserialize(&mut rest)? + rand::random_range(1..4) * u64::from(address != subject);
+        syn[at..at + 8].copy_from_slice(&heartbeat.to_le_bytes());
+        // The heartbeat and two versions.
+        at += 24;
+        known.insert(address);
+    }
+    Ok((known, at))
+}
+
+/// chitchat encodes and decodes messages only in its UDP socket.
+struct LoopbackCodec {
+    theirs: chitchat::transport::UdpSocket,
+    ours: UdpSocket,
+}
+
+impl LoopbackCodec {
+    async fn open() -> Result<Self> {
+        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        Ok(Self {
+            theirs: chitchat::transport::UdpSocket::open(any).await?,
+            ours: UdpSocket::bind(any).await?,
+        })
+    }
+
+    async fn encode(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>> {
+        self.theirs.send(self.ours.local_addr()?, envelope).await?;
+        let mut bytes = Vec::with_capacity(1 << 16);
+        self.ours.recv_buf(&mut bytes).await?;
+        Ok(bytes)
+    }
+
+    /// Returns an envelope that is sent compressed, like those of an agent.
+    async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope> {
+        self.ours.send_to(bytes, self.theirs.local_addr()?).await?;
+        Ok(ChitchatEnvelope { version: ProtocolVersion::V1, ..self.theirs.recv().await?.envelope })
+    }
+}
