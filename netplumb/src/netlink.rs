@@ -68,6 +68,8 @@ struct Host {
     /// Reports changes in the namespaces of owned objects.
     watch: NamespaceWatch,
     wireguard: Wireguard,
+    /// The last decoded guard of each member, with the fingerprint that its table had.
+    guards: Mutex<BTreeMap<String, ([u8; 32], GuardRules)>>,
     cookie: u64,
     /// Whether firewall rules can be installed. Cached, because finding out takes a transaction.
     nf_tables: bool,
@@ -101,6 +103,7 @@ impl NetlinkKernel {
             sockets: Mutex::default(),
             watch: NamespaceWatch::open(),
             wireguard,
+            guards: Mutex::default(),
             cookie: netns::cookie().map_err(failed)?,
             nf_tables: nft::is_supported(),
         })))
@@ -188,10 +191,15 @@ impl Kernel for NetlinkKernel {
     }
 
     async fn observe_guards(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeMap<String, GuardRules> {
-        let guards = members.clone().into_iter().filter_map(|(id, member)| {
-            member.interface.netns.enter(nft::observe).ok()?.ok()?.remove_entry(&id)
-        });
-        self.blocking(move |_| Ok(guards.collect())).await.unwrap_or_default()
+        let members = members.clone();
+        let observe = move |host: &Host| {
+            let guard = |(id, member): (String, OwnedMember)| {
+                let rules = member.interface.netns.enter(|| host.observe_guard(&id)).ok()??;
+                Some((id, rules))
+            };
+            Ok(members.into_iter().filter_map(guard).collect())
+        };
+        self.blocking(observe).await.unwrap_or_default()
     }
 
     async fn apply(&self, op: &Op) -> Result<(), Error> {
@@ -242,6 +250,19 @@ impl Kernel for NetlinkKernel {
 impl Host {
     fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
         underlay::mtu_at(&mut lock(&self.underlay), address)
+    }
+
+    /// Reads a member's guard in the calling thread's namespace. Decodes it only if the table has changed.
+    fn observe_guard(&self, member: &str) -> Option<GuardRules> {
+        let fingerprint = nft::fingerprint().ok()?;
+        if let Some((_, rules)) = lock(&self.guards).get(member).filter(|(last, _)| *last == fingerprint) {
+            return Some(rules.clone());
+        }
+        let rules = nft::observe().ok()?.remove(member)?;
+        if nft::fingerprint().ok()? == fingerprint {
+            lock(&self.guards).insert(member.to_owned(), (fingerprint, rules.clone()));
+        }
+        Some(rules)
     }
 
     fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {

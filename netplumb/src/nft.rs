@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
+use blake2::{Blake2s256, Digest as _};
 use ipnet::{Ipv4Net, Ipv6Net};
 use netlink_packet_netfilter::nftables::{
     ChainAttribute, ChainMessage, InetHookNumber, ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage,
@@ -116,6 +117,23 @@ pub fn exists() -> bool {
 pub fn observe() -> Result<BTreeMap<String, GuardRules>, NftError> {
     let table = Table::read(&mut open()?).map_err(|error| nft_error(READ, error))?;
     Ok(table.intact_members())
+}
+
+/// A hash of the table, its chains and its rules. It takes a fraction of the time of [`observe`], which decodes them.
+pub(crate) fn fingerprint() -> io::Result<[u8; 32]> {
+    let (mut socket, mut hash, name) = (NftSocket::open()?, Blake2s256::new(), format!("{TABLE}\0"));
+    for request in [
+        NfTablesMessage::GetTable(TableMessage { attributes: vec![] }),
+        NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }),
+        NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] }),
+    ] {
+        socket.dump_raw(request, |attributes| {
+            if attributes.windows(name.len()).any(|bytes| bytes == name.as_bytes()) {
+                hash.update(attributes);
+            }
+        })?;
+    }
+    Ok(hash.finalize().into())
 }
 
 /// Whether the kernel supports all rules. Tries them in a transaction that is not committed.

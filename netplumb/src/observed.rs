@@ -182,7 +182,7 @@ pub struct ObservedInterface {
 }
 
 /// A peer of a WireGuard interface.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObservedPeer {
     /// Address and port. None if another program added the peer without them.
     pub endpoint: Option<SocketAddrV4>,

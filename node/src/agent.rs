@@ -266,7 +266,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.save_hosts_that_died();
         self.desired.expire_recent_members();
         self.conflicts.begin_interval();
-        self.resolve_conflicts();
+        if self.conflicts.is_pending {
+            self.resolve_conflicts();
+        }
         self.request_own_members();
         self.release_unused_endpoints();
         self.rotate_old_keys();

@@ -175,6 +175,8 @@ impl ViewBuilder {
                 }
             }
         }
+        // Inserting in order leaves the nodes of a B-tree half empty. Collecting fills them.
+        let members = members.into_iter().collect();
         clean &= host.is_some();
         let last = || last_host.cloned();
         // Without the malformed records, the seal would not match.

@@ -95,6 +95,7 @@ impl Host {
         match change {
             BindingChange::Namespace { alias } => self.create_namespace(binding, alias),
             BindingChange::RemoveNamespace => {
+                lock(&self.guards).remove(member);
                 self.wireguard.close(member);
                 self.remove_namespace(binding)
             }

@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use netlink_packet_netfilter::none::ControlMessage;
@@ -20,6 +20,9 @@ const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// The dump is incomplete because the table changed (include/uapi/linux/netlink.h).
 const NLM_F_DUMP_INTR: u16 = 0x10;
+
+/// Length of the netlink header and the netfilter header.
+const HEADERS_BYTES: usize = 20;
 
 const DUMPS: usize = 4;
 
@@ -72,6 +75,24 @@ impl NftSocket {
             }
         }
         Err(io::Error::new(io::ErrorKind::Interrupted, "firewall rules kept changing while being read"))
+    }
+
+    /// Passes the undecoded attributes of each reply to `visit`.
+    pub(super) fn dump_raw(
+        &mut self,
+        request: NfTablesMessage,
+        mut visit: impl FnMut(&[u8]),
+    ) -> io::Result<()> {
+        let bytes = self.message(NLM_F_REQUEST | NLM_F_DUMP, 0, request.into());
+        self.socket.send(&bytes, 0)?;
+        loop {
+            for message in messages(&self.socket.recv_from_full()?.0) {
+                if matches!(u16::from_ne_bytes([message[4], message[5]]), NLMSG_DONE | NLMSG_ERROR) {
+                    return Ok(());
+                }
+                visit(message.get(HEADERS_BYTES..).unwrap_or_default());
+            }
+        }
     }
 
     fn dump_once(&mut self, request: &NfTablesMessage) -> io::Result<Option<Vec<NfTablesMessage>>> {
@@ -147,14 +168,7 @@ impl NftSocket {
     /// Receives the messages of one datagram. None stands for a message that cannot be decoded.
     fn receive(&self) -> io::Result<Vec<Option<NetlinkMessage<NetfilterMessage>>>> {
         let (bytes, _) = self.socket.recv_from_full()?;
-        let mut messages = Vec::new();
-        let mut rest = bytes.as_slice();
-        while let Some(length) = rest.first_chunk().map(|b| u32::from_ne_bytes(*b) as usize) {
-            let Some(message) = rest.get(..length).filter(|m| m.len() >= 16) else { break };
-            messages.push(NetlinkMessage::deserialize(message).ok());
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-        Ok(messages)
+        Ok(messages(&bytes).map(|message| NetlinkMessage::deserialize(message).ok()).collect())
     }
 
     fn message(&mut self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {
@@ -174,4 +188,14 @@ impl NftSocket {
         message.serialize(&mut bytes);
         bytes
     }
+}
+
+/// Splits a datagram into messages with their headers.
+fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
+        let message = bytes.get(..length).filter(|message| message.len() >= 16)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
 }

@@ -2,20 +2,41 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::ObservedPeer;
 use crate::state::PublicKey;
 
 /// Peers by public key. Each address belongs to the peer that got it last (cryptokey routing).
 ///
-/// A sorted vector, because a host with 50 members of 1,000 peers each stores 50,000 entries.
+/// A sorted vector of shared entries: all members of a network have the same peers, and a host with 50 members of 1,000
+/// peers each has 50,000 entries.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct PeerTable(Vec<(PublicKey, ObservedPeer)>);
+pub struct PeerTable(Vec<SharedPeer>);
+
+type SharedPeer = Arc<(PublicKey, ObservedPeer)>;
+
+/// Returns the process's single copy of an entry.
+fn intern(entry: (PublicKey, ObservedPeer)) -> SharedPeer {
+    /// All entries, and the size at which unused entries are next removed.
+    static ENTRIES: Mutex<(BTreeSet<SharedPeer>, usize)> = Mutex::new((BTreeSet::new(), 0));
+    let (entries, sweep_at) = &mut *ENTRIES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(shared) = entries.get(&entry) {
+        return shared.clone();
+    }
+    if entries.len() >= *sweep_at {
+        entries.retain(|shared| Arc::strong_count(shared) > 1);
+        *sweep_at = 2 * entries.len();
+    }
+    let shared = Arc::new(entry);
+    entries.insert(shared.clone());
+    shared
+}
 
 impl PeerTable {
     /// The peer with this key.
     pub fn get(&self, key: &PublicKey) -> Option<&ObservedPeer> {
-        self.0.binary_search_by(|(other, _)| other.cmp(key)).ok().map(|at| &self.0[at].1)
+        self.0.binary_search_by(|entry| entry.0.cmp(key)).ok().map(|at| &self.0[at].1)
     }
 
     /// Whether a peer has this key.
@@ -25,12 +46,12 @@ impl PeerTable {
 
     /// All peers, sorted by key.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&PublicKey, &ObservedPeer)> {
-        self.0.iter().map(|(key, peer)| (key, peer))
+        self.0.iter().map(|entry| (&entry.0, &entry.1))
     }
 
     /// All keys, sorted.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &PublicKey> {
-        self.0.iter().map(|(key, _)| key)
+        self.0.iter().map(|entry| &entry.0)
     }
 
     /// The number of peers.
@@ -50,7 +71,7 @@ impl PeerTable {
 
     /// Removes several peers.
     pub fn remove_all(&mut self, keys: &BTreeSet<PublicKey>) {
-        self.0.retain(|(key, _)| !keys.contains(key));
+        self.0.retain(|entry| !keys.contains(&entry.0));
     }
 
     /// Removes all peers.
@@ -67,12 +88,16 @@ impl Extend<(PublicKey, ObservedPeer)> for PeerTable {
             owners.extend(peer.allowed_ips.iter().map(|address| (*address, key)));
             added.insert(key, peer);
         }
-        self.0.retain(|(key, _)| !added.contains_key(key));
-        self.0.reserve_exact(added.len());
-        self.0.extend(added);
-        self.0.sort_by_key(|(key, _)| *key);
-        for (key, peer) in &mut self.0 {
-            peer.allowed_ips.retain(|address| owners.get(address).is_none_or(|owner| owner == key));
+        self.0.retain(|entry| !added.contains_key(&entry.0));
+        self.0.extend(added.into_iter().map(intern));
+        self.0.sort_by_key(|entry| entry.0);
+        for entry in &mut self.0 {
+            let is_kept = |address: &IpAddr| owners.get(address).is_none_or(|owner| *owner == entry.0);
+            if !entry.1.allowed_ips.iter().all(is_kept) {
+                let mut peer = entry.1.clone();
+                peer.allowed_ips.retain(is_kept);
+                *entry = intern((entry.0, peer));
+            }
         }
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct Conflicts {
     /// Hosts with late claims, as last reported.
     pub(super) rejected: BTreeMap<HostId, String>,
     reallocations_left: usize,
+    /// Whether the last check found a conflict, or a reallocation in progress.
+    pub(super) is_pending: bool,
 }
 
 impl Conflicts {
@@ -38,6 +40,7 @@ impl Conflicts {
             without_ordinal: BTreeSet::new(),
             rejected: BTreeMap::new(),
             reallocations_left: REALLOCATIONS_PER_TICK,
+            is_pending: true,
         }
     }
 
@@ -146,6 +149,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let has_lost =
             |e: &&Entry| !self.conflicts.resolving.contains(&e.member) && self.lost_resources(e).is_some();
         let members: Vec<MemberId> = self.journal.live().filter(has_lost).map(|e| e.member.clone()).collect();
+        self.conflicts.is_pending = !members.is_empty() || !self.conflicts.resolving.is_empty();
         for member in members.into_iter().take(self.conflicts.reallocations_left) {
             self.conflicts.reallocations_left -= 1;
             self.conflicts.resolving.insert(member.clone());

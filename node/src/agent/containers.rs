@@ -39,16 +39,18 @@ fn action(entry: &Entry, netns_exists: bool) -> Action {
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     /// Checks all containers, unless the last check is still running.
     pub(super) fn check_containers(&mut self) {
-        let live: Vec<Entry> = self.journal.durable().cloned().collect();
-        if live.is_empty() || self.container_check.0.as_ref().is_some_and(|check| !check.is_finished()) {
+        let journal = self.journal.clone();
+        if journal.durable().next().is_none()
+            || self.container_check.0.as_ref().is_some_and(|check| !check.is_finished())
+        {
             return;
         }
         let handle = self.handle.clone();
         self.container_check.0 = Some(self.tasks.spawn(async move {
-            for entry in live {
+            for entry in Vec::from_iter(journal.durable()) {
                 let exists = handle.kernel.netns_exists(&entry.netns, entry.inode).await;
-                match action(&entry, exists) {
-                    Action::CheckSandbox => _ = handle.check_sandbox(&entry).await,
+                match action(entry, exists) {
+                    Action::CheckSandbox => _ = handle.check_sandbox(entry).await,
                     Action::Finish => {
                         if let Err(error) = handle.finish(&entry.member).await {
                             tracing::warn!(member = %entry.member, "failed to finish the attach, will retry: {error}");
@@ -57,7 +59,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                     Action::Detach => {
                         tracing::info!(member = %entry.member, container = %entry.container, "container has ended: detaching");
                         // Does not wait for the disk, which may be full while more containers end.
-                        if let Err(error) = handle.clone().remove_member(entry.member).await {
+                        if let Err(error) = handle.clone().remove_member(entry.member.clone()).await {
                             tracing::warn!("failed to detach an ended container: {error}");
                         }
                     }

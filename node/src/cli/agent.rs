@@ -67,7 +67,7 @@ pub fn start(
     let inherited = Inherited::take_all();
     let config = Arc::new(config);
     let certificates = Certificates::new(certificates::load(&config)?, config.clone());
-    use_one_heap();
+    tune_allocator();
     std::thread::spawn(beside);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -78,12 +78,15 @@ pub fn start(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Limits glibc to one heap (mallopt(3)). With a heap per thread, the agent needs 50% more memory.
-fn use_one_heap() {
+/// Limits glibc to one heap, and makes it return large blocks to the kernel when they are freed (mallopt(3)). With a
+/// heap per thread, the agent needs 50 % more memory.
+fn tune_allocator() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: sets an allocator parameter before other threads start.
+    // SAFETY: the calls only set numbers, before other threads start.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
     }
 }
 

@@ -40,8 +40,6 @@ type PendingReply = OnceCell<Option<Vec<u8>>>;
 #[derive(Clone)]
 pub(super) struct QueryHandler {
     scopes: watch::Receiver<Arc<Scope>>,
-    /// The scope for the current batch.
-    scope: Arc<Scope>,
     /// The counters of the scope's zones.
     zone_counters: Vec<Arc<NetworkCounters>>,
     /// The counters of the first zone, for names in no zone.
@@ -56,6 +54,13 @@ pub(super) struct QueryHandler {
     /// their first query.
     pending: BTreeMap<Vec<u8>, Weak<PendingReply>>,
     rate_limiter: RateLimiter,
+}
+
+/// Queries that are answered from the same scope. The handler does not keep the scope between batches: each idle
+/// container would keep its own outdated copy of the zones in memory.
+pub(super) struct QueryBatch {
+    scope: Arc<Scope>,
+    began: Instant,
 }
 
 /// What to do after a query was handled.
@@ -80,12 +85,11 @@ impl QueryHandler {
             pending: BTreeMap::new(),
             docker: None,
             scopes,
-            scope,
             counters,
             forwarder,
             rate_limiter: limits.rate_limiter(),
         };
-        handler.select_counters();
+        handler.select_counters(&scope);
         handler
     }
 
@@ -105,36 +109,45 @@ impl QueryHandler {
         }
     }
 
-    /// Starts a batch of queries with the current scope. Returns the time.
-    pub(super) fn begin_batch(&mut self) -> Instant {
-        if self.scopes.has_changed().unwrap_or(false) {
-            self.scope = Arc::clone(&self.scopes.borrow_and_update());
-            self.select_counters();
+    /// Starts a batch of queries with the current scope.
+    pub(super) fn begin_batch(&mut self) -> QueryBatch {
+        let current = self.scopes.borrow_and_update();
+        let (scope, has_changed) = (Arc::clone(&current), current.has_changed());
+        drop(current);
+        if has_changed {
+            self.select_counters(&scope);
         }
-        Instant::now()
+        QueryBatch { scope, began: Instant::now() }
     }
 
-    /// Ends a batch: `queries` were received since `began`, and `replies` were sent without forwarding.
-    pub(super) fn end_batch(&self, began: Instant, queries: usize, replies: usize) {
+    /// Ends a batch: `queries` were received, and `replies` were sent without forwarding.
+    pub(super) fn end_batch(&self, batch: QueryBatch, queries: usize, replies: usize) {
         let now = Instant::now();
         self.rate_limiter.spend(queries, now);
-        self.counters.count_durations(now - began, replies);
+        self.counters.count_durations(now - batch.began, replies);
     }
 
-    fn select_counters(&mut self) {
-        let networks = self.scope.zones().iter().map(|zone| zone.network());
+    fn select_counters(&mut self, scope: &Scope) {
+        let networks = scope.zones().iter().map(|zone| zone.network());
         self.default_counters = self.counters.network(networks.clone().next().unwrap_or(""));
         self.zone_counters = networks.map(|network| self.counters.network(network)).collect();
     }
 
     /// Handles one query of a batch. Writes the reply to `out`, if there is one already.
-    pub(super) fn handle(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
-        let outcome = contain_panic(|| answer(query, &self.scope, transport, &mut rand::rng(), out));
+    pub(super) fn handle(
+        &mut self,
+        batch: &QueryBatch,
+        query: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) -> Action {
+        let outcome = contain_panic(|| answer(query, &batch.scope, transport, &mut rand::rng(), out));
         match outcome.unwrap_or(Outcome::Drop(DropReason::Panic)) {
             Outcome::Reply { rcode, zone } => {
                 let counters =
                     zone.and_then(|zone| self.zone_counters.get(zone)).unwrap_or(&self.default_counters);
-                if let Some(docker) = self.docker.as_ref().filter(|_| zone.is_some() && self.scope.forwards())
+                if let Some(docker) =
+                    self.docker.as_ref().filter(|_| zone.is_some() && batch.scope.forwards())
                 {
                     let has_name = docker.try_has_name(query);
                     if has_name == Some(true) {

@@ -157,10 +157,10 @@ impl Session {
 
     /// Handles the first queries in `received`, until there are enough replies for one write. Returns the rest.
     fn answer_batch<'r>(&mut self, received: &'r [u8], ready: &mut Vec<u8>) -> &'r [u8] {
-        let began = self.handler.begin_batch();
+        let batch = self.handler.begin_batch();
         let (mut rest, mut reply, mut queries, mut replies) = (received, Vec::new(), 0, 0);
         while let Some((query, after)) = split_frame(rest).filter(|_| ready.len() < WRITE_BYTES) {
-            match self.handler.handle(query, Transport::Tcp, &mut reply) {
+            match self.handler.handle(&batch, query, Transport::Tcp, &mut reply) {
                 Action::Send => {
                     ready.extend(framed(&reply));
                     replies += 1;
@@ -171,7 +171,7 @@ impl Session {
             queries += 1;
             rest = after;
         }
-        self.handler.end_batch(began, queries, replies);
+        self.handler.end_batch(batch, queries, replies);
         rest
     }
 

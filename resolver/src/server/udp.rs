@@ -50,14 +50,14 @@ fn answer_batch(
 ) -> io::Result<usize> {
     BUFFERS.with_borrow_mut(|buffers| {
         let received = buffers.receive(socket)?;
-        let began = handler.begin_batch();
+        let batch = handler.begin_batch();
         let mut ready = 0;
         for (query, from) in buffers.queries.iter().zip(&buffers.from).take(received) {
             let Some((length, from)) = from.filter(|(_, from)| can_be_answered(*from)) else {
                 handler.counters().count_dropped(DropReason::Source);
                 continue;
             };
-            match handler.handle(&query[..length], Transport::Udp, &mut buffers.replies[ready]) {
+            match handler.handle(&batch, &query[..length], Transport::Udp, &mut buffers.replies[ready]) {
                 Action::Send => {
                     buffers.to[ready] = Some(from.into());
                     ready += 1;
@@ -69,7 +69,7 @@ fn answer_batch(
         for _ in 0..buffers.send(socket.as_raw_fd(), ready) {
             handler.counters().count_dropped(DropReason::Send);
         }
-        handler.end_batch(began, received, ready);
+        handler.end_batch(batch, received, ready);
         Ok(received)
     })
 }

@@ -5,6 +5,7 @@
 //! binding namespaces of two extra members and has its own containers. The upper bound is the same path without
 //! WireGuard. Results are medians over all rounds.
 
+mod cipher;
 mod flow;
 mod idle;
 mod observation;
@@ -144,6 +145,8 @@ fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
                 .at_most(TARGET_CPU_S),
         );
     }
+    let cipher: io::Result<Vec<f64>> = (0..rounds).map(|_| cipher::seconds_per_gbit()).collect();
+    rows.push(Row::figure("CPU of the cipher alone, both ends", "s/Gbit", median(cipher?.into_iter())));
     let pings: Vec<f64> = paths
         .iter()
         .map(|test_path| flow::ping_ms(&test_path.from, test_path.address))

@@ -427,3 +427,10 @@ async fn above_the_hosts_limit_only_new_connections_are_closed() {
     again.write_all(&tcp::framed(&query_for_member())).await.unwrap();
     assert!(receive_framed(&mut again).await.is_some());
 }
+
+#[tokio::test]
+async fn an_idle_listener_does_not_keep_an_outdated_scope_in_memory() {
+    let server = serve(forwarder(&[]));
+    let outdated = server.scope.send_replace(Arc::new(scope_of(&[])));
+    assert_eq!(Arc::strong_count(&outdated), 1);
+}
