@@ -1,8 +1,9 @@
 //! Applies deltas from frames, pulls and snapshots to chitchat's state.
 //!
 //! A stored state is complete up to one of its host's seals. A delta is applied only if it leaves no gap: the receiver
-//! must have everything up to the delta's `from`, and know the same deletions. [`decide`] checks that. Then the seal at
-//! the delta's end must match the merged state.
+//! must have every version up to the delta's `from`, and every deletion whose tombstone the sender has
+//! garbage-collected. [`decide`] checks both conditions. The seal at the end of the delta must then match the merged
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use crate::delta::{Delta, KeyValue, MalformedDelta, STATE_BYTES_MAX, Status, VersionRange, record_bytes};
 use crate::seal::{InvalidSeal, SealedRecords};
 
-/// The versions of one host's state that are stored here.
+/// The highest version and the last garbage-collected version of a host's stored state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct StoredVersion {
     pub(crate) version: u64,
@@ -22,18 +23,18 @@ pub(crate) struct StoredVersion {
 /// What to do with a delta.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ApplyOutcome {
-    /// It is the host's whole state and replaces the stored one.
+    /// The delta is the host's whole state and replaces the stored state.
     Replace { gc: u64 },
-    /// Its newer records are merged into the stored state.
+    /// The delta's newer records are merged into the stored state.
     Merge,
-    /// The stored state has everything in it.
+    /// The stored state already contains everything in the delta.
     Duplicate,
     /// Versions between the stored state and the delta are missing.
     Gap,
-    /// Its seal does not match the merged state. Either the host has published two histories, or the delta is forged.
-    /// Telling them apart requires the whole state.
+    /// The delta's seal does not match the merged state. Either the host has published two histories, or the delta is
+    /// forged. Telling these cases apart requires the whole state.
     Mismatch,
-    /// chitchat has removed this host. Its records can be stored after its next heartbeat.
+    /// chitchat has removed the delta's host, and accepts its records again only after its next heartbeat.
     Removed,
 }
 
@@ -43,7 +44,7 @@ impl StoredVersion {
     }
 }
 
-/// Decides whether a delta connects to the stored state. The version never decreases, and there are never gaps.
+/// Decides how to apply a delta, so that the stored version never decreases and no version is skipped.
 pub(crate) fn decide(range: VersionRange, held: StoredVersion) -> ApplyOutcome {
     let VersionRange { from, to, gc } = range;
     match from {
@@ -54,8 +55,8 @@ pub(crate) fn decide(range: VersionRange, held: StoredVersion) -> ApplyOutcome {
     }
 }
 
-/// Applies a delta if it connects to the stored state and `verify` accepts the result. Not for this host's own state,
-/// nor for superseded generations.
+/// Applies a delta if it leaves no gap and `verify` accepts the result. Must not be called for this host's own state or
+/// for superseded generations.
 pub(crate) fn apply(
     chitchat: &mut Chitchat,
     delta: &Delta<'_>,
@@ -83,8 +84,9 @@ pub(crate) fn apply(
     let key_values: Vec<_> =
         merged.into_iter().map(|(key, merged)| (key.to_owned(), merged.versioned(now))).collect();
     if matches!(outcome, ApplyOutcome::Replace { .. }) && state.is_some() {
-        // The versions of individual keys are not sealed, and chitchat keeps keys whose version seems newer. So all
-        // keys are dropped first. Every batch of changes takes two versions or more, which leaves room for this step.
+        // The versions of individual keys are not sealed, and chitchat keeps keys whose version seems newer, so first
+        // reset the state to an empty one at version `to - 1`. That version is newer than the stored one, because every
+        // batch of changes uses at least two versions.
         let emptied = StoredVersion { version: delta.range.to - 1, gc };
         if (emptied.gc, emptied.version) <= (held.gc, held.version) {
             return Err(MalformedDelta::Version { version: delta.range.to });

@@ -17,8 +17,9 @@ use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// A whole `BadCluster` message: magic number, version 0, type 3. It follows the bytes to decode. chitchat silently
-/// drops invalid bytes, and this marks their end; otherwise the next message would get the wrong sender.
+/// An encoded `BadCluster` message (magic number, version 0, type 3), sent after the bytes to decode. chitchat silently
+/// drops invalid bytes, so receiving the sentinel first shows that decoding failed. Without the sentinel, the next
+/// message would be attributed to the wrong sender.
 const SENTINEL: [u8; 4] = [0x53, 0xb0, 0, 3];
 /// Longest UDP payload. chitchat splits its deltas to fit, but a digest can be longer.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
@@ -45,7 +46,7 @@ impl From<io::Error> for CodecError {
     }
 }
 
-/// Both sockets. `&mut self` ensures one message at a time.
+/// chitchat's socket and the plain socket. Methods take `&mut self`, so only one message is in flight at a time.
 pub(crate) struct Codec {
     theirs: chitchat::transport::UdpSocket,
     ours: UdpSocket,
@@ -110,8 +111,8 @@ impl Codec {
     }
 }
 
-/// Connects chitchat's socket to `peer` and drops what it has received before. chitchat does not expose the socket, so
-/// this function searches the process's file descriptors for it.
+/// Connects chitchat's socket to `peer` and discards any datagrams already queued on it. chitchat does not expose the
+/// socket, so this function searches the process's file descriptors for it.
 fn connect(socket_at: SocketAddr, peer: SocketAddr) -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let Some(fd) = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()) else {

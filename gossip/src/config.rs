@@ -23,7 +23,7 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// Gossip interval. All hosts of a region use the same one, and it does not change while they run.
     pub interval: Duration,
-    /// The other hosts as last stored.
+    /// The other hosts, as last saved to disk.
     pub known_hosts: Vec<KnownHost>,
     /// Lowest generation to use: one above the last stored one.
     pub generation_floor: u64,
@@ -31,12 +31,12 @@ pub struct Config {
     pub timings: Timings,
     /// Pushes changes at once. If false, changes wait for a gossip round; the simulation compares the two modes.
     pub eager_push: bool,
-    /// Sends digests uncompressed, in the whole region. For simulations of up to a thousand hosts: there, chitchat
-    /// compresses a digest only to know how much room the response has. chitchat panics if a digest outgrows a
-    /// datagram.
+    /// Sends digests uncompressed; set it on all hosts of the region. It saves CPU time in simulations, where chitchat
+    /// would compress a digest only to compute the space left in the response. Use it for at most a thousand hosts:
+    /// chitchat panics if a digest outgrows a datagram.
     pub uncompressed_digests: bool,
-    /// Shares parsed records between the agents of a simulation: copies of one [`Interner::shared`]. A real agent uses
-    /// the default, which shares nothing.
+    /// Shares parsed records between the agents of a simulation, which each get a clone of one [`Interner::shared`]. A
+    /// real agent uses the default, which shares nothing.
     pub interner: Interner,
     /// The wall clock, used for generations only: [`unix_ns`] outside of simulations.
     pub now_ns: WallClock,

@@ -12,7 +12,7 @@ use crate::record::MalformedRecord;
 
 /// Minimum time between log lines about the same fault of the same host.
 const LOG_PAUSE: Duration = Duration::from_secs(60);
-/// Maximum number of such lines per interval. Hosts choose their names and ports, and could fill the disk otherwise.
+/// Maximum number of faults logged per `LOG_PAUSE`. Without it, a host could fill the disk by varying its name or port.
 const LOG_LINES_MAX: usize = 100;
 
 /// A metric's name without the `warren_` prefix, and its labels.
@@ -61,7 +61,8 @@ impl Counters {
         counted.bytes += bytes as u64;
     }
 
-    /// Whether to log a fault of another host: not if it was logged in the last minute.
+    /// Whether to log a fault of another host. False if the same fault, or too many others, were logged in the last
+    /// minute.
     pub(crate) fn may_log(&self, host: &dyn Display, fault: &'static str) -> bool {
         let now = Instant::now();
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::record::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::seal::InvalidSeal;
 
-/// Higher versions are malformed: no host writes so often, and nothing could follow the highest number.
+/// Upper bound on versions. No honest host reaches it, and a version near `u64::MAX` could never be superseded.
 const VERSION_MAX: u64 = 1 << 48;
 /// Maximum size of one host's records, including deleted ones. A host at its member limit uses half of it.
 pub(crate) const STATE_BYTES_MAX: usize = 1024 * 1024;
@@ -29,11 +29,11 @@ pub(crate) struct Delta<'a> {
 /// The versions that a delta covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VersionRange {
-    /// The receiver must have all versions up to here. 0 if the delta is the host's whole state.
+    /// The receiver must already have all versions up to this one. 0 if the delta is the host's whole state.
     pub(crate) from: u64,
-    /// The receiver's version after applying it.
+    /// The receiver's version after it applies the delta.
     pub(crate) to: u64,
-    /// Deletions up to this version have no tombstones any more.
+    /// Tombstones up to this version have been garbage-collected.
     pub(crate) gc: u64,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum Status {
     Deleted,
 }
 
-/// Why a delta was rejected. It is rejected as a whole: without one of its keys it would have a gap.
+/// Why a delta was rejected. The whole delta is rejected, because skipping a key would leave a gap.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MalformedDelta {
     #[error("the host id is empty, not ASCII, or longer than {NODE_ID_BYTES_MAX} bytes")]
@@ -70,10 +70,10 @@ pub(crate) enum MalformedDelta {
     Empty { to: u64 },
     #[error("version {version} is out of range")]
     Version { version: u64 },
-    /// chitchat panics when it sends them.
+    /// Duplicate versions make chitchat panic when it sends the records.
     #[error("two records have the same version")]
     Twice,
-    /// chitchat panics on some of them.
+    /// Some invalid keys make chitchat panic.
     #[error("a key is empty, not ASCII, or longer than {KEY_BYTES_MAX} bytes")]
     Key,
     #[error("a value is longer than {VALUE_BYTES_MAX} bytes")]
@@ -103,7 +103,7 @@ impl VersionRange {
 }
 
 impl<'a> Delta<'a> {
-    /// The changes of a state after version `from`.
+    /// The changes to a state after version `from`.
     pub(crate) fn cut(owner: &ChitchatId, state: &'a NodeState, from: u64) -> Self {
         let key_values = state.key_values_including_deleted().filter(|(_, value)| value.version > from);
         Self {
@@ -149,7 +149,7 @@ impl<'a> KeyValue<'a> {
         Self { key, value: &value.value, version: value.version, status }
     }
 
-    /// The value in chitchat's form. Deletions start their retention `now`.
+    /// The value in chitchat's form. A tombstone's grace period starts at `now`.
     pub(crate) fn versioned(&self, now: Instant) -> VersionedValue {
         let status = match self.status {
             Status::Set => DeletionStatus::Set,

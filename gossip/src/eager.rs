@@ -1,10 +1,10 @@
 //! Frames carry the records between hosts.
 //!
-//! Eager push: a host pushes a [`Delta`] of its own records to a few random hosts. Each host that could apply it
-//! forwards the same bytes once, with the same fan-out. Later copies are duplicates and are not forwarded, so a change
-//! costs each host a handful of copies.
+//! Eager push: a host pushes a [`Delta`] of its own records to a few random hosts. Each host that applies it forwards
+//! the same bytes once, with the same fan-out. Later copies are duplicates and are not forwarded, so each host receives
+//! only a few copies of a change.
 //!
-//! Repairs: chitchat compares what two hosts have, and each sends the other the records that it lacks.
+//! Repairs: chitchat compares the digests of two hosts, and each host sends the records that the other lacks.
 
 pub(crate) mod frame;
 
@@ -23,21 +23,22 @@ use crate::interner::Interner;
 use crate::seal::{InvalidSeal, SealVerifier};
 use frame::{Frame, Header, encode, key_values};
 
-/// How long a change waits for others, to share a frame with them.
+/// How long a push is delayed, so that later changes can share its frame.
 pub(crate) const COALESCE: Duration = Duration::from_millis(5);
-/// A frame repeats the changes within this window, for hosts that missed earlier frames.
+/// How long a change is repeated in later frames, for hosts that missed it.
 const WINDOW: Duration = Duration::from_secs(2);
-/// A frame repeats at least this many versions.
+/// Minimum number of recent versions in a frame.
 const WINDOW_VERSIONS: u64 = 8;
-/// A frame repeats at most this many bytes. At high write rates, longer frames would exceed the bandwidth limit.
+/// Size limit for the changes that a frame repeats. At high write rates, longer frames would exceed the bandwidth
+/// limit.
 const WINDOW_BYTES: usize = 4 * 1024;
-/// A state up to this length is pushed as a whole, so that no receiver can have a gap.
+/// Maximum size of a state that is always pushed whole. A whole state never leaves the receiver with a gap.
 const WHOLE_BYTES_MAX: usize = 4 * 1024;
-/// Longer deltas are only announced, and the receivers pull the records.
+/// Maximum size of the records in a frame. Larger deltas are only announced, and the receivers pull the records.
 const FRAME_BYTES_MAX: usize = 32 * 1024;
-/// Limit for forwarded frames, in bytes per second and per burst.
+/// Rate limit for forwarded frames, in bytes per second. Also the burst size.
 const FORWARD_BYTES: f64 = 1e6;
-/// Limit for pulls after a gap, per second and per burst.
+/// Rate limit for pulls after a gap, per second. Also the burst size.
 const PULLS: f64 = 5.0;
 /// Maximum number of concurrent generations per host. chitchat removes them when they are dead.
 const GENERATIONS_MAX: usize = 64;
@@ -80,7 +81,7 @@ impl Bucket {
 pub(crate) struct EagerPush {
     /// The time of each change to this host's records, and the version before that change.
     changes: VecDeque<(Instant, u64)>,
-    /// When the waiting changes are due.
+    /// When the pending changes must be pushed.
     due: Option<Instant>,
     forwards: Bucket,
     pulls: Bucket,
@@ -94,22 +95,22 @@ pub(crate) struct EagerPush {
 /// The result of a received frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PushOutcome {
-    /// The frame's changes to `owner` were applied. It must be forwarded if they are new.
+    /// The frame's changes to `owner` were applied. If `is_news` is set, the frame must be forwarded.
     Applied { owner: ChitchatId, is_news: bool },
-    /// Everything in it is known.
+    /// All records in the frame are already stored.
     Duplicate,
-    /// It has this host's own records.
+    /// The frame contains this host's own records.
     Own,
-    /// Its generation is superseded, or its host has started too often.
+    /// The frame's generation is superseded, or its host has too many generations.
     Old,
-    /// Versions before it are missing, or it does not continue the stored ones. `pull` says what to request from its
-    /// sender now.
+    /// Earlier versions are missing, or the frame's seal does not match the merged state. `pull` specifies what to
+    /// request from the sender.
     Gap { owner: ChitchatId, pull: Option<Pull> },
-    /// chitchat has removed its host, and needs a heartbeat of this generation first.
+    /// chitchat has removed the frame's generation, and accepts it again only after a new heartbeat.
     Removed(ChitchatId),
-    /// Its seal is invalid.
+    /// The frame's seal is invalid.
     Rejected(InvalidSeal),
-    /// It cannot be read, or would make chitchat panic.
+    /// The frame cannot be parsed, or would make chitchat panic.
     Malformed,
 }
 
@@ -152,24 +153,24 @@ impl EagerPush {
         }
     }
 
-    /// Call when a new generation starts.
+    /// Schedules an immediate push of the whole state. Call when a new generation starts.
     pub(crate) fn begin(&mut self, now: Instant) {
         self.changes = VecDeque::from([(now, 0)]);
         self.due = Some(now);
     }
 
-    /// Call after a change. `version` is the one before it.
+    /// Schedules a push after a change. `version` is the state's version before the change.
     pub(crate) fn changed(&mut self, version: u64, now: Instant) {
         self.changes.push_back((now, version));
         self.due = self.due.or(Some(now + COALESCE));
     }
 
-    /// When to push the waiting changes.
+    /// When to push the pending changes.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// A frame with the waiting changes. `None` if nothing has changed yet.
+    /// Builds a frame with the pending changes. `None` if nothing has been written yet.
     pub(crate) fn own_frame(&mut self, owner: &ChitchatId, state: &NodeState, now: Instant) -> Option<Bytes> {
         self.due = None;
         while self.changes.front().is_some_and(|(at, _)| *at + WINDOW <= now) {
@@ -260,12 +261,12 @@ fn has_too_many_generations(owner: &ChitchatId, chitchat: &Chitchat) -> bool {
     !states.contains_key(owner) && generations() >= GENERATIONS_MAX
 }
 
-/// The changes of a host after a version. It is the whole state if the tombstones since then are gone.
+/// A host's changes after `version`, or its whole state if newer tombstones have been garbage-collected.
 fn since<'a>(owner: &ChitchatId, state: &'a NodeState, version: u64) -> Delta<'a> {
     Delta::cut(owner, state, if state.last_gc_version() <= version { version } else { 0 })
 }
 
-/// A frame that updates another host from the given version of a state.
+/// Builds a repair frame for a host whose copy of `state` is at `version`.
 pub(crate) fn repair(owner: &ChitchatId, state: &NodeState, version: u64) -> Bytes {
     encode(&since(owner, state, version).or_announcement(), false)
 }
@@ -280,7 +281,8 @@ fn bytes(key_values: &[KeyValue<'_>]) -> usize {
 }
 
 impl Delta<'_> {
-    /// Reduces a whole state to the changes after version `oldest`, or to fewer if they are too long.
+    /// Reduces a whole state to the changes after version `oldest`. Omits the oldest changes if the result is too
+    /// large.
     fn since(mut self, oldest: u64) -> Self {
         let to = self.range.to;
         self.key_values.sort_unstable_by_key(|kv| Reverse(kv.version));
@@ -296,7 +298,7 @@ impl Delta<'_> {
         self
     }
 
-    /// Removes the records if they are too long for a frame. A receiver that lacks them then finds a gap.
+    /// Removes the records if they are too large for a frame. A receiver that lacks them detects a gap and pulls them.
     fn or_announcement(mut self) -> Self {
         if bytes(&self.key_values) > FRAME_BYTES_MAX {
             self.range.from = self.range.to;

@@ -1,9 +1,9 @@
 //! Rewrites received messages before chitchat reads them. Pure.
 //!
-//! chitchat 0.13 trusts other hosts: it decompresses 65 kB to more than a gigabyte, panics on records that no agent
-//! writes, and adds every host that a digest names. So it gets a new message with the digest alone, and only with hosts
-//! whose records this host has verified. The format is that of chitchat's `message_serialize`, `digest` and `delta`;
-//! the tests compare with what chitchat writes.
+//! chitchat 0.13 trusts other hosts: it can decompress 65 kB to more than a gigabyte, panics on malformed records, and
+//! adds every host that a digest lists. The rewritten message therefore contains only the digest, limited to hosts
+//! whose records this host has verified. The format follows chitchat's `message_serialize`, `digest` and `delta`; the
+//! tests check it against chitchat's output.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -13,10 +13,10 @@ use crate::delta::{MalformedDelta, VersionRange};
 use crate::packed::{compressed, decompressed};
 use crate::wire::{OwnHeartbeat, VerifiedGenerations};
 
-/// chitchat's magic number, and the version with compressed digests.
+/// chitchat's magic number, followed by the protocol version that supports compressed digests.
 const HEADER: [u8; 3] = [0x53, 0xb0, 1];
-/// Longest uncompressed digest or delta. A digest of 3,600 hosts, the most that fit into a message, has 200 kB, and a
-/// full delta about 600 kB.
+/// Maximum size of an uncompressed digest or delta. A digest of 3,600 hosts, the most that fit into a message, takes
+/// 200 kB, and a full delta about 600 kB.
 const UNPACKED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Longest uncompressed block: chitchat's own limit.
 const BLOCK_BYTES_MAX: usize = u16::MAX as usize;

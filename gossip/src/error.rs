@@ -1,4 +1,4 @@
-//! Errors of joining a region and of publishing records.
+//! Errors from joining a region and publishing records.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,7 @@ pub enum JoinError {
         /// The other agent's gossip address.
         address: SocketAddr,
     },
-    /// The region has as many hosts as fit into a gossip message.
+    /// The region's digest has no room for another host.
     #[error(
         "the region is full: its digest has {bytes} bytes, and no host may join above {ADMISSION_BYTES_MAX}; remove \
          hosts that are no longer used, or create another region"

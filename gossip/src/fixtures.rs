@@ -51,12 +51,12 @@ pub(crate) fn identity(name: &str) -> Arc<Identity> {
     memory::identity(&"r".parse().unwrap(), &name.parse().unwrap())
 }
 
-/// Trusts all [`identity`]s.
+/// A verifier that trusts every host created by [`identity`].
 pub(crate) fn verifier() -> SealVerifier {
     SealVerifier::new(identity("a").trust.clone(), Arc::new(|| 1000), Interner::default())
 }
 
-/// chitchat without a task, whose own state has these records.
+/// A chitchat instance with these records as its own state, and no background task.
 pub(crate) fn chitchat(owner: &ChitchatId, records: Vec<(String, String)>) -> Chitchat {
     let config = ChitchatConfig {
         chitchat_id: owner.clone(),

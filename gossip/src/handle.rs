@@ -46,7 +46,8 @@ struct Membership {
     _tasks: JoinSet<()>,
 }
 
-/// A request from another host's node to this host's node. Dropping `reply` reports that there is no response.
+/// A request from another host, for the `node` crate to handle. Dropping `reply` tells the sender that there is no
+/// response.
 #[derive(Debug)]
 pub struct NodeRequest {
     /// The host in the sender's certificate.
@@ -58,7 +59,7 @@ pub struct NodeRequest {
 }
 
 impl Gossip {
-    /// Runs the gossip task, and returns the requests for the node.
+    /// Spawns the gossip task. Returns the handle and a receiver for the requests that the `node` crate handles.
     pub(crate) fn spawn(
         host: HostId,
         wire: Arc<dyn Wire>,
@@ -81,8 +82,8 @@ impl Gossip {
         self.membership.views.clone()
     }
 
-    /// Changes this host's records and pushes the changes to some other hosts. This host's own view has them when the
-    /// function returns.
+    /// Changes this host's records and pushes the changes to some other hosts. The local view includes the changes by
+    /// the time this function returns.
     ///
     /// # Errors
     /// Lists the changes that failed; all others took effect.
@@ -94,7 +95,7 @@ impl Gossip {
         published.await.unwrap_or_else(ended)
     }
 
-    /// Sends a request to a host's node and waits for the response, up to `timeout`.
+    /// Sends a [`NodeRequest`] to a host and waits up to `timeout` for the response.
     pub async fn request(
         &self,
         host: &HostId,
@@ -133,12 +134,13 @@ impl Gossip {
         self.membership.generation.load(Ordering::Relaxed)
     }
 
-    /// The counters of the wire and of gossip.
+    /// The transport and gossip counters.
     pub fn counters(&self) -> Arc<Counters> {
         self.membership.wire.counters()
     }
 
-    /// Once the task has ended, the command is dropped together with its reply channel, which the caller notices.
+    /// Sends a command to the gossip task. If the task has ended, the command is dropped, which closes its reply
+    /// channel.
     async fn send(&self, command: Command) {
         _ = self.membership.commands.send(command).await;
     }

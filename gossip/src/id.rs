@@ -23,7 +23,7 @@ pub struct MalformedId {
     expected: &'static str,
 }
 
-// Reference-counted, because each change of the view copies thousands of names.
+// Reference-counted, because each view update clones thousands of names.
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident, $kind:literal, $expected:literal, $check:expr) => {
         $(#[$doc])*

@@ -16,8 +16,8 @@ use crate::trust::key::SigningKey;
 use crate::trust::statement::{InvalidStatement, Revocation};
 use crate::trust::{Statements, Trust, TrustStore, Untrusted};
 
-/// A host certificate with its key and the region's trust, checked against each other. Clones share the certificate,
-/// which can be renewed while the agent runs.
+/// A host's certificate, key and trust store, verified against each other. Clones share the certificate, which can be
+/// renewed while the agent runs.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// The host's name.
@@ -35,7 +35,7 @@ pub struct Identity {
 pub struct OwnCertificate {
     /// The validity period.
     pub validity: Validity,
-    /// The certificate, and those of its issuers below the CA.
+    /// The host's certificate, followed by any intermediate certificates.
     pub chain: Vec<CertificateDer<'static>>,
 }
 
@@ -122,8 +122,8 @@ impl Identity {
         })
     }
 
-    /// Checks a certificate chain, the host's own certificate first. It may have expired: the agent then serves its
-    /// containers, and other hosts reject it.
+    /// Checks a certificate chain that starts with the host's own certificate. An expired certificate is accepted, so
+    /// that the agent can still serve its containers, although other hosts will reject it.
     ///
     /// # Errors
     /// Other hosts would reject the chain, or the key belongs to another certificate.
@@ -147,7 +147,7 @@ impl Identity {
         self.certificate.borrow().clone()
     }
 
-    /// Notifies of each renewal.
+    /// Returns a receiver that is notified of each renewal.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<OwnCertificate>> {
         self.certificate.subscribe()
     }
@@ -179,7 +179,7 @@ impl Identity {
         }))
     }
 
-    /// The revocation of this host, or of the one that issued its certificate.
+    /// The revocation of this host or of its issuer, if there is one.
     pub fn revocation(&self) -> Option<Revocation> {
         match self.verify(&self.trust.current()) {
             Err(Untrusted::Revoked(revocation)) => Some(revocation),

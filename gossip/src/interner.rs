@@ -26,8 +26,8 @@ pub(crate) struct VerifiedCertificate {
 }
 
 /// Shares parsed records between the agents of one process. In a simulated region, a thousand agents hold the same
-/// records; with this, each is parsed and stored once. The same goes for node ids, which chitchat compares all the
-/// time.
+/// records; the interner parses and stores each record only once. It also interns node ids, which chitchat compares
+/// constantly.
 ///
 /// The default shares nothing, for a real agent. Sharing relies on 64-bit hashes, so it is unsafe against hosts that
 /// craft collisions.
@@ -41,15 +41,15 @@ struct Store {
     records: BTreeMap<Fingerprint, Weak<HostRecords>>,
     certificates: BTreeMap<u64, Weak<VerifiedCertificate>>,
     unpacked: BTreeMap<u64, Arc<[u8]>>,
-    /// Whether the seals of these records are valid.
+    /// Cached results of seal verification, by the hash of the records.
     seals: BTreeMap<u64, bool>,
     texts: BTreeSet<Arc<str>>,
-    /// At these lengths, unused entries are removed.
+    /// The sizes at which unused entries are removed from `records` and `texts`.
     records_max: usize,
     texts_max: usize,
 }
 
-/// At these lengths, everything is removed and computed again when needed.
+/// Maximum number of entries in the `unpacked` and `seals` caches. A full cache is cleared.
 const UNPACKED_MAX: usize = 4 * 1024;
 const SEALS_MAX: usize = 16 * 1024;
 
@@ -59,7 +59,7 @@ fn room_for(length: usize) -> usize {
 }
 
 impl Interner {
-    /// An interner that shares between its clones.
+    /// Creates an interner whose clones share one store.
     pub fn shared() -> Self {
         Self { shared: Some(Arc::default()) }
     }
@@ -79,7 +79,7 @@ impl Interner {
         Some(hash.finish())
     }
 
-    /// Returns the result of `verify`, which is always the same for the same `input`. Errors are not shared.
+    /// Caches the result of `verify`, which must depend only on `input`. Errors are not cached.
     pub(crate) fn certificate<E>(
         &self,
         input: &impl Hash,
@@ -94,7 +94,7 @@ impl Interner {
         Ok(verified)
     }
 
-    /// Returns the result of `unpack`, which is always the same for the same bytes.
+    /// Caches the result of `unpack`, which must depend only on `packed`.
     pub(crate) fn unpacked<'a>(
         &self,
         packed: &'a [u8],
@@ -121,7 +121,7 @@ impl Interner {
         Some(Unpacked::Shared(body))
     }
 
-    /// Returns the result of `verify`, which is always the same for the same records. One agent's check counts for all.
+    /// Caches the result of `verify`, which must depend only on `records`, so that only one agent checks each seal.
     pub(crate) fn sealed(&self, records: &impl Hash, verify: impl FnOnce() -> bool) -> bool {
         let Some(fingerprint) = self.shared.as_ref().map(|_| FixedState::with_seed(4).hash_one(records))
         else {
@@ -144,7 +144,7 @@ impl Interner {
         self.store(|store| store.records.get(fingerprint)?.upgrade()).flatten()
     }
 
-    /// Shares records. If another agent has shared the same ones, returns those.
+    /// Interns records. If another agent has already interned the same records, returns that copy.
     pub(crate) fn put(&self, fingerprint: Fingerprint, records: Arc<HostRecords>) -> Arc<HostRecords> {
         let there = self.store(|store| {
             let there = store.records.get(&fingerprint).and_then(Weak::upgrade);

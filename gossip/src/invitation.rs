@@ -1,5 +1,5 @@
-//! Joining a region by invitation: a token names the region's CA, some hosts to ask, and a secret that proves the
-//! invitation.
+//! Joining a region by invitation. A token contains the hash of the region's CA, the addresses of some hosts, and a
+//! secret that proves the invitation.
 
 mod refused;
 mod request;
@@ -33,7 +33,7 @@ pub struct Admission {
     pub region: Region,
     /// The certificates of the region's CAs.
     pub cas: Vec<CertificateDer<'static>>,
-    /// The host's certificate, and that of its issuer below the CA.
+    /// The host's certificate, followed by its issuer's intermediate certificate, if any.
     pub chain: Vec<CertificateDer<'static>>,
     /// The region's statements.
     pub statements: Statements,
@@ -44,7 +44,7 @@ pub struct Admission {
 /// Asks the hosts in a token for a certificate with this host's name and key. `address` is where other hosts will
 /// reach this one.
 ///
-/// The same request may be repeated: it counts as one use of the token.
+/// Retrying is safe: repeats of the same request count as one use of the token.
 ///
 /// # Errors
 /// Why there is no certificate, and what to do.
@@ -82,7 +82,7 @@ pub async fn request_certificate(
     time::timeout(ASKING_BOUND, asking).await.ok().flatten().ok_or(refused)
 }
 
-/// Asks one host. Fails without a reason if it does not answer.
+/// Requests the certificate from one host. Returns `Err(None)` if that host does not respond.
 async fn request_from(
     at: SocketAddr,
     token: &Token,

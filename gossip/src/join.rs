@@ -24,8 +24,8 @@ use crate::wire::Wire;
 
 /// A host that has probed the region but has not published anything yet.
 ///
-/// The node reads the [`view`](Self::view), decides which of its members to keep, give up or recover, and
-/// [`join`](Self::join)s with their records.
+/// The agent reads the [`view`](Self::view), decides which of its members to keep, give up or recover, and calls
+/// [`join`](Self::join) with their records.
 pub struct JoinAttempt {
     config: Config,
     wire: Arc<dyn Wire>,
@@ -84,16 +84,16 @@ impl JoinAttempt {
         Ok(Self { config, wire, seeds, response, snapshot, builder, seals, tasks, responder })
     }
 
-    /// The stored view, updated by the region's snapshot. If the region still has an older generation of this host, the
-    /// view has it under this host's name.
+    /// The stored view, updated from the region's snapshot. It includes this host's previous generation if other hosts
+    /// still store it.
     pub fn view(&self) -> Arc<View> {
         self.builder.view().clone()
     }
 
     /// Publishes the records in a new generation, higher than any that this host has used in the region. Returns the
-    /// handle and the requests for this host's node.
+    /// handle and a receiver for [`NodeRequest`]s.
     ///
-    /// `persist` stores a generation before it is used, now and later.
+    /// `persist` is called to store this and every later generation before it is used.
     ///
     /// # Errors
     /// [`JoinError::Persist`], [`JoinError::Records`] and [`JoinError::Start`].
@@ -117,7 +117,7 @@ impl JoinAttempt {
 impl Config {
     /// The other hosts as they were stored: the view of an agent that has not reached another host yet.
     pub fn persisted_view(&self) -> View {
-        // Joining counts the malformed records.
+        // Discard the counters: malformed records are counted later, during the join.
         let mut builder = ViewBuilder::new(self, Arc::default(), Instant::now());
         let trust = &self.identity.trust;
         if !trust.current().revoked().is_empty() {

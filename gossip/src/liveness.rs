@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// What this agent believes about another host.
+/// The state of another host as seen by this agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// Its heartbeats arrive, or it is too new to tell.
+    /// Its heartbeats are arriving, or it is too new to tell.
     Alive,
     /// Its agent stopped gracefully and is expected back; the containers keep running.
     Restarting,
@@ -39,7 +39,7 @@ impl Liveness {
     }
 }
 
-/// Time limits of failure detection.
+/// Failure detection timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
     /// How long a dead host must send heartbeats before it is alive again. Coordinators wait equally long before they
@@ -66,8 +66,8 @@ pub struct Timings {
 impl Timings {
     /// The defaults for a gossip interval.
     pub fn of(interval: Duration) -> Self {
-        // Regions with long intervals are large. Their last heartbeats circulate for seconds, which adds to the
-        // silence.
+        // A long interval implies a large region. There, a crashed host's last heartbeats circulate for seconds and
+        // delay detection, so fewer intervals of silence are required.
         let silence_min = (8 * interval).min((23 * interval / 4).max(Duration::from_secs(4)));
         Self {
             stabilization: 5 * interval,
@@ -83,10 +83,10 @@ impl Timings {
     }
 }
 
-/// What chitchat knows about a host's heartbeats at one moment, over all its generations.
+/// One reading of a host's heartbeat from chitchat, across all of the host's generations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HeartbeatSample {
-    /// The newest generation that chitchat's failure detector finds live.
+    /// The newest generation that chitchat's failure detector considers live.
     pub(crate) live_generation: Option<u64>,
     /// The heartbeat of that generation.
     pub(crate) heartbeat: u64,
@@ -94,7 +94,7 @@ pub(crate) struct HeartbeatSample {
     pub(crate) timeout: Option<Duration>,
     /// The newest generation, live or not.
     pub(crate) newest_generation: u64,
-    /// Set in the host's record if its agent has stopped gracefully.
+    /// The restart window from the host's record. Set if its agent stopped gracefully.
     pub(crate) restart_window_s: Option<u32>,
 }
 
@@ -108,7 +108,7 @@ impl HeartbeatSample {
     }
 }
 
-/// Follows one host's heartbeats.
+/// Tracks one host's heartbeats.
 #[derive(Debug, Clone)]
 pub(crate) struct LivenessTracker {
     liveness: Liveness,
@@ -130,7 +130,7 @@ pub(crate) struct LivenessTracker {
 }
 
 impl LivenessTracker {
-    /// Starts with a host that is alive.
+    /// Creates a tracker for a host that is alive.
     pub(crate) fn new(generation: u64, now: Instant) -> Self {
         Self {
             liveness: Liveness::Alive,
@@ -145,10 +145,10 @@ impl LivenessTracker {
         }
     }
 
-    /// Starts with a host that another agent, or a previous run of this one, has found dead.
+    /// Creates a tracker for a host that another agent, or a previous run of this agent, declared dead.
     pub(crate) fn down(generation: u64, since: Instant, now: Instant, timings: &Timings) -> Self {
         let mut tracker = Self { down_since: Some(since), heartbeat_at: since, ..Self::new(generation, now) };
-        // A restart window, if it had one, ended before it was found dead.
+        // Any restart window ended before the host was declared dead.
         tracker.stopped_at = since.checked_sub(timings.restart_window_max);
         tracker.liveness = tracker.dead_or_expired(now, timings);
         tracker
@@ -191,8 +191,8 @@ impl LivenessTracker {
         self.heartbeat.is_some()
     }
 
-    /// Whether heartbeats arrive, even if the host does not count as alive yet. chitchat alone would wait too long
-    /// if heartbeats were infrequent.
+    /// Whether heartbeats are arriving, even if the host does not count as alive yet. Applies the detection time too,
+    /// because chitchat's own timeout is too long for a host whose heartbeats were infrequent.
     pub(crate) fn is_live(&self, now: Instant, timings: &Timings) -> bool {
         self.live_since.is_some() && now < self.heartbeat_at + timings.detection
     }
@@ -219,7 +219,7 @@ impl LivenessTracker {
         }
         let heartbeat = sample.live_generation.map(|generation| (generation, sample.heartbeat));
         let has_new_contact = self.contact_at.is_some_and(|at| at > self.heartbeat_at);
-        // Smaller if chitchat still finds an older generation live.
+        // The sample can be lower than the stored heartbeat if chitchat still considers an older generation live.
         if heartbeat > self.heartbeat || has_new_contact {
             // A single old heartbeat that arrives late, as after a partition, does not extend the previous run.
             if now >= self.heartbeat_at + timings.stabilization / 2 {
@@ -235,13 +235,13 @@ impl LivenessTracker {
 
     fn evaluate(&self, sample: &HeartbeatSample, now: Instant, timings: &Timings) -> Liveness {
         if let (Some(seconds), Some(stopped_at)) = (sample.restart_window_s, self.stopped_at) {
-            // Heartbeats that still circulate do not matter: the agent has stopped.
+            // The agent has stopped, so ignore any heartbeats that are still circulating.
             let window = Duration::from_secs(seconds.into()).min(timings.restart_window_max);
             let is_open = now < stopped_at + window;
             return if is_open { Liveness::Restarting } else { self.dead_or_expired(now, timings) };
         }
         if self.sends_heartbeats(now, timings) {
-            // Suspects are contacted directly, which needs some time before `silence_min` ends.
+            // Suspect the host after half the timeout, to leave time to contact it directly before `silence_min` ends.
             let timeout = sample.timeout.map(|timeout| timeout.min(timings.silence_min));
             let is_overdue = timeout.is_some_and(|timeout| now >= self.heartbeat_at + timeout / 2);
             return if is_overdue { Liveness::Suspect } else { Liveness::Alive };

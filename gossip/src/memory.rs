@@ -1,7 +1,7 @@
-//! A simulated transport: agents of one process, with delays, loss and partitions.
+//! A simulated transport between agents in one process, with delays, loss and partitions.
 //!
-//! Envelopes are passed as values. All waiting uses tokio's timers and all randomness `rand`, so that with a paused
-//! clock and a seeded `getrandom`, one seed always gives the same run.
+//! Envelopes are passed without being encoded. All timers come from tokio and all randomness from `rand`, so with a
+//! paused clock and a seeded `getrandom`, the same seed always gives the same run.
 
 mod delivery;
 mod identity;
@@ -40,11 +40,11 @@ use meter::Meter;
 use shard::{Shard, relay};
 pub use tampering::{Tampering, TamperingWire};
 
-/// Envelopes or requests that may wait for an agent; a full queue drops the oldest.
+/// Capacity of an agent's envelope and request queues. A full queue drops the oldest item.
 const WAITING_MAX: usize = 1024;
-/// Frames that may wait for an agent; a full queue drops the newest.
+/// Capacity of an agent's frame queue. A full queue drops the newest frame.
 const FRAMES_WAITING_MAX: usize = 256;
-/// An envelope or frame that waits longer for its sender's network card is dropped, as on QUIC.
+/// How long an envelope or frame may wait for its sender's network card before it is dropped, as with QUIC.
 const WRITE_BOUND: Duration = Duration::from_secs(5);
 
 /// A simulated network of [`MemoryWire`]s.
@@ -58,7 +58,7 @@ pub struct MemoryNetwork {
 #[derive(Debug)]
 struct Network {
     shared: Mutex<Topology>,
-    /// The first one is the runtime that created the network.
+    /// All shards. Shard 0 is the runtime that created the network.
     shards: Vec<Shard>,
 }
 
@@ -84,10 +84,10 @@ impl MemoryNetwork {
 
     /// A network whose agents run on several runtimes in parallel, one shard each. All paused clocks advance together,
     /// one millisecond at a time. tokio's timers round shorter delays up to a millisecond, so messages between shards
-    /// can wait until all shards have finished one: see [`exchange`](Self::exchange).
+    /// can wait until all shards have finished the current millisecond: see [`exchange`](Self::exchange).
     ///
-    /// All clocks must start at the same moment, no task of a shard may wake one of another, and links must not have a
-    /// [`bandwidth`](Link::bandwidth): the order of messages at a network card would depend on timing.
+    /// All clocks must start at the same moment, and no task may wake a task in another shard. Links must not have a
+    /// [`bandwidth`](Link::bandwidth), or the order of messages at a network card would depend on thread timing.
     pub fn sharded(runtimes: impl IntoIterator<Item = Handle>) -> Self {
         let shards = [None].into_iter().chain(runtimes.into_iter().map(Some)).map(Shard::new).collect();
         Self { network: Arc::new(Network { shared: Mutex::default(), shards }), shard: 0 }
@@ -213,7 +213,7 @@ enum Payload {
     Question { body: Vec<u8>, delivery: oneshot::Sender<Delivered> },
 }
 
-/// The response to an accepted request.
+/// The result of delivering a request: a receiver for the response, or a rejection.
 type Delivered = Result<oneshot::Receiver<Vec<u8>>, Rejection>;
 
 #[derive(Debug)]
@@ -238,7 +238,8 @@ impl Agent {
         self.questions.close();
     }
 
-    /// If the sender was revoked, returns a frame with the proof.
+    /// Queues an incoming message unless its sender is rejected. Returns a frame with the proof if the sender was
+    /// revoked.
     fn receive(&self, sender: &Agent, message: Payload) -> Option<Bytes> {
         let refusal = self.refusal(sender);
         let proof = refusal.as_ref().and_then(|refusal| self.proof(refusal));
@@ -285,7 +286,7 @@ impl Agent {
         answer
     }
 
-    /// The checks of QUIC's hello. Both sides count a rejection.
+    /// Runs the same checks as the QUIC transport's hello. A rejection is counted on both sides.
     fn refusal(&self, peer: &Agent) -> Option<Rejection> {
         let refusal = if peer.region != self.region {
             Rejection::Region(format!("{} is in {}, not in {}", peer.host, peer.region, self.region))
@@ -313,7 +314,7 @@ impl Drop for MemoryWire {
     fn drop(&mut self) {
         self.agent.close();
         let agent = self.agent.clone();
-        // All shards see the same agents.
+        // All shards share the map of agents, so change it only while they are idle.
         self.network.in_all_shards(agent.shard, move |network| {
             let agents = &mut lock(&network.shared).agents;
             if agents.get(&agent.address).is_some_and(|there| Arc::ptr_eq(there, &agent)) {
@@ -369,7 +370,7 @@ impl Wire for MemoryWire {
         let Some(at) = arrivals.first else { return pending().await };
         let (delivery, delivery_rx) = oneshot::channel();
         self.send_at(at, to, Payload::Question { body, delivery });
-        // Without a receiver, or if it crashes meanwhile, there is no response.
+        // If the destination does not exist or crashes meanwhile, no response ever arrives.
         let Ok(delivery) = delivery_rx.await else { return pending().await };
         let answer = delivery?.await;
         self.receive_answer(to, answer.ok()).await
@@ -389,9 +390,9 @@ impl Wire for MemoryWire {
 }
 
 impl MemoryWire {
-    /// Lets the agent reject hosts that its region has revoked, and others reject it.
+    /// Sets the agent's identity, which enables revocation checks in both directions.
     pub fn with_identity(self, identity: Arc<Identity>) -> Self {
-        // A wire has one agent.
+        // The identity is set only once per wire.
         _ = self.agent.identity.set(identity);
         self
     }
@@ -408,7 +409,8 @@ impl MemoryWire {
         self.network.send_at(at, &self.agent, to, message);
     }
 
-    /// Waits for the response, or for the report that there is none. Waits forever if it is lost.
+    /// Simulates the return trip of a response, or of the error for a dropped request. Waits forever if that message is
+    /// lost.
     async fn receive_answer(
         &self,
         from: SocketAddr,

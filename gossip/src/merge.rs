@@ -32,7 +32,7 @@ pub(crate) use vanished::Vanished;
 pub(crate) struct GenerationHeartbeat<'a> {
     pub(crate) owner: &'a ChitchatId,
     pub(crate) heartbeat: u64,
-    /// The version that chitchat has.
+    /// The highest version that chitchat stores for this generation.
     pub(crate) version: u64,
     /// The failure detector's timeout. Only live generations have one.
     pub(crate) timeout: Option<Duration>,
@@ -53,26 +53,26 @@ pub(crate) struct KnownRecords<'a> {
 /// The state that views are built from.
 ///
 /// The view uses each host's newest generation whose `host` record has arrived. A generation's initial records
-/// share one seal, so they all arrive together. Within a generation the view never goes back: if chitchat
-/// resets a state and fills it again, the previous records stay meanwhile.
+/// share one seal, so they all arrive together. Within a generation the view never regresses: if chitchat resets a
+/// state, the view keeps the previous records until the state is refilled.
 #[derive(Debug)]
 pub(crate) struct ViewBuilder {
     own: HostId,
     own_node_id: String,
     region: Region,
-    /// The generation and address that this agent publishes under, once it does.
+    /// The generation and address that this agent publishes under. `None` until it joins.
     published: Option<(u64, SocketAddr)>,
     timings: Timings,
     counters: Arc<Counters>,
     interner: Interner,
     hosts: BTreeMap<Arc<str>, TrackedHost>,
     vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
-    /// Whether a live host's records have arrived completely.
+    /// Whether the initial sync is complete: all records of the region have arrived.
     synced: bool,
     /// Whether seeds are configured.
     has_seeds: bool,
     duplicate: Option<SocketAddr>,
-    /// Hosts that differ from the last view. Comparing views instead would read every record.
+    /// Hosts that have changed since the last view. Tracking them avoids comparing every record.
     changed: BTreeSet<Arc<str>>,
     /// Hosts to remove from the view.
     dropped: BTreeSet<HostId>,
@@ -206,12 +206,12 @@ impl ViewBuilder {
         &self.reachable
     }
 
-    /// The newest generation known of a host.
+    /// A host's newest known generation.
     pub(crate) fn generation(&self, node_id: &str) -> Option<u64> {
         self.hosts.get(node_id).map(|track| track.tracker.generation())
     }
 
-    /// Whether heartbeats of a host arrive.
+    /// Whether a host's heartbeats are arriving.
     pub(crate) fn is_live(&self, node_id: &str, now: Instant) -> bool {
         self.hosts.get(node_id).is_some_and(|track| track.tracker.is_live(now, &self.timings))
     }
@@ -246,12 +246,13 @@ impl ViewBuilder {
         &self.vanished
     }
 
-    /// Whether this host has all records of the region, so that it can serve a snapshot.
+    /// Whether this host has all records of the region and can therefore serve a snapshot.
     pub(crate) fn is_complete(&self) -> bool {
         self.synced
     }
 
-    /// Call after restoring a whole snapshot. It confirms the records from disk that it did not replace.
+    /// Marks the view as complete, and any remaining records from disk as confirmed. Call after restoring a whole
+    /// snapshot.
     pub(crate) fn set_complete(&mut self) {
         self.synced = true;
         for (node_id, track) in &mut self.hosts {
@@ -261,7 +262,7 @@ impl ViewBuilder {
         }
     }
 
-    /// Call when this agent starts to publish in a new generation. Failure detection starts again with it.
+    /// Records the generation that this agent now publishes under, and restarts failure detection.
     pub(crate) fn begin_generation(&mut self, generation: u64, address: SocketAddr, now: Instant) {
         self.published = Some((generation, address));
         self.restart_detection(now);
@@ -289,7 +290,7 @@ impl ViewBuilder {
                 let Some((node_id, track)) = tracks.peek() else { break None };
                 match (**node_id).cmp(&owner.node_id) {
                     Ordering::Less => _ = tracks.next(),
-                    // Several generations of a host follow each other.
+                    // Do not advance: the next state may be another generation of the same host.
                     Ordering::Equal => break Some(*track),
                     Ordering::Greater => break None,
                 }
@@ -362,7 +363,7 @@ impl ViewBuilder {
             return None;
         }
         let mut view = (*self.view).clone();
-        // Most changes concern the members of one host, and the region's state stays the same.
+        // Most changes affect only one host's members, so the region-wide fields rarely need to be recomputed.
         let mut region_changed = !self.dropped.is_empty();
         for name in std::mem::take(&mut self.dropped) {
             view.hosts.remove(&name);
@@ -415,7 +416,7 @@ impl ViewBuilder {
     }
 
     fn age(&mut self, now: Instant) {
-        // `retain` on the map took 2 % of a simulated agent's time.
+        // Collect first and remove later: `retain` on the map took 2 % of a simulated agent's time.
         let mut forgotten = Vec::new();
         for (node_id, track) in self.hosts.iter_mut().filter(|(node_id, _)| ***node_id != *self.own_node_id) {
             let before = track.tracker.liveness();
@@ -441,9 +442,8 @@ impl ViewBuilder {
         self.hosts.iter().filter(|(node_id, _)| ***node_id != *self.own_node_id).map(|(_, track)| track)
     }
 
-    /// Whether all records that hosts published at their start have arrived. A digest names all hosts at once. So it
-    /// is enough that one host is live, and that the newest generation of each host that is up has its `host` record
-    /// here.
+    /// Whether the initial records of all hosts have arrived. One digest lists all hosts, so two conditions suffice:
+    /// another host is live, and the `host` record of the newest generation has arrived for every host that is up.
     fn is_synced(&self) -> bool {
         let complete = |track: &TrackedHost| {
             track.accepted.as_ref().is_some_and(|a| a.generation >= track.sample.newest_generation)
@@ -457,7 +457,7 @@ impl ViewBuilder {
     }
 }
 
-/// The part of a host that the region's state depends on.
+/// The fields of a host that `isolated`, `stale` and `reachable` depend on.
 fn region_state(host: &Host) -> (Liveness, SocketAddr, bool, bool) {
     (
         host.liveness,
@@ -476,7 +476,8 @@ fn reachable_hosts(own: &HostId, hosts: &OrdMap<HostId, Host>) -> Vec<SocketAddr
         .collect()
 }
 
-/// Hosts that left gracefully or were removed do not count: a region may shrink to one host.
+/// Whether this host expects at least two other hosts and reaches none. Hosts that left gracefully or were removed are
+/// not expected, so a region may shrink to one host.
 fn is_isolated(own: &HostId, view: &View) -> bool {
     let others = view.hosts.iter().filter(|(id, _)| *id != own && !view.removed_hosts.contains_key(id));
     let mut others = others.map(|(_, host)| host);

@@ -12,7 +12,7 @@ use crate::record::{
 };
 use crate::seal::{SealedRecords, certificate_value};
 
-/// One change of this host's own records.
+/// One change to this host's own records.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "changes are short-lived, and most are puts")]
 pub enum Change {
@@ -40,8 +40,8 @@ pub(crate) struct OwnRecords {
 }
 
 impl OwnRecords {
-    /// Checks the initial records. Malformed ones are left out, so that they do not keep a host out of its region;
-    /// publishing them again fails. Only the `host` record is required.
+    /// Checks the initial records. Malformed records are logged and skipped, so that they do not keep the host from
+    /// joining; a later attempt to publish them returns an error. Only the `host` record is required.
     pub(crate) fn new(identity: Arc<Identity>, records: Vec<Record>) -> Result<Self, PublishError> {
         let mut own = Self { identity, key_values: BTreeMap::new() };
         let changed = own.change(records.into_iter().map(Change::Put).collect(), None);
@@ -69,7 +69,7 @@ impl OwnRecords {
         let records = self.key_values.iter().map(|(key, value)| (key.to_string(), value.clone()));
         let mut initial: Vec<_> = records.collect();
         initial.push((CERTIFICATE_KEY.to_owned(), certificate_value(&self.identity)));
-        // chitchat numbers them from 1.
+        // chitchat assigns versions from 1, and the seal comes last.
         let version = initial.len() as u64 + 1;
         let key_values = initial.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let seal = SealedRecords::new(owner, version, key_values).sign(&self.identity);
@@ -89,7 +89,7 @@ impl OwnRecords {
         state.set(SEAL_KEY, seal);
     }
 
-    /// Makes the changes, in `state` too if it is given. Invalid changes are skipped.
+    /// Applies the changes to these records and, if given, to `state`. Invalid changes are skipped.
     pub(crate) fn change(
         &mut self,
         changes: Vec<Change>,

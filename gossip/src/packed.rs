@@ -6,15 +6,15 @@ use std::io;
 
 use zstd::bulk::{Compressor, Decompressor};
 
-/// Shorter bodies are not compressed.
+/// Minimum size of a body that is worth compressing.
 const PACK_BYTES_MIN: usize = 512;
-/// zstd's fastest regular level: other hosts wait for the result.
+/// zstd's fastest regular level, because compression delays the message.
 const LEVEL: i32 = 1;
-/// Prefix: the uncompressed length, little-endian; 0 if the body is not compressed.
+/// Size of the prefix, which holds the uncompressed length (little-endian), or 0 if the body is not compressed.
 const PREFIX: usize = 4;
 
 thread_local! {
-    /// Kept because creating one costs more than compressing most bodies: it allocates, and runs the CPUID
+    /// Reused because creating a compressor costs more than compressing most bodies: it allocates, and runs the CPUID
     /// instruction, which traps in a virtual machine.
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
@@ -38,7 +38,7 @@ pub(crate) fn compressed(body: &[u8]) -> io::Result<Vec<u8>> {
     COMPRESSOR.with(|kept| with(kept, || Compressor::new(LEVEL), |compressor| compressor.compress(body)))
 }
 
-/// Decompresses zstd data of up to `length` bytes.
+/// Decompresses zstd data to at most `length` bytes.
 pub(crate) fn decompressed(bytes: &[u8], length: usize) -> io::Result<Vec<u8>> {
     DECOMPRESSOR
         .with(|kept| with(kept, Decompressor::new, |decompressor| decompressor.decompress(bytes, length)))

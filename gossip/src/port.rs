@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of published ports per member; its record has to fit.
+/// Maximum number of published ports per member, which keeps its record within the size limit.
 pub const PORTS_MAX: usize = 16;
 /// Longest service name (RFC 6335, section 5.1).
 const NAME_BYTES_MAX: usize = 15;
@@ -98,7 +98,8 @@ impl From<Port> for String {
     }
 }
 
-/// A service name by RFC 6335, section 5.1, lower case only: DNS is case-insensitive.
+/// Whether this is a valid service name (RFC 6335, section 5.1). Only lower case is allowed, because DNS is
+/// case-insensitive.
 fn is_service(name: &str) -> bool {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     (1..=NAME_BYTES_MAX).contains(&name.len())

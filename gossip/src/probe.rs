@@ -19,11 +19,11 @@ use crate::trust::TrustStore;
 use crate::wire::{Rejection, RequestError, Wire};
 use crate::{snapshot, spread};
 
-/// A host joins after this time even without a response: it may be the first one.
+/// How long to wait for a probe response. The host then joins anyway, because it may be the region's first host.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for more responses after the first.
 const MORE_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
-/// Known hosts to probe in addition to the seeds.
+/// Maximum number of known hosts to probe in addition to the seeds.
 const KNOWN_HOSTS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +64,8 @@ pub(crate) struct ProbeResult {
     pub(crate) responders: Vec<SocketAddr>,
 }
 
-/// Answers the probes of other hosts while this one is joining: all hosts of a region may start at once. This host
-/// knows the generations it has stored, and has no snapshot to serve.
+/// Answers the probes of other hosts while this one is joining, because all hosts of a region may start at once.
+/// Reports the generations stored on disk, and serves no snapshot.
 pub(crate) async fn answer_probes(known: Vec<(HostId, u64)>, trust: TrustStore, wire: Arc<dyn Wire>) {
     while let Some(mut request) = wire.recv_request().await {
         let response = match RequestKind::unwrap(&mut request) {
@@ -130,7 +130,8 @@ pub(crate) async fn probe(
     }
 }
 
-/// Asks one host for this host's highest known generation. None if that belongs to another live agent.
+/// Asks one host for this host's highest known generation. Returns `None` if another live agent is using this host's
+/// name.
 pub(crate) async fn highest_generation(
     wire: Arc<dyn Wire>,
     at: SocketAddr,
@@ -141,8 +142,8 @@ pub(crate) async fn highest_generation(
     response.generation.filter(|_| response.duplicate.is_none())
 }
 
-/// Decodes a response. One with a generation above `generation_max` is ignored: no generation would be left for this
-/// host.
+/// Decodes a response. Ignores it if its generation exceeds `generation_max`, because this host could not choose a
+/// valid higher generation.
 fn decode(response: Result<Vec<u8>, RequestError>, generation_max: u64) -> Option<ProbeResponse> {
     match response {
         Ok(response) => {

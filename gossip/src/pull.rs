@@ -1,8 +1,8 @@
 //! Requests for one host's missing records.
 //!
-//! chitchat would compare digests of the whole region for it, which takes tens of kilobytes and a millisecond of CPU
-//! on both sides in a region of a thousand hosts. When many containers start at once, every host of their networks may
-//! miss something.
+//! A pull is much cheaper than a chitchat round, which compares digests of the whole region: with a thousand hosts,
+//! that takes tens of kilobytes and a millisecond of CPU on each side. The cost matters when many containers start at
+//! once, because every host in their networks may then be missing records.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::eager;
 use crate::merge::ViewBuilder;
 
-/// A host, and the sender's version of its records.
+/// The body of a pull: the host whose records are wanted, and the version that the requester already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Missing<'a> {
     pub(crate) node_id: &'a str,
@@ -38,8 +38,8 @@ impl<'a> Missing<'a> {
     }
 }
 
-/// Returns a frame, or no bytes if the sender has everything. `None` leaves it to gossip: the request is malformed, or
-/// the host is unknown.
+/// Answers a pull with a frame, or with an empty response if the requester is up to date. Returns `None` if the request
+/// is malformed or the host is unknown; the requester then falls back on gossip.
 pub(crate) fn answer(question: &[u8], chitchat: &Chitchat, builder: &ViewBuilder) -> Option<Vec<u8>> {
     let missing: Missing<'_> = postcard::from_bytes(question).ok()?;
     let owner: ChitchatId = builder.owner(missing.node_id)?;

@@ -27,12 +27,12 @@ struct State<T> {
 }
 
 impl<T> Queue<T> {
-    /// Drops the oldest item: old gossip is outdated.
+    /// Creates a queue that drops its oldest item when full, for messages that quickly become outdated.
     pub(crate) fn new(capacity: usize) -> Self {
         Self::with(capacity, Drop::Oldest)
     }
 
-    /// Drops the new item: queued items are just as useful.
+    /// Creates a queue that drops the new item when full, for messages that stay useful while queued.
     pub(crate) fn patient(capacity: usize) -> Self {
         Self::with(capacity, Drop::Newest)
     }
@@ -59,8 +59,8 @@ impl<T> Queue<T> {
         dropped
     }
 
-    /// Appends an item unless a quarter of the queue is taken by items of the same sender, so that no sender crowds out
-    /// the others. Otherwise as [`push`](Self::push).
+    /// Like [`push`](Self::push), but drops the item if its sender already occupies a quarter of the queue, so that no
+    /// sender crowds out the others.
     pub(crate) fn push_fairly(&self, item: T, is_same_sender: impl Fn(&T) -> bool) -> Option<T> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let waiting = state.waiting.iter().filter(|other| is_same_sender(other)).count();
@@ -84,7 +84,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Drops all items and returns their number.
+    /// Drops all items and returns how many were dropped.
     pub(crate) fn clear(&self) -> usize {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut state.waiting).len()

@@ -44,15 +44,15 @@ use peer::{ConnectionState, Established, HostConnection};
 use serve::Job;
 use socket::Socket;
 
-/// Handshake and hello take a few round trips.
+/// Timeout for the handshake and the hello, which take a few round trips.
 const HANDSHAKE_BOUND: Duration = Duration::from_secs(3);
-/// Envelopes that may wait for the codec, or for chitchat.
+/// Capacity of the envelope queues for the codec and for chitchat.
 const ENVELOPES_WAITING_MAX: usize = 256;
-/// Frames that may wait to be applied; 256 have at most 10 MB.
+/// Capacity of the queue of received frames. 256 frames take at most 10 MB.
 const FRAMES_WAITING_MAX: usize = 256;
 const QUESTIONS_WAITING_MAX: usize = 256;
-/// If two agents connect to each other at once, one connection is closed after this time, so that its messages can
-/// arrive.
+/// Delay before the redundant connection is closed when two agents connect to each other at once. It lets messages in
+/// flight arrive.
 const DUPLICATE_PAUSE: Duration = Duration::from_secs(2);
 /// Time for the last messages to arrive before the endpoint closes.
 const FLUSH_PAUSE: Duration = Duration::from_millis(100);
@@ -159,7 +159,7 @@ impl Quic {
 impl Drop for Quic {
     fn drop(&mut self) {
         self.shared.endpoint.close(DONE, b"dropped");
-        // The tasks hold references to each other's state, so nothing else ends them.
+        // The tasks keep the shared state alive, so they must be aborted explicitly.
         lock(&self.shared.tasks).abort_all();
     }
 }
@@ -202,7 +202,8 @@ impl Wire for Quic {
         }
         let peer = self.shared.peer(to);
         match self.ask_over(&peer.connected().await?, &body).await {
-            // The other agent has restarted and does not know the request, so it may be repeated.
+            // A reset means that the other agent restarted. The new process never saw the request, so it is safe to
+            // retry.
             Err(Ended::Lost(ConnectionError::Reset)) => self.ask_over(&peer.connected().await?, &body).await,
             outcome => outcome,
         }
@@ -258,7 +259,7 @@ impl Shared {
         tasks.spawn(task);
     }
 
-    /// The connection to an address. Its task is started if it is new.
+    /// Returns the entry for an address, creating it and starting its task if necessary.
     fn peer(self: &Arc<Self>, address: SocketAddr) -> Arc<HostConnection> {
         let mut new = None;
         let peer = lock(&self.peers)
@@ -357,7 +358,8 @@ impl Shared {
         connection.close(REFUSED, &self.rejection_for_other(refusal));
     }
 
-    /// The rejection as sent to the other host. A duplicate of this host receives this host's address, not its own.
+    /// Encodes a rejection for the other host. If that host is a duplicate of this one, the rejection carries this
+    /// host's address.
     fn rejection_for_other(&self, refusal: &Rejection) -> Vec<u8> {
         let refusal = match refusal {
             Rejection::DuplicateHost { host, .. } if *host == self.own.host => {
@@ -395,8 +397,8 @@ impl Shared {
         Ok(new)
     }
 
-    /// Another live agent with the same name at another address. Each candidate is probed: if it crashed and restarted
-    /// at the new address, it does not respond at the old one.
+    /// Finds another live agent with the same name at a different address. Each candidate is probed first, because it
+    /// may have crashed and restarted at the new address.
     async fn duplicate_of(&self, new: &Hello) -> Option<Hello> {
         let elsewhere =
             |other: &Established| other.hello.host == new.host && other.hello.advertise != new.advertise;
@@ -411,8 +413,8 @@ impl Shared {
         None
     }
 
-    /// If two agents connect to each other at once, both must keep the same connection: the one that the lower address
-    /// opened.
+    /// Whether to keep `old` rather than `new`. If two agents connect to each other at once, both keep the connection
+    /// opened by the agent with the lower address.
     fn prefers(&self, old: &Established, new: &Established) -> bool {
         let own_is_lower = self.own.advertise < new.hello.advertise;
         old.dialled != new.dialled && old.dialled == own_is_lower

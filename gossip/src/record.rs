@@ -24,7 +24,7 @@ use crate::port::Port;
 pub use discovery::Discovery;
 pub use malformed::MalformedRecord;
 
-/// The record format written, and the newest one read.
+/// The record format that this version writes, and the newest that it can read.
 pub const FORMAT: u32 = 1;
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 64;
@@ -36,9 +36,10 @@ pub const REMOVED_HOSTS_MAX: usize = 16;
 pub const REMOVED_NETWORKS_MAX: usize = 14;
 /// Maximum number of members that one host may publish.
 pub const MEMBERS_MAX: usize = 512;
-/// Higher counters are malformed: they would exhaust the region's Lamport clock.
+/// Upper bound on counters. Higher values are rejected, because they could exhaust the region's Lamport clock.
 pub const COUNTER_MAX: u64 = 1 << 48;
-/// Prefix lengths of a network's subnet. A /16 has 65,534 members, and coordinators check each address; a /29 has six.
+/// Valid prefix lengths for a network's subnet. A /16 has 65,534 addresses, each of which coordinators must check; a
+/// /29 has only six.
 pub const SUBNET_PREFIXES: std::ops::RangeInclusive<u8> = 16..=29;
 
 /// Ranges for subnets: private (RFC 1918) and shared addresses (RFC 6598). With other ranges, a host could capture
@@ -49,8 +50,8 @@ pub const SUBNET_RANGES: [Ipv4Net; 4] = [
     Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16),
     Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10),
 ];
-/// Valid MTUs of an underlay in bytes: from IPv6's minimum, which leaves 1,170 to containers, to that of loopback. The
-/// smallest in the region applies to all hosts.
+/// Valid underlay MTUs in bytes: from the IPv6 minimum, which leaves 1,170 bytes for containers, to the loopback MTU.
+/// The smallest MTU in the region applies to all hosts.
 pub const UNDERLAY_MTUS: std::ops::RangeInclusive<u32> = 1280..=65_536;
 
 /// The key of a record.
@@ -64,9 +65,9 @@ pub enum Key {
     Member(NetworkId, MemberId),
 }
 
-/// Key of the certificate: its DER form in base64.
+/// Key of the record that holds the host's certificate, as base64-encoded DER.
 pub(crate) const CERTIFICATE_KEY: &str = "cert";
-/// Key of the signature: base64.
+/// Key of the record that holds the host's signature, in base64.
 pub(crate) const SEAL_KEY: &str = "seal";
 
 /// The certificate and the signature of a host's records, as the host published them.
@@ -85,9 +86,9 @@ pub struct PublicKey(pub [u8; 32]);
 /// A host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HostRecord {
-    /// The host's name in full: the gossip node id is a hash of it when it is long.
+    /// The host's full name. The gossip node id contains only a hash of a long name.
     pub name: HostId,
-    /// The owner's counter at this write.
+    /// The owner's Lamport counter when the record was written.
     #[serde(rename = "c")]
     pub counter: u64,
     /// Underlay address of the host's tunnel endpoint.
@@ -108,10 +109,10 @@ pub struct HostRecord {
     /// Whether the host can issue certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub issues: bool,
-    /// Dead hosts that were removed through this one: node ids with the newest generation to remove.
+    /// Dead hosts that an operator removed through this host. Maps each node id to the newest generation to remove.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_hosts: BTreeMap<String, u64>,
-    /// The networks that were last removed through this host. Agents remove them from Docker and Podman.
+    /// The networks most recently removed through this host. Agents remove them from Docker and Podman.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed_networks: Vec<NetworkId>,
     /// Fields added by newer versions.
@@ -129,16 +130,16 @@ pub struct NetworkRecord {
     pub vni: u32,
     /// The network's IPv4 subnet.
     pub subnet: Ipv4Net,
-    /// The name that the network's id stands for, if one has been used.
+    /// The name that the network's id is derived from, if the network was given by name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
     /// Whether names of the network's members have AAAA records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv6: bool,
-    /// The last setting for names outside of the network's zone. By default, they are forwarded.
+    /// Whether queries for names outside the network's zone are forwarded. `None` means that they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Toggle>,
-    /// The last setting for observing HTTP requests. By default, they are not observed.
+    /// Whether HTTP requests are observed. `None` means that they are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<Toggle>,
     /// Fields added by newer versions.
@@ -180,7 +181,7 @@ impl NetworkRecord {
         check_subnet(self.subnet)
     }
 
-    /// The highest counter in it.
+    /// The highest counter in the record, including those of its settings.
     pub fn counter_max(&self) -> u64 {
         self.forwarding.max(self.requests).map_or(0, |setting| setting.counter).max(self.counter)
     }
@@ -188,7 +189,7 @@ impl NetworkRecord {
 
 /// A setting of a network that any of its hosts can turn on or off.
 ///
-/// The order resolves conflicts: the setting with the highest counter wins, and "disabled" wins a tie.
+/// The `Ord` implementation resolves conflicts: the setting with the highest counter wins, and "disabled" wins a tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Toggle {
     /// The Lamport counter of the setting.
@@ -202,11 +203,11 @@ pub struct Toggle {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// Being set up. Other hosts program it, but DNS does not list it yet.
+    /// Being set up. Other hosts add it to their kernels, but DNS does not list it yet.
     Joining,
     /// Ready and listed in DNS.
     Ready,
-    /// Detached. Its address cools down until the record is deleted.
+    /// Detached. Its address is in cool-down until the record is deleted.
     Released,
 }
 
@@ -220,7 +221,7 @@ pub struct MemberRecord {
     pub state: MemberState,
     /// The app it runs.
     pub app: AppId,
-    /// The name that the app's id stands for, if the app was given by name.
+    /// The name that the app's id is derived from, if the app was given by name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app_name: Option<Name>,
     /// Its process type.
@@ -239,8 +240,8 @@ pub struct MemberRecord {
     pub address6: Option<Ipv6Addr>,
     /// Its WireGuard public key.
     pub key: PublicKey,
-    /// The published ports, in the form of [`Port`]. They are text, so that a port in a newer form does not invalidate
-    /// the member.
+    /// The published ports, in the format of [`Port`]. They are stored as strings, so that a port in a newer format
+    /// does not invalidate the record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
     /// Its other names, and its health.
@@ -453,8 +454,8 @@ struct Versioned<'a, T> {
     record: &'a T,
 }
 
-/// Sorts the fields. A reader that does not know some of them can then write the record as its owner did, which its
-/// seal requires.
+/// Encodes a record with its fields sorted. A host that does not recognize some fields can then re-encode the record
+/// byte for byte, which keeps the seal valid.
 fn encode<T: Serialize>(record: &T) -> String {
     let fields = serde_json::to_value(Versioned { v: FORMAT, record });
     fields.expect("records are serializable").to_string()

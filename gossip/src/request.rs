@@ -4,15 +4,15 @@ use crate::wire::Request;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestKind {
-    /// From a joining host.
+    /// A probe from a joining host.
     Probe = 0,
-    /// For the node, which encodes it.
+    /// A request that the `node` crate encodes and handles.
     Node = 1,
-    /// For one page of a snapshot.
+    /// A request for one page of a snapshot.
     Snapshot = 2,
-    /// For one host's records.
+    /// A request for one host's records.
     Records = 3,
-    /// For the region's statements.
+    /// A request for the region's statements.
     Statements = 4,
 }
 
@@ -23,7 +23,7 @@ impl RequestKind {
         body
     }
 
-    /// Removes the kind from a request. Returns `None` if it is empty or unknown.
+    /// Strips the kind from a request and returns it. `None` if the request is empty or the kind is unknown.
     pub(crate) fn unwrap(request: &mut Request) -> Option<RequestKind> {
         let kind = match request.body.first()? {
             0 => RequestKind::Probe,

@@ -1,7 +1,7 @@
 //! Seals: a host signs all of its records together, so that no other host can forge, change or omit any of them.
 //!
-//! The signature is itself a record, and always the last one that the host writes. The host's certificate is another.
-//! Before a receiver stores a delta, it checks the seal of the resulting state.
+//! The signature is itself a record, and always the last one that the host writes. The host's certificate is also a
+//! record. Before a receiver stores a delta, it checks the seal of the resulting state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +35,7 @@ impl Seal {
     }
 }
 
-/// A host's records as its seal covers them.
+/// The data that a host's seal covers.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct SealedRecords<'a> {
     pub(crate) node_id: &'a str,
@@ -205,7 +205,7 @@ fn verify_certificate(
     if host.node_id() != node_id {
         return Err(InvalidSeal::OtherHost(host));
     }
-    // No host accepts a connection with an expired certificate. Records published earlier stay valid.
+    // Ignore expiry here: an expired certificate blocks new connections, but records published earlier stay valid.
     let now = i64::try_from(now_ns / 1_000_000_000).unwrap_or(i64::MAX);
     let key = trust.verify(&der, &[], now.max(validity.from).min(validity.to))?.key;
     Ok(VerifiedCertificate { text: text.to_owned(), key, authorities: trust.authorities_version() })

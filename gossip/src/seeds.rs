@@ -28,7 +28,7 @@ impl Seeds {
     }
 }
 
-/// Watches the seeds' addresses, with a task if there are names. The `own` address is left out.
+/// Watches the seeds' addresses, excluding `own`. Spawns a resolver task if any seed is given by name.
 pub(crate) fn follow(seeds: &[String], own: SocketAddr, tasks: &mut JoinSet<()>) -> watch::Receiver<Seeds> {
     let literal: BTreeSet<SocketAddr> =
         seeds.iter().filter_map(|seed| seed.parse().ok()).filter(|a| *a != own).collect();

@@ -1,4 +1,4 @@
-//! All records of a region, for a host that joins. chitchat alone would need seconds.
+//! Snapshots give a joining host all records of the region at once. With chitchat alone, that would take seconds.
 //!
 //! The joining host fetches pages. It sends the last node id that it has, and gets the hosts after it. A host's
 //! records are never split, so a page is a set of whole [`Delta`](crate::delta::Delta)s.
@@ -24,7 +24,7 @@ use page::{Answer, Page};
 
 /// Maximum number of hosts served concurrently. Further hosts are redirected.
 const ASKERS_MAX: usize = 4;
-/// A host that does not request its next page within this time has given up.
+/// How long the server waits for a host to request its next page before freeing that host's slot.
 const ASKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of alternatives that a busy host suggests.
 const OTHERS_MAX: usize = 4;
@@ -32,9 +32,9 @@ const OTHERS_MAX: usize = 4;
 const PAGE_BOUND: Duration = Duration::from_secs(2);
 /// Timeout for probing a host that a snapshot reports as down.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Hosts to try, one after the other.
+/// Maximum number of hosts to try, one after another.
 const PEERS_MAX: usize = 8;
-/// Upper limits: a thousand hosts with a hundred members each have 30 MB.
+/// Limits on a snapshot's page count and size. A thousand hosts with a hundred members each take 30 MB.
 const PAGES_MAX: usize = 1000;
 const SNAPSHOT_BYTES_MAX: usize = 256 * 1024 * 1024;
 
@@ -46,7 +46,7 @@ pub(crate) struct Snapshot {
     at: Instant,
     /// The host that served it.
     pub(crate) from: SocketAddr,
-    /// Node ids of the hosts that it reports as down, but that have responded.
+    /// Node ids of the hosts that the snapshot reports as down, but that responded to a probe.
     alive: BTreeSet<String>,
 }
 
@@ -57,8 +57,8 @@ pub(crate) struct SnapshotServer {
 }
 
 impl SnapshotServer {
-    /// Answers a request for a page. The `builder` has read `chitchat`'s current state. If this host is busy, the
-    /// response names `others`.
+    /// Answers a request for a page. `builder` must be up to date with `chitchat`. If this host is busy, the response
+    /// redirects the requester to `others`.
     pub(crate) fn answer(
         &mut self,
         asker: SocketAddr,
@@ -190,7 +190,7 @@ impl Snapshot {
     }
 
     /// Restores the view from the snapshot. The builder then has all records of the region. Leaves out records whose
-    /// seal is invalid, and returns the first reason.
+    /// seal is invalid, and returns the first such error.
     pub(crate) fn restore(
         &self,
         builder: &mut ViewBuilder,

@@ -31,7 +31,7 @@ pub(crate) fn frame(statements: &Statements) -> Bytes {
     frame.into()
 }
 
-/// The statements in a frame. `None` if it has records instead.
+/// Decodes the statements in a frame. `None` if the frame contains records instead.
 pub(crate) fn read_frame(frame: &[u8]) -> Option<Result<Statements, InvalidStatement>> {
     frame.strip_prefix(&[FORMAT]).map(decode)
 }
@@ -70,8 +70,8 @@ pub(crate) async fn compare_with_all(
         ticks.tick().await;
         let view = views.borrow().clone();
         let others = view.hosts.values().filter(|host| host.address != wire.advertise());
-        // A host that was cut off may have missed statements, and so may this one. So rounds alternate between hosts
-        // that are up and hosts that are down.
+        // During a partition, either side may miss statements, so rounds alternate between hosts that are up and hosts
+        // that are down.
         let is_up = round.is_multiple_of(2);
         let other = others.filter(|host| host.liveness.is_up() == is_up).choose(&mut rand::rng());
         if let Some(other) = other {

@@ -1,4 +1,4 @@
-//! The task that runs chitchat: it publishes this host's records, builds the view and checks both.
+//! The task that runs chitchat: it publishes this host's records, builds the view and checks liveness.
 
 mod generation;
 mod peers;
@@ -42,7 +42,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(100);
 const CHECK_PAUSE_PER_HOST: Duration = Duration::from_millis(5);
 /// Minimum time between views, per host in the region. It batches the changes of a busy region.
 const VIEW_PAUSE_PER_HOST: Duration = Duration::from_micros(30);
-/// How long a leaving agent waits until its last record is sent, and until the wire is closed.
+/// How long a leaving agent waits for its last record to be sent, and for the transport to close.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -59,7 +59,7 @@ pub(crate) enum Command {
     Leave { restart_window_s: Option<u32>, done: oneshot::Sender<()> },
 }
 
-/// The part that does not change until the agent leaves.
+/// The configuration and dependencies of the gossip task, which stay the same until the agent leaves.
 pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) wire: Arc<dyn Wire>,
@@ -84,15 +84,15 @@ pub(crate) struct GossipTask {
     /// Pending repairs: records to send to the hosts that lack them.
     repairs: mpsc::Receiver<Repair>,
     views: watch::Sender<Arc<View>>,
-    /// When the last view was published, and whether a newer one waits.
+    /// When the last view was published, and whether an update is pending.
     view_published_at: Instant,
     view_pending: bool,
     /// When liveness was last checked.
     checked_at: Instant,
     snapshots: SnapshotServer,
-    /// Runs until this host has all records of the region.
+    /// The snapshot request in flight. It is retried until this host has all records of the region.
     snapshot_request: Option<BoxFuture<'static, Option<Snapshot>>>,
-    /// Requests for the missing records of one host each.
+    /// The pulls in flight, each for one host's missing records.
     pulls: FuturesUnordered<BoxFuture<'static, Pulled>>,
     /// A pending request to another host for this host's highest known generation.
     generation_request: Option<BoxFuture<'static, Option<u64>>>,
@@ -187,7 +187,7 @@ impl GossipTask {
         let mut intervals = ticks(self.context.config.interval);
         let mut ended = Box::pin(self.chitchat.termination_watcher());
         let mut trust = self.trust().subscribe();
-        // The trust may have changed since the view was built.
+        // The trust store may have changed since the view was built.
         trust.mark_changed();
         loop {
             let (push_at, publish_at) = (self.eager.due(), self.view_pending.then(|| self.view_due()));
@@ -280,7 +280,7 @@ impl GossipTask {
         self.read_states(&chitchat);
     }
 
-    /// Updates the view and the liveness of all hosts. Returns whether other hosts follow this host's generation.
+    /// Updates the view and the liveness of all hosts. Returns false if this host needs a new generation.
     async fn check(&mut self) -> bool {
         let now = Instant::now();
         let chitchat = self.chitchat.chitchat();
@@ -323,7 +323,7 @@ impl GossipTask {
         }
     }
 
-    /// Publishes the view now, or when the pause since the last one is over.
+    /// Publishes the view as soon as the minimum time between views has passed.
     fn publish_view_soon(&mut self) {
         self.view_pending = true;
         if Instant::now() >= self.view_due() {
@@ -386,7 +386,7 @@ fn ticks(period: Duration) -> time::Interval {
     ticks
 }
 
-/// Waits forever if there is no deadline.
+/// Sleeps until `moment`, or forever if it is `None`.
 async fn at(moment: Option<Instant>) {
     match moment {
         Some(moment) => time::sleep_until(moment).await,
@@ -394,7 +394,7 @@ async fn at(moment: Option<Instant>) {
     }
 }
 
-/// Waits for the response, or forever without a request.
+/// Waits for the response, or forever if no request is pending.
 async fn response<T>(request: &mut Option<BoxFuture<'static, Option<T>>>) -> Option<T> {
     let Some(response) = request else { return std::future::pending().await };
     let response = response.await;
@@ -407,8 +407,8 @@ fn heartbeats(chitchat: &Chitchat) -> impl Iterator<Item = GenerationHeartbeat<'
         owner,
         heartbeat: state.heartbeat().into(),
         version: state.max_version(),
-        // chitchat drops the samples of dead hosts, so only live ones have a timeout. Its set of live hosts would have
-        // to be copied.
+        // chitchat drops the samples of dead hosts, so only live hosts have a timeout. Reading the timeout is cheaper
+        // than copying chitchat's set of live hosts.
         timeout: chitchat.failure_detection_timeout(owner),
     })
 }

@@ -15,8 +15,8 @@ use crate::envelope;
 use crate::id::HostId;
 use crate::wire::{OwnHeartbeat, Wire};
 
-/// chitchat answers a SYN with its whole digest, and panics if that exceeds a datagram of 65,507 bytes. Above this
-/// length it gets no SYN.
+/// Digest size above which incoming SYNs are dropped. chitchat answers a SYN with its whole digest, and panics if the
+/// response exceeds a datagram of 65,507 bytes.
 pub(crate) const DIGEST_BYTES_MAX: usize = 56 * 1024;
 
 /// State shared between the transport and the gossip task.
@@ -28,7 +28,8 @@ pub(crate) struct Gate {
     repairs: mpsc::Sender<Repair>,
     /// The highest heartbeat that another host reports for this one, in its newest generation.
     claimed: Mutex<Option<OwnHeartbeat>>,
-    /// The hosts that have sent an envelope themselves since the last [`take_contacts`](Self::take_contacts).
+    /// The hosts that have sent an envelope directly to this host since the last
+    /// [`take_contacts`](Self::take_contacts).
     contacts: Mutex<BTreeSet<HostId>>,
 }
 
@@ -39,12 +40,12 @@ const REPAIRS_WAITING_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Repair {
     pub(crate) to: SocketAddr,
-    /// The hosts whose records they are, and the version that it has of each.
+    /// The owners of the missing records, each with the version that the receiver already has.
     pub(crate) owners: Vec<(ChitchatId, u64)>,
 }
 
 impl Gate {
-    /// Also returns the receiver for the repairs that chitchat requests.
+    /// Creates a gate, and the receiver for the repairs that chitchat requests.
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Repair>) {
         let (repairs, needed) = mpsc::channel(REPAIRS_WAITING_MAX);
         let gate = Self {
@@ -57,7 +58,7 @@ impl Gate {
         (Arc::new(gate), needed)
     }
 
-    /// Sets the size of the digest. Returns whether chitchat gets SYNs.
+    /// Records the size of the digest. Returns whether incoming SYNs are passed to chitchat.
     pub(crate) fn admit(&self, digest_bytes: usize) -> bool {
         self.digest_bytes.store(digest_bytes, Ordering::Relaxed);
         self.is_open()
@@ -76,7 +77,7 @@ impl Gate {
         self.contacts.lock().unwrap_or_else(PoisonError::into_inner).insert(host);
     }
 
-    /// The hosts that have sent an envelope themselves since the last call.
+    /// The hosts that have sent an envelope directly to this host since the last call.
     pub(crate) fn take_contacts(&self) -> BTreeSet<HostId> {
         std::mem::take(&mut *self.contacts.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -102,11 +103,11 @@ impl Gate {
     }
 }
 
-/// No new host may join if the digest is longer. This keeps the digest well below [`DIGEST_BYTES_MAX`].
+/// Digest size above which no new host may join. This keeps the digest well below [`DIGEST_BYTES_MAX`].
 pub(crate) const ADMISSION_BYTES_MAX: usize = 40_000;
 
-/// Upper estimate of the digest's length. Uncompressed, an entry has id, generation, address, heartbeat and two
-/// versions. chitchat's compressed digests were measured at 27 to 53 % of that.
+/// Upper estimate of the digest's length. An uncompressed entry consists of an id, a generation, an address, a
+/// heartbeat and two versions. chitchat's compressed digests were measured at 27 to 53 % of the uncompressed size.
 pub(crate) fn digest_bytes<'a>(ids: impl Iterator<Item = &'a ChitchatId>) -> usize {
     let plain = |id: &ChitchatId| {
         2 + id.node_id.len() + 8 + if id.gossip_advertise_addr.is_ipv4() { 7 } else { 19 } + 24
@@ -117,8 +118,8 @@ pub(crate) fn digest_bytes<'a>(ids: impl Iterator<Item = &'a ChitchatId>) -> usi
 /// chitchat's task, which handles the messages of other hosts.
 static CHITCHAT: Mutex<Option<task::Id>> = Mutex::new(None);
 
-/// Whether a panic on this task ends chitchat only, which the gossip task then restarts. A panic hook that ends the
-/// process must exempt it, or other hosts could crash this agent.
+/// Whether the current task is chitchat's, which the gossip task restarts after a panic. A panic hook that terminates
+/// the process must exempt this task, or other hosts could crash the agent.
 pub fn is_panic_contained() -> bool {
     let chitchat = *CHITCHAT.lock().unwrap_or_else(PoisonError::into_inner);
     chitchat.is_some() && task::try_id() == chitchat
@@ -129,7 +130,7 @@ fn contain() {
     *CHITCHAT.lock().unwrap_or_else(PoisonError::into_inner) = task::try_id();
 }
 
-/// Connects chitchat with the wire.
+/// Connects chitchat to the wire.
 pub(crate) struct WireTransport {
     pub(crate) wire: Arc<dyn Wire>,
     pub(crate) gate: Arc<Gate>,
@@ -159,7 +160,8 @@ impl Socket for WireSocket {
         Ok(self.wire.advertise())
     }
 
-    /// Sends digests. chitchat's deltas are not sealed, so they only tell which records to send in frames.
+    /// Sends only the digest. chitchat's deltas are not sealed, so they are used only to select the records to send in
+    /// frames.
     async fn send(&mut self, to: SocketAddr, mut envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
         // chitchat lists older generations of this host under its own address.
         if to != self.wire.advertise() {
@@ -228,7 +230,7 @@ mod tests {
             let address: SocketAddr = address.parse().unwrap();
             (0..count).map(|generation| ChitchatId::new(node_id, generation, address)).collect()
         };
-        // Where chitchat's V1 was measured to panic, the estimate must be above the bound.
+        // At the sizes where chitchat's V1 protocol was seen to panic, the estimate must exceed the limit.
         for (count, node_id, address) in [
             (3603, "n123", "10.0.0.1:7946"),
             (2592, "0123456789ab", "10.0.0.1:7946"),

@@ -1,8 +1,8 @@
 //! Decides which hosts belong to the region, based on its CAs and issuers, and the keys that were revoked. Pure, except
 //! for [`TrustStore`].
 //!
-//! Every host has its own copy and passes it on. Only the region's CA can change the CAs, so that no host has to trust
-//! the host that forwards them.
+//! Every host stores these signed statements and forwards them. Only a CA of the region can change the list of CAs, so
+//! no host has to trust the host that forwards the list.
 
 pub mod authority;
 pub mod certificate;
@@ -25,10 +25,11 @@ use statement::{Authorities, InvalidStatement, Revocation, Signed};
 pub use store::TrustStore;
 
 /// Maximum number of keys that the CA can revoke. The issuers share a separate limit of the same size.
-/// A new CA makes room: see [`Trust::is_obsolete`].
+/// Rotating the CA frees up entries: see [`Trust::is_obsolete`].
 pub const REVOCATIONS_MAX: usize = 1024;
 
-/// How long a revocation may take to reach all issuers, in seconds. Until then, one may renew the revoked key.
+/// How long a revocation may take to reach all issuers, in seconds. Until then, an issuer may still renew the
+/// certificate of the revoked key.
 const REVOCATION_DELAY_S: i64 = 7 * 86_400;
 
 /// The signed statements of a region, as hosts exchange and store them.
@@ -42,7 +43,7 @@ pub struct Statements {
     pub revocations: Vec<Signed>,
 }
 
-/// Identifies the statements of a host. Hosts with the same ones have the same fingerprint.
+/// A hash of a host's statements. Hosts with the same statements have the same fingerprint.
 pub type TrustFingerprint = [u8; 16];
 
 /// See [`Trust::authorities_version`].
@@ -87,7 +88,7 @@ pub enum Untrusted {
 }
 
 impl Trust {
-    /// Trusts the CAs with these certificates, before any statement.
+    /// Creates a trust state with these CA certificates and no statements.
     ///
     /// # Errors
     /// A certificate is not a CA's, or the certificates belong to different regions.
@@ -97,7 +98,7 @@ impl Trust {
         Self::of(Authorities::new(region, cas))
     }
 
-    /// Trusts the CA with this hash, if a host has presented it with its own certificate.
+    /// Trusts the CA with this hash, if it is among the certificates that a host presented.
     pub fn in_presented(presented: &[CertificateDer<'_>], ca: CertificateHash) -> Option<Self> {
         let ca = presented.iter().find(|certificate| CertificateHash::of(certificate) == ca)?;
         Self::new(vec![ca.clone().into_owned()]).ok()
@@ -137,8 +138,8 @@ impl Trust {
         &self.authorities
     }
 
-    /// The trust once the current rotation or removal of an issuer is complete. A host must replace a certificate that
-    /// the result does not accept.
+    /// The trust state as it will be once the current CA rotation or issuer removal is complete. A host must replace
+    /// its certificate if that state does not accept it.
     pub fn without_retiring(&self) -> Trust {
         let mut next = self.clone();
         let old = self.cas.len().saturating_sub(1);
@@ -165,7 +166,8 @@ impl Trust {
         &self.issuers
     }
 
-    /// Changes whenever an authority may have lost its rights: the list's signature, and how many issuers are revoked.
+    /// A value that changes whenever an authority may have lost its rights. It consists of the signature on the list of
+    /// authorities and the number of revoked issuers.
     pub(crate) fn authorities_version(&self) -> AuthoritiesVersion {
         let revoked = self.issuers.iter().filter(|issuer| self.revoked.contains_key(&issuer.key));
         (self.signed_authorities.as_ref().map(Signed::signature), revoked.count())
@@ -181,7 +183,7 @@ impl Trust {
         self.statements_with(|_| true)
     }
 
-    /// The statements that another `Trust` lacks. They always include the authorities, which verify the rest.
+    /// The statements that `before` lacks. They always include the authorities, which are needed to verify the rest.
     pub fn statements_since(&self, before: &Trust) -> Statements {
         self.statements_with(|key| !before.has_valid_revocation(key))
     }
@@ -191,8 +193,7 @@ impl Trust {
         self.statements_with(|key| *key == revocation.key)
     }
 
-    /// The statements for this host's own disk. They include revocations whose signer other hosts would not accept any
-    /// more.
+    /// The statements to save to disk. They include revocations whose signer other hosts would no longer accept.
     pub fn stored_statements(&self) -> Statements {
         let revocations = self.signed_revocations.values().cloned().collect();
         Statements { authorities: self.signed_authorities.clone(), revocations }
@@ -204,7 +205,7 @@ impl Trust {
         Statements { authorities: self.signed_authorities.clone(), revocations: wanted.collect() }
     }
 
-    /// Whether other hosts with the same authorities accept the revocation of a key from this one.
+    /// Whether this host has a revocation of the key that other hosts with the same authorities would accept.
     fn has_valid_revocation(&self, key: &VerifyingKey) -> bool {
         self.signed_revocations.get(key).is_some_and(|signed| self.may_revoke(&signed.signer(), key))
     }
@@ -213,12 +214,13 @@ impl Trust {
         self.signed_revocations.get(key).is_some_and(|signed| self.is_ca(&signed.signer()))
     }
 
-    /// The revocations whose signer still has its rights.
+    /// The revocations whose signer is still authorized.
     pub fn valid_revocations(&self) -> impl Iterator<Item = &Revocation> {
         self.revoked.values().filter(|revocation| self.has_valid_revocation(&revocation.key))
     }
 
-    /// The revocations that only this signer has signed. They need another signature before it loses its rights.
+    /// The revocations signed only by `signer`. Another authority must sign them again before `signer` loses its
+    /// rights.
     pub fn revocations_by<'a>(&'a self, signer: &'a VerifyingKey) -> impl Iterator<Item = &'a Revocation> {
         let signed = self.signed_revocations.iter().filter(|(_, signed)| signed.signer() == *signer);
         signed.filter_map(|(key, _)| self.revoked.get(key))
@@ -276,7 +278,7 @@ impl Trust {
             if let Some(revocation) = self.revoked.get(&issuer.key) {
                 return Err(Untrusted::Revoked(revocation.clone()));
             }
-            // An issuer that the list does not name at all may have been added while this host was away.
+            // Reject only removed issuers: an unlisted issuer may have been added while this host was offline.
             if self.authorities.removed.contains(&issuer.key) {
                 return Err(Untrusted::Authority);
             }
@@ -308,7 +310,8 @@ impl Trust {
             Some(signed) => next.replace_authorities(signed)?,
             None => false,
         };
-        // A host with older authorities may forward revocations that those authorities signed.
+        // A sender with an older list of authorities may forward revocations signed by former authorities. That is not
+        // forgery.
         let is_current = news.authorities == next.signed_authorities;
         for signed in &news.revocations {
             is_changed |= next.add_revocation(signed, is_current)?;
@@ -353,8 +356,8 @@ impl Trust {
             return if is_current { Err(InvalidStatement::Signer) } else { Ok(false) };
         }
         signed.verify::<Revocation>()?;
-        // Issuers cannot use up the CA's quota, and revocations beyond their own quota do not block the other
-        // statements.
+        // Issuers have a separate quota, so they cannot use up the CA's. Their excess revocations are ignored rather
+        // than rejected, so that the other statements still apply.
         let is_by_ca = self.is_ca(&signed.signer());
         let counted =
             self.signed_revocations.values().filter(|other| self.is_ca(&other.signer()) == is_by_ca);

@@ -52,7 +52,7 @@ impl HostRecords {
         records.chain(seal).collect()
     }
 
-    /// Whether other hosts can verify them.
+    /// Whether the records have a signature that other hosts can verify.
     pub(crate) fn is_sealed(&self) -> bool {
         self.seal.as_ref().is_some_and(|seal| seal.signature.is_some())
     }
@@ -63,7 +63,7 @@ impl HostRecords {
 pub enum RecordSource {
     /// Eagerly pushed by the host.
     Push,
-    /// In a gossip round; this host's own records count as well.
+    /// In a gossip round. Also used for this host's own records.
     Gossip,
     /// In the snapshot fetched while joining.
     Snapshot,
@@ -106,14 +106,14 @@ impl PartialEq for Host {
 }
 
 /// A member that disappeared without being released: its record was deleted, or its host's next generation does not
-/// have it. The container may still run, so its address and ordinal are retained for a while.
+/// include it. The container may still be running, so its address and ordinal are retained for a while.
 ///
 /// Equality ignores `since`, which differs from agent to agent.
 #[derive(Debug, Clone)]
 pub struct VanishedMember {
     /// The member's last record.
     pub record: MemberRecord,
-    /// When this agent noticed.
+    /// When this agent noticed that the member was missing.
     pub since: Instant,
 }
 
@@ -123,7 +123,7 @@ impl PartialEq for VanishedMember {
     }
 }
 
-/// A resource claim that outlives its member's host, or its member's record, until it is forgotten.
+/// A claim that is kept for a while after the member's host has expired or its record has vanished.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RetainedClaim<'a> {
     /// The member's host.
@@ -149,7 +149,7 @@ pub struct View {
     /// members.
     pub removed_hosts: BTreeMap<HostId, Arc<HostRecords>>,
     /// Whether this agent has the records of the whole region: a live host has sent them, or there is no other host.
-    /// Until then, absence from the view causes no deletions.
+    /// Until then, nothing is deleted merely because it is missing from the view.
     pub complete: bool,
     /// There are seeds, but no other host has responded since this agent started. The region may have hosts and
     /// records that this agent has never seen.
@@ -166,14 +166,14 @@ pub struct View {
     pub duplicate_host: Option<SocketAddr>,
 }
 
-/// A change of one host between two views.
+/// How one host changed between two views.
 #[derive(Debug, Clone, Copy)]
 pub struct HostChange<'v> {
     /// The host.
     pub host: &'v HostId,
-    /// Before; `None` if it is new.
+    /// The host in the old view; `None` if it is new.
     pub old: Option<&'v Host>,
-    /// After; `None` if it was forgotten.
+    /// The host in the new view; `None` if it was forgotten.
     pub new: Option<&'v Host>,
 }
 
@@ -238,7 +238,7 @@ impl View {
         of_gone.chain(vanished)
     }
 
-    /// The hosts other than `own`, in the form to store.
+    /// The hosts other than `own`, in their on-disk form.
     pub fn known_hosts(&self, own: &HostId, now: Instant) -> Vec<KnownHost> {
         let others = self.hosts.iter().filter(|(id, _)| *id != own);
         others
@@ -246,7 +246,8 @@ impl View {
                 host: id.clone(),
                 address: host.address,
                 generation: host.generation,
-                // The members are missing, so they have to be read again if the host returns.
+                // A removed host is stored without its members. Version 0 ensures that they are read again if it
+                // returns.
                 version: if self.removed_hosts.contains_key(id) { 0 } else { host.version },
                 down_ms: host.down_since.map(|since| milliseconds(since, now)),
                 key_values: host.records.key_values(),
@@ -255,7 +256,7 @@ impl View {
     }
 }
 
-/// A host in the form in which it is stored.
+/// A host as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownHost {
     /// The host.

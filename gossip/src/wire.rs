@@ -1,4 +1,4 @@
-//! The transport between agents: envelopes and frames in one direction, and requests with a response.
+//! The transport between agents. It carries one-way messages (envelopes and frames) and requests with responses.
 //!
 //! [`quic`](crate::quic) is the real transport. [`memory`](crate::memory) simulates it for tests. Both pass the
 //! contract tests in `tests/wire.rs`.
@@ -51,7 +51,7 @@ pub struct OwnHeartbeat {
 pub(crate) struct VerifiedGenerations(BTreeSet<Vec<u8>>);
 
 impl VerifiedGenerations {
-    /// Whether it has the generation with this id, as chitchat encodes it.
+    /// Whether the set contains the generation with this id, given in chitchat's encoding.
     pub(crate) fn contains(&self, id: &[u8]) -> bool {
         self.0.contains(id)
     }
@@ -110,7 +110,7 @@ pub enum Rejection {
         /// The other agent's gossip address.
         address: SocketAddr,
     },
-    /// The host's key was revoked, or that of its issuer.
+    /// The key of the host or of its issuer was revoked.
     #[error("revoked: the region does not trust the key of {} any more", .0.host)]
     Revoked(Revocation),
     /// The other side does not speak this protocol.
@@ -164,8 +164,8 @@ pub trait Wire: Send + Sync + 'static {
     /// Queues an envelope. A full queue drops its oldest one and counts it. An unreachable host is not an error.
     fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope);
 
-    /// Sets which hosts may occur in the digests of received envelopes. The transport removes the others. A transport
-    /// that does not encode envelopes cannot, and ignores this.
+    /// Sets which hosts may appear in the digests of received envelopes. The transport removes all others. A transport
+    /// that does not encode envelopes cannot filter them, and ignores this call.
     fn set_verified(&self, _verified: &mut dyn Iterator<Item = ChitchatId>) {}
 
     /// The next envelope; `None` once closed.

@@ -1,4 +1,4 @@
-//! A host with a valid certificate that sends what no agent would, in memory and under a paused clock.
+//! Tests against a Byzantine host with a valid certificate. They run in memory with a paused clock.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::common::{REGION, config, host_id, host_record};
 use crate::eager::{address, name};
 
-/// The attacker. The tests send and receive for it.
+/// The attacker's transport, which the tests drive directly.
 fn attacker(network: &MemoryNetwork) -> MemoryWire {
     network.wire(&REGION.parse().unwrap(), &host_id("attacker"), address(99))
 }

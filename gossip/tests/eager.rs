@@ -34,7 +34,7 @@ fn config(number: usize, eager: bool) -> Config {
     }
 }
 
-/// A region whose links take 0.3 to 1.5 ms.
+/// A region with a link latency of 0.3 to 1.5 ms.
 struct Region {
     network: MemoryNetwork,
     hosts: Vec<Gossip>,
@@ -79,7 +79,7 @@ impl Region {
         started.elapsed()
     }
 
-    /// Publishes one more member and waits until all have it.
+    /// Publishes one more member and waits until it is in every view.
     async fn write(&self, host: usize, number: u32) -> Duration {
         let Record::Member(network, id, _) = member(number) else { unreachable!() };
         self.hosts[host].publish(vec![Change::Put(member(number))]).await.unwrap();
@@ -193,7 +193,7 @@ async fn one_hosts_records_are_pulled_without_a_digest() {
     assert_eq!(count("request"), asked + 1);
 }
 
-/// A frame as version 1 of the format writes it.
+/// Encodes a frame by hand, in format version 1.
 fn frame(
     owner: &str,
     generation: u64,
@@ -238,7 +238,7 @@ async fn s20_forged_frames_change_nothing() {
     let own = region.hosts[0].generation();
     let other = region.hosts[1].generation();
     let count = |outcome| region.hosts[0].counters().get("gossip_pushes_total", &[("outcome", outcome)]);
-    // Each frame is from another host, because a receiver ignores a sender after its first forged frame.
+    // Each frame comes from a different host, because a receiver ignores a sender after its first forged frame.
     let mut liars = 9..;
     let mut forge = async |bytes: Bytes, outcome: &'static str| {
         let liar = region.wire(liars.next().unwrap());
@@ -342,7 +342,7 @@ async fn hosts_that_all_start_at_once_get_the_whole_region() {
     assert!(took < 10 * INTERVAL, "{took:?}");
 }
 
-/// Until the others notice the crash, its previous agent counts as a duplicate host.
+/// The returning host is rejected as a duplicate until the other hosts detect the crash.
 #[tokio::test(start_paused = true)]
 async fn a_crashed_host_may_return_at_another_address_within_the_detection_time() {
     let mut region = Region::of(8, true).await;

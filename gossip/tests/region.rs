@@ -99,7 +99,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
         let live =
             || nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Alive) && node.answering() == 3);
         eventually("x answers", live).await;
-        // Wait until it no longer counts as alive just because it is new.
+        // Wait out the initial period in which a new host counts as alive without heartbeats.
         sleep(14 * INTERVAL).await;
         assert!(live());
     });
@@ -157,7 +157,7 @@ fn a_host_that_was_suspended_does_not_suspect_the_others() {
     watchers.block_on(async {
         eventually("x knows all", || node.answering() == 4).await;
         sleep(14 * INTERVAL).await;
-        // Its only thread stalls, as on a suspended machine.
+        // Stall the host's only thread, as if its machine were suspended.
         runtime.spawn(async { std::thread::park_timeout(30 * INTERVAL) });
         eventually("x is dead", || nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Dead))).await;
         let back = async {
@@ -245,7 +245,7 @@ async fn a_host_cannot_use_anothers_name() {
 async fn a_duplicate_host_cannot_join_and_the_first_one_continues() {
     let authority = Authority::new();
     let nodes = region(&authority, 3).await;
-    // It may ask a third host, or the host with its own name.
+    // The duplicate is rejected whether its seed is a third host or the original host.
     for seed in [&nodes[2], &nodes[0]] {
         let second = Node::join(&authority.identity("a"), anywhere(), &[seed.address], Vec::new()).await;
         match second {
@@ -261,7 +261,7 @@ async fn a_duplicate_host_cannot_join_and_the_first_one_continues() {
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none() && node.answering() == 3));
 }
 
-/// Its old connections take 30 s to time out. They must not make it count as alive.
+/// The crashed host's old connections take 30 s to time out. They must not make the host count as alive.
 #[test]
 fn a_crashed_host_returns_at_another_address() {
     let authority = Authority::new();
@@ -292,7 +292,7 @@ fn a_crashed_host_returns_at_another_address() {
         let has = |view: &View| view.hosts[&x].address == back.address && view.hosts[&x].liveness.is_up();
         nodes.iter().all(|node| has(&node.view())) && back.answering() == 4
     }));
-    // The detection time of 1.2 s, the stabilization period and the probes; more for a busy machine.
+    // Allow for the detection time of 1.2 s, the stabilization period and the probes, plus a margin for a busy machine.
     assert!(crashed.elapsed() < Duration::from_secs(10), "{:?}", crashed.elapsed());
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none()));
 }
@@ -368,7 +368,7 @@ async fn a_new_generation_is_higher_than_all_previous_ones() {
     assert_eq!(first.generation(), 5_000);
     eventually("it is seen", || nodes[0].answering() == 2).await;
     first.leave(None).await;
-    // An empty state directory, an older clock, another address.
+    // The host returns with an empty state directory, an earlier clock and a different address.
     eventually("it is dead", || nodes[0].liveness("x") == Some(Liveness::Dead)).await;
     let started = Instant::now();
     let (second, _asks) = loop {

@@ -89,7 +89,7 @@ async fn a_revoked_host_is_out_of_all_views_within_milliseconds() {
         sleep(Duration::from_millis(1)).await;
         assert!(started.elapsed() < Duration::from_secs(1), "it gets the proof");
     }
-    // chitchat still has its records for a few minutes, and it keeps sending heartbeats.
+    // chitchat keeps the revoked host's records for a few minutes, and that host keeps sending heartbeats.
     for _ in 0..20 {
         sleep(Duration::from_secs(1)).await;
         assert!(hosts[..9].iter().all(|host| !host.knows(9)));
@@ -146,7 +146,7 @@ async fn a_restarted_host_drops_hosts_revoked_while_it_was_down() {
     hosts.remove(2);
     sleep(Duration::from_secs(1)).await;
 
-    // It asks the others before it builds its view.
+    // The returning host fetches the region's statements before it builds its view.
     let returning = identity(2);
     let config = config_of(2, &returning, known_hosts);
     assert!(config.persisted_view().hosts.contains_key(&host_id("h3")));

@@ -1,4 +1,4 @@
-//! The contract of a wire, for the real and the simulated one.
+//! Contract tests for the `Wire` trait, run against both the real and the simulated transport.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -205,7 +205,7 @@ async fn an_unreachable_host_does_not_block_others(network: &mut impl Network) {
     assert!(timeout(Duration::from_millis(200), a.request(unreachable, vec![1])).await.is_err());
 }
 
-/// Both ends count a refusal, and the refused one learns of it.
+/// Checks that both ends count the rejection, and that the rejected host receives the reason.
 async fn refused(a: &dyn Wire, b: &dyn Wire, reason: &str) -> Rejection {
     let answer = timeout(BOUND, a.request(b.advertise(), vec![1])).await.unwrap();
     let Err(RequestError::Rejected(refusal)) = answer else { panic!("{answer:?}") };

@@ -1,4 +1,4 @@
-//! Netlink dumps whose size a container controls.
+//! Netlink dumps with a size limit, for tables that a container can make arbitrarily large.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use netlink_sys::Socket;
 
 /// The length of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
-/// The kernel's largest datagram in a dump.
+/// Maximum size of a datagram in a kernel dump.
 const DATAGRAM_BYTES: usize = 32 * 1024;
 
 /// Passes the payload of each reply to `each`. Returns false if it stopped after `bytes_max`; the socket is then

@@ -6,10 +6,9 @@
 //!
 //! The engine does not read the kernel's routes or addresses, and endpoints never roam.
 //!
-//! It runs in an unprivileged process of its own ([`EngineServer`]) that outlives the agent. [`EngineClient`]
-//! is the agent's side. Both hold all descriptors and hand them to the other's next process, so that either
-//! can crash or be upgraded without interrupting connections. The agent's DNS sockets survive in the same
-//! way.
+//! The engine runs in an unprivileged process of its own ([`EngineServer`]) that outlives the agent. [`EngineClient`]
+//! is the agent's side. Both processes hold all descriptors. When one restarts, it gets them back from the other, so
+//! either can crash or be upgraded without interrupting connections. The agent's DNS sockets survive in the same way.
 
 mod channel;
 mod checksum;
@@ -92,7 +91,8 @@ pub struct InterfaceState {
 pub struct PeerState {
     /// The configured endpoint.
     pub endpoint: SocketAddrV4,
-    /// Inner addresses: packets are accepted from these only, and sent to the peer for these only.
+    /// The peer's addresses inside the tunnel. Packets to them are routed to the peer, and packets from the peer must
+    /// have one of them as their source.
     pub allowed_ips: AllowedIps,
     /// Time since the last completed handshake.
     pub last_handshake: Option<Duration>,
@@ -105,7 +105,7 @@ pub struct PeerState {
 /// Packets and messages that were not delivered since the interface was added.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Not an IP packet or WireGuard message, or with a wrong first MAC.
+    /// Malformed IP packets and WireGuard messages, including handshake messages with an invalid `mac1`.
     pub malformed: u64,
     /// Handshake initiations from unknown keys.
     pub unknown_peers: u64,
@@ -132,7 +132,7 @@ pub enum EngineError {
     /// The interface already exists.
     #[error("interface {0} already exists: remove it first")]
     Exists(String),
-    /// The index on the wire limits the number of peers.
+    /// The interface has the maximum number of peers, which is limited by the size of the session index.
     #[error("interface {0} has the maximum of 2^21 peers: remove some first")]
     Full(String),
     /// A thread ended, because of an epoll failure or a bug.
@@ -167,13 +167,13 @@ pub enum EngineError {
     Io(#[from] io::Error),
 }
 
-/// The engine's threads. They end when this value is dropped. Calls wait for a thread, for well under a
-/// millisecond.
+/// The engine's threads. They end when this value is dropped. Each call blocks until an engine thread has handled it,
+/// which takes well under a millisecond.
 ///
 /// Each interface stays on the thread it was assigned to. Threads share no state: packets between two
 /// interfaces of the same host pass through the kernel.
 pub struct Engine {
-    /// At least one.
+    /// The running threads. Never empty.
     threads: Vec<EngineThread>,
     /// Number of threads that new interfaces are assigned to.
     active_threads: usize,
@@ -233,8 +233,8 @@ impl Engine {
         }
     }
 
-    /// Adds or changes peers. Changed peers keep their sessions. An address moves to the peer that got it
-    /// last, as in the kernel.
+    /// Adds or changes peers. Changed peers keep their sessions. As in the kernel, assigning an address to one peer
+    /// removes it from any other.
     pub fn set_peers(&self, id: &str, peers: Vec<PeerConfig>) -> Result<(), EngineError> {
         if !self.assignments.contains_key(id) {
             return Err(EngineError::NoInterface(id.to_owned()));
@@ -265,14 +265,15 @@ impl Engine {
         result
     }
 
-    /// Replaces the interface's private key. Sessions stay until the peers start new ones, which they do when
-    /// they learn the new key. The interface accepts the former key for another half hour.
+    /// Replaces the interface's private key. Existing sessions remain in use until the peers start new ones, which they
+    /// do when they learn the new key. The interface accepts the former key for another half hour.
     pub fn set_key(&self, id: &str, key: PrivateKey) -> Result<(), EngineError> {
         let set = self.call(id, move |table, id| table.set_key(id, &key)).flatten();
         set.ok_or_else(|| EngineError::NoInterface(id.to_owned()))
     }
 
-    /// Gives peers new keys. Each is paired with its former key. Their sessions stay until there are new ones.
+    /// Gives peers new keys. Each entry pairs a peer's former key with its new configuration. Existing sessions remain
+    /// in use until new ones are established.
     pub fn replace_peers(&self, id: &str, peers: Vec<(PublicKey, PeerConfig)>) -> Result<(), EngineError> {
         let replace = move |table: &mut InterfaceTable, id: &str| {
             peers.iter().try_for_each(|(former, peer)| table.replace_peer(id, former, peer))

@@ -86,13 +86,13 @@ pub enum Error {
     /// Not a valid file or interface name.
     #[error("invalid name {0:?}: it must not be empty or too long, or contain a slash or NUL")]
     BadName(String),
-    /// The firewall rules of a container.
+    /// A container's firewall rules could not be read or written.
     #[error(transparent)]
     Nft(NftError),
-    /// The userspace WireGuard engine.
+    /// A request to the userspace WireGuard engine failed.
     #[error("WireGuard engine: {0}")]
     Engine(#[from] EngineError),
-    /// Any other error of the kernel.
+    /// Any other kernel error.
     #[error("failed to {what}: {source}")]
     Netlink {
         /// The operation.

@@ -20,9 +20,9 @@ pub trait Kernel: Send + Sync + 'static {
     /// Checks that the host supports everything a member needs. Changes nothing.
     fn preflight(&self) -> impl Future<Output = Vec<Problem>> + Send;
 
-    /// MTU of the underlay in bytes: that of the interface with `address`, or the lowest one that a route
-    /// through it sets. Ignores cached path MTUs, because a single forged ICMP message could lower the MTU of
-    /// the whole region.
+    /// MTU of the underlay in bytes: the lowest MTU set on the interface with `address` or on any route through that
+    /// interface. Ignores cached path MTUs, because a single forged ICMP message could lower the MTU of the whole
+    /// region.
     ///
     /// Errors: [`Error::NoSuchAddress`].
     fn underlay_mtu(&self, address: IpAddr) -> impl Future<Output = Result<u32, Error>> + Send;
@@ -61,7 +61,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reads the state of all owned objects.
     fn observe(&self, owned: &OwnedObjects) -> impl Future<Output = Result<Observed, Error>> + Send;
 
-    /// Reads the state of these members, without the namespace of their network.
+    /// Reads the state of these members, but not that of their network's namespace.
     fn observe_members(
         &self,
         members: &BTreeMap<String, OwnedMember>,
@@ -81,8 +81,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// Applies one op. Ops are idempotent.
     fn apply(&self, op: &Op) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// Applies ops in order and stops after an essential one that failed. Returns one result for each op that
-    /// was tried.
+    /// Applies ops in order and stops as soon as an essential op fails. Returns one result for each op that was tried.
     fn apply_all(&self, ops: &[Op]) -> impl Future<Output = Vec<Result<(), Error>>> + Send {
         async move {
             let mut results = Vec::with_capacity(ops.len());
@@ -270,19 +269,19 @@ pub struct Container {
     pub netns: NetnsRef,
     /// Its inode, for [`Kernel::netns_exists`].
     pub inode: u64,
-    /// It is the namespace of the host or the agent, which must not be attached.
+    /// Whether this is the host's or the agent's namespace, which must not be attached.
     pub is_host: bool,
     /// Names of its interfaces.
     pub links: BTreeSet<String>,
     /// Its addresses with their prefix lengths.
     pub addresses: Vec<IpNet>,
-    /// Its routes, without default routes, our own and those of the `local` table.
+    /// Its routes, excluding default routes, our own routes and the `local` table.
     pub routes: Vec<Route>,
     /// IPv6 is available. Individual interfaces may still have it disabled.
     pub ipv6: bool,
     /// Firewall rules can be installed.
     pub nf_tables: bool,
-    /// It has routes or firewall rules of ours, from a current or a former member.
+    /// Whether it contains our routes or firewall rules, from a current or former member.
     pub has_leftovers: bool,
 }
 

@@ -1,9 +1,9 @@
 //! Programs the Linux kernel with private networks: namespaces, veths, bridges, VXLAN, FDB entries,
 //! neighbours and WireGuard.
 //!
-//! A caller passes what should exist ([`state::Desired`]) and which objects it owns
-//! ([`state::OwnedObjects`]). A [`reconciler::Reconciler`] changes the kernel until both agree. This crate
-//! knows nothing about gossip.
+//! A caller passes what should exist ([`state::Desired`]) and which objects it owns ([`state::OwnedObjects`]). A
+//! [`reconciler::Reconciler`] changes the kernel until it matches the desired state. This crate knows nothing about
+//! gossip.
 
 mod dump;
 pub mod engine;

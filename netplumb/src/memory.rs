@@ -16,7 +16,7 @@ use crate::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwo
 use crate::op::{BindingChange, ContainerChange, FabricChange, Op};
 use crate::state::{InterfaceRef, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 
-/// One host's kernel. Clones share their state, like agents that run one after another.
+/// One host's kernel. Clones share their state, just as successive agents on a host share the real kernel.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryKernel(Arc<Mutex<MemoryHost>>);
 
@@ -115,7 +115,7 @@ impl MemoryKernel {
         self.host().occupied_vnis.insert((vni, port));
     }
 
-    /// Makes each op fail for which `fault` returns an error.
+    /// Injects failures: an op fails if `fault` returns an error for it.
     pub fn set_fault(&self, fault: impl Fn(&Op) -> Option<Error> + Send + 'static) {
         self.host().fault = Some(Box::new(fault));
     }
@@ -324,7 +324,7 @@ impl MemoryHost {
         Arc::make_mut(&mut self.state)
     }
 
-    /// Remembers the interface's private key, and the former one if the interface stays.
+    /// Stores the interface's private key. On a rotation, also keeps the former key.
     fn set_key(&mut self, interface: (String, String), change: &ContainerChange) {
         match change {
             ContainerChange::Interface { config, .. } => {
@@ -360,7 +360,7 @@ impl MemoryHost {
         }
     }
 
-    /// The member's state. Its container's part exists only while the container runs.
+    /// The member's state. Its container objects exist only while the container is running.
     fn member(&self, network: &str, id: &str, interface: &InterfaceRef) -> ObservedMember {
         let known = self.state.networks.get(network).and_then(|network| network.members.get(id));
         let container = self.find(&interface.netns).ok();
@@ -490,7 +490,7 @@ impl MemoryHost {
     }
 }
 
-/// A container without objects of ours.
+/// A container with none of our objects.
 fn untouched_container(container: &Container) -> ObservedContainer {
     ObservedContainer { ipv6: container.ipv6, ..ObservedContainer::default() }
 }

@@ -77,8 +77,8 @@ struct Host {
 
 impl NetlinkKernel {
     /// Uses the calling thread's namespace as the host's, and keeps the agent's own namespaces as mounts in
-    /// `<run_dir>/netns/`. `engine` runs WireGuard if the kernel does not; otherwise its interfaces are
-    /// removed.
+    /// `<run_dir>/netns/`. `engine` runs WireGuard if the kernel does not. If the kernel does, the engine's interfaces
+    /// are removed.
     ///
     /// Errors: [`Error::NoWireguard`] for [`Backend::Kernel`] on a kernel without WireGuard, and failures to
     /// open a socket.
@@ -218,7 +218,7 @@ impl Kernel for NetlinkKernel {
             host.watch.follow(&host.locations(&owned), &host.underlay);
             Ok(())
         });
-        // Only fails while the agent shuts down.
+        // Only fails while the agent is shutting down.
         let _ = watched.await;
     }
 
@@ -287,7 +287,7 @@ impl Host {
         let failed = |error| Error::kernel(format!("{what} in {name}"), error);
         let netns = self.open_namespace(name)?;
         let inode = rustix::fs::fstat(&netns).map_err(|error| failed(error.into()))?.st_ino;
-        // Removed from the map while in use, so that namespaces do not wait for each other.
+        // Take the socket out of the map while it is in use, so that other namespaces need not wait for the lock.
         let kept = lock(&self.sockets).remove(name).filter(|(of, _)| *of == inode);
         let mut rtnl = match kept {
             Some((_, rtnl)) => rtnl,
@@ -298,7 +298,7 @@ impl Host {
         Ok(done)
     }
 
-    /// Keeps a socket of the agent's namespace `name`.
+    /// Caches a socket for the agent's namespace `name`.
     fn keep_socket(&self, name: &str, netns: BorrowedFd<'_>, rtnl: Rtnl) -> Result<(), Error> {
         let failed = |error: rustix::io::Errno| Error::kernel(format!("inspect {name}"), error.into());
         let inode = rustix::fs::fstat(netns).map_err(failed)?.st_ino;

@@ -22,14 +22,14 @@ const CURRENT: &str = "/proc/thread-self/ns/net";
 /// Sysctls that our namespaces must not inherit from the host, by path below `/proc/sys/net`. A missing file
 /// means that the kernel lacks the feature.
 const SYSCTLS: [(&str, &str); 10] = [
-    // Otherwise neighbour discovery and MLD of every link cross the network.
+    // Otherwise every link would send neighbour discovery and MLD packets across the network.
     ("ipv6/conf/all/disable_ipv6", "1"),
     ("ipv6/conf/default/disable_ipv6", "1"),
-    // Before the other IPv4 settings, because writing it resets them.
+    // Must come before the other IPv4 settings, because writing `ip_forward` resets them.
     ("ipv4/ip_forward", "0"),
     ("ipv4/conf/all/accept_redirects", "0"),
     ("ipv4/conf/default/accept_redirects", "0"),
-    // A new address is added before the old one is removed, and must survive that.
+    // A new address is added before the old one is removed, and must survive that removal.
     ("ipv4/conf/all/promote_secondaries", "1"),
     ("ipv4/conf/default/promote_secondaries", "1"),
     ("bridge/bridge-nf-call-iptables", "0"),
@@ -47,7 +47,7 @@ pub fn enter<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) ->
     })
 }
 
-/// Runs `work` in a new namespace that ends with it.
+/// Runs `work` in a new namespace that is destroyed afterwards.
 pub fn enter_new<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     on_thread(move || {
         leave()?;
@@ -152,7 +152,7 @@ fn is_namespace(file: impl AsFd) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|stat| stat.f_type == NSFS_MAGIC)
 }
 
-/// Whether the calling thread's namespace has all [`SYSCTLS`].
+/// Whether all [`SYSCTLS`] are set in the calling thread's namespace.
 pub(crate) fn has_sysctls() -> bool {
     SYSCTLS.iter().all(|(name, value)| match fs::read_to_string(sysctl(name)) {
         Ok(found) => found.trim_end() == *value,

@@ -30,7 +30,7 @@ use crate::state::GuardRules;
 const TABLE: &str = "warren";
 const READ: &str = "read firewall rules";
 const MEMBER: &str = "member-";
-/// The prefix of the tables of [`flows`].
+/// The name prefix of the [`flows`] tables.
 const FLOWS: &str = "warren-flows-";
 const DNS: &str = "dns";
 const MEMBER_HOOK: InetHookNumber = InetHookNumber::PreRouting;
@@ -48,7 +48,7 @@ pub enum NftError {
     /// The kernel cannot store this member id or interface name.
     #[error("invalid name {0:?}: a member id has 1 to 100 bytes, an interface name 1 to 15")]
     Name(String),
-    /// Any other error of the kernel.
+    /// Any other kernel error.
     #[error("failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace")]
     Kernel {
         /// The operation.
@@ -71,7 +71,7 @@ pub fn install(member: &str, rules: &GuardRules) -> Result<(), NftError> {
         .map_err(|error| nft_error("install firewall rules", error))
 }
 
-/// Removes the rules of `member` if they exist, and the table with the last member.
+/// Removes the rules of `member` if they exist. Removing the last member also removes the table.
 pub fn remove(member: &str) -> Result<(), NftError> {
     let chain = chain_of(member)?;
     let removed = open().and_then(|mut socket| {
@@ -160,7 +160,7 @@ struct Table {
     exists: bool,
     dormant: bool,
     chains: BTreeMap<String, Chain>,
-    /// The names of the tables of [`flows`] beside it.
+    /// The names of the [`flows`] tables in the same namespace.
     flow_tables: Vec<String>,
 }
 
@@ -286,7 +286,7 @@ fn removal(chain: &str, table: &Table) -> Vec<NfTablesMessage> {
     }
 }
 
-/// Also deletes the redirect, which a previous agent may have left behind.
+/// Deletes our table, and any DNS redirect table that a previous agent left behind.
 fn delete_tables() -> Vec<NfTablesMessage> {
     [vec![delete_table(TABLE)], redirect::removal()].concat()
 }
@@ -302,7 +302,7 @@ fn delete_table(table: &str) -> NfTablesMessage {
     NfTablesMessage::DeleteTable(TableMessage { attributes: vec![TableAttribute::Name(table.to_owned())] })
 }
 
-/// Creates the table first, because deleting a missing one would fail the batch.
+/// Deletes a table if it exists. Creates it first, because deleting a missing table would fail the batch.
 fn discard_table(table: &str) -> Vec<NfTablesMessage> {
     vec![create_table(table), delete_table(table)]
 }

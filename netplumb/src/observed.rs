@@ -19,7 +19,7 @@ use crate::state::{AllowedIps, GuardRules, Mac, Peer, PublicKey, SmallSet, Vtep}
 /// The observed state of owned objects.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
-    /// By network name.
+    /// The state of each network, by name.
     pub networks: BTreeMap<String, ObservedNetwork>,
 }
 
@@ -28,7 +28,7 @@ pub struct Observed {
 pub struct ObservedNetwork {
     /// The network's namespace `net-<pn>`. None if it does not exist.
     pub fabric: Option<ObservedFabric>,
-    /// By member id.
+    /// The state of each member, by member id.
     pub members: BTreeMap<String, ObservedMember>,
 }
 
@@ -54,7 +54,7 @@ pub struct ObservedFabric {
 /// The bridge `br0`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bridge {
-    /// In bytes.
+    /// MTU in bytes.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
@@ -78,11 +78,11 @@ pub struct Vxlan {
 /// A port of `br0`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BridgePort {
-    /// In bytes.
+    /// MTU in bytes.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
-    /// It belongs to the bridge.
+    /// Whether the link is attached to the bridge.
     pub in_bridge: bool,
     /// Forwarding flags.
     pub flags: PortFlags,
@@ -108,7 +108,8 @@ impl PortFlags {
     /// Flags of a member's port: forwards only frames that have an FDB entry.
     pub const MEMBER: PortFlags =
         PortFlags { learning: false, flood: false, mcast_flood: false, bcast_flood: false };
-    /// Flags of `vxlan0`: receives frames to unknown MACs, and drops them for lack of an FDB entry.
+    /// Flags of `vxlan0`. The bridge floods frames for unknown MACs to it, and it drops them unless its own FDB has an
+    /// entry.
     pub const VXLAN: PortFlags = PortFlags { flood: true, ..PortFlags::MEMBER };
 }
 
@@ -139,7 +140,7 @@ pub struct ObservedBinding {
 pub struct Ethernet {
     /// Its MAC.
     pub mac: Mac,
-    /// In bytes.
+    /// MTU in bytes.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
@@ -167,7 +168,7 @@ pub struct ObservedContainer {
 /// A WireGuard interface.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ObservedInterface {
-    /// In bytes.
+    /// MTU in bytes.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,

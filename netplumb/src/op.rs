@@ -52,7 +52,7 @@ pub enum FabricChange {
     RemoveNamespace,
     /// Creates `br0` without multicast snooping, and brings it up.
     Bridge {
-        /// In bytes.
+        /// MTU in bytes.
         mtu: u32,
     },
     /// Creates `vxlan0`. Its UDP socket stays in the host's namespace. Changes local address and MTU in
@@ -62,7 +62,7 @@ pub enum FabricChange {
         vni: u32,
         /// This host's tunnel endpoint.
         local: Vtep,
-        /// In bytes.
+        /// MTU in bytes.
         mtu: u32,
     },
     /// Removes `vxlan0` with its FDB entries. Needed to change its VNI or port.
@@ -120,8 +120,8 @@ pub enum BindingChange {
 pub enum ContainerChange {
     /// Brings up `lo`.
     Loopback,
-    /// Adds `unreachable` routes with the lowest priority. Without the WireGuard interface, no packet leaves
-    /// unencrypted.
+    /// Adds `unreachable` routes with the lowest priority. They keep packets from leaving unencrypted while the
+    /// WireGuard interface is missing.
     UnreachableRoutes(BTreeSet<IpNet>),
     /// Removes `unreachable` routes.
     RemoveUnreachableRoutes(BTreeSet<IpNet>),
@@ -129,7 +129,7 @@ pub enum ContainerChange {
     Guard(GuardRules),
     /// Removes the member's firewall rules.
     RemoveGuard,
-    /// Creates the WireGuard interface with its key and port. It is down, without addresses and peers.
+    /// Creates the WireGuard interface with its key and port. The new interface is down and has no addresses or peers.
     Interface {
         /// UDP port in the binding namespace.
         port: u16,
@@ -183,7 +183,7 @@ impl Op {
         }
     }
 
-    /// It only concerns the member's IPv6 address. The member works without it.
+    /// Whether the op concerns only the member's IPv6 address or route. The member works without IPv6.
     pub fn is_ipv6_only(&self) -> bool {
         let Op::Container { change, .. } = self else { return false };
         matches!(
@@ -262,12 +262,12 @@ impl ContainerChange {
         }
     }
 
-    /// It counts as done when the namespace no longer exists.
+    /// Whether the change is a removal that counts as done if the namespace no longer exists.
     pub(crate) fn is_removal(&self) -> bool {
         matches!(self, ContainerChange::RemoveUnreachableRoutes(_) | ContainerChange::RemoveGuard)
     }
 
-    /// It runs entirely in the container's namespace.
+    /// Whether the change runs entirely in the container's namespace.
     pub(crate) fn runs_in_container(&self) -> bool {
         !matches!(
             self,

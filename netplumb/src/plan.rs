@@ -1,9 +1,9 @@
 //! Plans the operations that lead from the observed to the desired state. Pure.
 //!
-//! Removals of all networks come before all additions, so that a VNI that one network releases is free for
-//! another. Children are removed before their parents and added after them. Neighbours and peers come last.
+//! Across all networks, removals come before additions, so that a VNI that one network releases is free for another.
+//! Children are removed before their parents and added after them. Neighbours and peers come last.
 //!
-//! Planning is idempotent: the same state gives an empty plan, and a plan that was interrupted can be
+//! Planning is idempotent: the plan is empty if both states already match, and a plan that was interrupted can be
 //! computed again.
 
 mod diff;
@@ -29,6 +29,6 @@ pub enum Prune {
 /// The planned operations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// In the order to apply them: removals, then additions.
+    /// The operations in execution order: removals, then additions.
     pub ops: Vec<Op>,
 }

@@ -14,7 +14,7 @@ use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 const AUDIT_PEERS: usize = 1000;
 /// An audit checks more if this many audits would not cover all members.
 const AUDITS_PER_CYCLE_MAX: usize = 30;
-/// Comparing a member's other objects costs about as much as this many peers.
+/// The audit cost of a member's objects other than its peers, expressed as a number of peers.
 const AUDIT_PEERS_PER_MEMBER: usize = 20;
 
 /// Reconciles one kernel. Remembers the kernel's state, so that unchanged networks cost nothing. A kernel
@@ -92,8 +92,8 @@ impl<K: Kernel> Reconciler<K> {
         &self.kernel
     }
 
-    /// Makes the kernel match `desired`, touching only objects in `owned`. Observes only what it does not know
-    /// yet.
+    /// Makes the kernel match `desired`, touching only objects in `owned`. Observes only objects whose state is not
+    /// cached.
     pub async fn reconcile(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
         let mut report = Report::default();
         let mut owned = self.observe_unknown(owned, &mut report).await;
@@ -105,8 +105,8 @@ impl<K: Kernel> Reconciler<K> {
         report
     }
 
-    /// Forgets peers that newly have `initiate_handshake` set, so that they are written again. The handshake
-    /// is initiated when the peer is written.
+    /// Removes peers from the cached state if their `initiate_handshake` has just become true, so that they are written
+    /// again. Writing a peer initiates the handshake.
     fn forget_newly_initiated(&mut self, desired: &Desired, owned: &OwnedObjects) {
         self.initiated.retain(|name, _| desired.networks.contains_key(name));
         let desired = desired.networks.iter().filter(|(name, _)| owned.networks.contains_key(*name));
@@ -117,7 +117,7 @@ impl<K: Kernel> Reconciler<K> {
                 .filter(|(_, peer)| peer.initiate_handshake)
                 .map(|(key, _)| *key)
                 .collect();
-            // A network that is new here sets its peers anyway.
+            // If the network is new on this host, all its peers are written anyway.
             let Some(before) = self.initiated.insert(name.clone(), initiated.clone()) else { continue };
             let new: BTreeSet<PublicKey> = initiated.difference(&before).copied().collect();
             let known =
@@ -155,8 +155,8 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Repairs changes that the kernel does not report. Checks the firewall rules of all members, and compares as many
-    /// members completely as its budget allows. Successive calls go through all members.
+    /// Repairs changes that the kernel does not report. Checks the firewall rules of all members, and all other objects
+    /// of as many members as the audit budget allows. Successive calls cycle through all members.
     pub async fn audit(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
         let (mut all, mut due) = (Vec::new(), BTreeSet::new());
         for (network, members) in &owned.networks {
@@ -279,7 +279,7 @@ impl<K: Kernel> Reconciler<K> {
         })
     }
 
-    /// Stores an observation. Keeps what is known of other members.
+    /// Stores an observation. Keeps the cached state of other members.
     fn remember(&mut self, name: &str, observed: ObservedNetwork) {
         let known = self.known.networks.entry(name.to_owned()).or_default();
         known.fabric = observed.fabric;
@@ -401,7 +401,8 @@ impl Report {
         })
     }
 
-    /// The kernel rejected the member's IPv6 address or route. The member must not publish one.
+    /// Whether the kernel rejected the member's IPv6 address or route. If so, the member's record must not contain an
+    /// IPv6 address.
     pub fn lacks_ipv6(&self, network: &str, member: &str) -> bool {
         self.errors()
             .any(|(op, _)| op.network() == network && op.member() == Some(member) && op.is_ipv6_only())
@@ -420,7 +421,7 @@ impl Report {
         })
     }
 
-    /// Nothing failed.
+    /// Whether every observation and op succeeded.
     pub fn is_clean(&self) -> bool {
         self.unobserved.is_empty() && self.errors().next().is_none()
     }

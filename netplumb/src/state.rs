@@ -53,7 +53,8 @@ pub struct OwnedObjects {
     pub networks: BTreeMap<String, BTreeMap<String, OwnedMember>>,
 }
 
-/// Where to find a member's objects in its container. Matches the [`Member`] as long as that is desired.
+/// Where to find a member's objects in its container. Matches the [`Member`] as long as that member is in the desired
+/// state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnedMember {
     /// Its WireGuard interface, in the container's namespace.
@@ -86,7 +87,7 @@ impl Network {
     }
 }
 
-/// WireGuard ignores a peer with the interface's own key.
+/// Whether `peer` belongs on the member's interface. WireGuard ignores a peer with the interface's own key.
 fn is_peer(member: &Member, key: &PublicKey, peer: &Peer) -> bool {
     !member.address_conflict && peer.mac != member.mac && *key != member.public_key
 }
@@ -134,8 +135,7 @@ pub struct Member {
     pub subnet: Ipv4Net,
     /// IPv6 address of the WireGuard interface (as /128), if the container supports IPv6.
     pub address6: Option<Ipv6Addr>,
-    /// The network's ULA prefix. Unreachable without the WireGuard interface, even if the member has no IPv6
-    /// address.
+    /// The network's ULA prefix. It gets an `unreachable` route even if the member has no IPv6 address.
     pub ula: Ipv6Net,
     /// WireGuard private key.
     pub private_key: PrivateKey,
@@ -146,8 +146,8 @@ pub struct Member {
     /// Another member holds the same address. This one keeps its interface but has no peers until it gets a
     /// new address.
     pub address_conflict: bool,
-    /// The interface is prepared in the host's namespace, where the container runtime will pick it up.
-    /// `netns` is the host's, and nothing else exists on the container's side yet.
+    /// The interface is prepared in the host's namespace, where the container runtime will pick it up. `netns` is the
+    /// host's namespace, and nothing else exists on the container's side yet.
     pub awaiting_runtime: bool,
     /// Firewall of the container.
     pub guard: Guard,
@@ -162,9 +162,9 @@ pub struct Peer {
     pub mac: Mac,
     /// The member's addresses.
     pub allowed_ips: AllowedIps,
-    /// Initiate a handshake once. Set for a recent member that is ready: it may have tried to reach local
-    /// members before they knew it. Takes effect when the peer is added to an existing interface, or when
-    /// this becomes true. Not part of the observed state.
+    /// Initiate a handshake once. Set for a new member once it is ready, because it may have tried to reach local
+    /// members before they had it as a peer. Takes effect when the peer is added to an existing interface, or when this
+    /// flag becomes true. Not part of the observed state.
     pub initiate_handshake: bool,
 }
 
@@ -222,7 +222,7 @@ pub struct InterfaceConfig {
     pub address6: Option<Ipv6Addr>,
 }
 
-/// Serializes private keys where it is intended. [`PrivateKey`] itself is not serializable.
+/// Opt-in serialization for private keys. [`PrivateKey`] itself is not serializable.
 pub(crate) mod private_key {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -260,8 +260,8 @@ pub struct PublicKey(pub [u8; 32]);
 pub struct PrivateKey(pub [u8; 32]);
 
 impl Mac {
-    /// MAC of a member: `02` (unicast, locally administered) and 46 bits of the hash of its id. Needs no
-    /// allocation, and stays when the member gets a new key.
+    /// MAC of a member: `02` (unicast, locally administered) and 46 bits of the hash of its id. It needs no
+    /// coordinator, and does not change when the member gets a new key.
     pub fn of_member(id: &str) -> Mac {
         let hash = Blake2s256::digest(id);
         Mac([hash[12] & 0b1111_1100 | 0b10, hash[13], hash[14], hash[15], hash[16], hash[17]])

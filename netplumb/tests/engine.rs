@@ -105,7 +105,7 @@ fn a_restored_path_is_used_again_within_seconds() {
         if arrived {
             break;
         }
-        // After the last fast retry, and long before REKEY_TIMEOUT.
+        // Restore the path after the last fast retry, and long before REKEY_TIMEOUT.
         if healed.is_none() && start.elapsed() > Duration::from_millis(1800) {
             b.bind.sh("nft delete table ip cut");
             healed = Some(Instant::now());
@@ -176,10 +176,9 @@ fn messages_from_another_address_do_not_change_the_endpoint() {
     engine.set_peers(&a.id, vec![b.as_peer(via, true)]).unwrap();
     let mut message = [0; 2048];
     wire.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-    // b answers to a's configured endpoint, so the session works although a's messages come from the
-    // attacker.
+    // b replies to a's configured endpoint, so the session works although a's messages come from the attacker.
     eventually("a has a session", || {
-        // Forward all messages: a ignores the response to an initiation that it has repeated since.
+        // Forward all messages: a ignores the response to an initiation that it has since repeated.
         while let Ok(length) = wire.recv(&mut message) {
             wire.send_to(&message[..length], "198.51.100.1:51820").unwrap();
         }

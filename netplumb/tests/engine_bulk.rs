@@ -120,7 +120,7 @@ fn batching_is_disabled_on_paths_with_a_smaller_mtu() {
     let mut engine = Engine::start().unwrap();
     let (a, b) = pair(&mut engine, [Framing::VnetHeader; 2]);
     assert!(a.pings("10.240.0.2", ""));
-    // Smaller than a message, so that batches exceed the MTU.
+    // Set an MTU smaller than one message, so that the kernel rejects batches.
     for member in [&a, &b] {
         member.bind.sh("ip link set eth0 mtu 1200");
     }
@@ -169,7 +169,7 @@ fn write_gso_packet(socket: &OwnedFd, to: &libc::sockaddr_ll) -> io::Result<()> 
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A packet socket with such headers, and the address of `wg0`, in the calling thread's namespace.
+/// A packet socket with PACKET_VNET_HDR set, and the address of `wg0`, in the calling thread's namespace.
 fn packet_socket() -> io::Result<(OwnedFd, libc::sockaddr_ll)> {
     let (protocol, on) = ((libc::ETH_P_IP as u16).to_be(), 1_i32);
     // SAFETY: the descriptor is new; the option is an integer of the length given; all zeroes are a valid address.

@@ -238,7 +238,7 @@ fn the_engine_has_no_privileges_and_no_files() {
             assert_eq!(field(sets), "0000000000000000", "{sets}");
         }
         assert_eq!((field("NoNewPrivs:"), field("Groups:")), ("1".to_owned(), String::new()));
-        // A user id of its own, see the `s02` test.
+        // The engine has a dedicated user id; see the `s02` test.
         let own = 1_879_048_192 + pid;
         assert_eq!(field("Uid:"), format!("{own}\t{own}\t{own}\t{own}"));
     }
@@ -248,7 +248,7 @@ fn the_engine_has_no_privileges_and_no_files() {
     assert!(!dir.path.path().join("engine.root").exists());
 }
 
-/// The attacker's user is `nobody`, like that of many services.
+/// The attacker runs as `nobody`, as many services do.
 #[test]
 fn s02_an_unprivileged_process_cannot_kill_or_block_the_engine() {
     let dir = EngineDir::new();

@@ -1,8 +1,8 @@
 //! The agent: one event loop that owns the state of this host, and the tasks around it.
 //!
 //! Any work that waits (for the kernel, the disk, another host or a caller) runs in a task and sends a `Command` to the
-//! event loop. State flows one way: the journal says what this host has, gossip says what the region has, and `update`
-//! derives this host's records, its kernel state and its DNS zones from both.
+//! event loop. State flows one way: the journal holds this host's members, gossip supplies the region's records, and
+//! `update` derives this host's records, its kernel state and its DNS zones from both.
 //!
 //! | to read about | open |
 //! | --- | --- |
@@ -108,7 +108,7 @@ use update::OwnRecords;
 
 /// Interval for checking containers, probing tunnels and expiring cool-downs.
 const TICK: Duration = Duration::from_secs(1);
-/// Interval for saving the other hosts.
+/// Interval for saving the other hosts' records to disk.
 const SAVE_HOSTS: Duration = Duration::from_secs(5);
 
 /// The event loop and its state.
@@ -117,7 +117,7 @@ struct EventLoop<K, S> {
     here: LocalHost,
     /// Whether this host leaves the region when this agent stops.
     is_leaving: bool,
-    /// Underlay, clock and certificate as last read.
+    /// The latest reading of this host's underlay, clock and certificate.
     facts: HostFacts,
     trust: FollowedTrust,
     settings: Settings,
@@ -154,10 +154,10 @@ struct EventLoop<K, S> {
 /// Settings that are fixed while the agent runs.
 struct Settings {
     timings: gossip::Timings,
-    /// How long a released address is not reused.
+    /// How long a released address is withheld from reuse.
     cool_down: Duration,
     boot_id: String,
-    /// Where other hosts reach this agent.
+    /// The address at which other hosts reach this agent.
     advertise: SocketAddr,
 }
 
@@ -167,7 +167,7 @@ impl Settings {
     }
 }
 
-/// What the event loop receives from the tasks around it.
+/// The channels on which the event loop receives messages from its background tasks.
 struct Receivers {
     join: mpsc::Receiver<JoinProgress>,
     commands: mpsc::Receiver<Command>,
@@ -176,7 +176,7 @@ struct Receivers {
     stop: oneshot::Receiver<()>,
 }
 
-/// What the event loop receives from gossip once the host has joined.
+/// The channels on which the event loop receives views and requests from gossip, once the host has joined.
 #[derive(Default)]
 struct GossipReceivers {
     views: Option<watch::Receiver<Arc<View>>>,
@@ -201,7 +201,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let mut stall_check = interval(self.settings.timings.stabilization / 2);
         self.update().await;
         loop {
-            // Do this first, because callers and other hosts wait for the kernel.
+            // Start queued builds first, because callers and other hosts are waiting for those members.
             self.build_next_members().await;
             if self.events.is_save_due() {
                 self.tasks.spawn(self.events.save(self.handle.store.clone()));
@@ -254,7 +254,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.shut_down().await;
     }
 
-    /// A host that was suspended does not act as a coordinator until its view is current again.
+    /// Checks whether the event loop has stalled. After a stall, this host does not act as a coordinator until its view
+    /// is current again.
     fn detect_stall(&mut self) {
         self.resources.coordinators.detect_stall(Instant::now());
     }

@@ -1,7 +1,7 @@
 //! Allocates addresses, ordinals and VNIs without a controller. Pure: views, requests and `now` go in, decisions come
 //! out.
 //!
-//! A live record holds its resources; no other state says who has what. A released address cools down before it is
+//! Live records are the only source of truth for who holds a resource. A released address cools down before it is
 //! reused. The claims of a vanished host are retained for a while.
 //!
 //! Each resource has one coordinator: the live host that ranks highest for it. Hosts that need the resource ask the

@@ -66,12 +66,12 @@ use connections::{Limit, limit_puts};
 use problem::{method_not_allowed, path_not_found};
 use public::{own_names, require_own_name};
 
-/// The longest request body, in bytes.
+/// Maximum size of a request body, in bytes.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 /// How many connections the Unix socket serves at a time.
 const SOCKET_CONNECTIONS_MAX: usize = 4096;
-/// How many attaches and other PUT requests the Unix socket serves at a time. The remaining connections are for
-/// requests that respond at once, such as `status` and `detach`.
+/// How many attaches and other PUT requests the Unix socket serves at a time. The remaining connections are reserved
+/// for requests that complete quickly, such as `status` and `detach`.
 const PUTS_MAX: usize = SOCKET_CONNECTIONS_MAX - 256;
 /// How many connections the TCP listener serves at a time.
 const TCP_CONNECTIONS_MAX: usize = 256;
@@ -86,7 +86,7 @@ pub struct ApiState<K, S> {
     pub state: watch::Receiver<AgentState>,
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// This host's certificate, and who else belongs to the region.
+    /// This host's certificate and the region's trust store.
     pub identity: Arc<Identity>,
     /// The networks in Docker and Podman.
     pub runtime_networks: RuntimeNetworks,
@@ -122,7 +122,8 @@ impl Drop for Api {
 }
 
 impl Api {
-    /// Serves on `socket`, or on the configured path (for root only), and on the configured TCP address.
+    /// Serves the API on a Unix socket and on the configured TCP address. Uses `socket` if given; otherwise binds a
+    /// root-only socket at the configured path.
     ///
     /// # Errors
     /// The socket or the address cannot be bound.
@@ -138,7 +139,7 @@ impl Api {
         let tcp = TcpListener::bind(address).await.with_context(|| {
             format!("cannot serve metrics on {address}; set http.listen to a free address")
         })?;
-        // Bound last, because it leaves a file behind.
+        // Bind the Unix socket last, so that a failure to bind the TCP address leaves no socket file behind.
         let socket = match socket {
             Some(socket) => adopt(socket)?,
             None => bind(&api.config.socket())?,
@@ -160,7 +161,7 @@ pub(crate) fn adopt(socket: std::os::unix::net::UnixListener) -> anyhow::Result<
 
 /// A listener at `path` that only root can connect to. Replaces the socket of an agent that was killed.
 pub(crate) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
-    // No other agent serves it: the run directory is locked.
+    // Removing the socket is safe: the run directory is locked, so no other agent is using it.
     match std::fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             return Err(e).with_context(|| format!("cannot replace {}", path.display()));

@@ -32,7 +32,7 @@ pub struct AttachRequest {
 }
 
 impl AttachRequest {
-    /// The app: the one in the options, or else the one with the container's name.
+    /// The app given in the options, or else the app named after the container.
     pub(crate) fn app(&self) -> Result<IdOrName<AppId>, Error> {
         self.options.app.clone().map_or_else(|| app_of_container(&self.container), Ok)
     }
@@ -59,7 +59,7 @@ pub struct AttachOptions {
     /// The address. Default: any free one.
     #[serde(default)]
     pub address: Option<Ipv4Addr>,
-    /// The ports that it publishes as SRV records.
+    /// The ports that the member publishes as SRV records.
     #[serde(default)]
     #[schemars(with = "Vec<schema::Port>")]
     pub ports: Vec<Port>,
@@ -90,7 +90,7 @@ impl AttachOptions {
     }
 }
 
-/// Checks that a network's name does not displace something that containers need.
+/// Checks that a network name is not reserved.
 ///
 /// # Errors
 /// A container runtime uses the name for a network of its own, or `<name>.internal` is a well-known domain.
@@ -113,7 +113,7 @@ pub(crate) fn web() -> ProcessType {
 /// The default app of a container: the container's name in lower case, with `-` for every dot.
 ///
 /// # Errors
-/// The container's name cannot be a name in DNS.
+/// The container's name is not a valid DNS label.
 pub(crate) fn app_of_container(container: &str) -> Result<IdOrName<AppId>, Error> {
     container.to_ascii_lowercase().replace('.', "-").parse().map_err(|error| {
         Error::invalid(format!(
@@ -139,7 +139,7 @@ pub enum Netns {
     },
 }
 
-/// A member, as its caller sees it.
+/// A member, as returned to the caller of an attach.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AttachResponse {
     /// The member.
@@ -192,15 +192,15 @@ pub struct AttachResponse {
     #[serde(default)]
     #[schemars(with = "Vec<schema::Port>")]
     pub ports: Vec<Port>,
-    /// Its DNS names with ids.
+    /// Its id-based DNS names.
     pub names: Vec<String>,
     /// The short form, with names in place of ids. Empty if the network has no name.
     #[serde(default)]
     pub short_names: Vec<String>,
-    /// Other hosts of the network that have it in their kernels.
+    /// Other hosts of the network that have the member in their kernels.
     #[schemars(with = "Vec<schema::HostId>")]
     pub applied: Vec<HostId>,
-    /// Other hosts of the network that did not confirm it in time.
+    /// Other hosts of the network that did not confirm the member in time.
     #[schemars(with = "Vec<schema::HostId>")]
     pub missing: Vec<HostId>,
     /// Notes for the caller: what delayed the attach, or that the region is not reachable.
@@ -223,14 +223,14 @@ pub struct ResolvConf {
     pub options: Vec<String>,
 }
 
-/// Longest name of a container, in bytes: a CNI attachment has the names of a configuration, a container and an
-/// interface.
+/// Maximum length of a container name, in bytes. Must be generous, because the name of a CNI attachment combines the
+/// configuration, container and interface names.
 const CONTAINER_BYTES_MAX: usize = 255;
 /// Longest interface name (IFNAMSIZ - 1).
 const IFNAME_BYTES_MAX: usize = 15;
 
-/// Checks the name, ordinal and ports of a member. Every way to attach uses it: gossip refuses a record that breaks a
-/// limit, and no other host would know the member.
+/// Checks the name, ordinal and ports of a member. Every attach path must call this function: gossip rejects a record
+/// that exceeds a limit, which would leave the member invisible to other hosts.
 pub(crate) fn check_naming(container: &str, ordinal: Option<u32>, ports: &[Port]) -> Result<(), Error> {
     if container.is_empty()
         || container.len() > CONTAINER_BYTES_MAX

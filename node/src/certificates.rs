@@ -1,5 +1,5 @@
-//! This host's certificate, and the key with which it issues others. All are files that may be replaced while the agent
-//! runs.
+//! This host's certificate, and the key with which the host issues certificates. Both are stored in files that may be
+//! replaced while the agent runs.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ use crate::error::Error;
 use crate::store::write_whole;
 use crate::text::duration;
 
-/// The file with the key of the region's CA.
+/// The name of the CA's key file.
 pub const CA_KEY: &str = "ca.key";
-/// The file with the key of the CA's successor, until the rotation is complete.
+/// The name of the new CA's key file during a rotation.
 pub const NEXT_CA_KEY: &str = "ca-next.key";
 
 /// The authority that issues certificates here: the newest CA if its key is in `dir`, or else the issuer with
-/// `host_key`. None if the region lists neither, or is retiring it.
+/// `host_key`. None if neither key belongs to a listed authority. Retiring and revoked authorities do not count.
 ///
 /// # Errors
 /// A key cannot be read.
@@ -48,7 +48,7 @@ pub fn authority(
     Ok(valid.find_map(|key| listed.clone().find_map(|of| Authority::open(of.clone(), key.clone()).ok())))
 }
 
-/// Replaces the certificates in a PEM file, unless it already has them.
+/// Replaces the certificates in a PEM file, unless the file already contains them.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -122,14 +122,14 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
 /// The certificate that the agent uses, and its files.
 #[derive(Debug, Clone)]
 pub struct Certificates {
-    /// The identity, whose certificate changes.
+    /// This host's identity. A renewal replaces its certificate.
     pub identity: Arc<Identity>,
     config: Arc<Config>,
     renewal_error: Arc<Mutex<Option<String>>>,
 }
 
 impl Certificates {
-    /// The identity that [`load`] has read with this configuration.
+    /// Wraps the identity that [`load`] returned for `config`.
     pub fn new(identity: Identity, config: Arc<Config>) -> Certificates {
         Certificates { identity: Arc::new(identity), config, renewal_error: Arc::default() }
     }
@@ -142,7 +142,7 @@ impl Certificates {
         authority(&self.config.state_dir, Some(self.identity.key()), &self.identity.trust.current())
     }
 
-    /// The CA that tokens name. During a rotation this is the old one, which has signed its successor.
+    /// The CA that invitation tokens refer to. During a rotation this is the old CA, which signed its successor.
     pub fn ca(&self) -> Option<CertificateDer<'static>> {
         self.identity.trust.current().authorities().cas.first().cloned()
     }
@@ -171,7 +171,7 @@ impl Certificates {
         if is_due { save(path, &listed.cas) } else { Ok(()) }
     }
 
-    /// Issues a certificate. The chain begins with it.
+    /// Issues a certificate and returns its chain, leaf first.
     pub fn issue(
         &self,
         authority: &Authority,
@@ -188,7 +188,8 @@ impl Certificates {
     /// Writes a renewed certificate to its file, and uses it.
     ///
     /// # Errors
-    /// The certificate is not for this host, or a file cannot be written. Then a restart undoes the renewal.
+    /// The certificate is not for this host, or a file cannot be written. After a failed write, the next start uses the
+    /// old certificate.
     pub fn replace(&self, chain: Vec<CertificateDer<'static>>) -> Result<(), Error> {
         let unusable =
             |error: &dyn Display| Error::failed(format!("cannot use the new certificate: {error}"));
@@ -217,7 +218,8 @@ impl Certificates {
         *self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
-    /// Reads the files again, and uses a certificate that replaced the last one. Returns what is wrong, and what to do.
+    /// Reads the files again, and switches to the new certificate if there is one. Returns what is wrong, and what to
+    /// do.
     pub fn check(&self) -> Option<String> {
         let (text, hint) = match self.read_again() {
             Ok(()) => return None,

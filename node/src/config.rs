@@ -21,9 +21,9 @@ pub const DEFAULT_PATH: &str = "/etc/warren/agent.toml";
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/warren";
 /// The default path of the agent's API socket.
 pub const DEFAULT_SOCKET: &str = "/run/warren/warren.sock";
-/// The default UDP port of VXLAN (RFC 7348).
+/// The default UDP port for VXLAN (RFC 7348).
 pub const DEFAULT_VXLAN_PORT: u16 = 4789;
-/// The default UDP port of gossip.
+/// The default UDP port for gossip.
 const GOSSIP_PORT: u16 = 7946;
 /// The default path of the engine's socket.
 pub const DEFAULT_ENGINE_SOCKET: &str = "/run/warren/engine.sock";
@@ -72,7 +72,7 @@ pub struct Config {
     pub backend: netplumb::Backend,
     /// The number of engine threads that serve WireGuard interfaces.
     pub threads: u16,
-    /// The age at which members get new WireGuard keys; none if they keep them.
+    /// The age at which members get new WireGuard keys; none if keys are not rotated automatically.
     pub rotate_keys: Option<Duration>,
     /// Attach containers without nftables rules, on kernels without nf_tables.
     pub unguarded: bool,
@@ -86,7 +86,7 @@ pub type FindAddress<'a> = &'a dyn Fn(&Path, &[String]) -> anyhow::Result<IpAddr
 /// Values derived from the gossip interval and the TTL. The simulation overrides them to shorten waiting times.
 #[derive(Debug, Clone)]
 pub struct Thresholds {
-    /// Time limits of failure detection; default: [`gossip::Timings::of`] the interval.
+    /// Failure detection timeouts. By default, [`gossip::Timings::of`] derives them from the gossip interval.
     pub timings: Option<gossip::Timings>,
     /// How long a released address is not reused. Default: TTL + 5 s.
     pub cool_down: Option<Duration>,
@@ -187,7 +187,7 @@ pub struct Dns {
     /// The address of the name server in every container.
     pub listen: Ipv4Addr,
     /// The port of the name server in every container. nftables redirects port 53 to it, so that the container can use
-    /// port 53 itself. Without nftables it is 53.
+    /// port 53 itself. Without nftables, the name server listens on port 53.
     pub port: u16,
     /// The name servers for public names. Default: those in the host's resolv.conf.
     pub upstreams: Option<Vec<SocketAddr>>,
@@ -398,11 +398,11 @@ mod tests {
         assert_eq!(config.gossip.listen.to_string(), "192.0.2.7:7946");
         assert_eq!(config.gossip.advertise, config.gossip.listen);
         assert_eq!((config.underlay.address, config.underlay.address_key), (config.gossip.listen.ip(), None));
-        // Another port alone does not name an address.
+        // A wildcard address with a custom port does not set the underlay address.
         let config = load(&text, &[], &[("gossip.listen", "0.0.0.0:7000")]).unwrap();
         assert_eq!(config.gossip.advertise.to_string(), "192.0.2.7:7000");
         assert_eq!(config.underlay.address_key, None);
-        // Any of the keys is enough.
+        // Each of these keys sets the underlay address.
         for (key, value, listen) in [
             ("underlay.address", "192.0.2.8", "192.0.2.8:7946"),
             ("gossip.advertise", "192.0.2.8:7946", "192.0.2.8:7946"),

@@ -54,7 +54,7 @@ pub trait DnsSockets: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Closes the sockets of all namespaces but these, given by cookie. An open socket keeps its namespace alive.
+    /// Closes the sockets of all namespaces that are not in `cookies`. An open socket keeps its namespace alive.
     fn retain(&self, cookies: &BTreeSet<u64>);
 }
 
@@ -75,9 +75,9 @@ pub struct DnsService {
     sockets: Arc<dyn DnsSockets>,
     context: ListenerContext,
     zones: Zones,
-    /// By the cookie of the container's namespace.
+    /// The containers being served, by namespace cookie.
     containers: BTreeMap<u64, ServedContainer>,
-    /// The redirects of Docker's containers, by cookie. Includes those that are not served yet.
+    /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
     redirects: BTreeMap<u64, Redirect>,
     /// Members that Docker is adding to a container, with the cookie of its namespace.
     expected: BTreeMap<MemberId, u64>,
@@ -218,7 +218,7 @@ impl DnsService {
     }
 
     /// Updates zones and listeners after a change to the view or the journal. Rebuilds only the zones of networks in
-    /// `changes`, and those whose TTL rises.
+    /// `changes`, and zones whose TTL is due to return to normal.
     pub fn update(&mut self, view: &View, ledger: &Ledger, journal: &Journal, changes: &ChangedNetworks) {
         // An incomplete view with other hosts is the persisted one. It is better than no answer.
         let has_view = view.complete || view.hosts.len() > 1;
@@ -255,7 +255,8 @@ impl DnsService {
         if self.containers.len() + self.redirects.len() < before {
             self.sockets.retain(&wanted.keys().copied().collect());
         }
-        // Close these after the engine's copies: the last close blocks, so it must not happen in the event loop.
+        // Close the redirects' sockets after the engine's copies: the last close blocks, so it must not happen in the
+        // event loop.
         ended.into_iter().for_each(|(_, redirect)| redirect.remove());
         for (cookie, (visible, entry)) in wanted {
             if let Some(redirect) = self.redirects.get(&cookie) {
@@ -279,7 +280,7 @@ impl DnsService {
         }
     }
 
-    /// Opens the sockets without reading them, so that queries wait there.
+    /// Opens the sockets without reading them, so that queries queue up in the socket buffers.
     fn queue_queries(&self, journal: &Journal) {
         for entry in journal.durable().filter(|e| e.state == MemberState::Ready) {
             if let Err(error) = self.sockets.open(&entry.netns, self.dns.listener()) {
@@ -288,8 +289,8 @@ impl DnsService {
         }
     }
 
-    /// Whether [`update`](Self::update) has something to do without a change: a TTL rises, or queries have waited long
-    /// enough for the region's records.
+    /// Whether [`update`](Self::update) must run even though nothing has changed: a TTL is due to return to normal, or
+    /// queries have waited long enough for the region's records.
     pub fn is_due(&self, now: Instant) -> bool {
         self.zones.is_due(now) || self.waiting_until.is_some_and(|until| until <= now)
     }

@@ -24,7 +24,7 @@ pub enum ErrorKind {
     Invalid,
     /// Something the request names does not exist.
     NotFound,
-    /// The request conflicts with something that exists, or nothing is free.
+    /// The request conflicts with something that exists, or no resource is free.
     Conflict,
     /// The caller or the agent lacks a permission.
     PermissionDenied,
@@ -125,7 +125,7 @@ impl Error {
         Error::new(ErrorKind::NotFound, message)
     }
 
-    /// The request conflicts with something that exists, or nothing is free.
+    /// The request conflicts with something that exists, or no resource is free.
     pub fn conflict(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Conflict, message)
     }
@@ -150,7 +150,7 @@ impl Error {
         Error::new(ErrorKind::Failed, message)
     }
 
-    /// Adds what to do next.
+    /// Adds a hint that says what to do next.
     pub fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(printable(&hint.into()).into_owned());
         self
@@ -158,7 +158,7 @@ impl Error {
 }
 
 impl From<anyhow::Error> for Error {
-    /// Keeps the hint, and the lines of the message: a TOML error shows the line it is about.
+    /// Keeps the hint, and the line breaks in the message, because a TOML error quotes the offending line.
     fn from(error: anyhow::Error) -> Error {
         let hint = error.downcast_ref::<Error>().and_then(|error| error.hint.clone());
         Error { kind: ErrorKind::Failed, message: format!("{error:#}"), hint }

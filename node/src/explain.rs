@@ -41,7 +41,7 @@ pub struct PathEnd {
     pub container: Option<String>,
 }
 
-/// Asks a host for its state of the path from one of its members to another member.
+/// Asks a host for the state of the path from one of its members to another member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathQuery {
     /// The network of both members.
@@ -59,7 +59,7 @@ pub struct PathQuery {
 /// A host's state of the path from its member to another one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PathState {
-    /// The host's member in its journal, if it is there.
+    /// The host's own member; none if it is not in the host's journal.
     pub own: Option<LocalMember>,
     /// The other member's record, if the host has received it.
     pub other: Option<RemoteMember>,
@@ -71,7 +71,7 @@ pub struct PathState {
     pub echoes_received: u64,
 }
 
-/// A member of the host that responds.
+/// A member on the responding host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LocalMember {
     /// The container's name.
@@ -86,7 +86,7 @@ pub struct LocalMember {
     pub owns_address: bool,
     /// The expected MTU of the interface, in bytes.
     pub mtu: u32,
-    /// The MTU of bridge and VXLAN, in bytes.
+    /// The MTU of the bridge and the VXLAN device, in bytes.
     pub fabric_mtu: u32,
     /// The host's tunnel endpoint.
     pub vtep: String,
@@ -105,7 +105,7 @@ pub struct RemoteMember {
     pub liveness: String,
 }
 
-/// The kernel's state of the path from a host's member to another one.
+/// The kernel state on one host for the path from its member to another member.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct KernelPath {
     /// What a reconciliation would repair, by step.
@@ -116,7 +116,7 @@ pub struct KernelPath {
     pub neighbour: Comparison,
     /// The other member's endpoint and addresses in WireGuard.
     pub peer: Comparison,
-    /// Seconds since the latest handshake with it.
+    /// Seconds since the latest handshake with the other member.
     pub handshake_s: Option<u64>,
 }
 
@@ -132,13 +132,13 @@ pub struct Deviation {
 /// An expected value and the kernel's actual value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// The value that follows from the region's records.
+    /// The value that is derived from the region's records.
     pub expected: Option<String>,
     /// The value in the kernel.
     pub actual: Option<String>,
 }
 
-/// Asks a host to ping a member from one of its own.
+/// Asks a host to ping a member from one of the host's own members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
     /// The network of both members.
@@ -152,15 +152,15 @@ pub struct ProbeRequest {
 /// The results of pings to another member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResults {
-    /// A small packet through bridge and VXLAN.
+    /// A small packet through the bridge and the VXLAN device.
     pub fabric: PingResult,
-    /// A packet as long as the MTU of bridge and VXLAN.
+    /// A packet of full MTU size through the bridge and the VXLAN device.
     pub fabric_full: PingResult,
-    /// The longest packet that passed bridge and VXLAN, in bytes, if a full one did not.
+    /// The size of the largest packet that got through, in bytes. Set only if the `fabric_full` ping failed.
     pub passes: Option<u32>,
     /// A small packet from container to container, through WireGuard.
     pub inside: PingResult,
-    /// A packet as long as the interface's MTU, from container to container.
+    /// A packet the size of the interface's MTU, from container to container.
     pub inside_full: PingResult,
 }
 

@@ -1,5 +1,5 @@
-//! The agent's metrics. `families` lists all of them. Metrics of events are recorded here; metrics of the agent's state
-//! are sampled by `api::metrics` at each scrape.
+//! The agent's metrics. `families` lists all of them. Event metrics are recorded here; metrics of the agent's state are
+//! sampled by `api::metrics` at each scrape.
 
 pub(crate) mod families;
 #[cfg(test)]
@@ -142,7 +142,7 @@ impl Metrics {
         self.convergence.observe(duration.as_secs_f64());
     }
 
-    /// Sets this host's identity, whose certificate may be renewed.
+    /// Sets this host's identity, from which the current certificate's expiry time is read.
     pub fn set_identity(&self, identity: Arc<Identity>) {
         // Set once, at the start.
         let _ = self.identity.set(identity);
@@ -178,7 +178,7 @@ impl Metrics {
         queries
     }
 
-    /// Adds the engine.
+    /// Sets the engine whose status is reported.
     pub fn set_engine(&self, engine: Arc<EngineClient>) {
         let _ = self.engine.set(engine);
     }
@@ -233,7 +233,7 @@ impl Samples {
         self.push(name, labels, SampleValue::Number(value));
     }
 
-    /// Adds a histogram. `cumulative` has upper bounds, each with the number of values up to it.
+    /// Adds a histogram. `cumulative` lists each bucket's upper bound and cumulative count.
     pub fn add_histogram(
         &mut self,
         name: &str,
@@ -276,7 +276,7 @@ impl Collector for Samples {
                     SampleValue::Number(value) => {
                         ConstGauge::new(*value).encode(encoded.encode_family(labels)?)?
                     }
-                    // Avoids empty braces after the names of sum and count.
+                    // Avoids empty braces after the `_sum` and `_count` series names.
                     SampleValue::Histogram { sum, count, buckets } if labels.is_empty() => {
                         encoded.encode_histogram::<Labels>(*sum, *count, buckets, None)?
                     }

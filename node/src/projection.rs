@@ -42,7 +42,7 @@ pub struct LocalHost {
     pub guard: Guard,
 }
 
-/// The MTU of every `wgN` interface in the region, in bytes. It depends on the smallest underlay.
+/// The MTU of every `wgN` interface in the region, in bytes. It depends on the smallest underlay MTU.
 pub fn wireguard_mtu(view: &View, here: &LocalHost) -> u32 {
     netplumb::state::wg_mtu(fabric_mtu(view, here))
 }
@@ -55,7 +55,8 @@ pub fn fabric_mtu(view: &View, here: &LocalHost) -> u32 {
     netplumb::state::fabric_mtu(smallest.unwrap_or(here.underlay_mtu), here.vtep.address.is_ipv6())
 }
 
-/// Whether a host's tunnel endpoint has the same address family as `from`. All hosts of a region need the same one.
+/// Whether a host's tunnel endpoint has the same address family as `from`. All hosts of a region must use the same
+/// family.
 pub fn same_family(host: &Host, from: IpAddr) -> bool {
     host.records.host.vtep.is_ipv6() == from.is_ipv6()
 }
@@ -127,8 +128,8 @@ pub fn owned_objects<'a>(journal: impl IntoIterator<Item = &'a Entry>) -> OwnedO
         |e: &Entry| e.state != gossip::record::MemberState::Released && !shadowed.contains_key(&e.member);
     for entry in entries {
         let others = containers[&entry.netns.cookie].iter().filter(|other| other.network != entry.network);
-        // If two members share a route, removing one of them must not remove the route. An active member sees all
-        // routes.
+        // If two members share a route, removing one of them must not remove the route. The prefixes of an overlapping
+        // inactive member are left out, so that an active member still manages all of its own routes.
         let others = others.filter(|other| is_active(other) || !crate::model::overlap(other, entry));
         let member = OwnedMember {
             interface: InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() },
@@ -145,8 +146,8 @@ fn prefixes(entry: &Entry) -> [IpNet; 2] {
 
 /// The desired state of this host's kernel: its own members, and the peers that they need.
 ///
-/// `journalled` are the local members that are on disk. `young` says whether a member is recent, so that this host has
-/// to initiate the handshake.
+/// `journalled` are the local members that are on disk. `young` says whether a member was added recently, in which case
+/// this host has to initiate the handshake.
 pub fn desired<'a>(
     view: &View,
     ledger: &Ledger,

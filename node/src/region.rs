@@ -12,8 +12,8 @@ use gossip::trust::{REVOCATIONS_MAX, Statements, Trust};
 
 use crate::error::Error;
 
-/// Maximum number of issuers. During a rotation the signed list has two certificates for each, and it must fit into a
-/// frame.
+/// Maximum number of issuers. During a rotation the signed list contains two certificates per issuer, and the list must
+/// fit into a frame.
 const ISSUERS_MAX: usize = 8;
 /// Maximum number of revocations that the CA takes over from a revoked issuer.
 const ADOPTED_MAX: usize = REVOCATIONS_MAX / 2;
@@ -59,15 +59,15 @@ pub fn revoke(
         key: *key,
         at,
     });
-    // The revocations that this host has signed need a signer that stays valid.
-    // A compromised issuer may have signed many, with dates that never become obsolete.
+    // Re-sign the revocations that the revoked host signed, so that they stay valid. A compromised issuer may have
+    // signed many, with dates that never become obsolete.
     let old = keys.iter().flat_map(|key| trust.revocations_by(key)).take(ADOPTED_MAX);
     let old = old.map(|revocation| Revocation { at: revocation.at.min(at), ..revocation.clone() });
     let signed = new.chain(old).map(|revocation| Signed::new(&revocation, authority.key()));
     Ok(Statements { revocations: signed.collect(), ..trust.statements_since(trust) })
 }
 
-/// Lets a host issue certificates with its own key. Also cancels its removal.
+/// Lets a host issue certificates with its own key. Also cancels the host's removal as an issuer.
 ///
 /// # Errors
 /// The CA is being rotated, or the region has too many issuers.
@@ -92,7 +92,7 @@ pub fn add_issuer(
     Ok(sign(list, ca))
 }
 
-/// Starts removing an issuer: the hosts with its certificates get new ones. [`drop_retiring`] completes the removal.
+/// Starts removing an issuer: hosts whose certificates it issued get new ones. [`drop_retiring`] completes the removal.
 ///
 /// # Errors
 /// The CA is being rotated, or the host is not an issuer.

@@ -39,9 +39,9 @@ pub struct AgentState {
     pub events: Arc<VecDeque<Event>>,
     /// This host's records that could not be published, with the reasons.
     pub unpublished: BTreeMap<Key, String>,
-    /// Hosts that claim what another member holds, each with an example. The view does not have these claims.
+    /// Hosts that claim a resource that another member holds, each with an example. The view excludes these claims.
     pub rejected_claims: BTreeMap<HostId, String>,
-    /// Hosts whose agents respond although no packets reach them, and since when.
+    /// Hosts whose agents respond but whose tunnels carry no packets, each with the time at which the tunnel broke.
     pub broken_tunnels: Arc<BTreeMap<HostId, Instant>>,
     /// MTU of every member's interface, in bytes.
     pub mtu: u32,

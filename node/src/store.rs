@@ -72,8 +72,8 @@ impl StoredState {
 pub trait Store: Send + Sync + 'static {
     /// Loads everything. Renames damaged files.
     fn load(&self) -> io::Result<StoredState>;
-    /// Writes an item of the journal. A new item survives a power failure once this returns. A replaced member may be
-    /// back in its old state; the next boot releases it in either state.
+    /// Writes an item of the journal. A new item survives a power failure once this returns. An updated member may
+    /// revert to its previous state. That is harmless, because the agent releases the member after a reboot anyway.
     fn put(&self, item: &Item) -> impl Future<Output = io::Result<()>> + Send;
     /// Removes an item of the journal. Works on a full disk. Removing a missing item is not an error.
     fn remove(&self, id: &ItemId) -> impl Future<Output = io::Result<()>> + Send;
@@ -85,15 +85,15 @@ pub trait Store: Send + Sync + 'static {
     ) -> impl Future<Output = io::Result<()>> + Send;
     /// The network that a Docker network stands for.
     fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>>;
-    /// Removes a Docker network.
+    /// Removes the stored mapping for a Docker network.
     fn remove_docker_network(&self, id: &str) -> impl Future<Output = io::Result<()>> + Send;
-    /// Writes a generation, before it is published. On a full disk, this fails only if none is stored yet.
+    /// Writes a generation, before it is published. On a full disk, this fails only if no generation is stored yet.
     fn set_generation(&self, generation: u64) -> io::Result<()>;
     /// Writes the region's statements. This survives a power failure.
     fn set_statements(&self, statements: &Statements) -> io::Result<()>;
     /// Writes the agent's most recent start times.
     fn set_starts(&self, starts: &[u64]) -> io::Result<()>;
-    /// Writes the last events. A power failure may lose them.
+    /// Writes the most recent events. A power failure may lose them.
     fn set_events(&self, events: Arc<VecDeque<Event>>) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes the other hosts of a view. If a power failure undoes the write, the next start takes longer.
     fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> impl Future<Output = io::Result<()>> + Send;

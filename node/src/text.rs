@@ -45,7 +45,7 @@ pub fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A duration in the largest unit of which there are at least two.
+/// Formats a duration in the largest unit that gives a value of at least 2.
 pub fn duration(seconds: u64) -> String {
     let units = [(86_400, "days"), (3_600, "h"), (60, "min")];
     let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "s"));
@@ -61,7 +61,7 @@ pub fn rate(bytes: u64) -> String {
     }
 }
 
-/// Microseconds as milliseconds.
+/// Formats microseconds as milliseconds.
 pub fn milliseconds(us: u64) -> String {
     let decimals = usize::from(us < 10_000) + usize::from(us < 1000);
     format!("{:.decimals$} ms", us as f64 / 1000.0)

@@ -1,7 +1,7 @@
 //! Observes the traffic of this host's members, for the map, the request log and the metrics (docs/design/traffic.md).
 //!
 //! `observer` reads the kernel's counters and `tap` captures HTTP. Both feed a `tally` for each network. Hosts send
-//! each other a `report` of it, and the reports of all hosts make the `map`.
+//! each other a `report` of their tally, and the reports of all hosts are merged into the `map`.
 
 mod counts;
 mod directory;

@@ -28,15 +28,15 @@ pub enum Outcome {
 /// Why a query got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// It is shorter than a header, so there is no id to reply to.
+    /// The query is shorter than a header, so there is no id to reply to.
     Short,
-    /// It is a response: replying could start a loop.
+    /// The message is a response: replying could start a loop.
     Response,
     /// Its source address cannot receive a reply.
     Source,
     /// The socket did not accept the reply.
     Send,
-    /// Answering it panicked.
+    /// The code that answers the query panicked.
     Panic,
 }
 
@@ -73,8 +73,8 @@ pub fn answer(
     }
     match scope.lookup(&question.name) {
         Lookup::Outside if scope.forwards() => Outcome::Forward,
-        // Not REFUSED: musl would stop its search list, and glibc would retry and report a temporary failure. Without
-        // an SOA record the answer is not cached (RFC 2308 §5).
+        // Not REFUSED: musl would skip the rest of its search list, and glibc would retry and report a temporary
+        // failure. Without an SOA record the answer is not cached (RFC 2308 §5).
         Lookup::Outside if scope.is_above_suffix(&question.name) => finish(reply, rcode::NOERROR, None),
         Lookup::Outside => finish(reply, rcode::NXDOMAIN, None),
         Lookup::NotReady => finish(reply, rcode::SERVFAIL, None),

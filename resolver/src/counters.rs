@@ -1,4 +1,4 @@
-//! Counts queries, replies and their durations since the start.
+//! Counts queries, replies and their durations since the agent started.
 
 use crate::answer::DropReason;
 use crate::message::Transport;
@@ -42,7 +42,7 @@ pub(crate) enum ForwardOutcome {
     Busy,
 }
 
-/// Time from receiving a query to having its reply, including the time of upstreams.
+/// Time from receiving a query to having its reply, including time spent waiting for upstreams.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Histogram {
     /// Upper bound of each bucket in seconds, and the number of replies up to it. Cumulative, as in OpenMetrics; the
@@ -55,8 +55,8 @@ pub struct Histogram {
 impl Counters {
     /// Calls `f` with the name (without `warren_`), the labels and the value of every counter.
     ///
-    /// A query counts for the network that its name belongs to. If there is none, it counts for the container's first
-    /// network, or for `""` if the container has no network yet.
+    /// A query is counted under the network that its name belongs to. Other queries are counted under the container's
+    /// first network, or under `""` if the container has no network yet.
     pub fn each(&self, f: &mut dyn FnMut(&'static str, &[MetricLabel<'_>], u64)) {
         for (network, counters) in self.networks.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             for (transport, row) in TRANSPORTS.iter().zip(&counters.0) {

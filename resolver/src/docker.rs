@@ -1,4 +1,5 @@
-//! Docker's resolver in a container. A listener that receives its queries relays those that are not for private names.
+//! Docker's embedded resolver in a container. A listener intercepts the queries sent to it, answers for private names,
+//! and relays all other queries to Docker.
 
 mod cached;
 
@@ -21,13 +22,15 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// The host's bridges whose containers have no names: the default bridge, and the one for outbound traffic only.
+/// The host's bridges on which Docker does not resolve container names: the default bridge, and the gateway bridge for
+/// outbound traffic.
 const NAMELESS_BRIDGES: [&str; 2] = ["docker0", "docker_gwbridge"];
 /// How long a container's networks are cached. `docker network connect` changes them without notice.
 const NETWORKS_MAX_AGE: Duration = Duration::from_millis(100);
 /// How long to cache whether Docker can resolve a name.
 const NAME_MAX_AGE: Duration = Duration::from_secs(1);
-/// Docker answers at once for its own names. If it takes longer, it is waiting for an upstream.
+/// How long to wait when checking whether Docker resolves a name. Docker answers at once for its own names, so a longer
+/// delay means that it is waiting for an upstream.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Docker's resolver in one container. Keeps the container's namespace alive.
@@ -46,7 +49,7 @@ struct OtherNetworks {
     names: Mutex<KnownNames>,
 }
 
-/// Whether Docker has a name, by its label.
+/// For each single-label name, the cached result of checking whether Docker resolves it.
 type KnownNames = BTreeMap<Vec<u8>, Arc<Cached<bool>>>;
 
 impl OtherNetworks {
@@ -54,7 +57,7 @@ impl OtherNetworks {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cache entry for a name. Removes expired names that no query waits for.
+    /// The cache entry for a name. Removes expired names that no query is waiting for.
     fn name(&self, label: &[u8]) -> Arc<Cached<bool>> {
         let mut names = self.names();
         if !names.contains_key(label) {
@@ -131,7 +134,7 @@ impl DockerResolver {
 }
 
 fn read_networks(netns: &OwnedFd, last: Arc<OtherNetworks>) -> io::Result<Arc<OtherNetworks>> {
-    // Neither `lo` nor WireGuard interfaces can broadcast.
+    // Filtering on IFF_BROADCAST excludes `lo` and WireGuard interfaces.
     let all =
         netns::enter(netns.as_fd(), || subnets(|link| link.flags.contains(InterfaceFlags::IFF_BROADCAST)))?;
     if all == last.all {
@@ -142,7 +145,7 @@ fn read_networks(netns: &OwnedFd, last: Arc<OtherNetworks>) -> io::Result<Arc<Ot
     Ok(Arc::new(OtherNetworks { all, with_names, names: Mutex::default() }))
 }
 
-/// The subnets of some interfaces in the calling thread's namespace.
+/// The subnets of the interfaces that match `is_wanted`, in the calling thread's namespace.
 fn subnets(is_wanted: impl Fn(&InterfaceAddress) -> bool) -> io::Result<Vec<Ipv4Net>> {
     let subnet = |link: InterfaceAddress| {
         let (address, mask) = (link.address?.as_sockaddr_in()?.ip(), link.netmask?.as_sockaddr_in()?.ip());

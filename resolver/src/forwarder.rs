@@ -17,8 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// How long to wait for an upstream before asking the next one too. A late reply still counts: the upstream may have to
-/// resolve the name first.
+/// How long to wait for an upstream before also querying the next one. A late reply still counts: the upstream may have
+/// to resolve the name first.
 const NEXT_UPSTREAM_AFTER: Duration = Duration::from_millis(1500);
 /// Time limit for a query. Stub resolvers give up after 5 s.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -65,12 +65,13 @@ impl QueryOrigin {
 }
 
 impl Forwarder {
-    /// Creates a forwarder that asks the current `upstreams`, in their order.
+    /// Creates a forwarder that queries the current `upstreams`, in order.
     pub fn new(upstreams: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
         Forwarder { upstreams, in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), origin: QueryOrigin::Host }
     }
 
-    /// A forwarder that asks `server` from the address `source` in a container, and shares this one's limit.
+    /// A forwarder that queries `server` from the address `source` in a container, and shares this forwarder's
+    /// in-flight limit.
     pub(crate) fn in_container(
         &self,
         netns: Arc<OwnedFd>,
@@ -121,7 +122,7 @@ struct UpstreamQueries {
 }
 
 impl UpstreamQueries {
-    /// Asks one upstream after another until any of them replies without an error.
+    /// Queries one upstream after another until any of them replies without an error.
     async fn run(&mut self, upstreams: &[SocketAddr], query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         for attempt in 0..ATTEMPTS {
             if attempt > 0 && self.failure.is_some() {
@@ -154,7 +155,7 @@ impl UpstreamQueries {
         None
     }
 
-    /// Waits for the first reply without an error, from any upstream asked so far.
+    /// Waits for the first reply without an error, from any upstream queried so far.
     async fn last_reply(&mut self) -> Option<Vec<u8>> {
         while !self.pending.is_empty() {
             if let Some(reply) = self.next_reply().await {
@@ -223,7 +224,7 @@ fn is_reply_to(reply: &[u8], query: &[u8]) -> bool {
     same_exchange && same_question
 }
 
-/// Whether another upstream might succeed: FORMERR, SERVFAIL, NOTIMP or REFUSED.
+/// Whether the reply is an error after which another upstream might succeed: FORMERR, SERVFAIL, NOTIMP or REFUSED.
 fn is_failure(reply: &[u8]) -> bool {
     matches!(reply[3] & 0xf, 1 | 2 | 4 | 5)
 }

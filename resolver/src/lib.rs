@@ -5,7 +5,8 @@
 //! into a reply, without IO. A [`Listener`] serves the [`Sockets`] in a container's network namespace. A [`Forwarder`]
 //! sends queries for other names to the host's name servers and returns their replies unchanged.
 //!
-//! The *socket* identifies the container, never the source address: a container cannot ask for another's networks.
+//! The *socket* identifies the container, never the source address: a container cannot resolve the names of another
+//! container's networks.
 //!
 //! This crate does not read gossip, change the kernel, cache upstream replies or log queried names.
 

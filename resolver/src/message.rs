@@ -6,7 +6,7 @@ pub(crate) mod question;
 /// How a query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// A datagram. The reply has at most 512 bytes, or the size that the client gives by EDNS.
+    /// A datagram. The reply has at most 512 bytes, or the size that the client advertises with EDNS.
     Udp,
     /// A stream. The reply has at most 65,535 bytes.
     Tcp,

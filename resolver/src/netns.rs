@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-/// Runs `work` in `netns`. The calling thread enters the namespace and returns, which takes a few microseconds.
+/// Runs `work` in `netns`. The calling thread switches to the namespace and back, which takes a few microseconds.
 pub(crate) fn enter<T>(netns: BorrowedFd<'_>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let home = File::open("/proc/thread-self/ns/net")?;
     move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))?;

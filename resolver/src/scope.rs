@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 /// First label of the name server's name. The scope's suffix follows.
 pub(crate) const NAME_SERVER_LABEL: &[u8] = b"\x02ns";
-/// Never the short name of an app: it always means the container itself (RFC 6761 §6.3).
+/// `localhost` is never resolved as an app's short name: it always means the container itself (RFC 6761 §6.3).
 const LOCALHOST_LABEL: &[u8] = b"\x09localhost";
 
 /// The zones of a container's networks.
 #[derive(Clone, Debug)]
 pub enum ScopeZones {
-    /// The agent does not know all records yet. Names below the suffix get SERVFAIL, which clients retry, and not
-    /// NXDOMAIN, which they would cache.
+    /// The agent has not received all records yet. Names below the suffix get SERVFAIL, which clients retry, rather
+    /// than NXDOMAIN, which they would cache.
     NotReady,
     /// One zone for each of the container's networks.
     Ready(Vec<Arc<Zone>>),
@@ -35,8 +35,8 @@ pub struct Scope {
 impl Scope {
     /// Creates a scope that is authoritative for `suffix` (`private-network.internal`).
     ///
-    /// `name_server` is the address that containers send queries to; `ns.<suffix>` resolves to it. If `forward` is
-    /// set, upstreams answer for all other names; otherwise these do not exist.
+    /// `name_server` is the address that containers send queries to; `ns.<suffix>` resolves to it. If `forward` is set,
+    /// upstreams answer for all other names; otherwise those names get NXDOMAIN.
     ///
     /// # Errors
     /// `suffix` is not a domain name, or a zone is outside it.
@@ -59,7 +59,8 @@ impl Scope {
         Ok(scope)
     }
 
-    /// Sets the container's Compose project. A short name that members of this project have resolves only to them.
+    /// Sets the container's Compose project. If a short name matches members of this project, it resolves only to those
+    /// members.
     #[must_use]
     pub fn in_project(self, project: Option<&str>) -> Scope {
         Scope { project_prefix: project.map(project_prefix), ..self }
@@ -77,7 +78,8 @@ impl Scope {
         self.forward
     }
 
-    /// Whether the suffix is below `name`. After NXDOMAIN for such a name, clients would not ask for ours (RFC 8020).
+    /// Whether the suffix is below `name`. After NXDOMAIN for such a name, clients would not query any name below it,
+    /// including ours (RFC 8020).
     pub(crate) fn is_above_suffix(&self, name: &QuestionName) -> bool {
         self.suffix.is_below(name)
     }
@@ -120,8 +122,8 @@ impl Scope {
         }
     }
 
-    /// Looks up a single label as the name of an app with addresses. Of several networks that have one, the first in
-    /// alphabetical order wins, and those without a name come last.
+    /// Looks up a single label as the name of an app with addresses. If several networks have such an app, the first
+    /// network in alphabetical order wins; unnamed networks come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
         let in_project = self.project_prefix.as_ref().and_then(|prefix| self.app_lookup(prefix, label));
@@ -154,7 +156,7 @@ impl Scope {
         })
     }
 
-    /// The authority for the suffix itself. Its serial is the highest one of the networks.
+    /// The authority for the suffix itself. Its serial is the highest serial among the scope's zones.
     pub(crate) fn authority(&self, name: &QuestionName) -> Authority {
         let serial = self.zones().iter().map(|zone| zone.serial()).max().unwrap_or(0);
         Authority::forward(self, name, name.len() - self.suffix.wire().len(), serial)
@@ -174,8 +176,8 @@ impl Scope {
     }
 }
 
-/// The content of a name below the suffix that belongs to none of the container's networks. Other networks' names are
-/// missing like any other, so a container cannot find out which networks exist.
+/// The content of a name below the suffix that belongs to none of the container's networks. Other networks' names get
+/// NXDOMAIN like any unknown name, so a container cannot find out which networks exist.
 fn suffix_content(labels: &[u8]) -> Content<'static> {
     match labels {
         [] => Content::Apex,
@@ -210,14 +212,14 @@ pub(crate) enum Content<'s> {
     Apex,
     /// Records of a network's containers.
     Records(&'s Zone, &'s NameRecords),
-    /// The reverse name of a container's address. It points to the name with these labels before the network's.
+    /// The reverse name of a container's address. It points to the name with these labels before the network's suffix.
     Pointer(&'s Zone, &'s [u8]),
     /// The name server's own name.
     NameServer,
 }
 
-/// The zone that is authoritative for a name, as its SOA and NS records need it. Names are given by their offsets in
-/// the reply, whose question starts at [`HEADER_BYTES`].
+/// The data for the SOA and NS records of the zone that is authoritative for a name. Names are given by their offsets
+/// in the reply, whose question starts at [`HEADER_BYTES`].
 #[derive(Clone, Copy)]
 pub(crate) struct Authority {
     /// Offset of the zone's name.
@@ -228,7 +230,8 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
-    /// For a question that need not end in the scope's suffix. The zone's name starts at the offset `apex` in it.
+    /// The authority for a question that need not end in the scope's suffix. The zone's name starts at offset `apex` in
+    /// the queried name.
     fn outside_suffix(apex: usize, zone: &Zone) -> Authority {
         Authority { owner: (HEADER_BYTES + apex) as u16, suffix: None, serial: zone.serial() }
     }

@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 pub(crate) const Z: &str = "private-network.internal";
-/// As long as real names: the app's has 106 bytes in wire format, with `worker.` 113.
+/// Ids of realistic length: the app's full name takes 106 bytes in wire format, or 113 with `worker.` in front.
 pub(crate) const NETWORK: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
 pub(crate) const APP: &str = "ap-a71da13f-7c70-4c00-a644-eee8558d8053";
 

@@ -10,7 +10,7 @@ const DNS_PORT: u16 = 53;
 /// Interval between checks of the file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the name servers in `resolv_conf` in their order (resolv.conf(5)). Skips our own addresses (127.240.0.0/16):
+/// Returns the name servers in `resolv_conf` in order (resolv.conf(5)). Skips our own addresses (127.240.0.0/16):
 /// queries sent there would loop.
 ///
 /// # Errors

@@ -26,11 +26,11 @@ pub struct ZoneMember {
     pub app: String,
     /// The app's name, such as `api`. In one network, a name always stands for the same app.
     pub app_name: Option<String>,
-    /// More names, each with the app that it stands for. The member is among the addresses of these apps.
+    /// Aliases, each paired with the app id that it maps to. The names of those apps resolve to this member too.
     pub aliases: Vec<(String, String)>,
     /// The Compose project. See [`Scope::in_project`](crate::Scope::in_project).
     pub project: Option<String>,
-    /// Its health check fails, so it is left out of every name that has a healthy member.
+    /// Whether the member's health check is failing. If so, it is omitted from every name that has a healthy member.
     pub unhealthy: bool,
     /// The process type, such as `web`.
     pub process_type: String,
@@ -80,7 +80,7 @@ pub enum ZoneError {
     },
 }
 
-/// The names of one network. Immutable: a change of the network needs a new zone.
+/// The names of one network. Immutable: any change to the network requires a new zone.
 ///
 /// Below the suffix `Z` there are these names:
 /// - `<type>.<app>.<network>.Z`: all containers of a process type;
@@ -97,7 +97,7 @@ pub struct Zone {
     suffix: Suffix,
     ttl_s: u32,
     serial: u32,
-    /// By the labels before [`Self::suffix`]. Includes empty non-terminals (RFC 8020).
+    /// The records of each name, keyed by the labels before [`Self::suffix`]. Includes empty non-terminals (RFC 8020).
     names: Arc<BTreeMap<Labels, Arc<NameRecords>>>,
     reverse: ReverseZone,
 }
@@ -132,7 +132,8 @@ pub(crate) struct NameRecords {
 pub struct NamedAddresses {
     /// The complete name, without the final dot.
     pub name: String,
-    /// The same with names in place of ids, if the network has a name.
+    /// The equivalent name that uses the app's and the network's names instead of their ids. None for an unnamed
+    /// network.
     pub short_name: Option<String>,
     /// IPv4 addresses: sorted, those on suspect hosts last.
     pub addresses: Vec<Ipv4Addr>,
@@ -143,9 +144,9 @@ pub struct NamedAddresses {
 impl Zone {
     /// Builds the names of `network` (`pn-<uuid>`) below `zone` (`private-network.internal`).
     ///
-    /// `ttl_s` is the TTL of every answer in seconds. `serial` is the SOA record's (RFC 1035 §3.3.13) and has to be
-    /// equal on all hosts with the same members. Addresses within `subnet` get PTR records. If several members have the
-    /// same address, the last one counts.
+    /// `ttl_s` is the TTL of every answer in seconds. `serial` is the SOA serial (RFC 1035 §3.3.13) and has to be equal
+    /// on all hosts with the same members. Addresses within `subnet` get PTR records. If several members have the same
+    /// address, the last one wins.
     ///
     /// # Errors
     /// A name is not valid in DNS.
@@ -226,7 +227,7 @@ impl Zone {
         self.records_below_app(before, app)
     }
 
-    /// The records of `before` followed by the id of the app with this name.
+    /// The records of the name formed by the labels `before` and the id of the app named `app`.
     pub(crate) fn records_below_app(&self, before: &[u8], app: &[u8]) -> Option<&NameRecords> {
         let id = self.app_names.id(app)?;
         let mut buffer = [0; NAME_BYTES_MAX];

@@ -29,8 +29,8 @@ async fn without_descriptors_connections_wait_and_the_listener_does_not_spin() {
     };
     let _listener = Listener::serve(Sockets { udp, tcp }, scope, context).unwrap();
 
-    // The kernel accepts the connection, the listener cannot. The runtime has one thread, so its CPU time is the
-    // listener's.
+    // The kernel completes the connection, but the listener cannot accept it. The runtime has one thread, so its CPU
+    // time is the listener's.
     let mut client = TcpStream::connect(address).unwrap();
     let mut schedstat = File::open("/proc/thread-self/schedstat").unwrap();
     let mut cpu = || -> Duration {

@@ -170,7 +170,7 @@ impl Nsd {
         let ask = Ask { name: SUFFIX.into(), rtype: 6, class: IN, flags: [0, 0], edns: None }.bytes();
         let answers = || {
             let answered = nsd.ask(&ask).is_some_and(|reply| reply[3] & 0xf == 0);
-            // A closed port fails immediately.
+            // Pause before retrying, because a query to a closed port fails immediately.
             if !answered {
                 std::thread::park_timeout(Duration::from_millis(50));
             }
@@ -192,7 +192,7 @@ impl Nsd {
 
 impl Drop for Nsd {
     fn drop(&mut self) {
-        // SIGTERM ends its children too, SIGKILL would not.
+        // Unlike SIGKILL, SIGTERM also stops NSD's child processes.
         let pid = rustix::process::Pid::from_child(&self.child);
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         let _ = self.child.wait();
@@ -249,7 +249,7 @@ impl Ask {
     }
 }
 
-/// Changes the case, removes, adds, repeats or changes a label.
+/// Changes the name's case, or removes, adds, repeats or changes a label.
 fn mutated(name: &str, rng: &mut impl Rng) -> String {
     let mut labels: Vec<String> = name.split('.').map(Into::into).collect();
     let at = rng.random_range(0..labels.len());

@@ -32,26 +32,26 @@ use crate::runtime::{SHARDS, Shards};
 use crate::trace::Trace;
 use host::RunningAgent;
 
-/// Up to this number of hosts, a region runs on one thread and every view is checked whenever it changes. Larger
-/// regions run on several threads, and are checked in part.
+/// Maximum number of hosts in a small region, which runs on one thread and has every view checked on every change.
+/// Larger regions run on several threads and are only spot-checked.
 pub const SMALL_REGION: usize = 60;
 
-/// The gossip interval of a region, as agents choose it by default.
+/// The default gossip interval for a region of this size.
 pub fn gossip_interval(hosts: usize) -> Duration {
     Duration::from_millis(if hosts > 500 { 1000 } else { 500 })
 }
 
 /// Cool-down of a released address. The production value would outlast most runs.
 pub const COOL_DOWN: Duration = Duration::from_secs(10);
-/// Time after which a dead host expires. In production 15 minutes.
+/// Time after which a dead host expires. 15 minutes in production.
 pub const EXPIRY: Duration = Duration::from_secs(40);
-/// How long the claims of an expired host are retained. In production a day.
+/// How long the claims of an expired host are retained. One day in production.
 pub const RETENTION: Duration = Duration::from_secs(60);
-/// How long a host that stopped gracefully stays in DNS. In production two minutes.
+/// How long a host that stopped gracefully stays in DNS. Two minutes in production.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(30);
-/// How long a claim is retained after its record vanishes without a release. In production two minutes.
+/// How long a claim is retained after its record vanishes without a release. Two minutes in production.
 pub const CLAIM_RETENTION: Duration = Duration::from_secs(20);
-/// How long chitchat remembers a dead host. In production four minutes.
+/// How long chitchat keeps a dead host. Four minutes in production.
 pub const CHITCHAT_GRACE: Duration = Duration::from_secs(30);
 
 /// Pause between two attempts to join while another machine has the same name.
@@ -81,7 +81,7 @@ pub struct Cluster {
     pub conditions: NetworkConditions,
     /// The Byzantine host, which is not one of `hosts`.
     pub(crate) byzantine_host: Option<ByzantineHost>,
-    /// The last time at which the first host was required to see the second as up.
+    /// For each pair of hosts, the last time at which the first was required to see the second as up.
     pub last_contact: BTreeMap<(usize, usize), Instant>,
     /// The state of each agent at the last check of its zones.
     pub checked_zones: BTreeMap<usize, AgentState>,
@@ -173,7 +173,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills a host's agent with all its tasks and calls. Kernel and disk stay.
+    /// Kills a host's agent with all its tasks and calls. The kernel and the disk keep their state.
     pub fn crash(&mut self, host: usize) {
         self.trace.add(format_args!("{} crashes", self.hosts[host].label()));
         self.hosts[host].agent_ended(HostState::Crashed(Instant::now()));
@@ -204,7 +204,7 @@ impl Cluster {
         self.conditions.disturb();
     }
 
-    /// Adds a machine with the name and a copy of the disk of another one. Returns its number.
+    /// Adds a machine with the same name as `host` and a copy of its disk. Returns the new machine's number.
     pub fn clone_machine(&mut self, host: usize) -> anyhow::Result<usize> {
         let clone = self.add(self.hosts[host].id.clone())?;
         self.hosts[clone].store.copy_from(&self.hosts[host].store);

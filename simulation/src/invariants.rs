@@ -29,7 +29,7 @@ pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
 use crate::cluster::{Cluster, Host, SMALL_REGION};
 
-/// Interval of [`check_all`].
+/// Interval between runs of [`check_all`].
 pub const CHECK_ALL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs after every operation and every second. These checks are cheap in regions of any size.
@@ -92,7 +92,7 @@ pub fn check_cooled_down(cluster: &Cluster) -> anyhow::Result<()> {
     claims::check_holders_live(cluster).context(Invariant::HeldByLiveMembers)
 }
 
-/// Runs a check for every running agent, in a large region on all cores. Returns the first violation.
+/// Runs a check for every running agent, using all cores in a large region. Returns the first violation.
 ///
 /// The check can keep a value of type `T` from one agent to the next.
 fn check_each_agent<T: Default>(
@@ -110,7 +110,7 @@ fn check_each_agent<T: Default>(
     if agents.len() <= SMALL_REGION || parts == 1 {
         return check_part(&agents);
     }
-    // The threads need this runtime for the virtual time.
+    // The threads must enter this runtime to read the virtual clock.
     let runtime = Handle::current();
     let check_part = &|part| {
         let _entered = runtime.enter();

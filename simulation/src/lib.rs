@@ -1,7 +1,7 @@
 //! Simulates a region in one process: real agents in virtual time, on an in-memory network, kernel and disk. The same
 //! seed always gives the same run.
 //!
-//! The simulation uses no socket, file or kernel interface. So it does not cover QUIC, netlink and the engine.
+//! The simulation uses no sockets, files or kernel interfaces, so it does not cover QUIC, netlink or the engine.
 //!
 //! A program that uses this crate has no real randomness: [`runtime`] replaces `getrandom` for the whole process.
 

@@ -19,7 +19,7 @@ use simulation::scenario::{self, Scenario, Size, random};
 use simulation::trace::Trace;
 use simulation::{failure, runtime, seeds};
 
-/// Simulated hosts allocate a lot. With libc's allocator that took a fifth of the time.
+/// Simulated hosts allocate heavily. With libc's allocator, allocation took a fifth of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -46,7 +46,7 @@ pub enum Operation {
     Undrain(usize),
     /// Asks the first host to remove the second one, which is dead, from the region.
     RemoveHost(usize, usize),
-    /// Revokes the second host through the first one. Its agent keeps running.
+    /// Revokes the second host through the first one. The revoked host's agent keeps running.
     Revoke(usize, usize),
 
     /// Starts a container on a host and attaches it.
@@ -101,9 +101,9 @@ pub enum Operation {
     ExpectFailedAttaches(RangeInclusive<usize>),
     /// Checks that all members still have their first address and ordinal.
     ExpectNoMoves,
-    /// Checks how often members got another address or ordinal.
+    /// Checks how many times members changed their address or ordinal.
     ExpectMoves(usize),
-    /// Checks how often members got another key.
+    /// Checks how many times members changed their key.
     ExpectKeyChanges(usize),
 }
 
@@ -163,7 +163,7 @@ pub enum LinkQuality {
     Lossy(f64),
     /// Delays this share of all messages, as QUIC does when it retransmits lost packets.
     Retransmitting(f64),
-    /// Delays of up to this time.
+    /// Delays each message by up to this duration.
     Slow(Duration),
     /// Delays one in twenty messages by up to a second.
     LongTailed,
@@ -184,7 +184,7 @@ pub enum Disk {
     Slow(Duration),
 }
 
-/// A change of a host's kernel objects.
+/// A change to a host's kernel objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelFault {
     /// Removes FDB entries.
@@ -199,7 +199,7 @@ pub enum KernelFault {
     RemovePeers,
     /// Removes whole network namespaces.
     RemoveNetworks,
-    /// Lets ports learn addresses and flood.
+    /// Enables MAC learning and flooding on bridge ports.
     EnableFlooding,
 }
 

@@ -32,7 +32,7 @@ pub fn live_members(view: &View) -> impl Iterator<Item = LiveMember<'_>> {
     )
 }
 
-/// The holder of each address in some networks.
+/// The holder of each address in the `wanted` networks.
 pub fn address_holders(
     view: &View,
     wanted: impl Fn(&NetworkId) -> bool,
@@ -52,7 +52,7 @@ pub fn ordinal_of(member: LiveMember<'_>) -> Option<OrdinalKey<'_>> {
     Some((member.network, member.record.app, &member.record.process_type, member.record.ordinal?))
 }
 
-/// The holder of each ordinal in some networks.
+/// The holder of each ordinal in the `wanted` networks.
 pub fn ordinal_holders(
     view: &View,
     wanted: impl Fn(&NetworkId) -> bool,

@@ -1,7 +1,7 @@
 //! Runs this program many times in parallel.
 //!
-//! Each run needs its own process. tokio also seeds `select!` with a counter per process, so only the first runtime of
-//! a process is repeatable.
+//! Each run needs its own process: tokio's seed for `select!` also depends on a process-wide counter, so only the first
+//! runtime in a process is repeatable.
 
 use std::process::{Command, Output};
 use std::sync::{Mutex, PoisonError};
@@ -10,8 +10,8 @@ use std::thread;
 use crate::progress::Progress;
 use anyhow::Context as _;
 
-/// Runs this program once for each list of arguments, on all cores. Returns the results of `read` for the outputs, in
-/// order.
+/// Runs this program once for each list of arguments, on all cores. Passes each output to `read`, and returns the
+/// results in order.
 ///
 /// # Errors
 /// A run could not be started, or `read` failed.

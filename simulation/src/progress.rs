@@ -3,9 +3,9 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-/// Interval of new lines if stderr is not a terminal.
+/// Interval between progress lines if stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval of updates on a terminal.
+/// Interval between redraws on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The progress of a run, in real time.

@@ -16,7 +16,7 @@ use crate::operation::Operation;
 use crate::progress::Progress;
 use crate::run_log::RunLog;
 
-/// Interval of the cheap checks.
+/// Interval between runs of the cheap checks.
 const STEP: Duration = Duration::from_secs(1);
 /// How often to check whether the region is quiet.
 const SETTLE_STEP: Duration = Duration::from_millis(250);
@@ -44,7 +44,7 @@ pub struct Runner {
     pub progress: Progress,
     /// Expected virtual duration of the run.
     pub planned: Duration,
-    /// Statistics for the HTML report, if there is one.
+    /// Statistics for the HTML report, if one was requested.
     pub run_log: Option<RunLog>,
 }
 
@@ -118,7 +118,7 @@ impl Runner {
         invariants::check_all(&mut self.cluster)
     }
 
-    /// Waits until the region is quiet. Then it has to stay quiet, without a change to any kernel.
+    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes.
     async fn settle(&mut self) -> anyhow::Result<()> {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);
@@ -153,7 +153,7 @@ impl Runner {
         if self.check_quiet().is_ok() {
             return Ok(());
         }
-        // The end of a cool-down, for example, changes records in a quiet region too.
+        // Retry once: records can change even in a quiet region, for example when a cool-down ends.
         sleep(QUIET_TIME).await;
         self.check_quiet().context("the region did not stay quiet")
     }

@@ -23,7 +23,7 @@ pub struct Scenario {
 pub struct Size {
     /// Number of hosts.
     pub hosts: usize,
-    /// Members of each host. Most scenarios ignore it.
+    /// Number of members per host. Most scenarios ignore it.
     pub members: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Runs many seeds in parallel, and remembers in a file which of them have passed.
+//! Runs many seeds in parallel, and records in a file which of them passed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -22,8 +22,8 @@ pub fn parse(text: &str) -> Result<RangeInclusive<u64>, String> {
     }
 }
 
-/// Runs all seeds with the same further arguments. Prints a summary of each passed seed and the complete output of each
-/// failed one, in order.
+/// Runs each seed with the `common` arguments. Prints, in order, a summary for each seed that passes and the complete
+/// output for each seed that fails.
 ///
 /// Skips the seeds that have passed with the same binary and arguments according to the file `resume`.
 pub fn run_all(

@@ -21,7 +21,7 @@ struct Events {
     count: u64,
     kept_max: usize,
     last: VecDeque<String>,
-    /// Events that another trace will merge. `None` for the main trace.
+    /// Events waiting to be merged into the main trace. `None` in the main trace itself.
     unmerged: Option<Vec<(Duration, String)>>,
 }
 
@@ -32,7 +32,7 @@ impl Trace {
         Trace::with(Events { began, hash: FNV_OFFSET, count: 0, kept_max, last, unmerged: None })
     }
 
-    /// Creates a trace for another thread. Its events count once they are [merged](Self::merge).
+    /// Creates a trace for another thread. Its events are hashed only when they are [merged](Self::merge).
     pub fn for_thread(&self) -> Trace {
         let (began, last, unmerged) = (self.events().began, VecDeque::new(), Some(Vec::new()));
         Trace::with(Events { began, hash: FNV_OFFSET, count: 0, kept_max: 0, last, unmerged })

@@ -24,7 +24,7 @@ pub struct Chaos<'a> {
     down: BTreeMap<usize, Span>,
     /// Partitioned hosts, with the start and end of each partition.
     cut: Option<(Vec<[usize; 2]>, Span)>,
-    /// Short-lived containers.
+    /// Short-lived containers, each with its scheduled removal time.
     containers: Vec<(Instant, Container)>,
     counts: BTreeMap<&'static str, usize>,
     outages: Outages,
@@ -57,7 +57,7 @@ impl<'a> Chaos<'a> {
 
     /// Ends all faults and removes the short-lived containers. Returns the fault counts and the outages.
     pub fn finish(mut self) -> (BTreeMap<&'static str, usize>, Outages) {
-        // Later than the end of any scheduled fault.
+        // Every scheduled fault ends within 60 s, so this ends all of them.
         self.heal_expired(clock() + Duration::from_secs(60));
         self.hosts.iter().for_each(Host::wait_ready);
         self.hosts.iter().for_each(|host| host.wait_hosts(self.hosts.len()));
@@ -68,7 +68,7 @@ impl<'a> Chaos<'a> {
     fn heal_expired(&mut self, now: Instant) {
         for (number, down) in self.down.extract_if(.., |_, down| down.end <= now) {
             let host = &self.hosts[number];
-            // Reset the start count, which would otherwise delay the next join.
+            // Reset the start count, because repeated starts delay the join.
             let _ = fs::remove_file(host.dir().join("state/starts"));
             host.start_agent();
             self.outages.agents_down.push((number, down.start..clock()));
@@ -128,7 +128,8 @@ impl<'a> Chaos<'a> {
         self.outages.killed.push((host, start..clock()));
     }
 
-    /// A host drops packets from one host or from all, or is cut off in both directions.
+    /// Starts a random partition: one-way or two-way between host `number` and another host, or two-way between that
+    /// host and all others.
     fn partition(&mut self, number: usize) -> &'static str {
         let now = clock();
         let until = now + self.random_duration(200..4_000);
@@ -158,7 +159,7 @@ impl<'a> Chaos<'a> {
         if joined { "container attached" } else { "attach refused" }
     }
 
-    /// A random duration, in milliseconds.
+    /// Picks a random duration from a range given in milliseconds.
     fn random_duration(&mut self, milliseconds: std::ops::Range<u64>) -> Duration {
         Duration::from_millis(self.rng.random_range(milliseconds))
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 /// The exit code and output of a command.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// The command, for messages.
+    /// The command line, for assertion messages.
     pub command: String,
     /// The exit code; 128 + N after signal N.
     pub code: i32,
@@ -63,7 +63,7 @@ impl Outcome {
 /// The result of an attach.
 #[derive(Debug, Clone)]
 pub struct Attached {
-    /// The member.
+    /// The member's id.
     pub member: String,
     /// Its network.
     pub network: String,
@@ -81,7 +81,7 @@ pub struct Attached {
     pub ordinal: Option<u64>,
     /// Its DNS names.
     pub names: Vec<String>,
-    /// Other hosts of the network that did not confirm it in time.
+    /// The network's other hosts that did not confirm the member in time.
     pub missing: Vec<String>,
     /// The complete response.
     pub json: Value,

@@ -59,7 +59,7 @@ impl Container {
         &self.netns
     }
 
-    /// The host's end of its `eth0`.
+    /// The name of the host-side veth peer of the container's `eth0`.
     pub fn port(&self) -> String {
         format!("to-{}", self.name)
     }
@@ -124,7 +124,7 @@ impl Container {
         self.netns.try_enter(|| traffic::ask_tcp(to, b"ping"))?
     }
 
-    /// Sends a datagram of `bytes` of payload, never fragmented, to an echo server. Returns the server's name.
+    /// Sends an unfragmented datagram with a payload of `bytes` bytes to an echo server. Returns the server's name.
     pub fn ask_udp(&self, to: impl Into<IpAddr>, port: u16, bytes: usize) -> io::Result<String> {
         let to = SocketAddr::new(to.into(), port);
         self.netns.try_enter(|| traffic::ask_udp(to, bytes))?
@@ -151,7 +151,7 @@ impl Container {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Whether one ping with `bytes` of payload, never fragmented, is answered within a second.
+    /// Whether one unfragmented ping with a payload of `bytes` bytes is answered within a second.
     pub fn ping(&self, to: impl Into<IpAddr>, bytes: usize) -> bool {
         process::need(&["ping"]);
         let line = format!("ping -n -q -c 1 -W 1 -M do -s {bytes} {}", to.into());

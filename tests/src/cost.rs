@@ -6,7 +6,7 @@ use std::io;
 /// User and system time in seconds, including that of threads that have ended.
 pub fn cpu_s(pid: i32) -> io::Result<f64> {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: each call writes one value, which outlives it.
+    // SAFETY: each call writes to one local variable, which outlives the call.
     let is_read = unsafe {
         libc::clock_getcpuclockid(pid, &raw mut clock) == 0 && libc::clock_gettime(clock, &raw mut time) == 0
     };

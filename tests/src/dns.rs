@@ -23,7 +23,7 @@ pub const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 240, 0, 53
 pub struct Reply {
     /// The response code.
     pub code: ResponseCode,
-    /// The addresses, in the order given.
+    /// The addresses, in response order.
     pub addresses: Vec<IpAddr>,
     /// The targets of PTR records.
     pub names: Vec<String>,
@@ -78,7 +78,7 @@ pub struct Poll {
 }
 
 impl Poll {
-    /// Asks for `name`'s IPv4 addresses from `netns` 25 times a second.
+    /// Queries the A records of `name` from `netns` 25 times a second.
     pub fn start(netns: &Netns, name: &str) -> Poll {
         let (netns, name, stop) = (netns.clone(), name.to_owned(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
@@ -95,8 +95,8 @@ impl Poll {
         Poll { stop, thread }
     }
 
-    /// Sends 50 queries per second without waiting for replies. Each has its own socket and the timeout of a libc
-    /// stub resolver.
+    /// Sends 50 queries per second without waiting for replies. Each query uses its own socket and the timeout of a
+    /// libc stub resolver.
     pub fn dense(netns: &Netns, name: &str) -> Poll {
         let (netns, name, stop) = (netns.clone(), name.to_owned(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
@@ -109,7 +109,7 @@ impl Poll {
             let join = |query: JoinHandle<_>| query.join().expect("lookups do not panic");
             wait::paced(Duration::from_millis(20), || {
                 asking.push_back(std::thread::spawn(ask.clone()));
-                // A thread keeps its stack until it is joined.
+                // Join finished threads early to free their stacks.
                 while let Some(query) = asking.pop_front_if(|query| query.is_finished()) {
                     answers.push(join(query));
                 }
@@ -120,7 +120,7 @@ impl Poll {
         Poll { stop, thread }
     }
 
-    /// Every answer or error, in order.
+    /// Stops polling and returns every reply or error, in order.
     #[track_caller]
     pub fn stop(self) -> Vec<Result<Reply, String>> {
         self.stop.store(true, Ordering::Relaxed);

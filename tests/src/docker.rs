@@ -116,7 +116,8 @@ impl Docker {
         let mut child = self.daemon.take().expect("dockerd is running");
         process::signal(&child, Signal::KILL);
         child.wait().expect("a child can be waited for");
-        // containerd exits with the daemon. If nothing reaps orphans, the next daemon would consider it alive.
+        // containerd exits with the daemon, but may remain a zombie. Remove its pid file, or the next daemon would
+        // assume that it is still running.
         let file = self.dir.join("exec/containerd/containerd.pid");
         let pid = fs::read_to_string(&file).unwrap_or_default();
         eventually(seconds(20), "containerd exits with dockerd", || {
@@ -175,8 +176,8 @@ impl Docker {
         fs::read_to_string(self.dir.join("dockerd.log")).unwrap_or_default()
     }
 
-    /// Kills the containerd and the shims that a killed daemon leaves behind. Finds them by the directory in their
-    /// arguments.
+    /// Kills the containerd and the shims that a killed daemon leaves behind. Identifies them by this daemon's
+    /// directory in their command lines.
     fn kill_leftovers(&self) {
         let mark = self.dir.display().to_string();
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -224,13 +225,14 @@ pub fn image_of(dir: &Path, files: &[&str], more: impl FnOnce(&Path) -> io::Resu
     tar
 }
 
-/// Copies a file or a directory to its place below `root`, following symlinks and including libraries.
+/// Copies a file or directory to the same path under `root`. Follows symlinks and also copies the shared libraries that
+/// each file needs.
 fn copy(file: &Path, root: &Path) -> io::Result<()> {
     if file.is_dir() {
         return fs::read_dir(file)?.try_for_each(|entry| copy(&entry?.path(), root));
     }
     let to = root.join(file.strip_prefix("/").unwrap_or(file));
-    // Skip dangling symlinks.
+    // Skip files that were already copied, and dangling symlinks.
     if to.exists() || !file.exists() {
         return Ok(());
     }

@@ -14,7 +14,7 @@ use crate::wait::{clock, paced, seconds};
 pub const MARK: &[u8] = b"a-block-of-a-flow-in-clear";
 /// Timeout for one block. It allows for TCP's exponential backoff during an outage.
 const TIMEOUT: Duration = seconds(900);
-/// The longest backoff (TCP_RTO_MAX), plus a margin.
+/// The longest expected stall of a flow: TCP's maximum retransmission timeout (TCP_RTO_MAX), plus a margin.
 pub const PAUSE: Duration = seconds(130);
 
 /// Sends blocks to an [`crate::traffic::Echo`] over one connection until it is stopped.
@@ -36,7 +36,7 @@ impl Flow {
         Flow { stop, rounds, thread }
     }
 
-    /// How many blocks have come back.
+    /// The number of blocks echoed so far.
     pub fn rounds(&self) -> usize {
         self.rounds.load(Ordering::Relaxed)
     }

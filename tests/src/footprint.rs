@@ -26,7 +26,7 @@ impl Footprint {
         Footprint { objects: objects.collect(), descriptors: hosts.iter().flat_map(descriptors).collect() }
     }
 
-    /// Waits until the footprint matches this one. Panics with the difference.
+    /// Waits until the current footprint matches `self`. On timeout, panics and prints the difference.
     #[track_caller]
     pub fn wait_until_restored(&self, hosts: &[Host], containers: &[&Container]) -> Footprint {
         eventually(seconds(20), "resource usage is back to its baseline", || {
@@ -59,10 +59,11 @@ fn of_host(host: &Host) -> Vec<String> {
     objects
 }
 
-/// Returns one entry per line, so that the kernel's ordering does not matter.
+/// Lists a container's routes, tables, sockets and links. Each is a separate entry, so that the kernel's ordering does
+/// not matter.
 fn of_container(container: &Container) -> Vec<String> {
     let netns = container.netns();
-    // eth0 has routes of its own, which the kernel adds asynchronously.
+    // List only warren's routes (protocol 87), because the kernel adds eth0's routes asynchronously.
     let routes = ["ip -4 route show table all proto 87", "ip -6 route show table all proto 87"];
     let commands = [routes[0], routes[1], "nft list tables", "ss -Hlntu"];
     let seen = commands.map(|command| (command, netns.run(command)));

@@ -21,7 +21,7 @@ pub struct Step {
     pub host: String,
     /// The command; it may have several lines.
     pub command: String,
-    /// The lines that the document shows below it.
+    /// The output that the document shows below the command.
     pub output: Vec<String>,
 }
 

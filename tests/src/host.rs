@@ -25,7 +25,7 @@ use crate::wait::{eventually, patience, seconds, want};
 
 /// The agents' gossip port.
 pub const GOSSIP_PORT: u16 = 7946;
-/// Where metrics and health are served, in the host's namespace.
+/// The address that serves metrics and health checks, in the host's namespace.
 const HTTP: &str = "127.0.0.1:9479";
 /// Gossip interval of the lab's regions.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -145,7 +145,7 @@ impl Host {
         *agent = Some(self.spawn_agent(self.netns.command(&self.binary().display().to_string())));
     }
 
-    /// Starts the agent and waits until it is ready. Resets the start count first, which would otherwise delay the
+    /// Starts the agent and waits until it is ready. Resets the start count first, because repeated starts delay the
     /// join.
     pub fn restart_agent(&self) {
         let _ = fs::remove_file(self.dir().join("state/starts"));
@@ -175,8 +175,8 @@ impl Host {
         Outcome::of(format!("{program} {}", args.join(" ")), &output)
     }
 
-    /// Writes `agent.toml` as the next start would use it, and returns its path. A host with a default route has no
-    /// `gossip.listen`.
+    /// Writes the `agent.toml` for the agent's next start, and returns its path. Omits `gossip.listen` if the host has
+    /// a default route.
     pub fn write_config(&self) -> PathBuf {
         let path = self.dir.join("agent.toml");
         let hosts = lock(&self.site.hosts).len().min(2) as u8;
@@ -234,7 +234,7 @@ impl Host {
         let pid = Pid::from_raw(raw).expect("a process has a pid");
         kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine of {}: {e}", self.name));
         eventually(seconds(10), "the engine has exited", || {
-            // Its new parent may not have reaped it yet.
+            // The engine may still be a zombie if its parent has not reaped it yet.
             let stat = fs::read_to_string(format!("/proc/{raw}/stat")).unwrap_or_default();
             want(stat.is_empty() || stat.contains(") Z "), stat)
         });
@@ -342,7 +342,7 @@ impl Host {
         assert_eq!(written, 0.0, "{}: the agent changed the kernel", self.name());
     }
 
-    /// The agent's log so far, over all starts.
+    /// The agent's log so far, including earlier runs.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
@@ -351,7 +351,7 @@ impl Host {
         self.dir.join("agent.log")
     }
 
-    /// A container with an `eth0` on the host's bridge, a default route there, and `lo` down.
+    /// Creates a container with an `eth0` on the host's bridge and a default route through that bridge. `lo` is down.
     pub fn container(&self, name: &str) -> Container {
         let container = self.bare_container(name);
         self.plug(&container);
@@ -382,7 +382,7 @@ impl Host {
         container
     }
 
-    /// Like [`Host::container`], held by a process instead of a mount.
+    /// Like [`Host::container`], but a process keeps the namespace alive instead of a mount.
     pub fn container_of_process(&self, name: &str) -> Container {
         let container = Container::of_process(self.site.clone(), self.socket(), name);
         self.plug(&container);
@@ -420,7 +420,7 @@ impl Drop for Host {
             let _ = child.wait();
         }
         if let Some(pid) = self.engine_pid().and_then(Pid::from_raw) {
-            // It may have exited already.
+            // The engine may have exited already.
             let _ = kill_process(pid, Signal::KILL);
         }
         let members = fs::read_dir(self.dir.join("state/members")).into_iter().flatten().flatten();
@@ -430,7 +430,7 @@ impl Drop for Host {
     }
 }
 
-/// Where `wg show` finds the interface of a member.
+/// The path of the control socket that `wg show` uses for a member's interface.
 pub fn wg_socket(member: &str) -> PathBuf {
     Path::new("/run/wireguard").join(format!("wr{}.sock", &member[..12.min(member.len())]))
 }

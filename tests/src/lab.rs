@@ -55,24 +55,24 @@ impl Lab {
         &self.site.dir
     }
 
-    /// The switch: every frame between hosts passes here.
+    /// The namespace of the switch that carries every frame between hosts.
     pub fn underlay(&self) -> &Netns {
         &self.site.underlay
     }
 
-    /// Creates a separate CA for the lab's region name in the directory `name`.
+    /// Creates a new CA in the subdirectory `name`. The CA uses the lab's region name.
     pub fn make_region(&self, name: &str) -> PathBuf {
         let dir = self.site.dir.join(name);
         warren(&["region", "init", "--region", REGION, "--dir", &dir.display().to_string()]).ok();
         dir
     }
 
-    /// A host with an MTU of 1500 on the underlay; its agent is not started.
+    /// Creates a host with an underlay MTU of 1500, without starting its agent.
     pub fn host(&self, name: &str) -> Host {
         self.host_with_mtu(name, 1500)
     }
 
-    /// A host with another MTU.
+    /// Like [`Lab::host`], with the given MTU.
     pub fn host_with_mtu(&self, name: &str, mtu: u32) -> Host {
         let mut hosts = self.site.hosts.lock().unwrap_or_else(PoisonError::into_inner);
         hosts.push(name.to_owned());

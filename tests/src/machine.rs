@@ -65,7 +65,7 @@ impl Machine {
         // Give the machine its own identity. systemd reads the host name from this file.
         fs::write(upper.join("etc/hostname"), format!("{name}\n")).expect("the overlay is writable");
         fs::write(upper.join("etc/machine-id"), "").expect("the overlay is writable");
-        // This machine may have an agent of its own: the overlay hides its state.
+        // The local machine may run its own agent. Hide that agent's state with an overlay whiteout.
         fs::create_dir_all(upper.join("var/lib")).expect("the overlay is writable");
         let whiteout = process::command("mknod", Place::Here)
             .arg(upper.join("var/lib/warren"))
@@ -77,7 +77,8 @@ impl Machine {
         let options = std::ffi::CString::new(options).expect("paths contain no NUL");
         mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
             .unwrap_or_else(|e| panic!("no overlay at {}: {e}", root.display()));
-        // Killing systemd-nspawn leaves the machine running, so run it in a PID namespace that ends with it.
+        // Killing systemd-nspawn would leave the machine running. Run both in a PID namespace, which is destroyed when
+        // `unshare` is killed.
         let mut command = process::command("unshare", Place::Here);
         command
             .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])

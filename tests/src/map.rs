@@ -20,7 +20,7 @@ pub fn edge(host: &Host, network: &str, [from, to]: [&str; 2], holds: impl Fn(&E
     })
 }
 
-/// Waits until the log of an app has this many requests.
+/// Waits until an app's request log contains exactly `count` requests.
 #[track_caller]
 pub fn requests(host: &Host, app: &str, count: usize) -> Vec<LoggedRequest> {
     eventually(seconds(10), &format!("{app} has {count} requests"), || {
@@ -30,7 +30,7 @@ pub fn requests(host: &Host, app: &str, count: usize) -> Vec<LoggedRequest> {
     })
 }
 
-/// Waits until a container has this many tables of flow counters, and this many working captures.
+/// Waits until a container has the given numbers of flow counter tables and running packet captures.
 #[track_caller]
 pub fn wait_observed(container: &Netns, tables: usize, captures: usize) {
     eventually(seconds(10), "the container is observed as expected", || {

@@ -12,15 +12,15 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 
 use crate::process::{self, Place};
 
-/// A network namespace by its path. Holds nothing open: an open descriptor pins a namespace, and
-/// some tests check its removal.
+/// A network namespace, identified by its path. Keeps no descriptor open, because that would pin the namespace, and
+/// some tests check that it is removed.
 #[derive(Debug, Clone)]
 pub struct Netns {
     path: PathBuf,
 }
 
 impl Netns {
-    /// Makes a namespace and mounts it at `path`.
+    /// Creates a namespace and mounts it at `path`.
     pub fn make(path: &Path) -> Netns {
         File::create(path).unwrap_or_else(|e| panic!("create {}: {e}", path.display()));
         let mount = || {

@@ -16,7 +16,7 @@ type Job = Box<dyn FnOnce() + Send>;
 pub enum Place {
     /// In this process's namespace.
     Here,
-    /// In a network namespace; the descriptor is closed with the command.
+    /// In the given network namespace. The descriptor is closed when the command is dropped.
     In(OwnedFd),
     /// In a new network namespace, which is removed when the child exits.
     New,
@@ -92,7 +92,7 @@ pub fn left_out(test: &str, why: &str) {
     written.expect("the list of skipped tests is writable");
 }
 
-/// Panics with an install hint if a program is missing. Each must be listed in `tests/programs`.
+/// Panics with an install hint if a program is missing. Each program must be listed in `tests/programs`.
 #[track_caller]
 pub fn need(programs: &[&str]) {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -118,7 +118,7 @@ fn packages(program: &str) -> String {
 pub struct Background(Child);
 
 impl Background {
-    /// Starts `command` with more arguments, which are separated by spaces.
+    /// Starts `command` with the space-separated `args` appended.
     #[track_caller]
     pub fn start(mut command: Command, args: &str) -> Background {
         command.args(args.split_whitespace());

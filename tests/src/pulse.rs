@@ -42,7 +42,7 @@ impl Pulse {
         Pulse::every(PERIOD, netns, to)
     }
 
-    /// Like [`Pulse::start`], with another interval.
+    /// Like [`Pulse::start`], with the given interval.
     pub fn every(period: Duration, netns: &Netns, to: SocketAddr) -> Pulse {
         let (netns, stop) = (netns.clone(), Arc::new(AtomicBool::new(false)));
         let stopped = stop.clone();
@@ -93,7 +93,8 @@ fn run(
     })
 }
 
-/// Receives echoes until the end. Returns the number of distinct echoes, the longest gap, and all long gaps.
+/// Receives echoes until the sender is done and the last echoes have had time to arrive. Returns the number of distinct
+/// echoes, the longest gap, and all gaps of at least a second.
 fn listen(socket: &UdpSocket, done: &AtomicBool) -> io::Result<(usize, Duration, Vec<Range<Instant>>)> {
     socket.set_read_timeout(Some(PERIOD))?;
     let (mut numbers, mut gap, mut pauses) = (BTreeSet::new(), Duration::ZERO, Vec::new());

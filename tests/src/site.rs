@@ -26,9 +26,9 @@ pub(crate) struct Site {
     pub(crate) dir: PathBuf,
     pub(crate) underlay: Netns,
     pub(crate) family: Family,
-    /// Names of the hosts in the order they were made: the first is 192.0.2.1, or 2001:db8::1.
+    /// Host names in creation order. The first host gets the address 192.0.2.1 or 2001:db8::1.
     pub(crate) hosts: Mutex<Vec<String>>,
-    /// Containers that were not destroyed, by host.
+    /// The host name and namespace of each container that has not been destroyed.
     pub(crate) containers: Mutex<Vec<(String, Netns)>>,
 }
 
@@ -82,7 +82,7 @@ impl Drop for Site {
     }
 }
 
-/// Unmounts everything below `dir`, last first.
+/// Unmounts everything below `dir`, in reverse mount order.
 fn unmount_under(dir: &Path) {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let targets = mounts.lines().rev().filter_map(|line| line.split(' ').nth(4));

@@ -33,7 +33,7 @@ pub struct Frame(pub Vec<u8>);
 /// The type of an underlay frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// Address resolution and neighbour discovery of the hosts themselves.
+    /// ARP and neighbour discovery between the hosts themselves.
     Neighbours,
     /// An ICMP "port unreachable" for the VXLAN port (no tunnel endpoint yet), the gossip port (agent down) or,
     /// inside VXLAN, the WireGuard port (engine down). The quoted packet is still encrypted.
@@ -66,7 +66,7 @@ impl Sniffer {
         let thread = std::thread::spawn(move || {
             let mut frames = Vec::new();
             let mut buffer = vec![0; 1 << 17];
-            // One more iteration after the stop drains the queue.
+            // After the stop request, run one more iteration to drain the socket's queue.
             loop {
                 let last = stopped.load(Ordering::Relaxed);
                 while let Ok(length) = io::Read::read(&mut &socket, &mut buffer) {
@@ -99,7 +99,7 @@ fn open(link: Option<&str>) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// The packet(7) address of a link of the calling thread's namespace.
+/// The packet(7) address of a link in the calling thread's namespace.
 pub(crate) fn link_address(link: &str, protocol: u16) -> io::Result<SockAddr> {
     let name = std::ffi::CString::new(link)?;
     // SAFETY: `name` is a string that outlives the call.
@@ -123,7 +123,7 @@ impl Frame {
         self.0.windows(pattern.len()).any(|window| window == pattern)
     }
 
-    /// Source and destination of the IPv4 packet in it, and its protocol.
+    /// Source, destination and protocol of the frame's IPv4 packet.
     pub fn ipv4(&self) -> Option<(std::net::Ipv4Addr, std::net::Ipv4Addr, u8)> {
         let (source, destination, protocol, _) = ipv4(&self.0)?;
         Some((source.into(), destination.into(), protocol))
@@ -163,7 +163,7 @@ fn kind(frame: &[u8]) -> Option<Kind> {
     const ICMPV6: u8 = 58;
     const HOP_BY_HOP: u8 = 0;
     match frame.get(12..14)? {
-        // ARP; and ND and MLD, the latter behind a hop-by-hop header.
+        // ARP, neighbour discovery and MLD. MLD messages follow a hop-by-hop header.
         [0x08, 0x06] => return Some(Kind::Neighbours),
         [0x86, 0xdd] => {
             let next = *frame.get(ETHERNET + 6)?;

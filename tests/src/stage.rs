@@ -1,4 +1,4 @@
-//! Isolates programs that run their own lab in namespaces, so that everything is removed when they exit.
+//! Runs programs that create a lab inside private namespaces, so that everything is removed when they exit.
 
 use std::ffi::OsStr;
 use std::io;

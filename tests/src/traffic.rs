@@ -25,8 +25,8 @@ pub struct Echo {
 }
 
 impl Echo {
-    /// Starts a server in `netns`. Over TCP it first sends `name` and a newline. Over UDP these overwrite the start
-    /// of each echo.
+    /// Starts a server in `netns`. Over TCP it first sends `name` and a newline. Over UDP the name and newline
+    /// overwrite the start of each echo.
     #[track_caller]
     pub fn serve(netns: &Netns, name: &str, port: u16) -> Echo {
         // A child forked by a parallel test holds the previous server's sockets until it calls exec.
@@ -74,7 +74,7 @@ fn serve<'scope, 'env>(
     }
 }
 
-/// Sends the server's name, then echoes until either side stops; an error ends it as well.
+/// Sends the server's name, then echoes data until either side stops or an error occurs.
 fn serve_connection(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
     let mut echo = || -> io::Result<()> {
         stream.set_nonblocking(false)?;
@@ -154,7 +154,7 @@ fn udp(port: u16) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// A socket for both families.
+/// Creates a non-blocking dual-stack socket.
 fn any(kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV6, kind, Some(protocol))?;
     socket.set_only_v6(false)?;

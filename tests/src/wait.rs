@@ -62,8 +62,8 @@ pub fn paced(period: Duration, mut work: impl FnMut() -> bool) {
     }
 }
 
-/// Sleeps when the delay is part of the test: pacing traffic, holding a process stopped.
-/// To wait for a condition, use [`eventually`].
+/// Sleeps. Use it only when the delay is part of the test, such as pacing traffic or keeping a process suspended. To
+/// wait for a condition, use [`eventually`].
 pub fn pause(duration: Duration) {
     std::thread::sleep(duration);
 }

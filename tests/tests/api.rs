@@ -30,7 +30,7 @@ impl Description {
         Description(document)
     }
 
-    /// Paths and their descriptions, for the listener on TCP or the one on the Unix socket.
+    /// The documented paths and their OpenAPI path items, for either the TCP listener or the Unix socket.
     fn paths(&self, tcp: bool) -> impl Iterator<Item = (&str, &Value)> {
         let (paths, everywhere) = (self.0["paths"].as_object().unwrap(), &self.0["servers"]);
         let of = move |item: &Value| {
@@ -40,7 +40,7 @@ impl Description {
         paths.iter().filter(move |(_, item)| of(item)).map(|(path, item)| (path.as_str(), item))
     }
 
-    /// The description of a request on the Unix socket.
+    /// The OpenAPI operation that matches a request on the Unix socket.
     fn operation(&self, method: &str, path: &str) -> Option<&Value> {
         let path = path.split('?').next().unwrap_or_default();
         let fits = |template: &str| {
@@ -138,7 +138,7 @@ fn responses_match_the_openapi_description() {
             let Some(operation) = item.get("get") else { continue };
             let path = fill_path(template, operation, &webs[1].1.address.to_string());
             let answer = if tcp { hosts[0].get(&path) } else { hosts[0].api("GET", &path, JSON, b"") };
-            // Only the status page may request `/explain`, which `page.rs` tests.
+            // `/explain` accepts requests only from the status page. `page.rs` tests that case.
             check(operation, answer.unwrap(), if template == "/explain" { 400 } else { 200 });
         }
     }
@@ -342,7 +342,7 @@ fn s07_foreign_host_headers_are_rejected(host: &Host) {
     }
 }
 
-/// Any user of the host may connect, and send an incomplete request.
+/// Any local user can hold connections open by sending incomplete requests.
 fn s06_held_connections_do_not_block_others(host: &Host) {
     let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", host.agent_pid())).unwrap().count();
     let before = descriptors();

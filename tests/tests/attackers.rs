@@ -15,7 +15,7 @@ const PORT: u16 = 8080;
 const SECRET: &[u8] = b"only its receiver may read this";
 const ROOT: u32 = 0;
 const NOBODY: u32 = 65_534;
-/// Ethernet, IPv4 and UDP headers.
+/// Combined length of the Ethernet, IPv4 and UDP headers.
 const HEADERS: usize = 14 + 20 + 8;
 const VXLAN_HEADER: usize = 8;
 
@@ -97,7 +97,7 @@ fn a_container_removes_its_own_guard_and_no_other() {
     });
     let reached = || addresses.map(|address| neighbour.ping(address, 56));
     assert_eq!(reached(), [false, false]);
-    // No audit may restore the rules meanwhile.
+    // Suspend the agent, so that its audit cannot restore the rules during the check.
     hosts[0].signal_agent(Signal::STOP);
     attacker.netns().run("nft flush ruleset");
     assert_eq!(reached(), [true, false]);
@@ -166,7 +166,7 @@ fn the_underlay_sees_and_delays_a_packet_but_cannot_change_or_repeat_it() {
     assert_eq!(held.ipv4().map(|(from, to, _)| (from, to)), Some((from.address, to.address)));
     assert!(!held.contains(SECRET));
 
-    // Without a UDP checksum, only WireGuard can notice a change.
+    // Clear the UDP checksum, so that only WireGuard can detect the tampering.
     held.0[HEADERS - 2..HEADERS].fill(0);
     let inside = Sniffer::start(receiver.netns(), Some(&to.ifname));
     let deliver = |frame: &[u8]| {
@@ -209,7 +209,7 @@ fn a_host_that_ignores_its_revocation_keeps_its_tables_but_is_cut_off() {
     let [a, b, revoked] = &hosts[..] else { unreachable!() };
     let ((victim, member), (attacker, _)) = (b.web(), revoked.web());
     reaches(&attacker, member.address);
-    // An honest agent would remove the other hosts' members itself.
+    // Suspend the agent: once revoked, an honest agent would remove the other hosts' members from its kernel.
     revoked.signal_agent(Signal::STOP);
     let socket = listen(&victim);
     let arrives = || {

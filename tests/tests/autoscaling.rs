@@ -1,4 +1,4 @@
-//! The autoscaling guide with its script, alert rules and dashboard, on Docker and Prometheus.
+//! Tests the autoscaling guide's script, alert rules and dashboard against Docker and Prometheus.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -14,7 +14,7 @@ use tests::{Container, Host, Lab, eventually, guide, seconds, want};
 
 const GUIDE: &str = include_str!("../../docs/guides/autoscaling.md");
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
-/// Serves `/`, and a slow error at `/cgi-bin/fail`.
+/// A shell script that serves `/`, and a slow 500 response at `/cgi-bin/fail`.
 const SERVER: &str = r#"mkdir /tmp/cgi-bin; cd /tmp; echo ok > index.html
 printf '#!/bin/sh\nsleep 2; echo "Status: 500 Failed"; echo' > cgi-bin/fail
 busybox chmod +x cgi-bin/fail; exec busybox httpd -f"#;

@@ -1,4 +1,4 @@
-//! Invitations, renewal, expiry, issuers and the rotation of the CA, with real agents.
+//! Invitations, renewal, expiry, issuers and CA rotation, with real agents.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -15,7 +15,7 @@ use tests::{Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// Redeems a token like a new machine: requests a certificate and writes the agent's TLS files.
+/// Redeems a token as a new machine would: requests a certificate and writes the agent's TLS files.
 fn join(lab: &Lab, host: &Host, token: &str) -> Result<(), JoinRefused> {
     let token: Token = token.parse().unwrap();
     let address = SocketAddr::new(host.address(), GOSSIP_PORT);
@@ -228,7 +228,7 @@ fn a_rotation_waits_for_an_offline_host_unless_it_is_forced() {
     wait_for_status(&b, |text| text.contains("rotation is in progress, with 1 host still to renew"));
     a.warren(&["region", "issuer", "rm", "b"]).refused(6, &["complete the rotation"]);
     let d = admit(&lab, &b, "d");
-    // Host c knows only the old CA, and all others have certificates from the new one.
+    // Host c trusts only the old CA, while all other hosts have certificates from the new CA.
     c.restart_agent();
     fs::remove_file(a.dir().join("state/ca-next.key")).unwrap();
     assert!(a.warren(&["region", "rotate"]).stderr.contains("--restart"));

@@ -1,6 +1,6 @@
 //! Connections survive faults in agents, engines and paths between hosts, and nothing leaks.
 //!
-//! `make test` runs a short form; `make chaos MINUTES=10 [SEED=7]` the long one.
+//! `make test` runs the short version. `make chaos MINUTES=10 [SEED=7]` runs the long version.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -25,10 +25,10 @@ const FLOWS: usize = 20;
 /// The block size of each flow, and the interval between blocks.
 const BLOCK: usize = 2_000;
 const PERIOD: Duration = Duration::from_millis(50);
-/// Time for traffic to resume after the last fault, under this test's load: the engine retries handshakes once a
-/// second. With WireGuard's REKEY_TIMEOUT, recovery would take more than 5 s.
+/// Maximum time for traffic to resume after a fault ends, under this test's load. The engine meets this limit by
+/// retrying handshakes once a second. With WireGuard's standard REKEY_TIMEOUT, recovery would take more than 5 s.
 const RECOVERY_TIME: Duration = seconds(5);
-/// Default duration of the short form.
+/// Test duration if `WARREN_CHAOS_MINUTES` is not set.
 const SHORT: Duration = seconds(10);
 
 fn setting<T: FromStr>(name: &str) -> Option<T> {
@@ -40,10 +40,11 @@ fn is_clear(frame: &Frame) -> bool {
     frame.contains(MARK) || matches!(frame.kind(), Kind::Other(_))
 }
 
-/// A connection from one member to another, by their numbers.
+/// The member indexes of a connection's client and server.
 type Pair = (usize, usize);
 
-/// Waits until every flow has echoed a few more blocks. Even on a working path, that may take until TCP retransmits.
+/// Waits until every flow has echoed a few more blocks. Even on a working path, a flow may stall until TCP's next
+/// retransmission.
 #[track_caller]
 fn wait_for_progress(flows: &[(Pair, Flow)], what: &str) {
     let before: Vec<usize> = flows.iter().map(|(_, flow)| flow.rounds()).collect();

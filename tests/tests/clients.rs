@@ -22,9 +22,9 @@ use tests::{Netns, dns, process};
 
 /// The number of containers in each process type.
 const COUNTS: [usize; 5] = [1, 20, 30, 100, 1022];
-/// Number of lookups of the 20-member type, to check the distribution of first addresses.
+/// How many times the process type with 20 members is looked up, to check how often each address comes first.
 const REPEATED: usize = 400;
-/// Chi-squared with 19 degrees of freedom exceeds this once in ten million times.
+/// Threshold of the chi-squared test (19 degrees of freedom). A uniform shuffle exceeds it once in ten million runs.
 const CHI_SQUARED_MAX: f64 = 70.0;
 
 /// A namespace with our name server, and a build directory.
@@ -98,7 +98,7 @@ fn stdout_of(mut command: Command) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Serves a type `n<count>` for each of [`COUNTS`] in the namespace.
+/// Starts a name server in the namespace, with a process type `n<count>` for each entry of [`COUNTS`].
 fn serve(netns: &Netns) -> Listener {
     let member = |count: usize, n: u32| ZoneMember {
         app: AP.into(),
@@ -142,7 +142,7 @@ fn of_type(process: &str) -> String {
 
 /// Uses a stub resolver to look up each process type once, a missing type, and the type with 20 members repeatedly.
 ///
-/// `expected_counts` says how many of the addresses it should return.
+/// `expected_counts` maps a type's member count to the numbers of addresses that the resolver may return.
 #[track_caller]
 fn check_stub(place: &Place, what: &str, command: &[&str], expected_counts: fn(usize) -> BTreeSet<usize>) {
     let names: Vec<String> = COUNTS.iter().map(|count| of_type(&format!("n{count}"))).collect();
@@ -217,8 +217,8 @@ fn glibc_gets_all_addresses() {
     check_search_list(&place, "glibc", "./glibc");
 }
 
-/// musl has room for 48 addresses. It lacks EDNS, and before 1.2.4 also TCP fallback, so old versions get only the 24
-/// that fit in a datagram.
+/// musl returns at most 48 addresses. It does not support EDNS, and versions before 1.2.4 do not fall back to TCP, so
+/// they get only the 24 addresses that fit in a datagram.
 #[test]
 fn musl_gets_as_many_addresses_as_it_has_room_for() {
     process::need(&["musl-gcc"]);
@@ -274,7 +274,7 @@ const EXPECTED_FINDINGS: &[(&str, &str)] = &[
 fn zonemaster_reports_only_intended_deviations() {
     process::need(&["zonemaster-cli"]);
     let (place, server) = (Place::new(), dns::SERVER.ip());
-    // Use our server as the root, because no other is reachable.
+    // Use our server as the root server, because no other name server is reachable.
     let hints = format!(". 3600 IN NS ns.{ZONE}.\nns.{ZONE}. 3600 IN A {server}\n");
     fs::write(place.dir.join("hints"), hints).expect("a file can be written");
     let ns = format!("ns.{ZONE}/{server}");

@@ -19,7 +19,7 @@ use tests::{Container, Host, Lab, Netns, dns, eventually, process, seconds, want
 
 const PORT: u16 = 3000;
 
-/// Calls the plugin like a runtime. Returns whether it succeeded, and its output.
+/// Calls the plugin as a runtime would. Returns whether it succeeded, and its output.
 fn call(command: &str, config: &Value, environment: &[(&str, &str)]) -> (bool, Value) {
     let output = start(command, config, environment).wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -78,7 +78,7 @@ fn every_command_works_in_every_spec_version() {
 fn restarted_under_its_id(host: &Host) {
     let config = config(host, "1.1.0");
     for turn in ["first", "second", "third"] {
-        // Dropped at the end of this iteration.
+        // The container exits when it is dropped at the end of this iteration.
         let container = host.container_of_process(turn);
         let path = container.netns().path().display().to_string();
         let of = [("CNI_CONTAINERID", "again"), ("CNI_NETNS", &path), ("CNI_IFNAME", "eth1")];
@@ -165,7 +165,8 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
         );
     }
     assert!(host.members().iter().all(|member| member["type"] == "worker"));
-    // Another configuration for the same private network, and a member that no CNI runtime has attached.
+    // Add two members that GC must keep: one from another CNI configuration for the same private network, and one
+    // attached without CNI.
     let mut other = config.clone();
     other["name"] = json!("other");
     let foreign = host.container("foreign");
@@ -199,8 +200,8 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
     assert!(!ok && reply["code"] == 11, "the runtime tries again: {reply}");
 }
 
-/// Replays Nomad's arguments (client/allocrunner/networking_cni.go) for a group of two whose first allocation is
-/// replaced. Nomad itself is not run, because no package is available.
+/// Replays Nomad's arguments (client/allocrunner/networking_cni.go) for a task group with two allocations, the first of
+/// which is replaced. Nomad itself is not run, because no package is available.
 #[test]
 fn nomad_job_group_and_index_become_app_type_and_ordinal() {
     let lab = Lab::new("cni-nomad");
@@ -236,7 +237,7 @@ fn nomad_job_group_and_index_become_app_type_and_ordinal() {
     assert_eq!(add(&first, 0), 1);
     assert_eq!(add(&next, 0), 3, "the old allocation still holds ordinal 1");
     for container in [&first, &second, &next] {
-        // Without CNI_ARGS, as Nomad does.
+        // Call DEL without CNI_ARGS, as Nomad does.
         let path = container.netns().path().display().to_string();
         let of = [("CNI_CONTAINERID", container.name()), ("CNI_NETNS", &path), ("CNI_IFNAME", "eth0")];
         assert_eq!(call("DEL", &config, &of), (true, Value::Null));

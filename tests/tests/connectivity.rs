@@ -12,12 +12,12 @@ use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
-/// IPv4 and UDP headers.
+/// Combined length of the IPv4 and UDP headers.
 const HEADERS: usize = 28;
-/// IPv6 and UDP headers.
+/// Combined length of the IPv6 and UDP headers.
 const HEADERS6: usize = 48;
 
-/// A member and where it runs.
+/// A container and the result of its attach.
 struct Member<'a> {
     container: &'a Container,
     attached: Attached,
@@ -62,7 +62,7 @@ fn reaches(from: &Member, to: &Member) {
 
 /// Spreads two apps with two process types over `hosts`, and asserts that the members connect by every form of name.
 fn assert_full_connectivity(hosts: &[Host]) {
-    // One member per host, alternating web and worker, plus a second web on the first host.
+    // One member per host, alternating web and worker, plus a second web member on the first host.
     let kinds = ["web", "worker"];
     let containers: Vec<(Container, &str, &str)> = hosts
         .iter()
@@ -76,7 +76,7 @@ fn assert_full_connectivity(hosts: &[Host]) {
         .map(|(container, app, kind)| Member { container, attached: container.join(PN, app, kind) })
         .collect();
 
-    // The five forms: app, type.app, n.type.app, for web and for another type.
+    // The five name forms: `type.app` and `n.type.app` for both process types, and the bare `app` for web.
     let mut names: BTreeMap<String, Vec<&Member>> = BTreeMap::new();
     for (member, (_, app, kind)) in members.iter().zip(&containers) {
         let ordinal = member.attached.ordinal.expect("an ordinal was free");
@@ -113,7 +113,7 @@ fn assert_full_connectivity(hosts: &[Host]) {
     }
 }
 
-/// The name under which an address has its PTR record.
+/// The reverse DNS name of an address.
 fn reverse(address: Ipv4Addr) -> String {
     let [a, b, c, d] = address.octets();
     format!("{d}.{c}.{b}.{a}.in-addr.arpa")

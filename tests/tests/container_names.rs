@@ -1,4 +1,4 @@
-//! Docker and Podman get the region's networks, and DNS tracks the names, aliases and health of their containers.
+//! The region's networks appear in Docker and Podman, and DNS tracks the names, aliases and health of their containers.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -21,7 +21,7 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// Starts two hosts: a creates the network `shop`, and b runs Docker.
+/// Starts two hosts: `a` creates the network `shop`, and `b` runs Docker.
 fn region(lab: &Lab) -> ([Host; 2], Docker) {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let docker = Docker::start(&hosts[1]);
@@ -83,7 +83,7 @@ fn docker_networks_track_the_region_and_user_networks_are_kept() {
     docker.run(&words("network rm bank shop")).ok();
     wait_for_networks(&docker, &["mine", "shop"]);
 
-    // The address of this container is still cooling down when the network is removed.
+    // This container's address is still in cool-down when the network is removed.
     start(&docker, "--name one");
     docker.run(&words("kill one")).ok();
     eventually(seconds(10), "shop is removed", || want(a.warren(&words("network rm shop")).code == 0, ""));
@@ -98,7 +98,7 @@ fn docker_networks_track_the_region_and_user_networks_are_kept() {
     a.warren(&words("network create lost")).ok();
     wait_for_networks(&docker, &["lost", "mine", "shop"]);
 
-    // A missing record is not a removal.
+    // A network whose record is lost stays in Docker, because it was not removed explicitly.
     a.stop_agent();
     fs::remove_dir_all(a.dir().join("state/networks")).unwrap();
     a.start_agent();
@@ -231,7 +231,7 @@ fn podman_reports_health_and_gets_networks() {
     let from = podman.netns("two");
     resolves(&from, "api", a, &["one", "two"]);
     podman.run(&words("exec one busybox touch /unhealthy")).ok();
-    // Podman 4.3 sends the event before it saves the result.
+    // Run the health check twice, because Podman 4.3 sends the event before it saves the result.
     for _ in 0..2 {
         podman.run(&words("healthcheck run one"));
     }

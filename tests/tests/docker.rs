@@ -144,7 +144,7 @@ fn docker_containers_on_two_hosts_reach_each_other_by_name() {
     let across = a.docker.container("front").enter(|| ask_tcp((stranger, PORT).into(), b"ping"));
     assert_ne!(across.unwrap_or_default(), "stranger");
 
-    // Docker reports the assigned address, and the interface has no link-local one.
+    // Docker reports the assigned address, and the interface has no link-local address.
     let networks = a.docker.inspect("front")["NetworkSettings"]["Networks"]["pn1"].clone();
     assert_eq!(networks["IPAddress"], front.to_string());
     assert_eq!(networks["IPPrefixLen"], 32, "members have /32 addresses");
@@ -194,7 +194,8 @@ fn call(docker: &Docker, method: &str, body: &[u8]) -> Value {
     http::ask(stream, "POST", &format!("/{method}"), "application/json", body).unwrap().json()
 }
 
-/// Replays requests recorded from Docker: first truncated or corrupted, then unchanged if they need no container.
+/// Replays requests recorded from Docker, first truncated or corrupted. Then replays the requests that need no
+/// container unchanged.
 #[track_caller]
 fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
     let golden = include_str!("../golden/docker-20.10.jsonl");
@@ -375,7 +376,7 @@ fn a_running_docker_container_is_attached_by_name() {
 
     let one = attach("one").json();
     assert_eq!(one["container"], "one");
-    // Both share one network namespace, which is one member.
+    // The two containers share a network namespace, so they count as one member.
     attach("sidecar").refused(6, &["its id is one, not sidecar"]);
     attach("hostnet").refused(6, &["host", "--network host"]);
     attach("stopped").refused(6, &["is not running", "docker start stopped"]);

@@ -1,4 +1,4 @@
-//! Docker's containers resolve private names without `--dns`, and keep the names that Docker gives them.
+//! Docker containers resolve private names without `--dns`, and keep the names that Docker gives them.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -119,7 +119,7 @@ fn names_follow_the_networks_of_a_running_container() {
         assert_eq!(dig(&client, &format!("{transport} web.shop.internal")), shop.web_address);
     }
 
-    // Docker knows only this host's container of the app.
+    // The answer must include the app's remote container, although Docker's resolver lists only the local one.
     shop.run("api", "--network net");
     let remote = shop.hosts[1].container("remote");
     let mut both = [remote.join("shop", "api", "web").address.to_string(), shop.address("api", "net")];
@@ -199,7 +199,7 @@ fn docker_answers_while_the_agent_is_down_unless_forwarding_is_off() {
         assert_eq!(dig(container, PUBLIC_NAME), PUBLIC_ADDRESS);
         assert!(!container.run("nft list tables").contains("warren"));
     }
-    // Docker needs its driver to remove containers quickly.
+    // Restart the agent: Docker is slow to remove containers while their network driver is down.
     host.start_agent();
     host.wait_serving();
 }

@@ -18,7 +18,7 @@ fn doctor(host: &Host, more: &[&str]) -> Outcome {
     Outcome::of("warren doctor".into(), &command.output().unwrap())
 }
 
-/// The findings that are not `ok`, by their check.
+/// The check, state and message of each finding that is not `ok`.
 fn problems(outcome: &Outcome) -> Vec<(String, String, String)> {
     let findings: Value =
         serde_json::from_str(&outcome.stdout).unwrap_or_else(|e| panic!("{e}: {outcome:?}"));
@@ -57,7 +57,7 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     netns.run("nft add chain inet wall input { type filter hook input priority 0 ; }");
     netns.run("nft add rule inet wall input udp dport 4789 drop");
     finds(&hosts[0], &[], "vxlan", "failed", "to b: no reply | allow UDP 4789");
-    // Gossip does not need that port: the agents still reach each other, but their containers do not.
+    // Gossip does not use the VXLAN port: the agents still reach each other, but their containers do not.
     eventually(seconds(60), "the agent detects the broken tunnel", || {
         let status = hosts[0].warren(&["status", "--check"]);
         want(status.code == 7 && status.stdout.contains("no packets have passed"), &status)
@@ -68,7 +68,7 @@ fn doctor_reports_what_is_wrong_with_a_host() {
         want(status.code == 0, &status)
     });
 
-    // The agent of the other host is gone: the host is still listed, but its clock cannot be checked.
+    // After the other host's agent is killed, that host is still listed, but its clock cannot be checked.
     hosts[1].kill_agent();
     finds(&hosts[0], &[], "clock", "unknown", "b does not respond");
 }

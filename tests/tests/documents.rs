@@ -11,7 +11,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Every document by its path in the repository, without code blocks.
+/// The text of every document without its code blocks, keyed by repository path.
 fn documents() -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut left: Vec<PathBuf> = ROOT_PAGES.iter().chain(&["README.md", "docs"]).map(PathBuf::from).collect();

@@ -1,4 +1,4 @@
-//! A drained host accepts no new members and leaves DNS. Its containers keep running.
+//! A drained host accepts no new members, and its members leave DNS. Its containers keep running.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -7,11 +7,11 @@ use tests::ids::{AP, PN};
 use tests::wait::timed;
 use tests::{Lab, eventually, seconds, want};
 
-/// Changes that the kernel reports are repaired within 2 s. The limit allows for a loaded machine, but stays below the
-/// audit interval of 30 s.
+/// Time limit for a repair. Changes that trigger a kernel notification are normally repaired within 2 s. The limit
+/// allows for a loaded machine, but stays below the audit interval of 30 s.
 const REPAIRED_WITHIN: std::time::Duration = seconds(12);
 
-/// Where a change is made.
+/// The namespace in which a change is made.
 #[derive(Clone, Copy)]
 enum Place {
     Network,
@@ -20,8 +20,9 @@ enum Place {
 }
 use Place::*;
 
-/// Location, change, kind of repair operation, check command, and its expected output after the repair. `MAC_A` and
-/// `MAC_B` stand for the members' MAC addresses, and `PORT` for the first member's bridge port.
+/// Each case lists the namespace, the command that causes drift, the kind of repair operation, a check command, and
+/// that command's expected output after the repair. `MAC_A` and `MAC_B` stand for the members' MAC addresses, and
+/// `PORT` for the first member's bridge port.
 const CHANGES: &[(Place, &str, &str, &str, &str)] = &[
     (
         Network,

@@ -43,7 +43,7 @@ impl Fixture {
         });
     }
 
-    /// Waits until `step` is the first to fail, with `words` in its detail and a hint.
+    /// Waits until `step` is the first failed step. It must include a hint, and its detail must contain `words`.
     #[track_caller]
     fn assert_fails_at(&self, step: &str, host: Option<&str>, words: &[&str]) {
         eventually(seconds(30), &format!("{step} is reported as failed"), || {
@@ -66,7 +66,7 @@ impl Fixture {
     }
 }
 
-/// The first broken step.
+/// The first failed step.
 fn first_failure(explanation: &Value) -> Value {
     let steps = explanation["steps"].as_array().unwrap();
     steps.iter().find(|step| step["state"] == "failed").cloned().unwrap_or(Value::Null)
@@ -93,7 +93,7 @@ fn explain_accepts_every_kind_of_name_and_checks_every_step() {
         assert!(steps.iter().all(|step| step["state"] == "ok"), "{explanation}");
         assert_eq!(steps.len(), 1 + 2 * 8 + 4);
     }
-    // A host with neither container queries both of their hosts.
+    // A third host, which runs neither container, queries the two hosts that do.
     let other = fixture.lab.host("c");
     other.start_agent();
     other.wait_ready();

@@ -55,7 +55,7 @@ fn recorded(lab: &Lab, from: &Container, to: Ipv4Addr) -> Vec<Vec<u8>> {
     messages
 }
 
-/// Builds frames as an attacker who knows all IP and MAC addresses, but no keys.
+/// Builds the frames that an attacker could forge with all IP and MAC addresses but no keys.
 fn forged(one: &Attached, two: &Attached) -> Vec<Vec<u8>> {
     let header = |kind: u8| [&[kind, 0, 0, 0], [7; 12].as_slice(), FORGED, &[0; 200]].concat();
     let payloads = [FORGED.to_vec(), header(1)[..148].to_vec(), header(2)[..92].to_vec(), header(4)];
@@ -149,7 +149,8 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
     }
     assert_reaches_c2("the FDB entry is repaired");
     {
-        // Redirect to a container on another host, optionally using that container's MAC address.
+        // Redirect to a container on another host, first with the original destination MAC address and then with that
+        // container's.
         let far_port = port(&there, &third);
         let _row = Saboteur::repeat(
             &here,
@@ -172,7 +173,7 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
     for (who, inside) in ["far", "near"].into_iter().zip(inside.map(Sniffer::stop)) {
         assert!(!has(&inside, FORGED), "on the interface of {who}: {inside:?}");
     }
-    // The audit would repair the neighbour entry within 30 s.
+    // Restore the neighbour entry manually instead of waiting up to 30 s for the audit.
     let restore = format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, two.mac);
     bind(&hosts[0], &one).run(&restore);
     assert_reaches_c2("the entry is repaired");

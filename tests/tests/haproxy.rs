@@ -6,7 +6,7 @@ use std::fs;
 
 use tests::{Lab, eventually, process, seconds, want};
 
-/// More addresses than fit into 1232 bytes, the usual limit of name servers.
+/// Enough backends for the DNS response to exceed 1232 bytes, the usual UDP payload limit of name servers.
 const BACKENDS: usize = 76;
 
 #[test]

@@ -1,4 +1,5 @@
-//! Hosts that die: their containers are replaced by name, and an operator removes them from the region.
+//! Dead hosts: replacement containers take over their members' names, and an operator removes the hosts from the
+//! region.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

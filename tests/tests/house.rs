@@ -1,4 +1,5 @@
-//! House rules that no linter checks: which modules may use each other, where I/O happens, and what names mean.
+//! Project conventions that no linter checks: module dependencies, where I/O is allowed, unique type names, and file
+//! length.
 
 #[path = "house/modules.rs"]
 mod modules;
@@ -68,7 +69,7 @@ fn crates_import_only_what_the_architecture_allows() {
     }
 }
 
-/// Lists the files that may use each I/O API. Any other production file that names it fails the test.
+/// Lists the files that may use each I/O API. Any other production file that mentions the API fails the test.
 #[test]
 fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
@@ -141,7 +142,7 @@ fn pure_files_do_no_io() {
     }
 }
 
-/// The libraries and the larger programs, by their root files.
+/// Parses the libraries and the larger programs. Returns each with the path of its root file.
 fn crates() -> impl Iterator<Item = (&'static str, modules::Crate)> {
     let roots = [
         "gossip/src/lib.rs",

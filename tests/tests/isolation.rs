@@ -87,7 +87,7 @@ fn received(socket: &UdpSocket) -> Vec<(Ipv4Addr, String)> {
     all
 }
 
-/// Sends a datagram from an address the namespace has.
+/// Sends a datagram with the source address `from`, which must be assigned in the container.
 fn send_from(container: &Container, from: Ipv4Addr, to: Ipv4Addr, text: &str) -> io::Result<usize> {
     container.netns().enter(|| UdpSocket::bind((from, 0))?.send_to(text.as_bytes(), (to, PORT)))
 }
@@ -179,7 +179,7 @@ fn nothing_leaves_unencrypted_while_the_agent_is_dead() {
     assert_eq!(c1.ask_tcp(two.address, PORT).unwrap(), "c2");
     let sniffer = Sniffer::start(hosts[0].netns(), Some(&c1.port()));
     hosts[0].kill_agent();
-    // Whether the datapath outlives the agent or not: traffic uses the private network or is dropped.
+    // Whether or not the datapath outlives the agent, traffic either uses the private network or is dropped.
     if let Ok(name) = c1.ask_udp(two.address, PORT, 64) {
         assert_eq!(name, "c2");
     }
@@ -301,7 +301,7 @@ fn the_underlay_carries_only_gossip_and_encrypted_vxlan() {
             Kind::Neighbours | Kind::Unreachable | Kind::Probe => {}
         }
     }
-    // Gossip, a handshake's two messages, and data.
+    // Expect gossip (0) and WireGuard's handshake initiation (1), handshake response (2) and data (4).
     assert_eq!(kinds.into_iter().collect::<Vec<_>>(), [0, 1, 2, 4]);
 }
 

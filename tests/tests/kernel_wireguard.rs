@@ -12,16 +12,16 @@ use tests::wait::timed;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
-/// IPv4 and UDP headers.
+/// Combined length of the IPv4 and UDP headers.
 const HEADERS: usize = 28;
 /// A public key that belongs to no member.
 const UNKNOWN_KEY: &str = "YSBzdHJhbmdlciB0byB0aGlzIG5ldHdvcmssIGhlcmU=";
-/// An audit runs every 30 s.
+/// How long to wait for the next audit. Audits run every 30 s.
 const AUDIT: Duration = seconds(45);
 
 /// Two hosts with the given backends, each with a container that runs an echo server.
 struct Fixture {
-    // Dropped before the hosts: an echo server holds its container's namespace.
+    // Dropped before the hosts: an echo server keeps its container's namespace alive.
     _echoes: Vec<Echo>,
     webs: Vec<(Container, Attached)>,
     hosts: Vec<Host>,
@@ -69,7 +69,7 @@ impl Fixture {
         self.webs[0].0.netns().run(command)
     }
 
-    /// What `wg` in the first container shows about its peer: endpoint, allowed addresses, handshake.
+    /// The peer's endpoint, allowed IPs and latest handshake, from `wg show` in the first container.
     fn peer(&self) -> Vec<String> {
         let shown = self.inside("wg show wg0 dump");
         let line = shown.lines().nth(1).unwrap_or_default();
@@ -172,14 +172,14 @@ fn traffic_survives_the_death_of_agent_and_engine() {
         assert_low_loss(stats);
     }
     assert_eq!(show(), link);
-    // The listeners closed with the engine; the agent opened new ones.
+    // Killing both processes closed the DNS listeners, so the restarted agent must open new ones.
     eventually(seconds(10), "names are served", || {
         let found = fixture.webs[0].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
 }
 
-/// The kernel has one key per interface, and repeats a lost initiation only after 5 s.
+/// Kernel WireGuard supports only one key per interface, and retries a lost handshake initiation only after 5 s.
 #[test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 fn keys_are_replaced_without_a_pause() {
@@ -281,7 +281,8 @@ fn a_reset_removes_kernel_interfaces() {
     assert!(left.is_empty(), "{left:?}");
     fixture.hosts[0].restart_agent();
     let again = fixture.webs[0].0.join(PN, AP, "web");
-    // The other side sends first: after a lost handshake, this one would wait 5 s for WireGuard's retry.
+    // Connect from the remote member. If the new member's first handshake was lost, the new member would wait 5 s
+    // before retrying.
     let (_, took) = timed(|| {
         eventually(seconds(10), "the new member is reachable", || {
             let reached = fixture.webs[1].0.ask_tcp(again.address, PORT).map_err(|e| e.to_string())?;

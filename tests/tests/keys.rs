@@ -18,7 +18,7 @@ const ROUNDS: usize = 12;
 
 /// Two containers on host a and one on host b, each with an echo server.
 struct Fixture {
-    // Dropped before the hosts: an echo server holds its container's namespace.
+    // Dropped before the hosts: an echo server keeps its container's namespace alive.
     _echoes: Vec<Echo>,
     members: Vec<(Container, Attached)>,
     hosts: Vec<Host>,
@@ -57,7 +57,8 @@ impl Fixture {
         });
     }
 
-    /// Rotates the keys of a host's members. The command waits until the other host has the previous keys.
+    /// Rotates the keys of a host's members. The command first waits until the other host has received the keys from
+    /// the previous rotation.
     #[track_caller]
     fn rotate(&self, host: usize, member: &[&str]) -> Vec<Value> {
         let outcome = self.hosts[host].warren(&[&["rotate-keys", "-o", "json"], member].concat());
@@ -66,7 +67,7 @@ impl Fixture {
     }
 }
 
-/// Both directions, on one host and across two.
+/// Sender and receiver indexes. They cover both directions, within one host and between hosts.
 const PAIRS: [(usize, usize); 4] = [(0, 1), (1, 0), (0, 2), (2, 0)];
 
 #[test]
@@ -79,7 +80,7 @@ fn no_packet_is_lost_while_keys_are_replaced() {
     });
     let mut keys = BTreeSet::new();
     for _ in 0..ROUNDS {
-        // Both hosts at the same time.
+        // Rotate on both hosts at the same time.
         let rotated = std::thread::scope(|scope| {
             let other = scope.spawn(|| fixture.rotate(1, &[]));
             [fixture.rotate(0, &[]), other.join().unwrap()].concat()

@@ -8,7 +8,7 @@ use tests::ids::{AP, AP2, PN, PN2};
 use tests::podman::Podman;
 use tests::{Host, Lab, Netns, eventually, seconds, want};
 
-/// `docker run` and `podman run` take the same options.
+/// The arguments for `docker run` or `podman run`, which take the same options.
 fn run_args<'a>(container: &'a str, labels: &[&'a str]) -> Vec<&'a str> {
     let labels = labels.iter().flat_map(|label| ["--label", label]);
     let args = ["run", "-d", "--name", container, "--network", "none"].into_iter().chain(labels);
@@ -45,7 +45,7 @@ fn labelled_docker_containers_join_and_leave() {
     docker.run(&run_args("other", &[])).ok();
     docker.run(&run_args("wrong", &[&network, "warren.app=Shop"])).ok();
 
-    // A container that started before the agent joins.
+    // The agent attaches a container that was already running when the agent started.
     host.start_agent();
     host.wait_ready();
     wait_for_members(&host, &["early"]);
@@ -106,7 +106,7 @@ fn s04_an_image_cannot_join_its_containers_by_labels() {
     eventually(seconds(10), "the log explains why the container does not join", || {
         want(host.log().contains("container hostile has the label warren.network from its image"), host.log())
     });
-    // The driver does not take the app from the image either.
+    // The network driver also ignores the image's `warren.app` label.
     run("named", &["--network", "shop"]).ok();
     assert_eq!(host.members()[0]["app_name"], "named");
     docker.run(&["rm", "-f", "named"]).ok();

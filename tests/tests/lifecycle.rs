@@ -199,7 +199,7 @@ fn warren_run_starts_a_command_as_a_member() {
     lab.assert_clean();
 }
 
-/// An attacker creates symlinks to a root-owned file at the next temporary file names.
+/// An attacker predicts the temporary file names of `warren run`, and plants symlinks to a root-owned file there.
 #[test]
 fn s09_run_does_not_follow_planted_files() {
     let lab = Lab::new("links");
@@ -338,7 +338,7 @@ fn twenty_containers_attach_at_once() {
 
 #[test]
 fn attach_works_soon_after_an_agents_start() {
-    // Five gossip intervals of 200 ms, plus time for the attach.
+    // Time limit for the first attach: five gossip intervals of 200 ms, plus time for the attach itself.
     const BOUND: Duration = Duration::from_secs(3);
     for names in [&["a"][..], &["a", "b", "c"]] {
         let lab = Lab::new("soon");
@@ -375,7 +375,7 @@ fn a_container_without_eth0_can_join() {
     assert_eq!(bare.ask_tcp(two.address, PORT).unwrap(), "other");
     assert_eq!(other.ask_tcp(one.address, PORT).unwrap(), "bare");
     assert!(bare.netns().run("ip -o link show lo").contains("LOOPBACK,UP"), "lo was brought up");
-    // The app keeps port 53 for itself.
+    // The app can still bind port 53.
     let own = bare.netns().enter(|| std::net::UdpSocket::bind(("0.0.0.0", 53)));
     assert!(own.is_ok(), "{own:?}");
     resolves(&bare, &two);

@@ -228,7 +228,7 @@ fn observation_survives_restarts_and_ends_with_the_container() {
     requests(host, "api", 2);
     edge(host, "shop", WEB_TO_API, |edge| edge.connections == 2);
 
-    // The end of a veth pair disappears when nothing holds the namespace of its other end.
+    // The host's end of the veth pair disappears only when nothing keeps the container's namespace alive.
     connection.pass(0, "GET /last HTTP/1.1\r\n\r\n");
     socket2::SockRef::from(&connection.0[1]).set_linger(Some(seconds(0))).unwrap();
     drop((connection, shop.listener));

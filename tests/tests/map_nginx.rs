@@ -1,5 +1,5 @@
-//! Compares the map, the request log and the metrics with what ApacheBench reports and nginx logs, on three hosts and in
-//! two networks.
+//! Compares the map, the request log and the metrics with what ApacheBench reports and nginx logs, on three hosts and
+//! in two networks.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -30,11 +30,12 @@ const NGINX: &str = "daemon off; master_process off; user root; pid nginx.pid; e
         server { listen 80; location / { proxy_pass http://unix:DIR/app.sock; } }
     }";
 
-/// Makes the command for a program in one of the containers.
+/// Builds a command that runs a program in the container with the given index.
 type Exec<'a> = &'a (dyn Fn(usize, &str) -> Command + Sync);
 
-/// The app behind nginx: one request in 7 fails, and one in 25 is slow. The delays are much longer than the time that a
-/// request queues for nginx on a busy machine, which warren measures and nginx does not.
+/// The app behind nginx: one request in 7 fails, and one in 25 is slow. warren's latency includes the time that a
+/// request is queued before nginx reads it, and nginx's does not. The delays are long enough to make that difference
+/// negligible, even on a busy machine.
 fn serve_app(listener: &UnixListener, requests: u64) {
     for (number, stream) in (1..=requests).zip(listener.incoming()) {
         thread::spawn(move || {
@@ -61,7 +62,7 @@ fn start_nginx(dir: &Path, server: usize, netns: &Netns, exec: Exec<'_>) -> Chil
     nginx
 }
 
-/// The requests and errors that ApacheBench reports.
+/// Runs ApacheBench against a server, and returns the request and error counts that it reports.
 fn load(server: usize, containers: &[Netns], exec: Exec<'_>) -> [u64; 2] {
     let (client, count, keeps_alive) = LOADS[server];
     let addresses = containers[server].run("ip -4 -brief address show wg0");
@@ -179,7 +180,7 @@ fn the_numbers_agree_with_nginx_and_ab_in_docker() {
 fn the_numbers_agree_with_nginx_and_ab_in_namespaces() {
     let lab = Lab::new("proof-ns");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
-    // One at a time: on an emulated machine, three engines do not start within their time limit.
+    // Start the agents one at a time: on an emulated machine, three engines that start together time out.
     for host in &hosts {
         host.start_agent();
         host.wait_serving();

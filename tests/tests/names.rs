@@ -8,7 +8,7 @@ use hickory_proto::rr::RecordType;
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::{Attached, Container, Host, Lab, eventually, lab, seconds, want};
 
-/// A name server that answers for every name, on the host's own loopback; it stops when the result is dropped.
+/// Starts a name server on the host's loopback that answers every query. It stops when the returned handle is dropped.
 fn upstream(host: &Host) -> Arc<()> {
     let socket = host.netns().enter(|| UdpSocket::bind("127.0.0.1:5353")).expect("the port is free");
     socket.set_read_timeout(Some(seconds(1))).expect("a timeout can be set");
@@ -27,7 +27,7 @@ fn upstream(host: &Host) -> Arc<()> {
     wanted
 }
 
-/// The response that a container gets for a public name.
+/// The response code that a container gets for a public name.
 fn resolve_public(container: &Container) -> Result<ResponseCode, String> {
     let answer = container.lookup("www.example.org", RecordType::A).map_err(|e| e.to_string())?;
     let expected = if answer.code == ResponseCode::NoError { 1 } else { 0 };
@@ -78,7 +78,7 @@ fn a_network_can_disable_forwarding_of_other_names() {
     let first = eventually(seconds(10), "DNS responds again", || resolve_public(&c2));
     assert_eq!(first, ResponseCode::NXDomain);
 
-    // An attach can change the setting, even the first one in a network.
+    // Any attach can change the setting, including the first attach in a network.
     b.wait_ready();
     b.container("c3").attach(PN, AP, &["--forward", "on"]).ok();
     eventually(seconds(5), "forwarding resumes", || {
@@ -161,7 +161,7 @@ fn short_names_resolve_in_their_network_and_other_names_are_forwarded() {
     // Attach by network id: this host learns the network's name from the other host.
     client.join(&web.network, AP, "web");
     stranger.join("bank", AP, "web");
-    // The upstream cannot answer queries with EDNS.
+    // Disable EDNS, which the fake upstream does not support.
     let digs = |container: &Container, query: &str, expected: &str| {
         eventually(seconds(5), &format!("{query} is {expected} for {}", container.name()), || {
             let answer = container.dig(&format!("+short +noedns {query}"));

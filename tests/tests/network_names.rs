@@ -1,10 +1,10 @@
-//! Network and app names work on every host, wherever ids do.
+//! Every host accepts network and app names wherever it accepts ids.
 
 use serde_json::json;
 use tests::ids::AP;
 use tests::{Container, Lab, eventually, seconds, want};
 
-/// Attaches a container with these arguments alone.
+/// Attaches a container with the given arguments, without adding a network or app.
 #[track_caller]
 fn attach(container: &Container, args: &[&str]) -> serde_json::Value {
     container.attach_with(args).json()

@@ -1,4 +1,4 @@
-//! Networks with subnets of their own, and containers in several of them.
+//! Networks with custom subnets, and containers in several networks.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -29,7 +29,7 @@ fn finds(from: &Container, name: &str, address: Ipv4Addr) {
     });
 }
 
-/// The name under which an address has its PTR record.
+/// The reverse DNS name of an address.
 fn reverse(address: Ipv4Addr) -> String {
     let [a, b, c, d] = address.octets();
     format!("{d}.{c}.{b}.{a}.in-addr.arpa")
@@ -50,7 +50,7 @@ fn network_state(container: &Container) -> String {
 /// A container in two networks, and one member of each network on another host.
 struct DualHomed {
     both: Container,
-    /// Its memberships.
+    /// The memberships of `both` in the first and the second network.
     one: Attached,
     two: Attached,
     far_one: (Container, Attached),
@@ -100,7 +100,7 @@ fn a_container_in_two_networks_does_not_connect_them() {
         assert_eq!(from.lookup(&names[0], RecordType::A).unwrap().code, ResponseCode::NXDomain);
     }
 
-    // This holds even if the container acts as a router and its peers route through it.
+    // The networks stay isolated even if the container acts as a router and its peers route through it.
     both.netns().sysctl("net/ipv4/ip_forward", "1");
     both.netns().sysctl("net/ipv6/conf/all/forwarding", "1");
     far_one.0.netns().run("ip route add 10.241.0.0/24 dev wg0");
@@ -137,7 +137,7 @@ fn leaving_one_network_keeps_the_other() {
     hosts[0].kill_agent();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    // The agent observes the kernel before it builds anything.
+    // Attach another container. Once that succeeds, the agent must have observed the existing kernel state.
     let another = hosts[0].container("another");
     another.join(PN, AP, "web");
     let ops = |kind: &str| hosts[0].metric("warren_reconcile_ops_total", &[&format!("kind=\"{kind}\"")]);
@@ -199,13 +199,13 @@ fn overlapping_networks_are_refused_with_a_hint() {
     // Follow the hint.
     create(&hosts[0], PN2, "10.240.4.0/22");
     assert_eq!(container.join(PN2, AP2, "web").ifname, "wg1");
-    // A subnet for which the container already has a route.
+    // An attach is also refused if the subnet overlaps an existing route in the container.
     let other = hosts[0].container("c2");
     other.netns().run("ip route add 10.240.5.0/24 via 172.18.1.1");
     other.attach(PN2, AP2, &[]).refused(6, &["10.240.5.0/24", "overlaps"]);
 }
 
-/// Two sides of a partition give a network different subnets. The winner overlaps a container's other network.
+/// Two sides of a partition give a network different subnets. The winning subnet overlaps a container's other network.
 #[test]
 fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     let lab = Lab::new("twice");
@@ -325,10 +325,10 @@ fn networks_are_created_shown_and_removed() {
     network(&hosts[0], &["rm", PN]).ok();
     network(&hosts[0], &["rm", PN2]).refused(4, &["not found", "warren networks"]);
     assert!(!hosts[0].dir().join(format!("state/networks/{PN}.json")).exists());
-    // The member's address cools down on the other host, which keeps the network until then.
+    // The network still exists on the other host until the cool-down of the released address ends.
     network(&hosts[0], &["create", PN, "--subnet", "10.98.0.0/20"])
         .refused(6, &["10.99.0.0/20", "cooled down"]);
-    // An attach also creates a network, which fixes its subnet.
+    // An attach also creates a network, whose subnet then cannot be changed.
     container.join(PN2, AP, "web");
     network(&hosts[1], &["create", PN2, "--subnet", "10.98.0.0/20"])
         .refused(6, &["already has the subnet 10.240.0.0/22"]);

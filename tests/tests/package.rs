@@ -1,4 +1,4 @@
-//! What users install: the files of `make install`, and the Debian package under a real systemd and dpkg.
+//! Tests of installation: `make install`, and the Debian package under a real systemd and dpkg.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -79,7 +79,7 @@ fn the_package_installs_upgrades_and_purges() {
     };
     let machine = Machine::boot("package", permit, &[(&package, "/srv/warren.deb")]);
     machine.run("rm -rf /etc/warren").ok();
-    // Excludes files that change on their own, such as this project's build.
+    // List warren's files, skipping directories that change independently, such as this project's build tree.
     let ours = format!(
         "find / -xdev -iname '*warren*' -not -path '/proc/*' -not -path '/srv/*' -not -path '{}/*' \
          -not -path '/root/*' -not -path '/tmp/*' -not -path '/var/log/*' | sort",

@@ -42,7 +42,7 @@ fn the_page_explains_only_edges_of_the_map_and_not_for_other_sites() {
     assert!(page.head.iter().any(|line| line.contains("frame-ancestors 'none'")), "{:?}", page.head);
 }
 
-/// Connects twice a second, and sends this many kilobytes.
+/// Connects twice a second, and sends `kilobytes` kB on each connection.
 fn repeat(client: &Container, to: Ipv4Addr, port: u16, kilobytes: u32) -> Background {
     let send = format!("head -c {kilobytes}000 /dev/zero | busybox nc -w 5 {to} {port}");
     let mut shell = client.netns().command("sh");
@@ -71,7 +71,7 @@ struct Apps<'a> {
     network: &'a str,
     hosts: &'a [Host],
     processes: Vec<Background>,
-    /// The last container of each app.
+    /// The most recently added container of each app, with its address.
     containers: BTreeMap<String, (Container, Ipv4Addr)>,
 }
 
@@ -101,7 +101,7 @@ impl<'a> Apps<'a> {
         self.processes.push(repeat(&self.containers[from].0, self.containers[to].1, port, kilobytes));
     }
 
-    /// Starts nginx in `to`, and sends it this many requests per second.
+    /// Starts nginx in the app `to`, and sends it `rate` requests per second from the app `from`.
     fn http(&mut self, from: &str, to: &str, rate: u32) {
         let file = self.hosts[0].dir().join(format!("{to}.conf")).display().to_string();
         let server = format!("access_log off; server {{ listen 8080; return 200 {}; }}", "x".repeat(2000));

@@ -1,4 +1,4 @@
-//! Podman's containers resolve private names without `--dns`, and public names without an agent.
+//! Podman containers resolve private names without `--dns`, and public names even while the agent is down.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -15,7 +15,7 @@ use tests::{Lab, eventually, process, seconds, wait, want};
 /// The README's placeholder for the randomly generated region name.
 const REGION: &str = "blue-otter";
 
-/// Lets a runtime on the machine create containers.
+/// Remounts the cgroups read-write, so that a runtime on the machine can create containers.
 const WRITABLE_CGROUPS: &str =
     "for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done";
 

@@ -1,5 +1,5 @@
-//! Invalid attaches: each is refused with one sentence and an exit code, and leaves nothing
-//! in the container or on the host.
+//! Invalid attaches: each is refused with a one-sentence error and an exit code, and leaves nothing in the container or
+//! on the host.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -88,7 +88,7 @@ fn bad_namespaces_are_refused() {
         attach(more).refused(*code, words);
         lab.assert_clean();
     }
-    // The pid was reused by another process after the caller looked it up.
+    // Simulate a pid that was reused after the caller looked it up, by sending the wrong namespace inode.
     let c1 = host.container_of_process("c1");
     let body = format!(r#"{{"app":"{AP}","netns":{{"pid":{{"id":{},"inode":1}}}}}}"#, c1.pid());
     let path = format!("/v1/networks/{PN}/members/c1");
@@ -105,7 +105,7 @@ fn a_namespace_replaced_at_its_path_is_another_container() {
     let (old, _) = (c1.join(PN, AP, "web"), far.join(PN, AP2, "web"));
     let inode = c1.netns().inode();
     c1.netns().unmount();
-    // The kernel reuses inodes: retry until it does, up to a limit.
+    // Recreate the namespace until the kernel reuses the old inode number, at most 20 times.
     let mut tries = 0;
     let replaced = loop {
         let replaced = Netns::make(c1.netns().path());
@@ -134,7 +134,7 @@ fn attach_refuses_conflicting_interfaces_and_routes() {
     let lab = Lab::new("in-the-way");
     let hosts = lab.region(&["a"]);
     let host = &hosts[0];
-    // Existing objects in the container, and expected message.
+    // A command that creates a conflicting object in the container, and the expected message.
     let cases: &[(&str, &[&str])] = &[
         ("ip address add 10.240.1.7/24 dev eth0", &["10.240.1.7/24", "10.240.0.0/22"]),
         ("ip route add 10.240.0.0/16 dev eth0", &["10.240.0.0/16"]),
@@ -204,14 +204,15 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
     lab.assert_clean();
 }
 
-/// Attach on the second host is refused while the conflict exists, and succeeds once `free` has been run.
+/// Asserts that an attach on the second host is refused while the conflict exists, and succeeds after `free` removes
+/// it.
 #[track_caller]
 fn assert_host_conflict(lab: &Lab, host: &Host, words: &[&str], free: impl FnOnce()) {
     let container = host.container("blocked");
     container.attach(PN, AP, &[]).refused(6, words);
     let left: Vec<String> =
         lab.left().into_iter().filter(|w| w.contains("blocked") || w.contains("/b/")).collect();
-    // The conflicting object is a host link that warren does not own.
+    // Ignore `vx9`, the conflicting link that the test itself created.
     let ours: Vec<&String> = left.iter().filter(|what| !what.contains("vx9")).collect();
     assert!(ours.is_empty(), "{ours:?}");
     free();

@@ -105,7 +105,7 @@ fn taken_ports_are_reported() {
     drop(http);
     host.start_agent();
     host.wait_ready();
-    // A second agent on the same run_dir.
+    // A second agent with the same run_dir refuses to start.
     let (warren, config) =
         (process::warren().display().to_string(), host.write_config().display().to_string());
     let mut args = vec!["agent", "--config", &config, "--set", "gossip.listen=192.0.2.1:7947"];
@@ -126,7 +126,7 @@ fn an_agent_without_privileges_reports_what_it_lacks() {
     let open = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     open(&lab.dir().join("region/a.key"), 0o644);
     open(host.dir(), 0o777);
-    // A user namespace maps only one user, so use root without capabilities there.
+    // In a user namespace that maps only root, drop all capabilities instead of switching to another user.
     let mapped = fs::read_to_string("/proc/self/uid_map").unwrap().split_whitespace().last() != Some("1");
     let nobody: &[&str] = match mapped {
         true => &["--reuid", "65534", "--regid", "65534", "--clear-groups"],
@@ -221,7 +221,7 @@ fn a_full_disk_refuses_only_new_members() {
     names().unwrap();
 }
 
-/// The disk has room for one empty file, the lock. As on ext4, no directory can be created.
+/// The disk has room only for the empty lock file. As on a full ext4 disk, no directory can be created.
 #[test]
 fn an_agent_whose_first_start_is_on_a_full_disk_joins() {
     let lab = Lab::new("full-first");

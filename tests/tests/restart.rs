@@ -13,10 +13,10 @@ use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
 
-/// Minimum number of lookups for a valid poll, which runs for at least a second at 25 per second.
+/// Minimum number of lookups that a poll must make. Each poll runs for at least a second, at 25 lookups per second.
 const LOOKUPS_MIN: usize = 25;
 
-/// A container on each host: `web` members of one app.
+/// Attaches one `web` member of the same app on each host, and waits until all are in DNS.
 fn webs(hosts: &[Host]) -> Vec<(Container, Attached)> {
     let webs: Vec<_> = hosts.iter().map(Host::web).collect();
     let all = name(AP, PN);
@@ -33,7 +33,7 @@ fn address(attached: &Attached) -> IpAddr {
     attached.address.into()
 }
 
-/// Panics unless every lookup was answered, with `address` in it.
+/// Panics unless every lookup succeeded and included `address`.
 #[track_caller]
 fn never_missing(answers: &[Result<Reply, String>], address: IpAddr) {
     assert!(answers.len() >= LOOKUPS_MIN, "only {} lookups were made", answers.len());
@@ -54,7 +54,7 @@ enum Restart {
 fn names_stay(restart: Restart) {
     let lab = Lab::new("names-stay");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
-    // The production interval: a host that is silent for 5 s is dead.
+    // Use the production interval, with which a host is declared dead after 5 s of silence.
     for host in &hosts {
         host.set("gossip.interval_ms", "500");
     }
@@ -109,7 +109,7 @@ fn assert_member_intact(host: &Host, webs: &[(Container, Attached)]) {
     }
 }
 
-/// The generation of `of` as `host` sees it.
+/// The generation of the host named `of`, as seen by `host`.
 fn generation(host: &Host, of: &str) -> u64 {
     let rows = host.warren(&["hosts", "-o", "json"]).rows();
     rows.iter().find(|row| row["host"] == of).and_then(|row| row["generation"].as_u64()).unwrap_or(0)
@@ -191,7 +191,7 @@ fn a_dead_hosts_names_disappear_until_it_returns() {
     assert_member_intact(&hosts[0], &webs);
 }
 
-/// Every status output reports the dead host.
+/// Asserts that every status output reports the dead host.
 #[track_caller]
 fn is_reported_dead(host: &Host, dead: &str, member: &Attached) {
     let status = host.warren(&["status", "--check"]);
@@ -206,7 +206,7 @@ fn is_reported_dead(host: &Host, dead: &str, member: &Attached) {
     assert_eq!(host.get("/readyz").unwrap().status, 200, "this host is healthy");
 }
 
-/// A restarted agent restores dead hosts as dead, from its disk and from other hosts.
+/// Asserts that a restarted agent still treats a dead host as dead, after loading it from disk and from other hosts.
 #[track_caller]
 fn stays_dead_after_a_restart(host: &Host, webs: &[(Container, Attached)], dead: &Attached) {
     eventually(seconds(5), "the dead host is saved to disk", || {
@@ -217,7 +217,7 @@ fn stays_dead_after_a_restart(host: &Host, webs: &[(Container, Attached)], dead:
     let poll = Poll::start(webs[0].0.netns(), &name(AP, PN));
     host.kill_agent();
     host.restart_agent();
-    // Longer than the grace period of a newly discovered host.
+    // Wait longer than the grace period for a newly discovered host.
     tests::wait::pause(seconds(3));
     let answers = poll.stop();
     let found: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
@@ -302,7 +302,7 @@ fn an_agent_killed_during_an_attach_leaves_nothing_behind() {
             let outcome = attach.join().unwrap();
             assert!([0, 1, 3].contains(&outcome.code), "{delay_ms} ms: {outcome:?}");
         });
-        // Reset the start count, which would otherwise delay the next join.
+        // Reset the start count, because repeated starts delay the join.
         std::fs::remove_file(hosts[0].dir().join("state/starts")).unwrap();
         hosts[0].start_agent();
         hosts[0].wait_ready();
@@ -335,7 +335,7 @@ fn a_partially_created_namespace_is_removed() {
     let member = container.join(PN, AP, "web");
     hosts[0].kill_agent();
     container.destroy();
-    // As if the agent had died between making the file and mounting the namespace on it.
+    // Simulate an agent that died between creating the file and mounting the namespace on it.
     hosts[0].inner(&format!("bind-{}", member.member)).unmount();
     hosts[0].start_agent();
     hosts[0].wait_ready();

@@ -53,7 +53,7 @@ fn assert_excluded(
             let names = client.addresses(&name);
             want(!knows(host, "c") && !names.contains(&member.address.into()), names)
         });
-        // The kernel follows the view.
+        // The kernel is updated shortly after the view.
         eventually(seconds(1), "the revoked host's member is unreachable", || {
             want(!reaches(client, member), client.name())
         });

@@ -16,7 +16,7 @@ const PORT: u16 = 8080;
 
 /// Two hosts, each with a container that runs an echo server.
 struct Fixture {
-    // Dropped before the hosts: an echo server holds its container's namespace.
+    // Dropped before the hosts: an echo server keeps its container's namespace alive.
     echoes: Vec<Echo>,
     webs: Vec<(Container, Attached)>,
     hosts: Vec<Host>,
@@ -231,7 +231,7 @@ fn wg_show_works_and_wg_set_is_refused() {
     let (own, other) = (&fixture.webs[0].1, &fixture.webs[1].1);
     let key = |attached: &Attached| attached.json["public_key"].as_str().unwrap().to_owned();
     let name = format!("wr{}", &own.member[..12]);
-    // Run `wg` on the host, with a unique name: inside containers, many interfaces are called wg0.
+    // Run `wg` on the host, where each interface has a unique name. Inside containers, many are called wg0.
     let shown = fixture.hosts[0].run("wg", &["show", &name, "dump"]).ok().stdout.clone();
     let lines: Vec<Vec<&str>> = shown.lines().map(|line| line.split('\t').collect()).collect();
     assert_eq!((lines.len(), lines[0][1], lines[0][2]), (2, key(own).as_str(), "51820"), "{shown}");
@@ -270,7 +270,7 @@ fn the_namespace_of_an_ended_container_is_freed_with_or_without_an_agent() {
     };
     let [first, second, running] = [1, 2, 3].map(attach);
     end(first);
-    // The descriptors of the namespaces' owners must survive both restarts.
+    // The descriptors used to detect a container's exit must survive a restart of the agent and of the engine.
     host.kill_agent();
     host.restart_agent();
     host.kill_engine();

@@ -23,7 +23,7 @@ fn top_shows_traffic() {
     let idle = hosts[0].container("idle");
     idle.join(PN, tests::ids::AP, "worker");
     let _echo = there.echo(PORT);
-    // 100 kB a second, both ways.
+    // Send 100 kB/s in each direction.
     let address = SocketAddr::new(two.address.into(), PORT);
     let flow = Flow::start(here.netns(), address, 5_000, Duration::from_millis(50));
     let poll = Poll::start(here.netns(), &one.names[0]);
@@ -42,7 +42,7 @@ fn top_shows_traffic() {
     assert!(busiest["handshake_s"].as_u64().is_some_and(|age| age < 180), "{busiest}");
     assert_eq!(seen["members"][1]["container"], "idle");
 
-    // Text output continues until the reader closes it, and has no escape sequences without a terminal.
+    // Text output continues until the reader closes the pipe, and has no escape sequences without a terminal.
     let mut command = process::command(&process::warren().display().to_string(), Place::Here);
     command.args(["--socket", &hosts[0].socket().display().to_string(), "top", "--interval", "0.1"]);
     let mut top = process::spawn({

@@ -13,18 +13,18 @@ use tests::sniffer::Sniffer;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
-/// IPv4 and UDP headers.
+/// Combined length of the IPv4 and UDP headers.
 const HEADERS: usize = 28;
-/// IPv6 and UDP headers.
+/// Combined length of the IPv6 and UDP headers.
 const HEADERS6: usize = 48;
 
-/// A member on each host, with AAAA records.
+/// Creates a network with AAAA records enabled, and attaches a member on each host.
 fn join(hosts: &[Host]) -> Vec<(Container, Attached)> {
     hosts[0].warren(&["network", "create", PN, "--ipv6"]).ok();
     hosts.iter().map(Host::web).collect()
 }
 
-/// All members reach each other by name with packets up to the MTU, and no larger.
+/// Asserts that all members reach each other by name with packets up to the MTU, and no larger.
 #[track_caller]
 fn all_reach_all(members: &[(Container, Attached)], mtu: usize) {
     let _echoes: Vec<_> = members.iter().map(|(container, _)| container.echo(PORT)).collect();
@@ -245,7 +245,7 @@ fn an_agent_without_a_configured_address_follows_that_of_the_default_route() {
         let members = join(&hosts);
         let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
         let echoes = [c1.echo(PORT), c2.echo(PORT)];
-        // Host a is the only seed of b. Both directions have to recover.
+        // Host a is b's only seed. The region must recover whichever of the two changes its address.
         for number in [0, 1] {
             let (from, to) = if number == 0 { (c1, two) } else { (c2, one) };
             let flow = Flow::start(from.netns(), (to.address, PORT).into(), 2_000, Duration::from_millis(10));

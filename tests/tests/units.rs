@@ -15,7 +15,7 @@ fn boot() -> Machine {
     let prepare = |upper: &Path| {
         let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/dist");
         let system = upper.join("etc/systemd/system");
-        // Shorter than in production.
+        // Use a shorter watchdog timeout than in production.
         let drop_in = system.join("warren.service.d");
         fs::create_dir_all(&drop_in).unwrap();
         fs::write(drop_in.join("hurry.conf"), "[Service]\nWatchdogSec=4\n").unwrap();
@@ -108,7 +108,7 @@ fn agent_and_engine_services_restart_independently() {
 
     follows_its_address(&machine);
 
-    // Docker calls while no agent runs: systemd starts one, and the call is answered.
+    // If Docker calls the plugin while the agent is stopped, socket activation starts the agent, which responds.
     machine.run("systemctl stop warren.service").ok();
     let call = "curl -s --max-time 15 --unix-socket /run/docker/plugins/warren.sock -X POST http://d/Plugin.Activate";
     let answer: Value = serde_json::from_str(&machine.run(call).ok().stdout).unwrap();

@@ -17,7 +17,7 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     machine
 }
 
-/// All of warren's files on a machine, except for the binary of these tests.
+/// Lists warren's files and processes on a machine, except for the binary under test.
 fn left(machine: &Machine) -> String {
     let found = "find /etc /opt /run /usr /var/lib -xdev -iname '*warren*' | sort; pgrep -a warren";
     machine.run(found).stdout
@@ -38,7 +38,7 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     host.run("warren up").ok();
     assert_eq!(host.main_pid("warren"), agent);
 
-    // `warren up` restores missing files with the same key, and the agent uses it.
+    // `warren up` restores the missing certificate and unit, keeps the host's key, and restarts the agent.
     let key = host.run("sha256sum /var/lib/warren/host.key").stdout;
     host.run("systemctl disable --now warren; rm /var/lib/warren/host.pem /etc/systemd/system/warren.socket")
         .ok();
@@ -53,7 +53,7 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     host.run(&format!("{WARREN} down")).refused(4, &["not in a region", "warren up"]);
 }
 
-/// The token that `warren up` or `warren invite` has printed.
+/// Extracts the token from the output of `warren up` or `warren invite`.
 #[track_caller]
 fn token(printed: &str) -> String {
     let token = printed.split_whitespace().find(|word| word.starts_with("wr1."));

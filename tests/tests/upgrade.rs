@@ -82,7 +82,8 @@ fn detach(hosts: &[Host], members: Vec<Member>) {
     }
 }
 
-/// Every host attaches a member of a new app, which talks to all `webs` by name, and detaches it again.
+/// Attaches a member of a new app on every host, checks that each talks to all `webs` by name, and then detaches the
+/// new members.
 #[track_caller]
 fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
     hosts.iter().for_each(|host| host.wait_hosts(hosts.len()));
@@ -130,7 +131,7 @@ fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
     assert_eq!(host.run("find", &[&state, "-name", "*.damaged"]).ok().stdout, "");
 }
 
-/// Stops the lookups. Each must have found all `webs`. Returns their number.
+/// Stops the polls, asserts that every lookup returned all `webs`, and returns the number of lookups.
 #[track_caller]
 fn all_answered(polls: Vec<Poll>, webs: &[Member]) -> usize {
     let answers: Vec<_> = polls.into_iter().flat_map(Poll::stop).map(Result::unwrap).collect();
@@ -169,14 +170,14 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
         runs(host, &current, &current);
         region_works(&hosts, &webs, &format!("engine{upgraded}"));
         if upgraded == 1 {
-            // An old agent that does not support the request appears as a gap in the map.
+            // An old agent that does not support map requests appears as a gap in the map.
             let map = &host.warren(&["map", NETWORK, "-o", "json"]).json()[0];
             assert!(
                 map["gaps"].as_array().unwrap().iter().all(|gap| gap["host"] == hosts[2].name()),
                 "{map}"
             );
             assert!(map["edges"][0].is_object(), "{map}");
-            // The last old agent joins through new ones.
+            // Restart the last old agent, to check that it can rejoin through upgraded agents.
             replace_agent(&hosts[2], &previous, &webs);
         }
     }

@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// The owner applies no deltas.
+    /// Applies a delta to a holder's copy. Does nothing if the holder is the owner.
     fn apply(&mut self, holder: usize, range: VersionRange, keys: &Keys) {
         let before = self.held(holder).0;
         if holder == 0 || range.to == 0 {
@@ -221,8 +221,8 @@ fn frame_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..Default::default() })]
 
-    /// With frames and snapshots alone, in any order, with any losses, every holder has exactly the keys that were live
-    /// at its version: the owner's history up to there, and nothing else.
+    /// However frames and snapshots are reordered or lost, every holder stores exactly the keys that were live in the
+    /// owner's history at the holder's version.
     #[test]
     fn every_state_is_a_prefix_of_its_owners_history(
         steps in prop::collection::vec(prop_oneof![own_step(), frame_step()], 1..60),
@@ -238,7 +238,7 @@ proptest! {
     }
 }
 
-/// chitchat's task panics when it sends two records of one version (`assert!` in its `delta.rs`).
+/// chitchat's task panics when it sends two records with the same version (`assert!` in its `delta.rs`).
 #[tokio::test]
 async fn s18_two_records_of_one_version_are_refused() {
     let mut held = chitchat(1);
@@ -261,7 +261,7 @@ async fn s18_two_records_of_one_version_are_refused() {
     assert_eq!(versions, [3, 5]);
 }
 
-/// Each delta fits into a frame, and its host signs them all.
+/// The limit applies to the total, even if each delta fits into a frame and has a valid seal.
 #[tokio::test]
 async fn s34_a_host_cannot_fill_the_memory_of_others_with_records() {
     let mut held = chitchat(1);

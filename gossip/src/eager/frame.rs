@@ -20,7 +20,7 @@ pub(crate) struct Header<'a> {
     pub(crate) generation: u64,
     pub(crate) address: SocketAddr,
     pub(crate) range: VersionRange,
-    /// Whether receivers forward it: it is a new change, not a repair for one host.
+    /// True for a new change, which receivers forward. False for a repair meant for one host.
     pub(crate) is_news: bool,
 }
 

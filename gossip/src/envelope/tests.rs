@@ -26,7 +26,7 @@ fn numbers(numbers: &[u64]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
-/// An entry of a digest: heartbeat, collected and highest version.
+/// Encodes a digest entry. `versions` holds the heartbeat, the last garbage-collected version and the highest version.
 fn entry(node_id: &str, generation: u64, versions: [u64; 3]) -> Vec<u8> {
     [owner(node_id, generation), numbers(&versions)].concat()
 }
@@ -43,7 +43,7 @@ fn syn(digest: &[u8]) -> Vec<u8> {
     [&[0x53, 0xb0, 1, 0], &*stream(digest), &"region".to_owned().serialize_to_vec()].concat()
 }
 
-/// chitchat with a host's records, and a socket that it gossips with.
+/// Starts chitchat with some records. Also returns a socket that acts as the other host.
 async fn chitchat(version: ProtocolVersion) -> (chitchat::ChitchatHandle, UdpSocket) {
     let peer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let reserved = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -77,7 +77,7 @@ async fn chitchat_reads_rewritten_messages() {
         let mut seen = [false; 2];
         let receiving = async {
             while seen != [true; 2] {
-                // The sender is still unknown, so it gets all records.
+                // The digest is empty, so chitchat responds with all records.
                 peer.send(&syn(b"")).await.unwrap();
                 let length = peer.recv(&mut buffer).await.unwrap();
                 let Rewritten { message, heartbeats } = rewritten(&buffer[..length]).unwrap();

@@ -1,4 +1,4 @@
-//! Names of networks and apps. A name is another way to write an id, so no host has to know which names are in use.
+//! Names of networks and apps. Ids are derived from names, so no registry of names is needed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -47,7 +47,7 @@ impl NetworkId {
 }
 
 impl AppId {
-    /// The app with this name: a UUID of version 5 in the namespace of its network.
+    /// The app with this name: a version 5 UUID in the namespace of its network.
     pub fn of_name(network: NetworkId, name: &Name) -> AppId {
         AppId(Uuid::new_v5(&network.0, name.as_str().as_bytes()))
     }
@@ -79,7 +79,7 @@ impl<Id> IdOrName<Id> {
         name.map_or(IdOrName::Id(id), IdOrName::Name)
     }
 
-    /// The name.
+    /// The name, or `None` for an id.
     pub fn name(&self) -> Option<&Name> {
         match self {
             IdOrName::Id(_) => None,

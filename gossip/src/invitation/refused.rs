@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::HostId;
 
-/// Why a host cannot join, and what to do. A host of the region sends it, or the joining host detects it locally.
+/// Why a host cannot join, and what to do. The error comes from a host in the region, or from the joining host itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinRefused {
@@ -30,7 +30,7 @@ pub enum JoinRefused {
         /// The host that printed it.
         issuer: HostId,
     },
-    /// The host at the token's address has another CA.
+    /// The host at the token's address uses a different CA.
     #[error(
         "the host at {address} is not in the token's region; run `warren invite` on a host of the region you want"
     )]
@@ -59,7 +59,7 @@ pub enum JoinRefused {
     NoIssuer {
         /// The host that printed the token.
         issuer: HostId,
-        /// Hosts that can issue.
+        /// The hosts that can still issue certificates.
         others: Vec<HostId>,
     },
     /// The name belongs to another key.
@@ -69,15 +69,15 @@ pub enum JoinRefused {
     NameTaken {
         /// The name.
         host: HostId,
-        /// The host that knows its key.
+        /// The issuer that has the other key on record.
         issuer: HostId,
     },
-    /// A live host has the address.
+    /// A live host is already using the address.
     #[error("{address} is the address of {host}; give each host an address of its own")]
     AddressTaken {
         /// The address.
         address: SocketAddr,
-        /// The host that has it.
+        /// The host that is using it.
         host: HostId,
     },
     /// The clocks differ by more than certificates allow.
@@ -85,7 +85,7 @@ pub enum JoinRefused {
     Clock {
         /// The host that printed the token.
         issuer: HostId,
-        /// By how many seconds the joining host's clock is ahead.
+        /// How far ahead the joining host's clock is, in seconds.
         ahead_s: i64,
     },
     /// The host's key was revoked.

@@ -59,7 +59,7 @@ impl JoinRequest {
         Signed::new(&Invited { issuer: token.issuer().clone(), request }, &token.key())
     }
 
-    /// Reads a request whose signatures are valid. Only the issuer knows whether the invitation exists.
+    /// Verifies a request's signatures and parses it. The issuer must still check that the invitation exists.
     pub fn verify(signed: &Signed) -> Option<Self> {
         let Invited { issuer, request } = signed.verify().ok()?;
         let wanted = request.verify().ok()?;
@@ -70,7 +70,7 @@ impl JoinRequest {
 /// What an issuer sends to a host that joins, or renews its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedCertificate {
-    /// The host's certificate, and that of its issuer below the CA.
+    /// The host's certificate, followed by its issuer's intermediate certificate, if any.
     #[serde(serialize_with = "statement::encode", deserialize_with = "statement::decode")]
     pub chain: Vec<CertificateDer<'static>>,
     /// The region's statements.

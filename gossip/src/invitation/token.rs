@@ -14,7 +14,7 @@ use crate::id::HostId;
 use crate::trust::certificate::CertificateHash;
 use crate::trust::key::SigningKey;
 
-/// Addresses in a token. More would make it too long to copy.
+/// Maximum number of addresses in a token. More would make it too long to copy.
 pub const ADDRESSES_MAX: usize = 3;
 
 const PREFIX: &str = "wr1.";
@@ -37,7 +37,7 @@ pub enum MalformedToken {
     /// A character is wrong or missing.
     #[error("the token is mistyped: copy all of it, from `{PREFIX}` to its last character")]
     Mistyped,
-    /// Its prefix names another format.
+    /// The prefix indicates an unsupported token format.
     #[error("the token is for another version of warren: install the version of the host that printed it")]
     Version,
 }
@@ -60,7 +60,7 @@ impl Token {
         &self.addresses
     }
 
-    /// The CA of the region.
+    /// The hash of the region's CA certificate.
     pub fn ca(&self) -> CertificateHash {
         self.ca
     }

@@ -144,8 +144,8 @@ fn a_restart_does_not_shorten_the_stabilization_period_of_a_dead_host() {
 
 #[test]
 fn a_late_heartbeat_does_not_revive_a_host_that_died_before_it_was_alive_again() {
-    // It returns at 20 s and crashes a second later. chitchat finds it live for a while, and at 23 s, a host that was
-    // cut off brings a newer heartbeat.
+    // The host returns at 20 s and crashes a second later. chitchat considers it live for a while, and at 23 s a host
+    // that was cut off relays a newer heartbeat.
     check(
         &[
             (0.0, Beats(1)),

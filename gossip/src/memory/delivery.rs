@@ -15,7 +15,7 @@ use super::{Agent, Network, Payload, lock};
 #[derive(Debug)]
 pub(super) struct Flight {
     pub(super) at: Instant,
-    /// Among messages that arrive at the same time, the one sent first is first.
+    /// Sequence number. Messages that arrive at the same time are delivered in the order they were sent.
     pub(super) number: u64,
     /// Boxed because the heap moves its entries often.
     pub(super) letter: Box<Letter>,
@@ -60,7 +60,7 @@ impl Ord for Flight {
 pub(super) struct InFlight {
     waiting: BinaryHeap<Reverse<Flight>>,
     numbered: u64,
-    /// Whether a task delivers them. It ends when there are none.
+    /// Whether the delivery task is running. The task exits when no messages are left.
     is_carried: bool,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct InFlight {
 pub(super) enum Next {
     /// Nothing: the task wakes up in time.
     Wait,
-    /// Wake the task: this one arrives first.
+    /// Wake the task: the new message arrives before all others.
     Wake,
     /// Start the task.
     Carry,

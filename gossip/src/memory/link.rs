@@ -20,7 +20,7 @@ pub struct Link {
     /// Share of duplicated messages, 0 to 1. It applies to frames and chitchat's ACKs only: other envelopes cannot be
     /// copied, and requests use one stream.
     pub duplicate: f64,
-    /// Share of messages with elevenfold latency, 0 to 1, so that others overtake them.
+    /// Share of messages whose latency is multiplied by 11 so that others overtake them, 0 to 1.
     pub reorder: f64,
     /// Bandwidth of the network cards at both ends, in bytes per second. Each card handles one message at a time.
     /// `None`: unlimited.
@@ -73,7 +73,7 @@ impl Delay {
     }
 }
 
-/// Draws no random number for impossible events, to save time.
+/// Returns true with probability `share`. Skips the random draw if `share` is 0, to save time.
 fn happens(share: f64, chance: &mut impl Rng) -> bool {
     share > 0.0 && chance.random_bool(share.min(1.0))
 }

@@ -1,8 +1,8 @@
 //! Estimates the encoded length of envelopes that are passed as values.
 //!
 //! chitchat's codec is private, but its in-memory transport encodes messages and reports their length. That takes half
-//! a millisecond with a thousand hosts, all of it for the digest; the length of a delta is cheap. So only some of a
-//! sender's digests are measured, and the others reuse the last measured length.
+//! a millisecond with a thousand hosts, all of it for the digest; the length of a delta is cheap to compute. So only
+//! some of a sender's digests are measured, and the others reuse the last measured length.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -10,7 +10,8 @@ use chitchat::transport::{ChannelTransport, RecvOutcome, Socket, Transport as _}
 use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion, Serializable as _};
 use futures::FutureExt as _;
 
-/// One in this many digests of a sender is measured, and more at the beginning, when they grow.
+/// Sampling interval: every Nth digest of a sender is measured. Early digests are sampled more often, because they are
+/// still growing.
 const MEASURED_OF: u64 = 32;
 /// Magic number, version and type.
 const HEADER_BYTES: usize = 4;
@@ -51,8 +52,8 @@ impl Meter {
         (envelope, rest + self.digest_bytes)
     }
 
-    /// Sends an envelope to itself, compressed as on a real network. This never waits, once tokio's cooperative budget
-    /// is lifted.
+    /// Measures an envelope by looping it through chitchat's in-memory transport, compressed as on a real network. With
+    /// tokio's cooperative scheduling disabled, this never yields.
     fn encoded(&mut self, envelope: ChitchatEnvelope) -> (ChitchatEnvelope, usize) {
         let (version, socket) = (envelope.version, &mut self.socket);
         let envelope = ChitchatEnvelope { version: ProtocolVersion::V1, ..envelope };
@@ -84,7 +85,7 @@ fn beside_digest(envelope: &ChitchatEnvelope) -> usize {
     }
 }
 
-/// Copies an ACK through its serialized delta. chitchat's public API allows no other copies.
+/// Copies an ACK by serializing its delta. chitchat's public API offers no way to copy other messages.
 pub(super) fn copy(envelope: &ChitchatEnvelope) -> Option<ChitchatEnvelope> {
     let ChitchatMessage::Ack { delta } = &envelope.message else { return None };
     let bytes = delta.serialize_to_vec();

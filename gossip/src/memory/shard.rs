@@ -17,7 +17,7 @@ pub(super) type Deferred = Box<dyn FnOnce(&Arc<Network>) + Send>;
 
 /// One runtime's agents, and the messages in flight to them.
 pub(super) struct Shard {
-    /// `None`: the runtime of the caller.
+    /// The shard's runtime. `None` means the caller's runtime.
     runtime: Option<Handle>,
     pub(super) in_flight: Mutex<InFlight>,
     /// Notified if a new message arrives before all others.
@@ -50,7 +50,7 @@ impl Shard {
 }
 
 impl Network {
-    /// Acts on a shard, at once or deferred.
+    /// Runs an action on shard `to`: immediately if that is the caller's shard, otherwise at the next exchange.
     pub(super) fn in_shard(
         self: &Arc<Self>,
         from: usize,
@@ -60,7 +60,7 @@ impl Network {
         if from == to { act(self) } else { lock(&self.shards[from].deferred).push(Box::new(act)) }
     }
 
-    /// Acts on state that all shards see.
+    /// Runs an action on state that all shards share. With several shards, it is deferred until the next exchange.
     pub(super) fn in_all_shards(
         self: &Arc<Self>,
         from: usize,

@@ -28,7 +28,7 @@ use crate::wire::{ReceivedEnvelope, ReceivedFrame, Request, RequestError, Wire};
 
 /// How long the host waits for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
-/// Requests of each kind in one burst of a flood.
+/// Number of requests of each kind in one burst of a flood.
 const FLOOD_REQUESTS: usize = 4;
 
 /// What a [`TamperingWire`] does to the messages for one host.
@@ -38,11 +38,11 @@ pub enum Tampering {
     Forge,
     /// Changes what seals do not cover: versions of individual records, tombstones, and the hosts of a snapshot.
     Distort,
-    /// Adds malformed records to its own and seals them, differently for each receiver.
+    /// Adds malformed records to the host's own records and seals the result, differently for each receiver.
     Equivocate,
-    /// Sends old frames again, also as responses.
+    /// Resends old frames, both as pushes and as responses.
     Replay,
-    /// Passes on no records of other hosts, and answers no request.
+    /// Relays no records from other hosts, and answers no requests.
     Withhold,
     /// Sends more frames than the receiver can queue, and bursts of requests.
     Flood,
@@ -146,7 +146,7 @@ impl TamperingWire {
     }
 
     fn forged(&self, node_id: &str) -> Option<Bytes> {
-        // The host's seal on its own records is valid, so it would only replace them.
+        // Skip this host's own records: its seal on them would be valid, so the result would not be a forgery.
         let frame = self.latest(node_id).filter(|_| *node_id != *self.identity.host.node_id())?;
         forgery::forge(&frame, &self.identity)
     }
@@ -173,7 +173,7 @@ impl TamperingWire {
         frame.map(Vec::from)
     }
 
-    /// Lets the response to a request pass through [`false_response`](Self::false_response).
+    /// Passes the response to a request through [`false_response`](Self::false_response).
     fn intercept(&self, request: &mut Request) {
         let (reply, response) = oneshot::channel();
         let reply = std::mem::replace(&mut request.reply, reply);

@@ -1,4 +1,4 @@
-//! Removes hosts whose certificates the region does not trust any more.
+//! Removes hosts whose certificates the region no longer trusts.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::ViewBuilder;
 use crate::id::HostId;
 
-/// How long the frames of a forger are ignored. The records also arrive from others.
+/// How long a forger's frames are ignored. Other hosts deliver the genuine records meanwhile.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 /// How long the view lists a forger.
 const NAMED_FOR: Duration = Duration::from_secs(3600);

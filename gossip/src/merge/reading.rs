@@ -1,7 +1,7 @@
 //! Parses the records of hosts that have changed.
 //!
-//! All records of such a host are parsed again. The versions of individual records cannot tell which ones have changed:
-//! seals do not cover them, so a relaying host can lower them.
+//! All records of such a host are parsed again. Per-record versions cannot be used to find the changes: seals do not
+//! cover those versions, so a relaying host can lower them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -179,7 +179,7 @@ impl ViewBuilder {
         let members = members.into_iter().collect();
         clean &= host.is_some();
         let last = || last_host.cloned();
-        // Without the malformed records, the seal would not match.
+        // Drop the signature if malformed records were skipped, because it would no longer verify.
         let signature = signature.filter(|_| clean);
         let seal = certificate.map(|certificate| Seal { certificate, signature });
         Some(Read { records: HostRecords { host: host.or_else(last)?, networks, members, seal }, clean })

@@ -1,4 +1,4 @@
-//! Removes dead hosts from the view at an operator's request. One host publishes the request, and all views follow it.
+//! Removes dead hosts from the view at an operator's request. One host publishes the request, and all agents apply it.
 //! A host that is up again, or has a newer generation, is not removed.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use crate::liveness::Liveness;
 use crate::view::{Host, HostRecords};
 
 impl ViewBuilder {
-    /// Merges the removed hosts of all host records, if one of those has changed.
+    /// Recomputes `removed` from all `host` records if any host's list of removed hosts may have changed.
     pub(super) fn update_removed(&mut self) {
         let removes =
             |host: Option<&Host>| host.is_some_and(|host| !host.records.host.removed_hosts.is_empty());
@@ -35,7 +35,8 @@ impl ViewBuilder {
         self.changed.extend(named.collect::<Vec<_>>());
     }
 
-    /// A removed host expires, and its members move to `removed`.
+    /// If an operator has removed the host, returns it as expired and without members, and saves its full records in
+    /// `removed`.
     pub(super) fn without_members_if_removed(
         &self,
         node_id: &str,

@@ -255,7 +255,7 @@ async fn a_host_of_three_that_reaches_no_other_is_isolated() {
     check(vec![silent("b", host("b")), silent("c", away("c"))], false);
 }
 
-/// Each version that had a vanished member is kept, to prove its claim.
+/// The builder keeps the last version that contained each vanished member, as proof of the member's claim.
 #[tokio::test(start_paused = true)]
 async fn s34_a_host_cannot_fill_the_memory_of_others_with_vanished_members() {
     let mut region = Region::of(&[]);
@@ -391,7 +391,7 @@ async fn records_from_disk_are_stale_until_another_host_confirms_them() {
     assert!(!region.after(Duration::ZERO).stale, "a snapshot is complete");
 }
 
-/// The time since a host died continues across restarts of the agent that observed it.
+/// A dead host's expiry timer survives a restart of the observing agent.
 #[tokio::test(start_paused = true)]
 async fn a_dead_host_stays_dead_after_a_restart_of_this_agent() {
     let timings = Timings::of(INTERVAL);
@@ -462,11 +462,11 @@ async fn a_snapshot_updates_the_liveness_of_hosts_with_unchanged_records() {
     for gossips in [false, true] {
         check(None, remembered(5, silent(60)), gossips, Liveness::Dead);
         check(None, remembered(5, silent(1000)), gossips, Liveness::Expired);
-        // Its liveness for an older generation is ignored.
+        // Liveness that a snapshot reports for an older generation is ignored.
         check(None, remembered(4, silent(60)), gossips, Liveness::Alive);
     }
     check(Some(1000), remembered(5, None), false, Liveness::Alive);
-    // Once this agent gossips, it detects liveness itself.
+    // Once gossip has started, a snapshot cannot mark a dead host as up.
     check(Some(1000), remembered(5, None), true, Liveness::Dead);
 }
 

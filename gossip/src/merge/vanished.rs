@@ -1,5 +1,5 @@
-//! Members that disappear without being released. Their containers may still run, so their resources are retained for
-//! a while.
+//! Members that disappear without being released. Their containers may still be running, so their resources are
+//! retained for a while.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,10 +11,11 @@ use crate::record::{Key, MemberState};
 use crate::view::{HostRecords, VanishedMember};
 
 /// Maximum number of versions of one host's records that are kept because of vanished members. Members vanish when a
-/// host has lost its journal, which happens once.
+/// host loses its journal, which normally affects only one version.
 const VERSIONS_MAX: usize = 8;
 
-/// A vanished member, and the last records of its host that had it. They prove the claim to others.
+/// A vanished member, and the last version of its host's records that contained it. Those records prove the claim to
+/// other hosts.
 #[derive(Debug)]
 pub(crate) struct Vanished {
     pub(crate) member: VanishedMember,
@@ -22,7 +23,8 @@ pub(crate) struct Vanished {
 }
 
 impl ViewBuilder {
-    /// Adds the unreleased members of `before` that `after` lacks, and drops those that it has again.
+    /// Marks unreleased members as vanished if they are in `before` but not in `after`. Unmarks members that have
+    /// reappeared.
     pub(super) fn note_vanished(&mut self, before: &Accepted, after: &HostRecords, now: Instant) {
         let kept =
             self.vanished.values().map(|vanished| &vanished.last).filter(|last| last.host == before.host);
@@ -45,8 +47,9 @@ impl ViewBuilder {
         }
     }
 
-    /// Adds members that another host reports as vanished, unless their own host has them. `known` and `key_values` are
-    /// the last records that had them; `members` has their keys, and when they went missing.
+    /// Adds members that another host reports as vanished, unless their own host still publishes them. `known` and
+    /// `key_values` are the last records that contained them. `members` yields each member's key and the time it
+    /// vanished.
     pub(crate) fn add_vanished<'a>(
         &mut self,
         known: &KnownRecords<'_>,

@@ -28,7 +28,7 @@ pub(super) enum AdmissionDecision {
     Accept(Ticket),
     /// Ask the sender to validate its address.
     Retry,
-    /// Do not respond: a real host repeats its first packet.
+    /// Do not respond. A legitimate host will retransmit its first packet.
     Ignore,
 }
 
@@ -44,8 +44,8 @@ pub(super) struct OpenHandshakes {
 }
 
 impl OpenHandshakes {
-    /// Decides whether to accept a connection. The address of a `known` host always has one slot: other senders may
-    /// share its IP address, but not its port.
+    /// Decides whether to accept a connection. One slot is reserved for the IP address and port of each `known` host,
+    /// so that other senders at the same IP address cannot lock it out.
     pub(super) fn decide(
         &mut self,
         from: SocketAddr,
@@ -97,7 +97,7 @@ impl OpenJoins {
     }
 }
 
-/// The unit of the limit: an IPv4 address, or an IPv6 /64.
+/// The source that per-source limits apply to: an IPv4 address, or an IPv6 /64.
 fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

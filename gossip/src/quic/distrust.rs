@@ -1,4 +1,4 @@
-//! Connections to hosts that the region does not trust any more, because they were revoked or their CA was replaced.
+//! Connections to hosts that the region no longer trusts, because they were revoked or their CA was replaced.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::wire::Rejection;
 /// Time limit for the proof to arrive.
 const PROOF_BOUND: Duration = Duration::from_secs(1);
 
-/// Verifies the certificate of an open connection again: TLS lets revoked hosts pass.
+/// Verifies the certificate of an open connection again, because the TLS handshake accepts revoked hosts.
 pub(super) fn verify(connection: &Connection, trust: &Trust) -> Result<HostCertificate, Rejection> {
     let chain = presented(connection).unwrap_or_default();
     let (certificate, issuers) =
@@ -28,7 +28,7 @@ pub(super) fn verify(connection: &Connection, trust: &Trust) -> Result<HostCerti
     })
 }
 
-/// Waits until the host at the other end is not trusted any more.
+/// Waits until the host at the other end is no longer trusted.
 pub(super) async fn distrusted(connection: &Connection, trust: &TrustStore) -> Rejection {
     let mut changes = trust.subscribe();
     loop {
@@ -36,7 +36,7 @@ pub(super) async fn distrusted(connection: &Connection, trust: &TrustStore) -> R
         if let Err(rejection) = verify(connection, &now) {
             return rejection;
         }
-        // The sender lives in `trust`.
+        // Cannot fail: `trust` owns the channel's sender.
         _ = changes.changed().await;
     }
 }
@@ -51,7 +51,7 @@ pub(super) async fn send_proof(connection: &Connection, proof: &Statements) {
         stream.finish().ok()?;
         stream.stopped().await.ok()
     };
-    // If it does not arrive, the host gets it at its next attempt to connect.
+    // If the proof is lost, it is sent again the next time the host connects.
     if let Ok(Some(_)) = time::timeout(PROOF_BOUND, sending).await {
         time::sleep(FLUSH_PAUSE).await;
     }

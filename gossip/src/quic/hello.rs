@@ -10,9 +10,9 @@ use crate::id::{HostId, Region};
 use crate::trust::TrustFingerprint;
 use crate::wire::Rejection;
 
-/// Application error codes (RFC 9000, section 20.2): the connection is no longer needed.
+/// Application error code (RFC 9000, section 20.2) for a connection that is no longer needed.
 pub(super) const DONE: VarInt = VarInt::from_u32(0);
-/// Rejected. The reason phrase is a [`Rejection`] in JSON.
+/// Application error code for a rejected connection. The reason phrase is a [`Rejection`] in JSON.
 pub(super) const REFUSED: VarInt = VarInt::from_u32(1);
 
 const HELLO_BYTES_MAX: usize = 4096;
@@ -28,7 +28,7 @@ pub(super) struct Hello {
     pub(super) advertise: SocketAddr,
     /// Random at each start, to tell a new process from an old one at the same address.
     pub(super) incarnation: u64,
-    /// Tells whether both sides know the same statements of the region.
+    /// Fingerprint of the sender's statements, used to detect whether the two sides need to exchange them.
     pub(super) trust: TrustFingerprint,
 }
 

@@ -1,5 +1,5 @@
-//! Requests of hosts that have no certificate yet. They connect with a protocol of their own, may send one request, and
-//! are served by no other code.
+//! Requests from hosts that have no certificate yet. Such a host connects with a separate ALPN protocol and may send
+//! one request. Only this module handles these connections.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const QUESTION_BYTES_MAX: usize = 4096;
 const ANSWER_BOUND: Duration = Duration::from_secs(8);
 /// Time for the last packets of an answer to arrive.
 const DELIVERY_BOUND: Duration = Duration::from_secs(2);
-/// Closes the connection of a host that has to ask again later.
+/// Application error code that tells a joining host to retry later.
 const BUSY: VarInt = VarInt::from_u32(2);
 
 /// A request from a host without a certificate. Dropping `reply` closes the connection.
@@ -45,7 +45,7 @@ pub(crate) enum Unanswered {
     Silent(String),
 }
 
-/// Whether the other side of a new connection has asked for this protocol.
+/// Whether a new connection negotiated the join protocol.
 pub(super) fn is_wanted(connection: &Connection) -> bool {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     data.is_some_and(|data| data.protocol.as_deref() == Some(JOIN_ALPN))
@@ -86,8 +86,8 @@ async fn deliver(send: &mut SendStream, answer: &[u8]) -> Option<()> {
     send.stopped().await.ok().map(|_| ())
 }
 
-/// Asks the host at an address, if its certificate is from this CA. Returns the certificates that it presented, the
-/// CA's among them, and its answer.
+/// Sends a join request to the host at `at`, provided that its certificate chains to `ca`. Returns the certificates
+/// that the host presented, including the CA's, and its response.
 pub(crate) async fn ask(
     at: SocketAddr,
     ca: CertificateHash,
@@ -117,7 +117,7 @@ pub(crate) async fn ask(
     let answer = time::timeout(ANSWER_BOUND + DELIVERY_BOUND, asking).await;
     let answer = answer.map_err(|error| silent(&error))?.map_err(|error| silent(&error))?;
     connection.close(DONE, b"");
-    // Notifies the other side immediately.
+    // Wait for the close to be sent, so that the other side need not time out.
     _ = time::timeout(DELIVERY_BOUND, endpoint.wait_idle()).await;
     Ok((presented(&connection).unwrap_or_default(), answer))
 }

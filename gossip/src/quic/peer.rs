@@ -1,4 +1,4 @@
-//! The connection to one address, and the messages that wait for it.
+//! The connection to one address, and its outgoing queues.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::counters::Counters;
 use crate::queue::Queue;
 use crate::wire::{Rejection, RequestError};
 
-/// Envelopes that may wait; a full queue drops the oldest.
+/// Capacity of the outgoing envelope queue. A full queue drops the oldest envelope.
 const ENVELOPES_WAITING_MAX: usize = 16;
-/// Frames that may wait; a full queue drops the newest.
+/// Capacity of the outgoing frame queue. A full queue drops the newest frame.
 const FRAMES_WAITING_MAX: usize = 64;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ impl Established {
         self.connection.close_reason().is_none()
     }
 
-    /// Probes the other agent. A crashed one cannot close its connection, which lasts until the idle timeout.
+    /// Probes whether the other agent is still running. A crashed agent's connection stays open until the idle timeout.
     pub(super) async fn answers(&self) -> bool {
         let asking = async {
             let mut stream = self.connection.open_uni().await.ok()?;
@@ -112,7 +112,7 @@ impl HostConnection {
         }
     }
 
-    /// The next message to send. Frames go first, because they have changes.
+    /// The next message to send. Frames have priority, because they carry record changes.
     async fn next(&self) -> Option<OutgoingMessage> {
         tokio::select! {
             biased;
@@ -121,7 +121,7 @@ impl HostConnection {
         }
     }
 
-    /// Drops the waiting messages: they will be outdated when the host is back.
+    /// Drops the queued messages, which would be outdated by the time the host is back.
     fn clear(&self, counters: &Counters) {
         for (queue, kind) in [(&self.envelopes, Kind::Envelope), (&self.frames, Kind::Frame)] {
             for _ in 0..queue.clear() {
@@ -134,7 +134,7 @@ impl HostConnection {
         self.link.send_replace(link);
     }
 
-    /// Call after a failed attempt. A connection that the other host opened meanwhile stays.
+    /// Records a failed connection attempt, unless the other host has connected in the meantime.
     fn fail(&self, refusal: Option<Rejection>) {
         self.link.send_if_modified(|link| {
             let is_up = matches!(link, ConnectionState::Up(established) if established.is_alive());
@@ -145,7 +145,7 @@ impl HostConnection {
         });
     }
 
-    /// Call after a connection has ended. Another connection that replaced it stays.
+    /// Records that a connection has ended, unless another connection has already replaced it.
     pub(super) fn unset(&self, ended: &Established, link: impl FnOnce() -> ConnectionState) {
         self.link.send_if_modified(|current| {
             let is_current =
@@ -174,7 +174,7 @@ impl HostConnection {
         }
         self.wanted.notify_one();
         loop {
-            // The sender lives in self.
+            // Cannot fail: `self` owns the channel's sender.
             _ = link.changed().await;
             match &*link.borrow_and_update() {
                 ConnectionState::Up(established) if established.is_alive() => return Ok(established.clone()),
@@ -187,7 +187,7 @@ impl HostConnection {
     /// Waits until the other host has connected.
     async fn up(&self) {
         let up = |link: &ConnectionState| matches!(link, ConnectionState::Up(established) if established.is_alive());
-        // The sender lives as long as `self`.
+        // Cannot fail: `self` owns the channel's sender.
         _ = self.link.subscribe().wait_for(up).await;
     }
 
@@ -196,7 +196,8 @@ impl HostConnection {
     }
 }
 
-/// Sends the waiting messages, opening a connection first if necessary. Ends when nothing needs it.
+/// Sends the queued messages, opening a connection first if necessary. Exits once the address is disconnected and
+/// unused.
 pub(super) async fn serve(shared: Arc<Shared>, peer: Arc<HostConnection>) {
     let mut backoff = BACKOFF_MIN;
     loop {
@@ -249,7 +250,7 @@ async fn connect(shared: &Arc<Shared>, peer: &Arc<HostConnection>) -> Option<Est
             tracing::debug!(address = %callee.address, %ended, "no connection");
             callee.fail(ended.refusal().cloned());
         }
-        // The other host may have connected meanwhile.
+        // Fails if the caller stopped waiting because the other host connected first.
         _ = done.send(());
     });
     tokio::select! {
@@ -265,7 +266,7 @@ async fn write(shared: &Shared, established: &Established, message: OutgoingMess
         let mut stream = established.connection.open_uni().await.map_err(Ended::from_connection)?;
         stream.write_all(&[kind as u8]).await?;
         stream.write_chunk(body).await?;
-        // Fails if the connection is gone, and the message with it.
+        // Fails if the connection is closed, in which case the message is lost.
         _ = stream.finish();
         Ok::<(), Ended>(())
     };

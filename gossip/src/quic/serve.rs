@@ -30,7 +30,7 @@ pub(super) const REQUEST: u8 = 1;
 const READ_BOUND: Duration = Duration::from_secs(10);
 /// Timeout for a response from this host.
 const ANSWER_BOUND: Duration = Duration::from_secs(10);
-/// Resets the stream of a request without a response.
+/// Error code for resetting the stream of a request that gets no response.
 const NO_ANSWER: VarInt = VarInt::from_u32(1);
 
 /// A message for the codec.
@@ -105,7 +105,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
 /// The other side of a new connection.
 enum Admitted {
     Host(Established),
-    /// It has no certificate yet.
+    /// A host that has no certificate yet.
     Joining(Connection),
 }
 
@@ -124,7 +124,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, succeeded: impl FnOnce()
             succeeded();
             connection(shared, established, None).await;
         }
-        // Its handshake keeps its slot like a failed one, because the client is not authenticated.
+        // The client is not authenticated, so its handshake keeps its slot, as a failed handshake does.
         Ok(Admitted::Joining(connection)) => join::serve(&shared, connection).await,
         Err(ended) => shared.report_rejection(address, &ended),
     }
@@ -212,7 +212,7 @@ async fn answer(shared: &Shared, established: &Established, mut send: SendStream
         shared.questions.push(Request { from, address, body, reply });
         tokio::select! {
             answer = time::timeout(ANSWER_BOUND, answer) => answer.ok().and_then(Result::ok),
-            // The sender has stopped waiting. Dropping `reply`'s receiver reports that.
+            // The requester has stopped waiting. Dropping the receiver for `reply` notifies the handler.
             _ = send.stopped() => None,
         }
     } else {

@@ -9,10 +9,10 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 
-/// tokio's UDP socket, which panics when it cannot receive.
+/// A wrapper around tokio's UDP socket that panics on a receive error.
 ///
 /// quinn's endpoint silently stops at the first such error: the agent would stay up, cut off from its
-/// region. The panic ends it with the reason, and the service manager starts it again.
+/// region. The panic terminates the agent and reports the cause, and the service manager restarts it.
 #[derive(Debug)]
 pub(super) struct Socket {
     socket: Arc<dyn AsyncUdpSocket>,

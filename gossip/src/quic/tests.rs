@@ -98,7 +98,7 @@ async fn a_revoked_host_loses_its_connections_and_gets_the_proof() {
 
     let (revocation, statements) = revocation(&ca, &other);
     assert!(own.trust.merge(&statements).unwrap());
-    // First over the open connection, then at each attempt to open another one.
+    // The proof arrives first over the open connection, and again on each attempt to reconnect.
     for attempt in 0..3 {
         let frame = time::timeout(Duration::from_secs(10), revoked.recv_frame()).await.unwrap().unwrap();
         let proof = spread::read_frame(&frame.frame).unwrap().unwrap();
@@ -199,7 +199,7 @@ async fn joined(host: Identity, seeds: &[SocketAddr]) -> (Gossip, SocketAddr) {
     (gossip, address)
 }
 
-/// A digest with this heartbeat of a host.
+/// Builds a SYN whose digest reports the given heartbeat for a host.
 fn forged_heartbeat(host: &str, generation: u64, address: SocketAddr, heartbeat: u64) -> Bytes {
     let digest = [
         ChitchatId::new(host, generation, address).serialize_to_vec(),
@@ -241,7 +241,7 @@ async fn s38_forged_heartbeats_do_not_silence_a_host_however_often_they_come() {
     assert!(generations.len() <= 3, "{} generations would fill the region's digests", generations.len());
 }
 
-/// A limit that docs/security.md states: heartbeats are not signed.
+/// A known limitation (see docs/security.md): heartbeats are not signed.
 #[tokio::test]
 async fn forged_heartbeats_keep_a_dead_host_alive() {
     let ca = authority();
@@ -294,7 +294,7 @@ async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     assert_eq!(answer.unwrap().1, b"late");
 }
 
-/// Without a certificate, only one request is possible, and only with the protocol for it.
+/// A host without a certificate can send only one request, and only over the join protocol.
 #[tokio::test]
 async fn a_host_without_a_certificate_can_only_request_to_join() {
     let ca = authority();
@@ -314,7 +314,7 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
         let other = CertificateHash::of(authority().certificate());
         assert!(matches!(join::ask(host.advertise(), other, b"").await, Err(Unanswered::OtherCa)));
 
-        // The region's protocol, without a certificate.
+        // Try the gossip protocol without a certificate.
         let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
         let trusted = Trusted::Region(identity(&ca, "b").trust);
         let config = tls::connecting(trusted, b"warren/1", |tls| tls.with_no_client_auth()).unwrap();

@@ -22,13 +22,13 @@ use crate::wire::MESSAGE_BYTES_MAX;
 const ALPN: &[u8] = b"warren/1";
 const IDLE_TIMEOUT_MS: u32 = 30_000;
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// A new connection must carry the digest of a thousand hosts, some 30 kB, in one flight.
+/// Initial congestion window. A new connection must carry the digest of a thousand hosts, about 30 kB, in one flight.
 const INITIAL_WINDOW_BYTES: u64 = 128 * 1024;
 const STREAMS_MAX: u32 = 64;
 const RECEIVE_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_ID_BYTES: usize = 8;
 
-/// TLS for accepted connections.
+/// TLS configuration for incoming connections.
 pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicError> {
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
@@ -46,7 +46,7 @@ pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicErr
     Ok(config)
 }
 
-/// TLS for opened connections.
+/// TLS configuration for outgoing connections.
 pub(super) fn client(identity: &Identity) -> Result<quinn::ClientConfig, QuicError> {
     let presenter = Presenter::new(identity)?;
     connecting(Trusted::Region(identity.trust.clone()), ALPN, |tls| tls.with_client_cert_resolver(presenter))

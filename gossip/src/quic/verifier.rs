@@ -1,5 +1,5 @@
 //! Decides in the TLS handshake whether the other side belongs to the region, and presents this host's certificate.
-//! Both the trust and the certificate may change at any time, so each handshake reads them.
+//! The trust store and the certificate may change at any time, so each handshake reads their current values.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::identity::Identity;
 use crate::trust::certificate::CertificateHash;
 use crate::trust::{Trust, TrustStore, Untrusted};
 
-/// The protocol of hosts that have no certificate yet.
+/// The ALPN protocol for hosts that have no certificate yet.
 pub(super) const JOIN_ALPN: &[u8] = b"warren-join/1";
 
 /// The cryptography provider. The process-wide default is not used, as another crate may have set it.
@@ -32,8 +32,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 pub(super) enum Trusted {
     /// The hosts of its region.
     Region(TrustStore),
-    /// Hosts that present the CA with this hash and a certificate issued under it. Used by a joining host, whose
-    /// clock may be wrong; the response to its join request reports that.
+    /// Hosts that present the CA with this hash and a certificate issued under it. Used by a joining host. Expiry is
+    /// not checked, because that host's clock may be wrong; the response to its join request reports any clock skew.
     Ca(CertificateHash),
 }
 
@@ -105,8 +105,9 @@ impl Presenter {
         Ok(Arc::new(Self { identity: identity.clone(), key }))
     }
 
-    /// A joining host knows only the hash of a CA, and gets all CAs. Others get only the successor of the CA, which
-    /// they may not know yet.
+    /// Builds the certificate chain to present. A joining host has only the hash of a CA, so it gets all CA
+    /// certificates. Other hosts get only the successor CA's certificate during a rotation, because they may not have
+    /// it yet.
     fn present(&self, to_joining_host: bool) -> Option<Arc<CertifiedKey>> {
         let trust = self.identity.trust.current();
         let cas = trust.authorities().cas.iter().skip(usize::from(!to_joining_host));

@@ -1,11 +1,11 @@
-//! How clients find a member, apart from its app.
+//! A member's aliases, project and health, which DNS uses in addition to its app.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::Name;
 use crate::port::{PORTS_MAX, Port};
 
-/// The room in a record that ports, project and aliases share, in bytes: that of the longest list of ports.
+/// Space in a record that ports, project and aliases share, in bytes. Equal to the size of the longest port list.
 const SHARED_BYTES: usize = PORTS_MAX * r#""udp/65535:abcdefghijklmno","#.len();
 
 /// What a container's runtime reports for DNS. It can change while the container runs.
@@ -17,7 +17,7 @@ pub struct Discovery {
     /// Its Compose project. For short names, containers prefer members of their own project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Name>,
-    /// Whether its health check fails.
+    /// Whether its health check is failing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,
 }

@@ -17,7 +17,7 @@ use crate::view::{RecordSource, ago, milliseconds};
 
 /// The only supported page format.
 const FORMAT: u8 = 1;
-/// A page ends with the host that exceeds this length, uncompressed.
+/// Target size of an uncompressed page. The page ends after the host whose records reach this size.
 const PAGE_BYTES: usize = 512 * 1024;
 /// Longest uncompressed page: the last host's records may exceed [`PAGE_BYTES`].
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -33,7 +33,7 @@ pub(crate) enum Answer<'a> {
     Incomplete,
 }
 
-/// Some hosts, ordered by node id.
+/// The records of a range of hosts, ordered by node id.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Page<'a> {
     /// Hosts in chitchat's state.
@@ -43,7 +43,7 @@ pub(crate) struct Page<'a> {
     pub(super) retained: Vec<RetainedHost>,
     /// Vanished members, on the last page only.
     pub(super) vanished: Vec<VanishedMembers>,
-    /// The last node id, unless this is the last page.
+    /// The cursor for the next request: the last node id on this page. `None` on the last page.
     pub(super) next: Option<String>,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct RetainedHost {
 /// Members that disappeared from a host's records without being released.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VanishedMembers {
-    /// The last records that had them.
+    /// The last version of the host's records that contained the members.
     pub(super) last: RetainedHost,
     /// Their keys, and how long they have been missing, in milliseconds.
     pub(super) members: Vec<(String, u64)>,
@@ -146,7 +146,7 @@ impl<'a> Page<'a> {
         // The lowest address, so the range starts with this generation.
         let first = ChitchatId::new(node_id, lowest, (Ipv4Addr::UNSPECIFIED, 0).into());
         let states = chitchat.node_states().range(first..);
-        // chitchat may have a heartbeat of a host before its records.
+        // chitchat may receive a host's heartbeat before its records, so skip states without a seal.
         let newest = states
             .take_while(|(owner, _)| *owner.node_id == *node_id)
             .filter(|(_, state)| state.contains_key(SEAL_KEY))

@@ -156,7 +156,8 @@ async fn dead_and_expired_hosts_keep_their_age() {
     let view = joiner.build().unwrap();
     assert!(view.hosts.values().all(|host| host.liveness == Liveness::Expired));
     assert_eq!(view.retained_claims().count(), 6);
-    // Their records stay out of chitchat: each join would keep them there for another grace period.
+    // Records of dead hosts are not added to chitchat. Otherwise, each join would keep them there for another grace
+    // period.
     let mut empty = Peer::knowing(0, 0, Vec::new()).chitchat;
     snapshot.apply(&mut empty, &mut verifier(), &Interner::default());
     assert_eq!(empty.node_states().len(), 1);

@@ -1,4 +1,4 @@
-//! Starts this host's first generation, and a new one if the others do not follow the current one.
+//! Starts this host's first generation, and a new generation if other hosts ignore the current one.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ impl GossipTask {
         self.higher_generations.len() >= REPORTS_MIN
     }
 
-    /// Call after chitchat has started with a new generation: it enters the view and is pushed to others.
+    /// Adds a new generation to the view and pushes it to other hosts. Call after chitchat has started with that
+    /// generation.
     pub(super) async fn begin_generation(&mut self, generation: u64) {
         self.generation.store(generation, Ordering::Relaxed);
         let now = Instant::now();
@@ -53,8 +54,8 @@ impl GossipTask {
         self.push_own().await;
     }
 
-    /// Whether a newer generation of this host exists that is not live. Other hosts would follow it and ignore this
-    /// one, provided that it has a `host` record.
+    /// Whether a newer generation of this host exists that has a `host` record but is not live. Other hosts would use
+    /// that generation and ignore the current one.
     pub(super) fn is_superseded(&self, chitchat: &Chitchat, generation: u64) -> bool {
         let node_id = self.context.config.identity.host.node_id();
         let has_host_record = |state: &NodeState| {
@@ -72,8 +73,8 @@ impl GossipTask {
     /// Publishes all records again in a higher generation, unless that happened recently.
     pub(super) async fn restart(&mut self) -> bool {
         let (now, detection) = (Instant::now(), self.context.config.timings.detection);
-        // Other hosts keep each generation for a few minutes. If an attacker keeps forging the heartbeats of all hosts,
-        // the region's digests must not become too long.
+        // Other hosts keep each generation for a few minutes. Rate-limit restarts, so that an attacker who keeps
+        // forging heartbeats cannot bloat the region's digests.
         let is_outrun = !self.ended && self.superseded.is_none();
         let pause = if is_outrun { OUTRUN_PERIODS * detection } else { detection };
         if self.last_restart.is_some_and(|last| now < last + pause) {
@@ -152,7 +153,7 @@ pub(super) async fn start(
         failure_detector_config,
         marked_for_deletion_grace_period: Duration::from_secs(15 * 60),
         catchup_callback: None,
-        // Nothing reads chitchat's live nodes, and each change of them would copy all states.
+        // Keep chitchat's set of live nodes empty: it is unused, and each change to it would copy all states.
         extra_liveness_predicate: Some(Box::new(|_| false)),
         protocol_version,
     };

@@ -17,13 +17,14 @@ use crate::view::{Host, View};
 /// A seed is contacted every Nth interval even in a healthy region, so that parts of a region that are unaware of each
 /// other can merge.
 const SEED_PERIOD: u64 = 10;
-/// Suspects to contact in one interval: at least eight, or as many as digests of this total size allow.
+/// The number of suspects to contact per interval is `SUSPECT_DIGESTS_BYTES` divided by the size of one digest, but at
+/// least `SUSPECTS_MIN`.
 const SUSPECTS_MIN: usize = 8;
 const SUSPECT_DIGESTS_BYTES: usize = 128 << 10;
 const DIGEST_ENTRY_BYTES: usize = 48;
-/// Hosts that a leaving agent contacts directly.
+/// Number of hosts that a leaving agent contacts directly.
 const ANNOUNCED_TO: usize = 3;
-/// Hosts to request a snapshot from in one interval.
+/// Number of hosts to request a snapshot from in one interval.
 const SNAPSHOT_SOURCES: usize = 2;
 
 impl GossipTask {
@@ -59,7 +60,7 @@ impl GossipTask {
         self.snapshots.answer(to, body, &chitchat, &self.builder, others.into_iter(), Instant::now())
     }
 
-    /// Applies a snapshot that was fetched after the start.
+    /// Applies a snapshot that was fetched after gossip started.
     pub(super) async fn apply_snapshot(&mut self, snapshot: Snapshot) {
         let now = Instant::now();
         let chitchat = self.chitchat.chitchat();
@@ -76,7 +77,7 @@ impl GossipTask {
     }
 
     /// Contacts hosts that chitchat does not: seeds, and hosts that were dead for longer than its grace period.
-    /// Without it, a region would not recover from a long partition.
+    /// Otherwise, a region would not recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
         let view = self.builder.view().clone();
@@ -98,8 +99,9 @@ impl GossipTask {
                 self.gossip(address);
             }
         }
-        // chitchat stops spreading a dead generation long before views drop it. A new machine that took its name during
-        // a partition, with a lower generation, would be ignored without ever learning why.
+        // Ask another host for this host's highest generation. chitchat stops spreading a dead generation long before
+        // views drop it. A machine that took over a dead host's name during a partition, with a lower generation, would
+        // otherwise be ignored and never find out.
         if (self.intervals.is_multiple_of(SEED_PERIOD) || !self.higher_generations.is_empty())
             && self.generation_request.is_none()
             && let Some(address) = self.builder.reachable().choose(&mut rand::rng())
@@ -118,7 +120,7 @@ impl GossipTask {
         }
     }
 
-    /// Contacts some random hosts at once and returns their number.
+    /// Starts a gossip round with a few random hosts, and returns how many were contacted.
     pub(super) fn gossip_with_some(&self) -> usize {
         let chosen = self.builder.reachable().sample(&mut rand::rng(), ANNOUNCED_TO);
         let contacted = chosen.len();

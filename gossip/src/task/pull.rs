@@ -22,7 +22,7 @@ pub(super) struct Pulled {
 }
 
 impl GossipTask {
-    /// Requests records of `owner`.
+    /// Requests the records of `owner` from the host at `from`.
     pub(super) async fn pull(&mut self, owner: &str, wanted: Pull, from: SocketAddr) {
         if from == self.context.config.advertise || self.pulls.len() >= WAITING_MAX {
             return;
@@ -40,7 +40,7 @@ impl GossipTask {
         }));
     }
 
-    /// Applies a response. Without a valid one, the records arrive by gossip.
+    /// Applies the response to a pull. If the response is missing or invalid, the records arrive by gossip instead.
     pub(super) async fn apply_pulled(&mut self, Pulled { from, answer }: Pulled) {
         let outcome = match answer {
             Some(frame) if frame.is_empty() => return,
@@ -55,7 +55,7 @@ impl GossipTask {
         }
     }
 
-    /// Answers another host's request. `None` leaves it to gossip.
+    /// Answers another host's pull. On `None`, that host falls back on gossip.
     pub(super) async fn answer_pull(&mut self, question: &[u8]) -> Option<Vec<u8>> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;

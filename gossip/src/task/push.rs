@@ -17,11 +17,11 @@ use crate::transport::Repair;
 use crate::view::RecordSource;
 use crate::wire::ReceivedFrame;
 
-/// Frames to handle before other events get their turn.
+/// Maximum number of frames to handle before yielding to other events.
 const FRAMES_AT_ONCE: usize = 64;
 
 impl GossipTask {
-    /// Pushes the waiting changes to some random hosts.
+    /// Pushes the pending changes to some random hosts.
     pub(super) async fn push_own(&mut self) {
         let frame = {
             let chitchat = self.chitchat.chitchat();
@@ -36,7 +36,7 @@ impl GossipTask {
         }
     }
 
-    /// Applies a frame and those queued behind it, and forwards what was new.
+    /// Applies a frame and any others that are queued, and forwards those with new changes.
     pub(super) async fn receive_frames(&mut self, first: ReceivedFrame) {
         let wire = self.context.wire.clone();
         self.receive_frame(first).await;
@@ -93,7 +93,8 @@ impl GossipTask {
         outcome
     }
 
-    /// Sets which hosts may appear in incoming digests: those that chitchat knows, and those that it may need again.
+    /// Sets which generations may appear in incoming digests: those in chitchat's state or in the view, and removed
+    /// ones that are waiting for a heartbeat.
     pub(super) fn admit(&self, chitchat: &Chitchat) {
         let states = chitchat.node_states().keys().chain(&self.removed).cloned();
         self.context.wire.set_verified(&mut states.chain(self.builder.owners()));
@@ -114,8 +115,8 @@ impl GossipTask {
         }
     }
 
-    /// Counts records with an invalid seal. If the sender must have forged them, it is avoided for a while. `host` is
-    /// the name in its certificate; without it, the sender is the host that was asked at `from`.
+    /// Counts records with an invalid seal. If the sender must have forged them, its frames are ignored for a while.
+    /// `host` is the name in the sender's certificate; if it is `None`, the sender is looked up by its address, `from`.
     pub(super) fn reject(
         &mut self,
         from: SocketAddr,

@@ -191,7 +191,7 @@ async fn copy(from: &mut GossipTask, to: &mut GossipTask) {
     to.apply_snapshot(snapshot.unwrap()).await;
 }
 
-/// Hosts parse records, and write them again for a snapshot. That may change them, so that the seal does not match.
+/// Hosts parse records and re-encode them for a snapshot. That may change the bytes and invalidate the seal.
 #[tokio::test(start_paused = true)]
 async fn s35_a_host_is_not_blamed_for_records_that_it_passes_on() {
     let network = MemoryNetwork::new();

@@ -36,7 +36,7 @@ impl GossipTask {
         }
     }
 
-    /// Call when the trust has changed.
+    /// Forwards new statements and removes untrusted hosts from the view. Call when the trust store changes.
     pub(super) fn apply_trust(&mut self, trust: Arc<Trust>) {
         let before = std::mem::replace(&mut self.trust, trust);
         let news = spread::frame(&self.trust.statements_since(&before));
@@ -51,7 +51,7 @@ impl GossipTask {
         self.publish_view();
     }
 
-    /// Whether the region trusts the certificate in a state. chitchat still has the states of revoked hosts.
+    /// Whether the region trusts the certificate in a state. Needed because chitchat keeps the states of revoked hosts.
     pub(super) fn is_trusted(&mut self, owner: &ChitchatId, state: &NodeState) -> bool {
         state
             .get(CERTIFICATE_KEY)

@@ -1,4 +1,4 @@
-//! Issues certificates: for a region's CA, and for the hosts that it allows to issue.
+//! Issues certificates, as a region's CA or as an issuer.
 
 use rcgen::string::Ia5String;
 use rcgen::{
@@ -81,8 +81,8 @@ impl Authority {
         self.sign(&params, key)
     }
 
-    /// Creates the CA that replaces this one. This one signs its certificate, so that a host that missed the start of
-    /// the rotation can still verify the others.
+    /// Creates the CA that replaces this one. The old CA signs the new CA's certificate, so that a host that missed the
+    /// start of the rotation can still verify other hosts.
     pub fn successor(&self, key: SigningKey, validity: Validity) -> Self {
         let params = authority_params(&self.region, self.region.as_str(), 1, validity);
         Self { region: self.region.clone(), certificate: self.sign(&params, &key.verifying_key()), key }

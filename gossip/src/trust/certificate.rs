@@ -33,7 +33,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// For a certificate that is issued `now` and lasts for `seconds`.
+    /// The validity period of a certificate that is issued `now` and lasts for `seconds`.
     pub fn after(now: i64, seconds: i64) -> Self {
         Self { from: now - CLOCK_SLACK_S, to: now + seconds }
     }

@@ -25,7 +25,7 @@ pub enum Purpose {
     Revocation,
     /// A request for a host's certificate, signed by the host.
     Certificate,
-    /// An invitation's approval of such a request.
+    /// A certificate request, countersigned with an invitation's key.
     Join,
 }
 
@@ -148,7 +148,8 @@ impl SigningKey {
     /// What is wrong with the file.
     pub fn from_pem_file(path: &Path) -> Result<Self, String> {
         let der = PrivateKeyDer::from_pem_file(path).map_err(|error| error.to_string())?;
-        // A longer form of PKCS #8 has the public key after the seed, and other lengths and version.
+        // PKCS #8 v2 appends the public key and has different length and version bytes, but the seed is at the same
+        // offset.
         let der = der.secret_der();
         let is_ed25519 = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).is_ok();
         let seed = der.get(PKCS8_PREFIX.len()..).and_then(|rest| rest.first_chunk());

@@ -43,7 +43,7 @@ pub enum InvalidStatement {
     /// The signature does not match.
     #[error("its signature does not match")]
     Signature,
-    /// The region does not allow its signer to make it.
+    /// The signer is not authorized to make this statement.
     #[error("the region does not allow its signer to make this statement")]
     Signer,
     /// The region has reached its limit of revoked keys.
@@ -56,7 +56,7 @@ pub enum InvalidStatement {
 pub struct Authorities {
     /// The region.
     pub region: Region,
-    /// The list with the highest number wins.
+    /// The list's sequence number. The list with the highest number wins.
     pub number: u64,
     /// Certificates of the CAs: one, or during a rotation the old one and its successor.
     #[serde(serialize_with = "encode", deserialize_with = "decode")]
@@ -64,7 +64,7 @@ pub struct Authorities {
     /// Intermediate certificates of the issuers.
     #[serde(serialize_with = "encode", deserialize_with = "decode")]
     pub issuers: Vec<CertificateDer<'static>>,
-    /// Issuers that are being removed. They issue nothing, and hosts replace the certificates that they have issued.
+    /// Issuers that are being removed. They no longer issue certificates, and hosts replace the ones issued earlier.
     pub retiring: BTreeSet<VerifyingKey>,
     /// Former issuers. The certificates that they have issued are invalid.
     pub removed: BTreeSet<VerifyingKey>,
@@ -83,14 +83,14 @@ impl Authorities {
     }
 }
 
-/// A host's key that is no longer valid. Signed by a CA, or by an issuer. It is never withdrawn.
+/// A statement that a host's key is no longer trusted. Signed by a CA or an issuer, and never withdrawn.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocation {
     /// The region.
     pub region: Region,
     /// The host's name.
     pub host: HostId,
-    /// The key in all of its certificates.
+    /// The revoked key. Every certificate for this key is invalid.
     pub key: VerifyingKey,
     /// When it was revoked, in seconds since 1970.
     pub at: i64,
@@ -151,7 +151,7 @@ pub fn encode<S: Serializer>(certificates: &[CertificateDer<'_>], to: S) -> Resu
     to.collect_seq(certificates.iter().map(|certificate| BASE64.encode(certificate)))
 }
 
-/// Reads what [`encode`] has written.
+/// Reads the output of [`encode`].
 pub fn decode<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<CertificateDer<'static>>, D::Error> {
     let texts = Vec::<String>::deserialize(from)?;
     texts.iter().map(|text| Ok(BASE64.decode(text).map_err(D::Error::custom)?.into())).collect()

@@ -11,7 +11,7 @@ use super::{Statements, Trust};
 /// Writes the statements to disk.
 type Save = Box<dyn Fn(&Statements) -> io::Result<()> + Send + Sync>;
 
-/// The trust that the transport, gossip and the node share. It changes while the agent runs.
+/// The trust state shared by the transport, the gossip task and the rest of the agent. It can change at run time.
 #[derive(Clone)]
 pub struct TrustStore {
     trust: Arc<watch::Sender<Arc<Trust>>>,
@@ -25,7 +25,7 @@ impl fmt::Debug for TrustStore {
 }
 
 impl TrustStore {
-    /// Starts with this trust.
+    /// Creates a store with this initial state.
     pub fn new(trust: Trust) -> Self {
         Self { trust: Arc::new(watch::Sender::new(Arc::new(trust))), save: Arc::default() }
     }
@@ -48,12 +48,12 @@ impl TrustStore {
         self.trust.borrow().clone()
     }
 
-    /// Notifies of each change.
+    /// Returns a receiver that is notified of each change.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
         self.trust.subscribe()
     }
 
-    /// Adds new statements. They are on disk before subscribers are notified. Returns whether there were any.
+    /// Adds statements, and saves them to disk before notifying subscribers. Returns whether any were new.
     ///
     /// # Errors
     /// See [`Trust::merged`].
@@ -63,7 +63,7 @@ impl TrustStore {
             Ok(Some(next)) => {
                 let saved = self.save.get().map_or(Ok(()), |save| save(&next.stored_statements()));
                 if let Err(error) = saved {
-                    // The other hosts keep them too, and this host asks for them when it starts again.
+                    // Not fatal: other hosts store the statements too, and this host fetches them after a restart.
                     tracing::error!("cannot store the region's revocations and authorities: {error}");
                 }
                 *trust = Arc::new(next);

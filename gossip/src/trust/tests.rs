@@ -160,7 +160,7 @@ fn a_revocation_outlives_its_issuer() {
     let restarted = self::trust(&ca).restored(&trust.stored_statements()).unwrap();
     assert_eq!(restarted.revoked(), trust.revoked());
 
-    // The CA signs it again, and a host that has it from the issuer takes the new signature.
+    // The CA signs the revocation again, and a host that has the issuer's signature replaces it with the CA's.
     assert_eq!(merge(&mut trust, &outdated.statements()), Ok(false), "older authorities are not a forgery");
     merge(&mut trust, &revocation("a", &key, &ca)).unwrap();
     assert_eq!(merge(&mut outdated, &trust.statements()), Ok(true));

@@ -15,7 +15,7 @@ use rustix::net::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Enough for an interface with 65,000 peers.
+/// Maximum frame size: enough for an interface with 65,000 peers.
 const FRAME_BYTES_MAX: u32 = 8 << 20;
 /// Maximum number of descriptors per frame.
 pub(super) const DESCRIPTORS_MAX: usize = 8;

@@ -5,8 +5,8 @@
 pub(super) struct Sum(u64);
 
 impl Sum {
-    /// Adds bytes. Everything before them must have an even length. Adds four at a time, so that the compiler
-    /// can vectorize it.
+    /// Adds bytes to the sum. The data added so far must have an even length. Processes four bytes at a time, so that
+    /// the compiler can vectorize the loop.
     pub(super) fn bytes(self, bytes: &[u8]) -> Sum {
         let (words, rest) = bytes.as_chunks::<4>();
         let mut last = [0; 4];
@@ -20,7 +20,7 @@ impl Sum {
         Sum(self.0 + u64::from(number.to_be()))
     }
 
-    /// The pseudo header of a TCP or UDP packet, given its source and destination addresses.
+    /// The pseudo-header sum of a TCP or UDP packet, given its source and destination addresses.
     pub(super) fn pseudo(addresses: &[u8], protocol: u8, length: usize) -> Sum {
         Sum::default().bytes(addresses).number(protocol.into()).number(length as u16)
     }

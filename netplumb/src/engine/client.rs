@@ -1,8 +1,8 @@
 //! The agent's side of the engine's process.
 //!
-//! The client has a copy of every descriptor and all settings. If the engine dies, it starts another one and
-//! restores everything; interfaces keep their addresses, routes and queued packets. If the agent restarts,
-//! the engine returns everything to it.
+//! The client has a copy of every descriptor and all settings. If the engine dies, the client starts another one and
+//! restores everything; interfaces keep their addresses, routes and queued packets. If the agent restarts, the engine
+//! returns everything to it.
 
 mod connection;
 mod inventory;
@@ -27,13 +27,13 @@ use super::protocol::{Reply, Request};
 use super::{EngineError, Interface, InterfaceState, PeerConfig, uapi};
 use crate::state::{PrivateKey, PublicKey};
 
-/// How long a call waits for a new engine. Short, because it may block the agent's event loop.
+/// How long a call waits for a new engine. Short, because the call may block the agent's event loop.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new engine may take to reply.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between connection attempts.
 const CONNECT_RETRY: Duration = Duration::from_millis(2);
-/// Start another engine if the last one does not reply after this time.
+/// How long to wait for a newly started engine to reply before starting another one.
 const RELAUNCH: Duration = Duration::from_secs(2);
 /// Shortest and longest delay between attempts to replace the engine.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -100,7 +100,8 @@ impl EngineClient {
         Ok(EngineClient { shared, stop, watcher: Some(watcher) })
     }
 
-    /// Adds an interface named `id`, without peers. An engine without an agent removes it when `owner` is gone.
+    /// Adds an interface named `id`, without peers. While no agent is connected, the engine removes the interface once
+    /// `owner`, the owner of the container's namespace, is gone.
     ///
     /// # Errors
     /// As [`super::Engine::add`], and [`EngineError::Unreachable`].
@@ -114,7 +115,7 @@ impl EngineClient {
 
     /// Removes an interface. Blocks for about 16 ms, because that is how long closing a TUN device takes.
     pub fn remove(&self, id: &str) {
-        // Before the request, so that a new engine does not restore it.
+        // Update the inventory before sending the request, so that the interface is not restored in a new engine.
         let last = self.shared.lock().inventory.interfaces.remove(id);
         drop(self.shared.execute(&Request::Remove { id: id.to_owned() }, &[]));
         drop(last);
@@ -123,7 +124,7 @@ impl EngineClient {
         }
     }
 
-    /// Without this socket the interface works, but `wg show` does not.
+    /// Creates the interface's socket for `wg show`. A failure is only logged: the interface works without it.
     fn listen(&self, id: &str) -> Option<OwnedFd> {
         let path = uapi::path(self.shared.uapi.as_ref()?, id);
         let warn = |error: &io::Error| {
@@ -160,7 +161,7 @@ impl EngineClient {
     ) -> Vec<Result<(), EngineError>> {
         match self.shared.try_set_peers_batch(interfaces) {
             Ok(set) => (0..set).map(|_| Ok(())).collect(),
-            // One by one, to return an error for each interface.
+            // Fall back to one request per interface, so that each gets its own result.
             Err(interfaces) => interfaces.into_iter().map(|(id, peers)| self.set_peers(&id, peers)).collect(),
         }
     }
@@ -247,7 +248,7 @@ impl EngineClient {
         self.shared.lock().inventory.interfaces.get(id).map(|record| record.interface.clone())
     }
 
-    /// Stores copies of descriptors under a name, to survive a restart of the agent.
+    /// Stores copies of descriptors under a name, so that they survive a restart of the agent.
     pub fn store_fds(&self, name: &str, descriptors: Vec<OwnedFd>) -> Result<(), EngineError> {
         let copies: Vec<BorrowedFd<'_>> = descriptors.iter().map(AsFd::as_fd).collect();
         let mut state = self.shared.execute(&Request::StoreFds { name: name.to_owned() }, &copies)?;
@@ -278,7 +279,7 @@ impl EngineClient {
         let mut state = self.shared.wait_for_engine();
         state.inventory.threads = Some(threads);
         if let Err(error) = state.ask(&Request::SetThreads { threads }, &[]) {
-            // The next engine gets the number when it takes over.
+            // The thread count is in the inventory, so the next engine receives it when it takes over.
             tracing::info!(%error, "failed to set the number of engine threads");
         }
     }
@@ -295,7 +296,7 @@ impl EngineClient {
         }
     }
 
-    /// Ends the engine and closes all descriptors.
+    /// Shuts down the engine and closes all descriptors.
     pub fn shut_down(mut self) -> Result<(), EngineError> {
         self.stop_watching();
         let mut state = self.shared.execute(&Request::Shutdown, &[])?;
@@ -409,7 +410,7 @@ impl SharedClient {
         }
     }
 
-    /// Replaces the engine whenever it ends, until `stop` is signalled.
+    /// Replaces the engine whenever it exits, until `stop` is signalled.
     fn watch(&self, stop: &OwnedFd) {
         let mut backoff = BACKOFF.0;
         loop {
@@ -476,13 +477,13 @@ impl ClientState {
         reply
     }
 
-    /// The process id of an engine that does not support key changes.
+    /// The engine's process id, if the engine is too old to support key changes.
     fn outdated(&self) -> Option<u32> {
         let connection = self.connection.as_ref().filter(|connection| !connection.supports_key_changes())?;
         Some(connection.pid)
     }
 
-    /// Closes the connection. The watcher notices it.
+    /// Closes the connection, which wakes the watcher thread.
     fn disconnect(&mut self) {
         if let Some(connection) = self.connection.take() {
             connection.disconnect();

@@ -23,10 +23,10 @@ use crate::state::{PrivateKey, PublicKey};
 
 /// Maximum reads from one descriptor before others get their turn: about a millisecond of work.
 const READS_MAX: usize = 64;
-/// The same limit in bytes.
+/// Maximum bytes read from one descriptor before others get their turn.
 const BYTES_MAX: usize = 192 << 10;
-/// Minimum cost of a packet in bytes. Small packets take nearly as long as large ones, and one read may
-/// return many.
+/// Minimum bytes charged per packet against `BYTES_MAX`. Small packets take nearly as long as large ones,
+/// and one read may return many.
 const PACKET_COST_BYTES: usize = 1 << 10;
 
 const EVENTS_MAX: usize = 64;
@@ -34,7 +34,8 @@ const EVENTS_MAX: usize = 64;
 /// Precision of boringtun's timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Event id of the command eventfd. Other events have twice the interface's id, plus one for UDP.
+/// Event id of the command eventfd. The interface with id `n` uses `2n` for its TUN device and `2n + 1` for its UDP
+/// socket.
 const WAKE_EVENT: u64 = u64::MAX;
 
 /// A function to run on the thread.
@@ -52,7 +53,7 @@ pub(super) struct InterfaceTable {
     epoll: OwnedFd,
     interfaces: BTreeMap<u64, Box<ActiveInterface>>,
     ids: BTreeMap<String, u64>,
-    /// Ids are not reused, so that late events of a removed interface are ignored.
+    /// Id for the next interface. Ids are never reused, so late events for a removed interface are ignored.
     next_event_id: u64,
     tick_at: Instant,
     read_buffer: Box<[u8]>,
@@ -151,7 +152,8 @@ impl InterfaceTable {
     /// Removes an interface and returns it, so that the calling thread closes it.
     pub(super) fn remove(&mut self, id: &str) -> Option<Box<ActiveInterface>> {
         let interface = self.interfaces.remove(&self.ids.remove(id)?)?;
-        // The agent's copies of the descriptors would keep the events coming.
+        // Deregister explicitly: the agent holds copies of the descriptors, so closing ours would not remove them from
+        // epoll.
         for fd in [&interface.tun.fd, &interface.udp.fd] {
             let _ = epoll::delete(&self.epoll, fd);
         }
@@ -258,7 +260,7 @@ impl InterfaceTable {
     }
 }
 
-/// Whether a peer was added; none if there is no such interface.
+/// Converts the outcome of adding a peer to a `Result`. `added` is None if there is no such interface.
 fn check_added(id: &str, added: Option<bool>) -> Result<(), EngineError> {
     match added {
         None => Err(EngineError::NoInterface(id.to_owned())),

@@ -1,7 +1,7 @@
 //! Merges consecutive packets of a flow into one write to the TUN device (generic receive offload). Pure.
 //!
-//! A batch equals what the kernel itself would have merged, so that splitting it restores the same packets.
-//! Checksums are verified before merging, because the kernel does not check those of a batch.
+//! Merging follows the kernel's own rules, so splitting a batch restores the original packets. Checksums are verified
+//! before merging, because the kernel does not verify them for a batch.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -22,7 +22,7 @@ const ACK: u8 = 0x10;
 const PSH: u8 = 0x08;
 const ECE: u8 = 0x40;
 
-/// What a TUN device accepts.
+/// The offloads that a TUN device supports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct TunOffloads {
     /// A header before each packet, and merged TCP packets.
@@ -49,7 +49,7 @@ struct GroBatch {
     last: usize,
     packets: usize,
     length: usize,
-    /// None for packets without ports.
+    /// The parsed headers of the first packet. None if it has no ports.
     parsed: Option<ParsedPacket>,
     /// No packet can be added.
     complete: bool,
@@ -136,7 +136,7 @@ impl GroBatches {
         false
     }
 
-    /// Writes each batch with one call and clears the buffer. Returns the number of packets that were not
+    /// Writes each batch with one call and clears the list of batches. Returns the number of packets that were not
     /// accepted.
     pub(super) fn write(
         &mut self,

@@ -100,13 +100,13 @@ fn the_former_key_is_valid_for_half_an_hour() {
     assert_eq!(a.messages().len(), 0);
 }
 
-/// What happens between two hosts, each given by its index.
+/// One step in a test with two hosts. Hosts are identified by their index.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Send(usize),
-    /// The oldest message of this host arrives.
+    /// The oldest in-flight message from this host is delivered.
     Deliver(usize),
-    /// A host changes its key, unless the other one does not know the current one yet.
+    /// A host changes its key. Skipped if the other host has not learned the current key yet.
     ChangeKey(usize),
     /// A host learns the other one's key.
     Learn(usize),
@@ -128,7 +128,7 @@ struct TestLink {
     hosts: [TestHost; 2],
     /// Messages in flight from each host.
     messages: [VecDeque<Vec<u8>>; 2],
-    /// Each host's key as the other one knows it.
+    /// Each host's key as last learned by the other host.
     known: [PublicKey; 2],
     /// Packets that each host has sent.
     sent: [Vec<Vec<u8>>; 2],

@@ -24,7 +24,7 @@ pub(super) struct KeyPair {
     pub(super) public: x25519::PublicKey,
     /// Verifies handshake messages to this key, and limits their rate.
     pub(super) limiter: RateLimiter,
-    /// Verifies handshake messages without counting them, after `limiter` has done that.
+    /// Verifies handshake messages without counting them, because `limiter` has already counted them.
     pub(super) uncounted_limiter: Arc<RateLimiter>,
 }
 
@@ -72,8 +72,8 @@ impl InterfaceKeys {
         [&self.current].into_iter().chain(self.former(now))
     }
 
-    /// The key for the `attempt`th initiation without a response. Every third one uses the former key, in case the peer
-    /// knows only that.
+    /// The key to initiate with after `attempt` unanswered initiations. Every third initiation uses the former key, in
+    /// case the peer has not learned the new one yet.
     pub(super) fn for_attempt(&self, attempt: u32, now: Instant) -> &KeyPair {
         let former = self.former(now).filter(|_| attempt % 3 == 2);
         former.unwrap_or(&self.current)

@@ -4,7 +4,7 @@ use std::net::SocketAddrV4;
 
 use tokio::time::Instant;
 
-/// Room for the largest packet and WireGuard's 32 bytes around it. boringtun panics on less.
+/// Buffer size for the largest packet plus WireGuard's 32 bytes of overhead. boringtun panics if a buffer is too small.
 pub(super) const BUFFER_BYTES: usize = 65_536 + 64;
 
 /// Receives the output of one event. Output is produced in place, without a copy: ask for a buffer, write to

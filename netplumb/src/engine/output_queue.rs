@@ -1,4 +1,4 @@
-//! Collects the output of an event, so that it needs few system calls.
+//! Collects the output of an event, so that sending it takes few system calls.
 
 use std::io::IoSlice;
 use std::net::SocketAddrV4;
@@ -10,9 +10,9 @@ use super::output::{BUFFER_BYTES, Output};
 use super::tun::Tun;
 use super::udp::{GsoBatch, WireguardSocket};
 
-/// Buffer for packets to this host.
+/// Size of the buffer for packets to this host.
 const PACKETS: usize = 4 * BUFFER_BYTES;
-/// Buffer for one batch of messages and the message after it.
+/// Size of the buffer for one batch of messages and the message after it.
 const MESSAGES: usize = 2 * BUFFER_BYTES;
 
 /// Buffers shared by all interfaces of a thread. Empty between events.

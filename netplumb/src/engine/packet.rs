@@ -33,8 +33,8 @@ pub(super) fn padded(length: usize, mtu: usize) -> usize {
 /// Builds a "host unreachable" (RFC 792, type 3 code 1) or "address unreachable" error (RFC 4443, type 1 code
 /// 3) for `packet`. None if an ICMP error is not allowed (RFC 1122, 3.2.2; RFC 4443, 2.4).
 ///
-/// The source is our own address. If the packet came from that address, it is the unreachable one instead,
-/// because the kernel drops packets from its own addresses.
+/// The error's source is our own address. If `packet` came from that address, the source is the unreachable destination
+/// instead, because the kernel drops incoming packets with a local source address.
 pub(super) fn unreachable(packet: &[u8], own: Ipv4Addr, own6: Option<Ipv6Addr>) -> Option<Vec<u8>> {
     match addresses(packet)? {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
@@ -75,8 +75,7 @@ fn is_icmpv6_error(packet: &[u8]) -> bool {
     let mut at = IPV6_HEADER;
     loop {
         match next {
-            // Hop-by-hop, routing and destination options. The length is in units of 8 bytes, without the
-            // first.
+            // Hop-by-hop, routing and destination options. The length is in units of 8 bytes, excluding the first 8.
             0 | 43 | 60 => {
                 let Some(&[header, length]) = packet.get(at..at + 2) else { return true };
                 next = header;

@@ -24,7 +24,7 @@ const INITIATION_INTERVAL: Duration = Duration::from_secs(1);
 
 const DATA: u8 = 4;
 
-/// A peer. It has sessions from the first packet or valid initiation on, because each takes 11 kB and two
+/// A peer. Its sessions are created lazily, for the first packet or valid initiation, because each costs 11 kB and two
 /// X25519 operations.
 pub(super) struct PeerTunnel {
     pub(super) key: PublicKey,
@@ -36,7 +36,7 @@ pub(super) struct PeerTunnel {
     live: Option<Box<LivePeer>>,
 }
 
-/// The part of a peer that exists only with a session, established or not.
+/// The state that exists only while a peer has a session, established or not.
 #[derive(Default)]
 struct LivePeer {
     sessions: Sessions,
@@ -65,7 +65,7 @@ pub(super) enum Decapsulated {
 /// The interface that a peer belongs to.
 pub(super) struct OwnSide<'a> {
     pub(super) keys: &'a InterfaceKeys,
-    /// The index on the wire of the peer's session with this number.
+    /// Maps the number of one of the peer's sessions to its index on the wire.
     pub(super) index: &'a dyn Fn(u32) -> u32,
 }
 
@@ -95,7 +95,7 @@ impl PeerTunnel {
         self.live.as_ref()?.retry.map(|retry| retry.due)
     }
 
-    /// Whether there is an established session of the current keys.
+    /// Whether there is an established session for the current keys.
     fn has_session(&self, own: &OwnSide<'_>) -> bool {
         let sessions = self.live.as_ref().map(|live| &live.sessions);
         sessions.is_some_and(|sessions| sessions.has_established(&own.keys.current, &self.key))
@@ -127,7 +127,7 @@ impl PeerTunnel {
         }
     }
 
-    /// Initiates a handshake because the peer uses a session that we no longer have.
+    /// Initiates a handshake because the peer is using a session that we no longer have.
     pub(super) fn replace_lost_session(&mut self, own: &OwnSide<'_>, cx: &mut Context<'_>) {
         let recently = self.live.as_ref().is_some_and(|live| live.initiated_recently(cx.now));
         if self.has_endpoint() && !recently {
@@ -136,7 +136,7 @@ impl PeerTunnel {
         }
     }
 
-    /// Repeats an initiation without a response.
+    /// Repeats an unanswered initiation.
     pub(super) fn retry(&mut self, own: &OwnSide<'_>, cx: &mut Context<'_>) {
         let has_session = self.has_session(own);
         let Some(live) = &mut self.live else { return };
@@ -174,8 +174,8 @@ impl PeerTunnel {
         }
     }
 
-    /// Handles an initiation to one of our keys. Keeps a newly created session only if the message is valid:
-    /// forging one up to this point takes just our public key.
+    /// Handles an initiation to one of our keys. Keeps a newly created session only if the message is valid: an
+    /// attacker needs only public keys to forge an initiation that gets this far.
     ///
     /// A peer without a session does not remember the last initiation's timestamp, so an old message can be
     /// replayed. The response goes to the real endpoint, and the resulting session is useless to the
@@ -237,7 +237,7 @@ impl PeerTunnel {
         Ok(received)
     }
 
-    /// Sends packets with the new session from now on, beginning with those that waited for it.
+    /// Switches to the new session and sends the packets that were queued during the handshake.
     fn complete_handshake(&mut self, number: u32, cx: &mut Context<'_>) {
         self.last_handshake = Some(cx.now);
         let Some(live) = &mut self.live else { return };

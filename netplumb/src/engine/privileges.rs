@@ -16,13 +16,13 @@ use rustix::thread::{
 /// because processes of the same user can kill or stop it and use up its resource limits. systemd reserves no
 /// ids from here to 2,147,352,575 (<https://systemd.io/UIDS-GIDS/>), and process ids are below 2^22.
 const FIRST_ID: u32 = 1_879_048_192;
-/// The same for user namespaces that map 16 bits, as in rootless containers: 14 ids between those of
-/// systemd's services and `nobody`.
+/// The first id to use in user namespaces that map only 16-bit ids, as in rootless containers. There are 14 free ids
+/// between the range of systemd's services and `nobody`.
 const FIRST_ID_16: u32 = 65_520;
 
-/// Drops all capabilities, the user, the groups and the file system, and prevents other processes from
-/// reading this one's memory, which contains private keys. Must be called before other threads start. Creates
-/// and removes the directory `empty`, which becomes the root directory.
+/// Drops all capabilities and groups, switches to an unprivileged user, and gives up access to the file system. Also
+/// prevents other processes from reading this process's memory, which contains private keys. Must be called before
+/// other threads start. Creates and removes the directory `empty`, which becomes the root directory.
 ///
 /// # Errors
 /// The kernel refuses one of the calls. Without root, the process keeps its user and root directory.
@@ -35,7 +35,7 @@ pub fn drop_all(empty: &Path) -> io::Result<()> {
     set_no_new_privs(true)?;
     for capability in CapabilitySet::all() {
         match remove_capability_from_bounding_set(capability) {
-            // The kernel does not know this capability, or the process is not root and has none.
+            // The kernel does not support this capability, or the process is not root and has none.
             Err(Errno::INVAL | Errno::PERM) | Ok(()) => {}
             Err(error) => return Err(error.into()),
         }
@@ -49,7 +49,7 @@ pub fn drop_all(empty: &Path) -> io::Result<()> {
     Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
-/// Raises the limit of open files to the maximum. Each member needs several.
+/// Raises the open file limit to the maximum. Each member needs several descriptors.
 ///
 /// # Errors
 /// None on Linux.
@@ -69,8 +69,8 @@ fn enter_nowhere(empty: &Path) -> io::Result<()> {
     Ok(rustix::process::chroot(".")?)
 }
 
-/// Keeps the user if the user namespace does not map these ids. Without capabilities the process has no
-/// privileges there.
+/// Switches to a dedicated user and group id. Keeps the current user if the user namespace maps neither id range; once
+/// its capabilities are dropped, the process has no privileges in that namespace.
 fn take_own_user(process: u32) -> io::Result<()> {
     let mut changed = Ok(());
     for id in [FIRST_ID + process, FIRST_ID_16 + process % 14] {

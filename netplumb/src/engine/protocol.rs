@@ -1,9 +1,9 @@
 //! The protocol between agent and engine. Pure.
 //!
-//! Both sides first send a hello with their protocol version and process id. The agent confirms the engine's
-//! version or closes the connection. It then sends requests, each answered by one reply. Only
-//! [`Request::Inventory`] has several replies, up to [`Reply::InventoryEnd`]. Descriptors travel with their
-//! message. Within a version, no variant or field is added, moved or removed.
+//! Both sides first send a hello with their protocol version and process id. The agent confirms the engine's version or
+//! closes the connection. It then sends requests, each answered by one reply. Only [`Request::Inventory`] has several
+//! replies, ending with [`Reply::InventoryEnd`]. Descriptors travel with their message. Within a version, no variant or
+//! field is added, moved or removed.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
@@ -24,7 +24,7 @@ const MAGIC: [u8; 14] = *b"warren-engine\0";
 /// Length of a hello.
 pub(super) const HELLO_BYTES: usize = MAGIC.len() + 6;
 
-/// The first bytes in either direction. They are the same in all versions.
+/// The first bytes in either direction. Their format is the same in all versions.
 pub(super) fn hello(version: u16, process: u32) -> [u8; HELLO_BYTES] {
     let mut bytes = [0; HELLO_BYTES];
     bytes[..MAGIC.len()].copy_from_slice(&MAGIC);
@@ -33,7 +33,7 @@ pub(super) fn hello(version: u16, process: u32) -> [u8; HELLO_BYTES] {
     bytes
 }
 
-/// Reads version and process id from a hello. None if it is not one.
+/// Reads the version and process id from a hello. None if the bytes are not a hello.
 pub(super) fn parse_hello(bytes: &[u8; HELLO_BYTES]) -> Option<(u16, u32)> {
     let (magic, fields) = bytes.split_at(MAGIC.len());
     let [v0, v1, process @ ..] = fields else { return None };
@@ -48,7 +48,8 @@ pub struct PeerConfig {
     pub key: PublicKey,
     /// Where to send its messages. An address or port of zero means that it has no endpoint.
     pub endpoint: SocketAddrV4,
-    /// Inner addresses: packets are accepted from these only, and sent to the peer for these only.
+    /// The peer's addresses inside the tunnel. Packets to them are routed to the peer, and packets from the peer must
+    /// have one of them as their source.
     pub allowed_ips: AllowedIps,
     /// Initiate a handshake at once, unless there is a session.
     pub initiate_handshake: bool,
@@ -89,7 +90,7 @@ pub(super) enum Request {
         #[serde(with = "private_key")]
         key: PrivateKey,
     },
-    /// Give peers new keys, and keep their sessions. Each is paired with its former key.
+    /// Give peers new keys, and keep their sessions. Each entry pairs a peer's former key with its new configuration.
     ReplacePeers { id: String, peers: Vec<(PublicKey, PeerConfig)> },
 }
 
@@ -100,9 +101,9 @@ pub(super) enum Reply {
     Done,
     /// The request failed.
     Failed(RemoteError),
-    /// An interface of the inventory, with its descriptors.
+    /// An inventory entry for an interface, with its descriptors.
     Interface { id: String, config: InterfaceConfig, peers: Vec<PeerConfig> },
-    /// Stored descriptors of the inventory.
+    /// An inventory entry for stored descriptors.
     StoredFds { name: String },
     /// End of the inventory, with the engine's uptime.
     InventoryEnd { uptime: Duration },

@@ -1,4 +1,4 @@
-//! Splits a read from the TUN device into IP packets. Usually it is a single one, but the kernel may leave
+//! Splits a read from the TUN device into IP packets. A read usually holds a single packet, but the kernel may leave
 //! the segmentation of a large packet to us (segmentation offload). Pure.
 //!
 //! Packets are split in place: the headers of a packet overwrite the end of the one before, which has already
@@ -10,7 +10,7 @@ use super::checksum::Sum;
 use super::packet;
 use super::vnet::{Gso, GsoKind, PartialChecksum, VnetHeader};
 
-/// Free space that is needed after the data.
+/// Free bytes needed after the data, for padding the last packet.
 pub(super) const PADDING: usize = 16;
 
 /// Maximum packets per read. The kernel splits datagrams into at most 128 (UDP_MAX_SEGMENTS), and we set the
@@ -33,7 +33,7 @@ const UDP_HEADER: usize = 8;
 
 /// Returns the packets one by one.
 pub(super) struct Segments<'a> {
-    /// Has [`PADDING`] bytes after `length`.
+    /// The data that was read, with at least [`PADDING`] spare bytes after `length`.
     buffer: &'a mut [u8],
     length: usize,
     template: Option<SegmentTemplate>,
@@ -136,7 +136,7 @@ fn complete_checksum(packet: &mut [u8], partial: PartialChecksum) -> Option<()> 
 }
 
 impl SegmentTemplate {
-    /// None unless the packet has a payload after the headers, for at most [`SEGMENTS_MAX`] segments.
+    /// None if the packet has no payload or would yield more than [`SEGMENTS_MAX`] segments.
     fn new(packet: &[u8], gso: Gso, partial: PartialChecksum) -> Option<SegmentTemplate> {
         let transport = partial.start;
         let is_tcp = gso.kind != GsoKind::Udp;

@@ -25,8 +25,9 @@ use super::{Engine, EngineError, Interface, PeerConfig, uapi};
 use crate::netns;
 use crate::state::InterfaceConfig;
 
-/// How long to keep stored descriptors without an agent. DNS queries wait in them during a restart. Afterwards they go
-/// to the container's other name servers, in time for musl, which repeats a query only once, after 2.5 s.
+/// How long to keep stored descriptors while no agent is connected. During an agent restart, DNS queries queue in these
+/// sockets. Once the sockets are closed, queries go to the container's other name servers. That must happen before
+/// musl's only retry, after 2.5 s.
 const STORED_FDS_TTL: Duration = Duration::from_secs(2);
 /// How long an engine without interfaces waits for its first agent.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +44,7 @@ const LOCK_RETRY: Duration = Duration::from_millis(1);
 /// An engine that is ready to accept connections. Drop privileges before calling [`EngineServer::serve`].
 pub struct EngineServer {
     listener: OwnedFd,
-    /// Detects the removal of the socket file without access to the file system.
+    /// A handle to the socket file, for detecting its removal without access to the file system.
     socket_file: OwnedFd,
     /// Held while the engine runs.
     _lock: File,
@@ -67,7 +68,7 @@ impl EngineServer {
         EngineServer::at(path, listener, lock)
     }
 
-    /// Uses a socket that already listens at `path`, from a service manager.
+    /// Uses a socket passed by a service manager, which is already listening at `path`.
     ///
     /// # Errors
     /// As [`EngineServer::bind`].
@@ -81,8 +82,8 @@ impl EngineServer {
         Ok(EngineServer { listener, socket_file, _lock: lock })
     }
 
-    /// Handles requests until an agent ends the engine. Also exits when it holds nothing, or when its socket
-    /// file was removed and no agent can find it.
+    /// Handles requests until an agent shuts the engine down. Also exits when it holds nothing, or when its socket file
+    /// was removed and no agent can find it.
     ///
     /// # Errors
     /// A thread could not be started, or waiting for requests failed.
@@ -145,7 +146,7 @@ impl EngineServer {
                 "no agent connected for {} s: closing stored DNS sockets",
                 STORED_FDS_TTL.as_secs()
             );
-            // In parallel: closing a socket that owns an nft table blocks for a few milliseconds.
+            // Close them in parallel: closing a socket that owns an nft table blocks for a few milliseconds.
             for descriptors in std::mem::take(&mut state.stored_fds).into_values() {
                 let _ = std::thread::Builder::new().spawn(move || drop(descriptors));
             }
@@ -163,7 +164,7 @@ impl EngineServer {
     }
 }
 
-/// Waits until no other engine is running, and keeps others from starting. Only the owner can open the file,
+/// Waits until no other engine is running, and keeps others from starting. Only the owner can open the lock file,
 /// because any process that opens it can take the lock.
 fn lock(path: &Path) -> io::Result<File> {
     let file = path.with_extension("lock");
@@ -188,7 +189,7 @@ struct AgentConnection {
 /// What to do after a request.
 enum Handled {
     Continue,
-    /// End the engine.
+    /// Shut down the engine.
     Shutdown,
 }
 
@@ -236,7 +237,7 @@ impl AgentConnection {
 /// Everything that the process holds.
 struct ServerState {
     engine: Engine,
-    /// By interface.
+    /// The optional descriptors of each interface.
     optional: BTreeMap<String, OptionalFds>,
     stored_fds: BTreeMap<String, Vec<OwnedFd>>,
     started: Instant,

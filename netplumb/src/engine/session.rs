@@ -1,8 +1,8 @@
-//! The sessions with one peer, and the packets that wait for one.
+//! The sessions with one peer, and the packets queued until a session is established.
 //!
-//! There is usually one session. Each belongs to a pair of keys: when the interface or the peer gets a new key,
-//! the next handshake creates another session. Until it is complete, packets use the old one in both
-//! directions, so a change of keys loses none.
+//! There is usually one session. Each belongs to a pair of keys: when the interface or the peer gets a new key, the
+//! next handshake creates another session. Until that handshake is complete, the old session is used in both
+//! directions, so no packets are lost during a rotation.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) const NUMBER_BITS: u32 = 3;
 const SESSIONS_MAX: usize = 1 << NUMBER_BITS;
 /// How long a session still decrypts after another one has taken its place. No packet stays in flight longer.
 const REPLACED_TTL: Duration = Duration::from_secs(10);
-/// Maximum number of packets that wait for a session.
+/// Maximum number of packets queued until a session is established.
 const QUEUE_MAX: usize = 256;
 
 const INITIATION: u8 = 1;
@@ -29,7 +29,7 @@ const INITIATION: u8 = 1;
 /// The sessions with a peer.
 #[derive(Default)]
 pub(super) struct Sessions {
-    /// Those with a completed handshake come first, beginning with the latest.
+    /// All sessions. Established sessions come first, newest first.
     all: Vec<Session>,
     queue: VecDeque<Vec<u8>>,
 }
@@ -68,13 +68,13 @@ impl Sessions {
         self.all.len()
     }
 
-    /// Whether packets can be sent with a session of these keys.
+    /// Whether packets can be sent with a session for these keys.
     pub(super) fn has_established(&self, own: &KeyPair, peer: &PublicKey) -> bool {
         self.all.iter().any(|session| session.is_established && session.is_of(own, peer))
     }
 
-    /// The number of the session of these keys. Creates the session if there is none. `index` is the peer's on
-    /// the wire, with zeros for the number. Returns whether the session is new.
+    /// Returns the number of the session for these keys, and whether the session had to be created. `index` maps a
+    /// session number to its index on the wire.
     pub(super) fn number_of(
         &mut self,
         own: &KeyPair,
@@ -84,7 +84,7 @@ impl Sessions {
         if let Some(session) = self.all.iter().find(|session| session.is_of(own, peer)) {
             return (session.number, false);
         }
-        // The last ones are the least useful: never established, or replaced long ago.
+        // Make room by dropping the last session, which is the least useful: never established, or replaced long ago.
         self.all.truncate(SESSIONS_MAX - 1);
         let is_free = |number: &u32| self.all.iter().all(|session| session.number != *number);
         let number = (0..SESSIONS_MAX as u32).find(is_free).unwrap_or_default();
@@ -119,7 +119,7 @@ impl Sessions {
         }
     }
 
-    /// Encrypts the next packet that waits for a session. Returns the message's length.
+    /// Encrypts the next queued packet. Returns the message's length.
     pub(super) fn encapsulate_queued(&mut self, room: &mut [u8]) -> Option<usize> {
         let packet = self.queue.pop_front()?;
         self.encapsulate(&packet, room)
@@ -153,7 +153,7 @@ impl Sessions {
         }
     }
 
-    /// Whether this data message confirms the session.
+    /// Marks the session as confirmed by a data message. Returns whether it was unconfirmed until now.
     pub(super) fn confirm(&mut self, number: u32) -> bool {
         self.get(number).is_some_and(|session| std::mem::take(&mut session.is_unconfirmed))
     }
@@ -172,9 +172,9 @@ impl Sessions {
         self.all.retain(|session| session.number != number);
     }
 
-    /// Runs boringtun's timers of the session at this position.
+    /// Runs boringtun's timers for the session at this position.
     pub(super) fn update_timers(&mut self, position: usize, room: &mut [u8]) -> TimerOutput {
-        // The peer may no longer know the keys of a session that was replaced.
+        // Skip replaced sessions: the peer may have discarded their keys.
         let session = self.all.get_mut(position).filter(|session| session.replaced_at.is_none());
         let Some(session) = session else { return TimerOutput::Nothing };
         let output = match session.tunn.update_timers(room) {
@@ -191,8 +191,8 @@ impl Sessions {
         output
     }
 
-    /// Removes sessions that have expired or were replaced. Those whose own key `is_valid` rejects end in the same
-    /// way.
+    /// Removes sessions that have expired or were replaced at least `REPLACED_TTL` ago. A session counts as replaced
+    /// once `is_valid` rejects its local key.
     pub(super) fn remove_expired(&mut self, now: Instant, is_valid: impl Fn(&x25519::PublicKey) -> bool) {
         for session in self.all.iter_mut().filter(|session| !is_valid(&session.own_key)) {
             session.replaced_at.get_or_insert(now);

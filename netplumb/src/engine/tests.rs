@@ -223,7 +223,7 @@ fn replayed_initiations_are_counted() {
     for _ in 0..50 {
         b.receives(endpoint(1), &initiation);
     }
-    // The peer's clock may have been set back: see the next test.
+    // b initiates once, in case the peer's clock was set back.
     assert_eq!((b.sent_of(INITIATION), b.counters().replayed), (1, 50));
 }
 
@@ -302,7 +302,7 @@ fn flooded() -> TestHost {
 
 #[test]
 fn fifty_members_can_join_at_once_but_a_flood_is_answered_with_cookies() {
-    // boringtun's limiter counts in seconds of the real clock, and a busy machine may take longer than one.
+    // boringtun's limiter resets every second of real time, so retry if a busy machine takes longer than that.
     let b = (0..20).find_map(|_| {
         let started = Instant::now();
         let b = flooded();

@@ -12,7 +12,7 @@ use super::event_loop::{Command, EventLoop, InterfaceTable};
 
 /// A running thread. It ends when this value is dropped.
 pub(super) struct EngineThread {
-    /// None only while being dropped.
+    /// Sends commands to the thread. None only during drop.
     commands: Option<Sender<Command>>,
     wake: Arc<OwnedFd>,
     thread: Option<JoinHandle<()>>,
@@ -44,7 +44,7 @@ impl EngineThread {
         answer.recv().ok()
     }
 
-    /// Fails only if the counter is full, and then the thread wakes up anyway.
+    /// Wakes the thread. The write fails only if the eventfd's counter is full, and then the thread wakes anyway.
     fn wake(&self) {
         let _ = rustix::io::write(&self.wake, &1_u64.to_ne_bytes());
     }

@@ -13,7 +13,7 @@ use super::vnet::{HEADER_BYTES, VnetHeader};
 
 /// Offloads we support for packets from this host: completing checksums and splitting TCP packets.
 const OFFLOADS: c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
-/// The same with UDP (Linux 6.2).
+/// `OFFLOADS` plus splitting UDP packets (Linux 6.2).
 const OFFLOADS_UDP: c_uint = OFFLOADS | libc::TUN_F_USO4 | libc::TUN_F_USO6;
 
 /// The format of packets on a TUN device.
@@ -25,8 +25,8 @@ pub enum Framing {
     VnetHeader,
 }
 
-/// Creates the TUN device `name` (at most 15 bytes) in the calling thread's network namespace. It has no
-/// packet information, and is nonblocking and close-on-exec.
+/// Creates the TUN device `name` (at most 15 bytes) in the calling thread's network namespace. It adds no packet
+/// information header (IFF_NO_PI), and is nonblocking and close-on-exec.
 ///
 /// The descriptor keeps that namespace alive, even after the device has moved to another one.
 pub fn open_tun(name: &str, framing: Framing) -> io::Result<OwnedFd> {
@@ -89,8 +89,8 @@ pub(super) struct Tun {
 }
 
 impl Tun {
-    /// Makes the descriptor nonblocking, because a blocking one would stop all interfaces. Asks the kernel
-    /// for its framing. Succeeds even if the device was removed; reading will report that.
+    /// Makes the descriptor nonblocking, because a blocking one would stall all interfaces. Queries the device's
+    /// framing. Succeeds even if the device was removed; reading will report that.
     pub(super) fn new(fd: Arc<OwnedFd>) -> io::Result<Tun> {
         let flags = rustix::fs::fcntl_getfl(&fd)?;
         rustix::fs::fcntl_setfl(&fd, flags | OFlags::NONBLOCK)?;
@@ -98,8 +98,8 @@ impl Tun {
         Ok(Tun { fd, offloads })
     }
 
-    /// Reads a packet into `buffer`. Returns its header, or None if the header is not supported, and its
-    /// length. Closed with EBADFD if the device was removed with its namespace.
+    /// Reads a packet into `buffer`. Returns its header, or None if the header is not supported, and its length.
+    /// Returns `Closed` with EBADFD if the device was removed with its namespace.
     pub(super) fn read(&self, buffer: &mut [u8]) -> ReadOutcome<(Option<VnetHeader>, usize)> {
         let mut header = [0; HEADER_BYTES];
         let skipped = usize::from(!self.offloads.vnet_header);

@@ -3,8 +3,8 @@
 //! A message belongs to the peer given by the receiver index it carries, or by the static key in an
 //! initiation. A packet belongs to the peer with its exact destination address.
 //!
-//! Endpoints do not roam: there is no NAT between members, and each member's record contains its endpoint. A
-//! valid message is accepted from any address, and answered to the configured endpoint.
+//! Endpoints do not roam: there is no NAT between members, and each member's record contains its endpoint. A valid
+//! message is accepted from any address, but replies go to the configured endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
@@ -34,7 +34,7 @@ const ERRORS_PER_SECOND: u32 = 100;
 
 /// Bits of an index on the wire that boringtun leaves to us.
 const INDEX_BITS: u32 = 24;
-/// Bits of the index for the peer's slot. The others are the session's number.
+/// Number of index bits that hold the peer's slot. The remaining bits hold the session number.
 const SLOT_BITS: u32 = INDEX_BITS - NUMBER_BITS;
 
 /// The peers of one interface and their sessions.
@@ -79,8 +79,8 @@ impl Tunnels {
         }
     }
 
-    /// Replaces the interface's private key. Sessions stay until the peers start new ones: they do so when they
-    /// learn the new key.
+    /// Replaces the interface's private key. Existing sessions remain in use until the peers learn the new key and
+    /// start new sessions.
     pub(super) fn set_key(&mut self, key: &PrivateKey, now: Instant) {
         self.keys.replace(key, now);
     }
@@ -104,8 +104,8 @@ impl Tunnels {
         Interface { tun, udp, config }
     }
 
-    /// Adds or changes a peer. An address moves to the peer that got it last, as in the kernel. Returns false
-    /// if there are 2^21 peers already.
+    /// Adds or changes a peer. As in the kernel, assigning an address to one peer removes it from any other. Returns
+    /// false if there are 2^21 peers already.
     pub(super) fn set_peer(&mut self, config: &PeerConfig, cx: &mut Context<'_>) -> bool {
         let PeerConfig { key, endpoint, ref allowed_ips, initiate_handshake } = *config;
         let Some(slot) = self.slot_for(key, endpoint) else { return false };
@@ -128,8 +128,8 @@ impl Tunnels {
         true
     }
 
-    /// Gives a peer a new key, and starts a handshake with it if the peer has a session. That session is used
-    /// until then. As [`Tunnels::set_peer`] if there is no peer with the former key.
+    /// Gives a peer a new key. If the peer has a session, starts a handshake and keeps using that session until the
+    /// handshake completes. Behaves like [`Tunnels::set_peer`] if no peer has the former key.
     pub(super) fn replace_peer(
         &mut self,
         former: &PublicKey,
@@ -258,9 +258,9 @@ impl Tunnels {
         }
     }
 
-    /// The key that a handshake message is for, if the message is worth an X25519 operation. Its first MAC must
-    /// be valid. Above the rate limit it must also carry a cookie that proves its address (whitepaper, 5.4.7).
-    /// Only configured endpoints are offered a cookie.
+    /// Checks a handshake message before any X25519 operation, and returns the local key that it is addressed to. Its
+    /// `mac1` must be valid. Above the rate limit it must also carry a cookie that proves its source address
+    /// (whitepaper, 5.4.7). Only configured endpoints are offered a cookie.
     fn admit_handshake(
         &mut self,
         from: SocketAddrV4,
@@ -401,7 +401,7 @@ impl Tunnels {
         self.peers.get(slot as usize)?.as_ref()
     }
 
-    /// The slot and the session's number in an index on the wire.
+    /// Splits an index from the wire into the peer's slot and the session number.
     fn session_by_index(&self, index: u32) -> (u32, u32) {
         let index = (index >> (32 - INDEX_BITS)) ^ self.index_mask;
         (index & ((1 << SLOT_BITS) - 1), index >> SLOT_BITS)

@@ -16,9 +16,9 @@ use super::{Interface, InterfaceState};
 
 /// Where `wg` looks for sockets.
 pub const DIRECTORY: &str = "/run/wireguard";
-/// Time limit for a client. Others have to wait meanwhile.
+/// Time limit for serving a client. Other clients have to wait in the meantime.
 const IO_TIMEOUT: Duration = Duration::from_millis(100);
-/// A request is an operation and an empty line.
+/// Maximum request size. A request is only an operation followed by an empty line.
 const REQUEST_BYTES_MAX: usize = 64;
 const BACKLOG: i32 = 4;
 
@@ -66,7 +66,7 @@ pub(super) fn serve(
     channel.send_bytes(reply.as_bytes())
 }
 
-/// The protocol uses negative errnos.
+/// Formats the status line of a reply. The protocol uses negative errnos.
 fn refused(errno: i32) -> String {
     format!("errno={}\n\n", -errno)
 }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::tun::ReadOutcome;
 
-/// Enough for a few milliseconds at full speed, in each direction.
+/// Size of the send and receive buffers: enough for a few milliseconds at full speed.
 const SOCKET_BUFFER: usize = 4 << 20;
 
 /// Maximum messages per batch. Older kernels accept no more.
@@ -38,7 +38,7 @@ pub fn open_udp(port: u16) -> io::Result<OwnedFd> {
 }
 
 /// Enlarges the socket's buffers, beyond net.core.rmem_max and wmem_max if permitted. Never shrinks them: the
-/// agent may be permitted while the engine is not.
+/// privileged agent may have set a size that the engine is not permitted to set.
 fn enlarge_buffers(udp: &OwnedFd) {
     use rustix::net::sockopt as current;
     let has_room = |size: Result<usize, Errno>| size.is_ok_and(|size| size >= SOCKET_BUFFER);
@@ -56,19 +56,19 @@ fn enlarge_buffers(udp: &OwnedFd) {
     }
 }
 
-/// Space for the segment size of a batch.
+/// Size of the control message buffer, which receives a batch's segment size.
 const ANCILLARY: usize = 64;
 
 /// A UDP socket in use by the engine.
 pub(super) struct WireguardSocket {
     pub(super) fd: Arc<OwnedFd>,
-    /// The kernel rejected a batch.
+    /// When to try batches again after the kernel rejected one.
     gso_disabled_until: Cell<Option<Instant>>,
 }
 
-/// Datagrams of one sender from a single read.
+/// Datagrams from one sender, returned by a single read.
 pub(super) struct ReceivedBatch {
-    /// None if the sender is not IPv4.
+    /// The sender's address. None if it is not IPv4.
     pub(super) from: Option<SocketAddrV4>,
     pub(super) length: usize,
     /// Length of each datagram except the last.
@@ -81,12 +81,12 @@ impl WireguardSocket {
         let flags = rustix::fs::fcntl_getfl(&fd)?;
         rustix::fs::fcntl_setfl(&fd, flags | OFlags::NONBLOCK)?;
         enlarge_buffers(&fd);
-        // Without it the kernel returns one datagram per read.
+        // Without UDP_GRO, the kernel returns one datagram per read.
         let _ = setsockopt(&fd, sockopt::UdpGroSegment, &true);
         Ok(WireguardSocket { fd, gso_disabled_until: Cell::new(None) })
     }
 
-    /// Receives consecutive datagrams of one sender.
+    /// Receives consecutive datagrams from one sender.
     pub(super) fn receive(&self, buffer: &mut [u8]) -> ReadOutcome<ReceivedBatch> {
         let mut parts = [IoSliceMut::new(buffer)];
         let mut room = [0_u8; ANCILLARY];
@@ -148,7 +148,7 @@ impl WireguardSocket {
 fn classify_error<T>(error: Errno) -> ReadOutcome<T> {
     match error {
         Errno::AGAIN => ReadOutcome::Empty,
-        // Interrupted, or an error of an earlier datagram, which reading clears (ip(7)).
+        // Interrupted, or an error caused by an earlier datagram, which reading clears (ip(7)).
         Errno::INTR
         | Errno::CONNREFUSED
         | Errno::HOSTUNREACH

@@ -1,7 +1,7 @@
-//! The header before each packet of a TUN device with offloads. It says how to complete or split the packet
-//! (struct virtio_net_hdr, linux/virtio_net.h; native byte order). Pure.
+//! The header before each packet of a TUN device with offloads. It says how to complete the packet's checksum or split
+//! the packet (struct virtio_net_hdr, linux/virtio_net.h; native byte order). Pure.
 
-/// Length in bytes, the kernel's default.
+/// Length of the header in bytes (the kernel's default).
 pub(super) const HEADER_BYTES: usize = 10;
 
 const NEEDS_CHECKSUM: u8 = 1;
@@ -28,7 +28,7 @@ pub(super) struct VnetHeader {
 /// Where to compute and store a checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PartialChecksum {
-    /// First byte to sum up. The sum extends to the end of the packet.
+    /// Offset of the first byte that the checksum covers. It covers the rest of the packet.
     pub(super) start: usize,
     /// Offset of the checksum from `start`.
     pub(super) offset: usize,

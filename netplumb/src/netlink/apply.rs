@@ -163,8 +163,8 @@ impl Host {
     }
 
     fn remove_namespace(&self, name: &str) -> Result<(), Error> {
-        // The kernel destroys namespaces in the background. Without this, the VNI would stay in use until
-        // then.
+        // Delete the VXLAN device first. The kernel destroys namespaces asynchronously, and the VNI would stay in use
+        // until it has finished.
         match self.with_socket(name, "remove the VXLAN device", |rtnl| rtnl.delete_link(VXLAN)) {
             Ok(()) | Err(Error::Missing { .. }) => {}
             Err(error) => {
@@ -191,7 +191,7 @@ impl Host {
         })
     }
 
-    /// The device binds its UDP port when it comes up.
+    /// Adds the VXLAN device to the bridge and brings it up, which binds its UDP port.
     fn vxlan_port(&self, name: &str) -> Result<(), Error> {
         let link = self.with_socket(name, "find the VXLAN device", |rtnl| rtnl.link(VXLAN))?;
         let port = link.and_then(|link| link.vxlan).map_or(0, |vxlan| vxlan.port);

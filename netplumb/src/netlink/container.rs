@@ -43,8 +43,8 @@ pub(crate) fn apply(
     }
 }
 
-/// Applies changes of one container in order, entering its namespace only once. Stops after an essential one
-/// that failed. All must satisfy [`ContainerChange::runs_in_container`].
+/// Applies changes to one container in order, entering its namespace only once. Stops as soon as an essential change
+/// fails. All changes must satisfy [`ContainerChange::runs_in_container`].
 pub(crate) fn apply_all(
     wireguard: &Wireguard,
     member: &str,
@@ -164,13 +164,13 @@ impl ContainerSession<'_> {
         }
     }
 
-    /// The engine sends its ICMP errors from the newest address.
+    /// Passes the interface's newest addresses to the engine, which uses them as the source of ICMP errors.
     fn update_engine_addresses(&mut self, added: Option<IpAddr>) -> Result<(), Error> {
         let (member, interface) = (self.member, self.interface);
         let (Wireguard::Userspace(engine), Some(rtnl)) = (self.wireguard, &mut self.rtnl) else {
             return Ok(());
         };
-        // The engine knows the address from the interface's creation.
+        // No update is needed for an address that the engine received when the interface was created.
         let same = |added| {
             engine.interface(member).is_some_and(|is| {
                 IpAddr::V4(is.config.address) == added || is.config.address6.map(IpAddr::V6) == Some(added)
@@ -200,8 +200,8 @@ impl ContainerSession<'_> {
     }
 }
 
-/// Reads a member's objects in its container, without those of the container's `other_prefixes`. None if the
-/// namespace no longer exists or was replaced.
+/// Reads a member's objects in its container, ignoring the `unreachable` routes for `other_prefixes`, which belong to
+/// the container's other networks. None if the namespace no longer exists or was replaced.
 pub(crate) fn observe(
     wireguard: &Wireguard,
     member: &str,
@@ -282,7 +282,7 @@ pub(crate) fn inspect(netns: NetnsRef, inode: u64, is_host: bool, nf_tables: boo
     })
 }
 
-/// `addr_gen_mode` (IN6_ADDR_GEN_MODE_NONE).
+/// The `addr_gen_mode` value that disables the link-local address (IN6_ADDR_GEN_MODE_NONE).
 const NO_LINK_LOCAL: &str = "1";
 
 /// Enables IPv6 on the interface, without a link-local address. When the MTU grows large enough for IPv6, the

@@ -1,4 +1,4 @@
-//! ICMP echo requests (RFC 792) from the calling thread's namespace, and the number it has received.
+//! Sends ICMP echo requests (RFC 792) from the calling thread's namespace, and counts received requests.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -21,10 +21,10 @@ const ECHO_REQUEST: u8 = 8;
 /// Sends a request of `packet_bytes`, including the IP header, with "don't fragment" set, and waits for the
 /// reply.
 ///
-/// Errors: the raw socket cannot be opened. Timeouts and ICMP errors are results.
+/// Errors: the raw socket cannot be opened. Timeouts and ICMP errors are returned as an [`EchoResult`].
 pub(crate) fn echo(to: Ipv4Addr, packet_bytes: u32, bound: Duration) -> io::Result<EchoResult> {
     let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?;
-    // Always sets DF and ignores cached path MTUs. IP_RECVERR also reports ICMP errors of routers.
+    // Always sets DF and ignores cached path MTUs. IP_RECVERR also reports ICMP errors from routers.
     set(&socket, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
     set(&socket, libc::IP_RECVERR, 1)?;
     let identifier: u16 = rand::random();
@@ -59,7 +59,7 @@ pub(crate) fn requests_received() -> io::Result<u64> {
     Ok(requests_of(&table))
 }
 
-/// `Icmp: InMsgs … InEchos …`: a line of names, then one of values.
+/// Parses `InEchos` from the two `Icmp:` lines: a line of names, then a line of values.
 fn requests_of(table: &str) -> u64 {
     let mut lines = table.lines().filter(|line| line.starts_with("Icmp:"));
     let (Some(names), Some(numbers)) = (lines.next(), lines.next()) else { return 0 };
@@ -76,14 +76,15 @@ fn request(identifier: u16, packet_bytes: usize) -> Vec<u8> {
     message
 }
 
-/// A raw socket receives the IP header too, and all ICMP messages of the namespace.
+/// Whether `packet` is the reply to our request. A raw socket receives all ICMP messages in the namespace, including
+/// their IP headers.
 fn answers(packet: &[u8], identifier: u16) -> bool {
     let header = packet.first().map_or(0, |first| usize::from(first & 0x0f) * 4);
     let Some(message) = packet.get(header..) else { return false };
     message.len() >= ICMP_HEADER && message[0] == ECHO_REPLY && message[4..6] == identifier.to_be_bytes()
 }
 
-/// RFC 1071.
+/// The Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
     let mut sum: u32 = words.sum();

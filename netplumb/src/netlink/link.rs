@@ -237,10 +237,10 @@ impl Rtnl {
         self.set(port().up())
     }
 
-    /// Changes address and MTU of `vxlan0`. VNI and port cannot change in place.
+    /// Changes the local address and the MTU of `vxlan0`. VNI and port cannot change in place.
     pub(crate) fn change_vxlan(&mut self, index: u32, local: IpAddr, mtu: u32) -> io::Result<()> {
         self.change_link(at(of_kind(InfoKind::Vxlan, index), local).learning(false))?;
-        // The kernel rejects both changes in one message (vxlan_nl2conf).
+        // The kernel does not accept both changes in a single message (vxlan_nl2conf).
         self.set(LinkUnspec::new_with_index(index).mtu(mtu))
     }
 

@@ -163,7 +163,8 @@ fn mac(entry: &NeighbourMessage) -> Option<Mac> {
     })
 }
 
-/// An FDB entry's address family says nothing about the endpoint's address.
+/// Parses a tunnel endpoint's address. FDB entries have the family AF_BRIDGE, so the IP version is inferred from the
+/// length.
 fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(address) => Some((*address).into()),

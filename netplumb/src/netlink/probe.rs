@@ -120,8 +120,8 @@ pub(crate) fn identify(source: &NetnsSource, host: u64, nf_tables: bool) -> Resu
     seen.map_err(|error| Error::kernel(format!("inspect {}", path.display()), error))
 }
 
-/// A pid can be reused at any time, a pidfd cannot. If the process is still alive after its namespace was
-/// opened, the namespace is the right one.
+/// Opens a process's namespace. A pid can be reused at any time, but a pidfd cannot. If the process is still alive
+/// after its namespace was opened, the namespace is the right one.
 fn of_process(pid: u32, inode_wanted: Option<u64>) -> Result<(PathBuf, OwnedFd), Error> {
     let gone = || Error::ProcessGone(pid);
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(gone)?;

@@ -20,9 +20,9 @@ use crate::netlink::socket::Rtnl;
 
 /// The protocol of our routes, which marks them as ours.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(87);
-/// The lowest priority except for one reserved value.
+/// Metric of our `unreachable` routes: the lowest priority apart from one reserved value.
 const UNREACHABLE_METRIC: u32 = u32::MAX - 1;
-/// The kernel's default for IPv6.
+/// The kernel's default metric for IPv6 routes.
 const METRIC6: u32 = 1024;
 
 /// A route of the main table as reported by the kernel.
@@ -34,7 +34,7 @@ pub(crate) struct RouteEntry {
     pub(crate) source: Option<IpAddr>,
     pub(crate) is_owned: bool,
     pub(crate) unreachable: bool,
-    /// In bytes, if the route sets one.
+    /// The MTU in bytes, if the route sets one.
     pub(crate) mtu: Option<u32>,
 }
 

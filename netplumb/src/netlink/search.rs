@@ -74,8 +74,8 @@ fn mounted() -> Vec<PathBuf> {
     mounts.lines().filter_map(mounted_namespace).collect()
 }
 
-/// A line of proc(5) mountinfo: `id parent major:minor root mount-point …`. The root of a network namespace
-/// is `net:[inode]`.
+/// Returns the mount point of a network namespace, given a line of proc(5) mountinfo:
+/// `id parent major:minor root mount-point …`. The root of a network namespace is `net:[inode]`.
 fn mounted_namespace(line: &str) -> Option<PathBuf> {
     let mut fields = line.split(' ').skip(3);
     let is_namespace = fields.next()?.starts_with("net:[");

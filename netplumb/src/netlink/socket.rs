@@ -14,10 +14,10 @@ use netlink_sys::{Socket, SocketAddr};
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
-/// Attempts at a dump. A dump is incomplete if the table changes meanwhile.
+/// Maximum attempts per dump. A dump is incomplete if the table changes while it is being read.
 const DUMPS_MAX: usize = 10;
 
-/// A socket in the namespace it was opened in, whatever thread uses it. Calls may block.
+/// A netlink socket. It stays in the namespace it was opened in, whichever thread uses it. Calls may block.
 pub(crate) struct Rtnl {
     socket: Socket,
     sequence: u32,
@@ -39,7 +39,7 @@ impl Rtnl {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // The reply is ready as soon as the request is sent. Waiting would mean that it was lost.
+        // The reply is ready as soon as the request is sent. A read would block only if the reply had been lost.
         socket.set_non_blocking(true)?;
         // Otherwise the kernel adds the request to each error.
         socket.set_cap_ack(true)?;
@@ -98,8 +98,8 @@ impl Rtnl {
         Err(io::Error::other("the table kept changing while being read"))
     }
 
-    /// Reads the entries of a table that match `message`. The kernel filters, because a container may have
-    /// very many others.
+    /// Reads the entries of a table that match `message`. Filtering happens in the kernel, because a container's table
+    /// can be very large.
     pub(crate) fn dump_some(&mut self, message: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
         self.socket.set_netlink_get_strict_chk(true)?;
         let entries = self.dump(message);

@@ -1,4 +1,4 @@
-//! The underlay: the address that a host has there, and its MTU.
+//! The host's underlay address and the underlay's MTU.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -9,7 +9,7 @@ use super::route::RouteFilter;
 use super::socket::{Rtnl, set_option};
 use crate::error::Error;
 
-/// Addresses that only a default route leads to: those of a.root-servers.net. Nothing is sent there.
+/// Destinations that match only a default route: the addresses of a.root-servers.net. Nothing is sent to them.
 const FAR: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 41, 0, 4));
 const FAR6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0x503, 0xba3e, 0, 0, 0, 2, 0x30));
 
@@ -32,7 +32,7 @@ pub fn source_address(destination: IpAddr) -> io::Result<IpAddr> {
         if destination.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     if destination.is_ipv6() {
-        // Temporary addresses (RFC 8981) change every day.
+        // Prefer a stable address: temporary addresses (RFC 8981) change every day.
         set_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_ADDR_PREFERENCES, libc::IPV6_PREFER_SRC_PUBLIC)?;
     }
     socket.connect((destination, 9))?;

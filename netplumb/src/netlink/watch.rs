@@ -26,7 +26,7 @@ use crate::netlink::lock;
 use crate::netlink::socket::{HEADER_BYTES, Rtnl, messages, set_option};
 use crate::netns;
 
-/// Links, FDB entries, addresses, routes and namespace ids (linux/rtnetlink.h).
+/// The multicast groups to subscribe to: links, FDB entries, addresses, routes and namespace ids (linux/rtnetlink.h).
 const GROUPS: u32 = (libc::RTMGRP_LINK
     | libc::RTMGRP_NEIGH
     | libc::RTMGRP_IPV4_IFADDR
@@ -34,7 +34,7 @@ const GROUPS: u32 = (libc::RTMGRP_LINK
     | libc::RTMGRP_IPV6_IFADDR
     | libc::RTMGRP_IPV6_ROUTE) as u32
     | 1 << (libc::RTNLGRP_NSID - 1);
-/// Receive buffer for a burst of messages. If it overflows, all namespaces count as changed.
+/// Size of the receive buffer, enough for a burst of messages. If it overflows, all namespaces count as changed.
 const BUFFER_BYTES: usize = 4 << 20;
 
 /// The socket and the namespaces it watches.
@@ -42,7 +42,7 @@ pub(crate) struct NamespaceWatch {
     socket: Option<Socket>,
     ready: OnceLock<Option<AsyncFd<OwnedFd>>>,
     watched: Mutex<BTreeMap<PathBuf, WatchedNetns>>,
-    /// A link, address or route in the host's own namespace changed.
+    /// Notified when a link, address or route in the host's own namespace changes.
     underlay: Notify,
 }
 
@@ -54,7 +54,7 @@ struct WatchedNetns {
 }
 
 impl NamespaceWatch {
-    /// Watches nothing yet. If the kernel refuses the socket, only audits find changes.
+    /// Opens the socket, without watching any namespace yet. If that fails, only audits find changes.
     pub(crate) fn open() -> NamespaceWatch {
         let socket = open_socket().inspect_err(|error| {
             tracing::warn!(%error, "cannot watch namespaces: only audits will find changes by other programs");
@@ -100,7 +100,7 @@ impl NamespaceWatch {
         }
     }
 
-    /// Waits until a link, address or route of the host may have changed. Needs another task that waits for
+    /// Waits until a link, address or route of the host may have changed. Works only while another task is awaiting
     /// [`NamespaceWatch::changed`].
     pub(crate) async fn underlay_changed(&self) {
         self.underlay.notified().await;
@@ -130,7 +130,7 @@ impl NamespaceWatch {
         }
     }
 
-    /// Handles messages of one namespace. Messages without an id come from the host's own.
+    /// Handles messages from one namespace. Messages without a namespace id come from the host's namespace.
     fn collect_changes(&self, bytes: &[u8], nsid: Option<i32>, locations: &mut BTreeSet<Location>) {
         for message in messages(bytes) {
             match nsid {
@@ -150,7 +150,7 @@ impl NamespaceWatch {
         }
     }
 
-    /// The kernel may reuse the id of a namespace that was removed.
+    /// Stops watching a namespace that was removed, because the kernel may reuse its id.
     fn forget_closed_netns(&self, message: &[u8]) {
         let parsed = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).map(|m| m.payload);
         if let Ok(netlink_packet_core::NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNsId(gone))) =
@@ -180,7 +180,7 @@ fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Opti
     header.msg_iov = &raw mut part;
     header.msg_iovlen = 1;
     header.msg_control = control.as_mut_ptr().cast();
-    // Its type differs between glibc and musl.
+    // The field's type differs between glibc and musl.
     header.msg_controllen = size_of_val(&control) as _;
     // SAFETY: the header points to buffers that outlive the call, with their lengths.
     let length = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut header, 0) };

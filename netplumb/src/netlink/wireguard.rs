@@ -82,8 +82,8 @@ impl Wireguard {
             Wireguard::Kernel => {
                 let exists = present.is_some_and(|seen| kernel::is_wireguard(&seen));
                 if is_owned && !exists {
-                    // An interface of the engine, from before the backend changed. Closing its descriptors
-                    // would remove it too, but later.
+                    // The link is the engine's TUN device, left over from before the backend changed. Closing its
+                    // descriptors would remove it too, but not immediately.
                     self.remove(member, interface)?;
                 }
                 kernel::create(member, interface, container.as_fd(), binding, port, config, exists)
@@ -126,7 +126,7 @@ impl Wireguard {
         }
     }
 
-    /// Closes the descriptors of all other members.
+    /// Closes the descriptors of all members that are not in `members`.
     pub(crate) fn retain(&self, members: &BTreeSet<&str>) {
         if let Wireguard::Userspace(engine) = self {
             engine.retain(members);
@@ -147,7 +147,7 @@ impl Wireguard {
         }
     }
 
-    /// Updates the MTU in the engine. The kernel uses the link's.
+    /// Updates the MTU in the engine. Kernel WireGuard uses the link's MTU and needs no update.
     pub(crate) fn set_mtu(&self, member: &str, mtu: u32) -> Result<(), Error> {
         match self {
             Wireguard::Kernel => Ok(()),
@@ -155,7 +155,7 @@ impl Wireguard {
         }
     }
 
-    /// Updates the source of the engine's ICMP errors. The kernel uses its routes.
+    /// Updates the source of the engine's ICMP errors. Kernel WireGuard takes the source from the routing table.
     pub(crate) fn set_address(
         &self,
         member: &str,

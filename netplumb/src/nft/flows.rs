@@ -25,14 +25,14 @@ use super::socket::BatchEnd;
 use super::{FLOWS, MEMBER, Table, append, create, create_table, delete_table, discard_table, socket};
 use crate::dump::dump;
 
-/// An address family. Each has sets of its own, or `nft` could not load the rules that it lists.
+/// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
 struct IpFamily {
     suffix: &'static str,
     protocol: u8,
-    /// The number of the type `ipv4_addr` or `ipv6_addr`, which `nft list` needs.
+    /// The nft type id of `ipv4_addr` or `ipv6_addr`, which `nft list` needs.
     key_type: u32,
     address_bytes: u32,
-    /// The register after the address.
+    /// The register that holds the port, directly after the address.
     port_register: Register,
 }
 
@@ -53,24 +53,25 @@ const FAMILIES: [IpFamily; 2] = [
     },
 ];
 
-/// A set that packets add their peer to.
+/// A dynamic set that counts matching packets by peer address, and optionally by port.
 struct FlowSet {
     name: &'static str,
     has_port: bool,
-    /// Three quarters of a power of two: the kernel preallocates 4/3 as many buckets, rounded up to a power of two.
+    /// Maximum number of elements. Three quarters of a power of two: the kernel preallocates 4/3 as many buckets,
+    /// rounded up to a power of two.
     size: u32,
     timeout_s: u64,
 }
 
 const ACCEPTED: FlowSet = FlowSet { name: "accepted", has_port: true, size: 1536, timeout_s: 3600 };
-/// Without the port, so that a port scan takes one element.
+/// Refused connections. The key omits the port, so that a port scan occupies only one element.
 const REFUSED: FlowSet = FlowSet { name: "refused", has_port: false, size: 384, timeout_s: 3600 };
 const REFUSED_PORTS: FlowSet = FlowSet { name: "refused-ports", has_port: true, size: 96, timeout_s: 60 };
 const DATAGRAMS: FlowSet = FlowSet { name: "datagrams", has_port: true, size: 384, timeout_s: 600 };
 
-/// By default the kernel would wake up every second for every set.
+/// How often the kernel frees expired elements. By default the kernel would wake up every second for every set.
 const COLLECTION_INTERVAL_MS: u32 = 60_000;
-/// More than the dump of a full set.
+/// Size limit for the dump of one set. Even a full set stays below it.
 const DUMP_BYTES_MAX: usize = 256 * 1024;
 /// Datagrams to this port and above are treated as replies.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
@@ -85,7 +86,7 @@ const ACK: u8 = 0x10;
 /// Counters by the peer's address and the member's port.
 pub type FlowCounts = BTreeMap<SocketAddr, u64>;
 
-/// The flow counters of a member. Those that stay unchanged expire.
+/// The flow counters of a member. Idle counters expire.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Flows {
     /// Accepted TCP connections.
@@ -131,14 +132,14 @@ fn install(member: &str, ifname: &str) -> io::Result<()> {
         requests.extend(rules.into_iter().map(|rule| append(&table, chain, rule)));
     }
     socket.batch(requests, BatchEnd::Commit)?;
-    // A detach may have removed the guard meanwhile. Nothing else would remove the table then.
+    // A concurrent detach may have removed the guard, in which case nothing else would remove this table.
     if !Table::read(&mut socket)?.chains.contains_key(&guard) {
         socket.batch(discard_table(&table), BatchEnd::Commit)?;
     }
     Ok(())
 }
 
-/// Counts the answers to SYNs. Segments with data leave the chain at its first rule.
+/// Rules that count the member's replies to SYNs. Segments with data leave the chain at its first rule.
 fn tcp_rules(ifname: &str) -> Vec<Rule> {
     let flags = |mask: u8, value: u8| {
         vec![
@@ -174,7 +175,8 @@ fn udp_rules(ifname: &str) -> Vec<Rule> {
     [others, DATAGRAMS.count(&to_server, [SOURCE4, SOURCE6], DESTINATION_PORT)].concat()
 }
 
-/// Accepting ends only this chain; other tables still see the packet.
+/// A rule that accepts packets unless `key` equals `value`. Accepting ends only this chain; other tables still see the
+/// packet.
 fn accept_unless(key: MetaKey, value: Vec<u8>) -> Rule {
     vec![meta(key), compare(Operator::NotEqual, value), verdict(NF_ACCEPT)]
 }
@@ -205,7 +207,8 @@ impl FlowSet {
         NfTablesMessage::NewSet(SetMessage { attributes })
     }
 
-    /// `<condition> update @set { <address> . <port> counter }`, for IPv4 and IPv6. The arguments are offsets.
+    /// `<condition> update @set { <address> . <port> counter }`, for IPv4 and IPv6. The addresses and the port are
+    /// given as header offsets.
     fn count(&self, condition: &Rule, [address4, address6]: [u32; 2], port: u32) -> [Rule; 2] {
         [(&FAMILIES[0], address4), (&FAMILIES[1], address6)].map(|(family, address)| {
             let mut rule = vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family.protocol])];
@@ -234,7 +237,7 @@ impl FlowSet {
         expression("dynset", Expressions::Other { expression_type: "dynset".to_owned(), attributes })
     }
 
-    /// Parses the reply here, because netlink-packet-netfilter drops the counters of elements.
+    /// Reads the set's counters. Parses the reply by hand, because netlink-packet-netfilter discards them.
     fn read(&self, socket: &Socket, table: &str, family: &IpFamily) -> io::Result<FlowCounts> {
         const NFGENMSG_BYTES: usize = 4;
         const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
@@ -254,7 +257,7 @@ impl FlowSet {
         if is_complete { Ok(counts) } else { Err(io::Error::other("another program has replaced them")) }
     }
 
-    /// Leaves a margin for expired elements, which take room but are not listed.
+    /// Whether the set may be full. Leaves a margin for expired elements, which take up space but are not listed.
     fn is_full(&self, counts: &FlowCounts) -> bool {
         counts.len() >= self.size as usize * 7 / 8
     }

@@ -24,15 +24,16 @@ const TABLE: &str = "warren-redirect";
 const CLOSED_TABLE: &str = "warren-dns";
 /// The set that contains the name server's address until the lease ends.
 const LEASE: &str = "lease";
-/// The number of the type `ipv4_addr`, which `nft list` needs.
+/// The nft type id of `ipv4_addr`, which `nft list` needs.
 const IPV4_ADDR: u32 = 7;
 
 /// Which clients can still reach the runtime's name server.
 #[derive(Debug, Clone, Copy)]
 pub enum Bypass {
-    /// None, on any port, for as long as the table exists.
+    /// No client can reach it, on any port, for as long as the table exists.
     Closed,
-    /// The listener, and all clients once the lease has expired or the [`RedirectOwner`] is closed.
+    /// The listener can always reach it. So can other clients, once the lease expires or the [`RedirectOwner`] is
+    /// closed.
     Open {
         /// The source address of the listener's own queries.
         source: Ipv4Addr,
@@ -93,12 +94,13 @@ fn create_owned_table() -> NfTablesMessage {
     NfTablesMessage::NewTable(TableMessage { attributes })
 }
 
-/// Removes the table without an owner.
+/// The batch that removes `CLOSED_TABLE`, which has no owner.
 pub(super) fn removal() -> Vec<NfTablesMessage> {
     discard_table(CLOSED_TABLE)
 }
 
-/// Empties the set first: before Linux 6.12, adding an existing element does not change its timeout.
+/// The batch that renews the lease. Empties the set first: before Linux 6.12, adding an existing element does not
+/// change its timeout.
 fn renewal(address: Ipv4Addr, lease: Duration) -> [NfTablesMessage; 3] {
     let set = vec![
         SetAttribute::Table(TABLE.to_owned()),

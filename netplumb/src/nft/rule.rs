@@ -18,7 +18,7 @@ use crate::state::GuardRules;
 /// The expressions of one rule, in order.
 pub(super) type Rule = Vec<Vec<ExpressionAttribute>>;
 
-/// Before conntrack and before other programs' rules (NF_IP_PRI_RAW).
+/// Chain priority: our chains run before conntrack and before other programs' rules (NF_IP_PRI_RAW).
 const PRIORITY_RAW: u32 = -300_i32 as u32;
 const NF_DROP: u32 = 0;
 pub(super) const NF_ACCEPT: u32 = 1;
@@ -57,7 +57,7 @@ pub(super) fn base_chain(hook: InetHookNumber) -> Vec<ChainAttribute> {
     ]
 }
 
-/// Whether a chain has these attributes.
+/// Whether `found` describes one of our base chains at `hook`.
 pub(super) fn is_base_chain(found: &[ChainAttribute], hook: InetHookNumber) -> bool {
     base_chain(hook).iter().all(|wanted| {
         found.iter().any(|attribute| match (wanted, attribute) {
@@ -99,7 +99,8 @@ fn port_mapping(listener: SocketAddrV4) -> Vec<Rule> {
     ]
 }
 
-/// Like [`port_mapping`], while the listener's address is in `set`, and except for queries from `source`.
+/// Like [`port_mapping`], but applies only while the listener's address is in `set`, and never to queries from
+/// `source`.
 pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) -> Vec<Rule> {
     let lookup = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(Register::Reg1)];
     let condition = [
@@ -115,7 +116,7 @@ pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) ->
     rules
 }
 
-/// Like [`port_mapping`], and drops packets for other ports of the listener's address.
+/// Like [`port_mapping`], but also drops packets for other ports of the listener's address.
 pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
     let mut rules = port_mapping(listener);
     rules.push(vec![

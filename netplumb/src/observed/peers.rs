@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::ObservedPeer;
 use crate::state::PublicKey;
 
-/// Peers by public key. Each address belongs to the peer that got it last (cryptokey routing).
+/// Peers by public key. Each address belongs to the peer that it was last assigned to (cryptokey routing).
 ///
 /// A sorted vector of shared entries: all members of a network have the same peers, and a host with 50 members of 1,000
 /// peers each has 50,000 entries.
@@ -81,7 +81,7 @@ impl PeerTable {
 }
 
 impl Extend<(PublicKey, ObservedPeer)> for PeerTable {
-    /// Adds or replaces peers, and takes their addresses from other peers.
+    /// Adds or replaces peers, and removes their addresses from other peers.
     fn extend<T: IntoIterator<Item = (PublicKey, ObservedPeer)>>(&mut self, peers: T) {
         let (mut added, mut owners) = (BTreeMap::new(), BTreeMap::new());
         for (key, peer) in peers {

@@ -106,7 +106,7 @@ impl NetworkDiff<'_> {
         self.fdb(current.filter(|_| kept), fabric);
     }
 
-    /// Returns whether the device stays, and its FDB entries with it.
+    /// Plans the VXLAN device. Returns whether the existing device and its FDB entries are kept.
     fn vxlan(&mut self, current: Option<Vxlan>, fabric: &Fabric) -> bool {
         let Fabric { vni, local, mtu, .. } = *fabric;
         // VNI, port and address family cannot change in place.
@@ -195,7 +195,7 @@ impl MemberDiff<'_, '_> {
                 self.staged_interface(container, binding, member, network)
             }
             Some(container) => self.container(container, binding, member, network),
-            // Fails with the reason, and skips the rest of the member.
+            // The namespace is gone. This op reports that error, and the member's remaining ops are skipped.
             None => self.add_to_container(ContainerChange::Loopback),
         }
     }
@@ -260,8 +260,8 @@ impl MemberDiff<'_, '_> {
         }
     }
 
-    /// The interface that waits in the host's namespace for the container runtime. It is created together with the
-    /// binding namespace. If it is missing later, the runtime has moved it into the container.
+    /// Plans an interface that is staged in the host's namespace for the container runtime. The interface is created
+    /// together with the binding namespace. If it is missing later, the runtime has moved it into the container.
     fn staged_interface(
         &mut self,
         current: &ObservedContainer,
@@ -307,8 +307,8 @@ impl MemberDiff<'_, '_> {
         }
     }
 
-    /// Returns the interface if it stays. It must be created again if its port changed, or if its binding
-    /// namespace was removed.
+    /// Plans the WireGuard interface. Returns the existing interface if it is kept. It must be recreated if its port
+    /// changed, or if its binding namespace was removed.
     fn interface<'d>(
         &mut self,
         current: Option<&'d ObservedInterface>,
@@ -365,7 +365,7 @@ impl MemberDiff<'_, '_> {
         for destination in existing.keys().filter(|to| !target.routes.contains_key(to)) {
             self.add_to_container(ContainerChange::RemoveRoute(*destination));
         }
-        // Last, because the kernel removes routes together with their source address.
+        // Remove addresses last, because removing an address also removes the routes that use it as their source.
         for address in addresses.difference(&target.addresses) {
             self.add_to_container(ContainerChange::RemoveAddress(*address));
         }
@@ -389,8 +389,8 @@ impl MemberDiff<'_, '_> {
         for chunk in chunks::<_, BTreeMap<_, _>>(replaced) {
             self.add_to_container(ContainerChange::ReplacePeers(chunk));
         }
-        // A new interface does not initiate handshakes. Its peers do not know it yet, and the kernel repeats
-        // a lost initiation only after 5 s.
+        // A new interface does not initiate handshakes. Its peers have not added its key yet, and the kernel repeats a
+        // lost initiation only after 5 s.
         let exists = current.is_some();
         let updates = changed
             .into_iter()

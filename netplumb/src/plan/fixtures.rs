@@ -21,7 +21,7 @@ pub(crate) const MEMBERS: u8 = 3;
 /// Random choices from which a network is built.
 #[derive(Debug, Clone)]
 pub(crate) struct Choice {
-    /// One of two VXLAN ports, MTUs and subnets.
+    /// These three flags each select one of two values: for the VXLAN port, the MTU and the subnet.
     pub(crate) port: bool,
     pub(crate) low: bool,
     pub(crate) subnet: bool,
@@ -45,7 +45,7 @@ pub(crate) fn choice() -> impl Strategy<Value = Option<Choice>> {
     )
 }
 
-/// Up to two networks. They share three VNIs, so that networks also swap theirs.
+/// Up to two networks. Their VNIs come from a pool of three, so that the networks sometimes swap VNIs.
 pub(crate) fn any_desired() -> impl Strategy<Value = Desired> {
     let vnis = Just([1_u32, 2, 3]).prop_shuffle();
     ([choice(), choice()], vnis).prop_map(|(choices, vnis)| {
@@ -138,7 +138,7 @@ pub(crate) fn all_owned() -> OwnedObjects {
     }
 }
 
-/// A kernel with a container for each of these members.
+/// A kernel with a container for each member of [`all_owned`].
 pub(crate) fn kernel() -> MemoryKernel {
     let kernel = MemoryKernel::default();
     for (network, slot) in (0..2).flat_map(|network| (0..MEMBERS).map(move |slot| (network, slot))) {
@@ -237,7 +237,7 @@ pub(crate) fn damage(state: &mut Observed, network: usize, slot: u8, kind: u8) {
     }
 }
 
-/// Removes the endpoints of an interface, and adds a peer with its own addresses.
+/// Clears the endpoints of an interface's peers, and adds a peer with the interface's own addresses.
 fn corrupt_peers(device: &mut ObservedInterface) {
     let peer =
         ObservedPeer { endpoint: None, allowed_ips: device.addresses.iter().map(IpNet::addr).collect() };

@@ -16,8 +16,8 @@ pub(super) struct PeerChanges {
     pub(super) stale: Vec<PublicKey>,
 }
 
-/// Compares the `existing` peers with those that the member should have. `binding` tells which member each
-/// address belonged to.
+/// Compares the `existing` peers with those that the member should have. The neighbour entries in `binding` show which
+/// member each address belonged to.
 pub(super) fn compare(
     existing: &PeerTable,
     binding: Option<&ObservedBinding>,
@@ -27,7 +27,8 @@ pub(super) fn compare(
     let is_same = |existing: &ObservedPeer, peer: &Peer| {
         existing.endpoint == Some(peer.endpoint) && existing.allowed_ips == peer.allowed_ips
     };
-    // The key of another peer that has the address, if the neighbour entry says that it is the same member.
+    // Finds a peer's former key: the key that currently holds the peer's address, provided that the neighbour entry
+    // shows that the address still belongs to the same member.
     let former_key = |key: &PublicKey, peer: &Peer| {
         let address = peer.endpoint.ip();
         let is_known = binding?.neighbours.get(address) == Some(&peer.mac) && !existing.contains_key(key);

@@ -43,7 +43,8 @@ proptest! {
                 (now == nth).then(|| Error::Missing { what: op.kind().to_owned() })
             });
             let report = reconciler.reconcile(&to, &all_owned(), Prune::All).await;
-            // Two errors: a VXLAN device that is not removed still holds the VNI that the other network needs.
+            // One fault can cause two errors: a VXLAN device that could not be removed still holds the VNI that the
+            // other network needs.
             prop_assert!(report.errors().count() <= 2);
             kernel.clear_fault();
             let report = reconciler.reconcile(&to, &all_owned(), Prune::All).await;
@@ -76,11 +77,11 @@ fn a_member_whose_container_namespace_changed_is_observed_in_the_new_one() {
 /// One local member and at most one remote peer.
 struct Handshakes(Reconciler<MemoryKernel>);
 
-/// The remote peer as the view has it.
+/// The state of the remote peer in the view.
 #[derive(Clone, Copy)]
 enum Remote {
     Absent,
-    /// No handshake is wanted: it is not ready yet, or has been ready for a long time.
+    /// No handshake is wanted: the peer is not ready yet, or has been ready for a long time.
     Quiet,
     /// A handshake is wanted.
     Initiate,
@@ -140,7 +141,7 @@ fn a_peer_that_is_ready_when_it_appears_gets_a_handshake() {
     assert_eq!(member.reconcile(Remote::Initiate), [true]);
 }
 
-/// Its peers do not know the new member yet, so they would drop the message. The kernel repeats it only after 5 s.
+/// The peers have not added the new member yet, so they would drop its initiation. The kernel retries only after 5 s.
 #[test]
 fn a_new_interface_does_not_initiate_handshakes() {
     let mut member = Handshakes::new();

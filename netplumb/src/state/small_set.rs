@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(Vec::from_iter(addresses), [b, c]);
     }
 
-    /// Agent and engine may be of different versions, one of which writes a `BTreeSet`.
+    /// The agent and the engine may run different versions, one of which encodes a `BTreeSet`.
     #[test]
     fn the_encoding_equals_that_of_a_btree_set() {
         let addresses = ["fd00::1".parse().unwrap(), "10.0.0.1".parse().unwrap()];

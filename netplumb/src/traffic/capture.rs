@@ -1,5 +1,5 @@
 //! A packet socket (packet(7)) that receives the first segment of each HTTP/1.x request to a member and of each of its
-//! responses, and the ends of its connections. All other packets stay in the kernel.
+//! responses, and the segments that close its connections. All other packets stay in the kernel.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,8 @@ use socket2::{Domain, SockFilter, Socket, Type};
 
 /// How much of a packet is captured.
 const SNAPSHOT_BYTES: usize = 2048;
-/// The kernel doubles this. When the queue is full, it drops our copy of a packet, never the packet.
+/// Size of the receive queue, which the kernel doubles. When the queue is full, the kernel drops our copy of a packet,
+/// never the original.
 const QUEUE_BYTES: usize = 2 << 20;
 /// The first four bytes of requests.
 const METHODS: [&[u8; 4]; 9] =
@@ -37,7 +38,7 @@ pub struct CapturedSegment<'a> {
     pub sequence: u32,
     /// Its acknowledgement number.
     pub acknowledged: u32,
-    /// Whether the member can send nothing after it: its own FIN, or a reset by either end.
+    /// Whether the segment ends the member's side of the connection: the member's FIN, or a reset from either end.
     pub is_last: bool,
     /// The captured part of its payload.
     pub payload: &'a [u8],
@@ -47,7 +48,7 @@ pub struct CapturedSegment<'a> {
 pub struct Capture(Socket);
 
 impl Capture {
-    /// Starts to capture on an interface of the calling thread's namespace.
+    /// Starts capturing on an interface of the calling thread's namespace.
     ///
     /// # Errors
     /// The interface does not exist, the kernel lacks packet sockets, or the process lacks CAP_NET_RAW.
@@ -147,12 +148,12 @@ fn parse(packet: &[u8], is_outgoing: bool, at_us: u64) -> Option<CapturedSegment
     })
 }
 
-/// A classic BPF program. A load beyond the end of a packet rejects it.
+/// The capture filter, a classic BPF program. An out-of-bounds load rejects the packet.
 fn filter() -> Vec<SockFilter> {
     const FIN: u32 = 0x01;
     const RST: u32 = 0x04;
     let op = |code: u32, k: u32| SockFilter::new(code as u16, 0, 0, k);
-    // Skips `yes` or `no` instructions.
+    // Skips `yes` instructions if the test succeeds, and `no` instructions otherwise.
     let jump = |test: u32, k: u32, yes: usize, no: usize| {
         SockFilter::new((BPF_JMP | test) as u16, yes as u8, no as u8, k)
     };

@@ -15,7 +15,7 @@ use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::dump::dump;
 
-/// About 20,000 sockets.
+/// Size limit for one dump: enough for about 20,000 sockets.
 const DUMP_BYTES_MAX: usize = 8 << 20;
 /// Offsets in `struct tcp_info`, whose length depends on the kernel.
 const TCPI_RTT: usize = 68;
@@ -24,11 +24,11 @@ const TCPI_TOTAL_RETRANS: usize = 100;
 /// The state of a TCP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketState {
-    /// It accepts connections.
+    /// Listening for connections.
     Listening,
-    /// It has sent a SYN and waits for the answer.
+    /// Waiting for the reply to its SYN.
     Connecting,
-    /// It is connected.
+    /// Connected.
     Established,
 }
 
@@ -37,9 +37,9 @@ pub enum SocketState {
 pub struct TcpSocket {
     /// Its state.
     pub state: SocketState,
-    /// Its own end.
+    /// The local address.
     pub local: SocketAddr,
-    /// The other end.
+    /// The remote address.
     pub peer: SocketAddr,
     /// The smoothed round-trip time, in microseconds.
     pub rtt_us: u32,

@@ -16,11 +16,11 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tokio::time::Instant;
 
 pub const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
-/// Long enough for a busy machine.
+/// A timeout that is long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Two hosts on one link. Each has a container that also reaches the host by another interface, like
-/// Docker's.
+/// Two hosts on one link. Each has a container that also reaches the host through another interface, as Docker
+/// containers do.
 pub struct World {
     pub hosts: [Host; 2],
     pub containers: [Space; 2],
@@ -117,7 +117,7 @@ async fn a_stream_of_small_segments_is_not_retransmitted() {
     world.attach().await;
     let at = SocketAddr::from((world.identities[1].address, 80));
     let listener = world.containers[1].enter(|| TcpListener::bind(at).unwrap());
-    // Limits the segments that the other side sends, including 12 bytes of options.
+    // Limits the size of the segments that the other side sends, including 12 bytes of options.
     setsockopt(&listener, sockopt::TcpMaxSeg, &112).unwrap();
     let mut client = world.containers[0].enter(|| TcpStream::connect_timeout(&at, PATIENCE).unwrap());
     let (mut server, _) = listener.accept().unwrap();
@@ -414,8 +414,7 @@ async fn a_conflicting_interface_in_one_container_affects_only_that_member() {
     assert!(!left.contains("unreachable") && !left.contains("warren"), "{left}");
 }
 
-/// Measures how long building a member takes, compared to its minimum: moving a TUN device between
-/// namespaces.
+/// Measures how long building a member takes, compared to a baseline: moving a TUN device between namespaces.
 #[tokio::test]
 async fn building_a_member_takes_little_longer_than_moving_its_tun_device() {
     println!("one member: {}", build_members(World::new()).await);

@@ -248,7 +248,7 @@ async fn new_keys_change_interface_and_peers_in_place<T: Twin>() {
     for (identity, kind) in [(0, "interface-key"), (1, "replace-peers")] {
         identities[identity].key = netplumb::state::PrivateKey::generate();
         let second = wanted(&identities, &netns);
-        // Even if the view is incomplete: otherwise, the two could not communicate.
+        // Keys are replaced even if the view is incomplete; otherwise the two members could not communicate.
         let report = reconciler.reconcile(&second, &journal, Prune::LocalOnly).await;
         assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
         assert_eq!(report.results.iter().map(|step| step.op.kind()).collect::<Vec<_>>(), [kind]);

@@ -100,7 +100,7 @@ impl Host {
         Host { space, run_dir, kernel, backend }
     }
 
-    /// Restarts the agent. The engine returns its interfaces.
+    /// Restarts the agent. The new agent recovers its interfaces from the engine.
     pub fn restart(&mut self) {
         self.kernel = self.space.enter(|| kernel(self.run_dir.path(), self.backend));
     }

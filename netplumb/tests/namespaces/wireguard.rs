@@ -12,7 +12,7 @@ use netplumb::state::{AllowedIps, Desired, InterfaceRef, Mac, Peer, PublicKey};
 use netplumb::{Backend, Error, Kernel, Reconciler};
 use tokio::time::Instant;
 
-/// A full subnet.
+/// The number of members in a full subnet.
 const MANY: u16 = 1022;
 
 fn world() -> World {
@@ -134,7 +134,7 @@ async fn interfaces_that_are_not_owned_are_never_created_or_changed() {
     assert!(world.ping(56));
 }
 
-/// The kernel keeps the interface, but it can never be brought up again (ENONET).
+/// If the binding namespace is destroyed, the kernel keeps the interface but can never bring it up again (ENONET).
 #[tokio::test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 async fn an_interface_is_recreated_with_its_binding_namespace() {

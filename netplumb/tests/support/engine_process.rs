@@ -65,7 +65,7 @@ impl Drop for EngineDir {
     }
 }
 
-/// A member with namespaces for its app and its binding.
+/// A member with its container namespace (`app`) and its binding namespace (`bind`).
 pub struct Member {
     pub number: u8,
     pub app: Netns,

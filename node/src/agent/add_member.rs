@@ -1,4 +1,5 @@
-//! The event loop's part of an attach: allocates what a member needs and publishes it as joining, then as ready.
+//! The event loop's part of an attach: allocates a member's resources and publishes the member as joining, then as
+//! ready.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -20,7 +21,7 @@ use crate::projection;
 use crate::store::Store;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// One round of adding a member.
+    /// Runs one allocation round for a new member, and adds the member to the journal if the round succeeds.
     pub(super) fn add_member(
         &mut self,
         request: AttachRequest,
@@ -186,7 +187,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.journal.live().filter(move |e| e.netns.cookie == cookie && e.boot == self.settings.boot_id)
     }
 
-    /// Whether the kernel still has a released member in the container whose addresses overlap the new member's.
+    /// Whether the container still holds the kernel objects of a released member whose subnet overlaps `subnet`.
     fn has_leaving_member(&self, container: &Container, subnet: Ipv4Net) -> bool {
         let overlaps = |e: &Entry| e.claim.subnet.contains(&subnet) || subnet.contains(&e.claim.subnet);
         self.journal.in_kernel().any(|e| {
@@ -196,7 +197,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         })
     }
 
-    /// The subnet of a network that no host publishes yet, outside of `occupied` and of the hosts' own addresses.
+    /// Chooses the subnet for a network that no host publishes yet, avoiding `occupied` and the hosts' own addresses.
     pub(super) fn new_subnet(
         &self,
         network: &IdOrName<NetworkId>,
@@ -213,20 +214,20 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 }
 
-/// A network's record with the name that its caller used.
+/// Fills in the record's name, if it is missing and the request referred to the network by name.
 pub(super) fn with_name(record: NetworkRecord, network: &IdOrName<NetworkId>) -> NetworkRecord {
     let name = record.name.clone().or_else(|| network.name().cloned());
     NetworkRecord { name, ..record }
 }
 
-/// Fails if an attach requests values that differ from the existing member's. Omitted values match.
+/// Fails if an attach requests values that differ from the existing member's. Omitted values are not compared.
 fn check_same(entry: &Entry, name: &str, options: &AttachOptions) -> Result<(), Error> {
     let app = options.app.as_ref().filter(|app| app.id(entry.network) != entry.app);
     let difference = |what: &str, current: String, asked: Option<String>| {
         let asked = asked.filter(|asked| *asked != current)?;
         Some(format!("its {what} is {current}, not {asked}"))
     };
-    // A recovered member has lost the container's name.
+    // The container name of a recovered member is unknown, so it cannot be compared.
     let name = (entry.container != entry.member.as_str()).then(|| name.to_owned());
     let ordinal = entry.ordinal.map_or_else(|| "none".to_owned(), |ordinal| ordinal.to_string());
     let ports = |ports: &[Port]| {

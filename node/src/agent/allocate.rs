@@ -1,5 +1,5 @@
-//! Allocating addresses, ordinals and VNIs in rounds: the event loop decides or names the coordinators to ask, and the
-//! task that wants the resource asks them and tries again.
+//! Allocates addresses, ordinals and VNIs in rounds. In each round, the event loop either decides locally or returns
+//! requests for other coordinators. The calling task sends those requests and starts the next round.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -33,7 +33,7 @@ pub(super) struct Resources {
     pub(super) coordinators: Coordinators,
     pub(super) grants: Grants,
     pub(super) disputes: Disputes,
-    /// Networks that have had a request since the ledger last dropped unused ones.
+    /// Networks for which an allocation was requested since the last call to `untrack_others`.
     requested: BTreeSet<NetworkId>,
 }
 
@@ -48,7 +48,7 @@ impl Resources {
         }
     }
 
-    /// The allocator, with the claims of this network.
+    /// Returns an allocator, after making sure that the ledger tracks the claims of `network`.
     pub(super) fn allocator(&mut self, network: NetworkId, view: &View) -> Allocator<'_> {
         self.requested.insert(network);
         self.ledger.track(network, view);
@@ -60,7 +60,7 @@ impl Resources {
         }
     }
 
-    /// Stops tracking the claims of all networks but these and those that were requested recently.
+    /// Stops tracking the claims of all networks except those in `keep` and those with a recent allocation request.
     pub(super) fn untrack_others(&mut self, mut keep: BTreeSet<NetworkId>) {
         keep.append(&mut self.requested);
         self.ledger.untrack_others(&keep);
@@ -112,7 +112,7 @@ pub(super) fn retry_at() -> Instant {
     Instant::now() + RETRY
 }
 
-/// How long an attach waited for the region, and why.
+/// How long an attach waited for its allocation, and why.
 #[derive(Debug, Clone, Default)]
 pub struct AllocationDelay {
     time: Duration,
@@ -133,7 +133,7 @@ impl AllocationDelay {
 }
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Repeats a command until it allocates or fails. Without a deadline, it tries as long as the agent runs.
+    /// Repeats a command until the allocation succeeds or fails. Without a deadline, retries as long as the agent runs.
     pub(super) async fn allocate<T>(
         &self,
         deadline: Option<Instant>,
@@ -142,7 +142,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.allocate_for(None, deadline, &mut AllocationDelay::default(), command).await
     }
 
-    /// As [`allocate`](Self::allocate), until `attach` is cancelled. Nothing is allocated between two rounds.
+    /// Like [`allocate`](Self::allocate), but stops if `attach` is cancelled. Stopping between rounds is safe, because
+    /// only the final round claims resources.
     pub(super) async fn allocate_for<T>(
         &self,
         attach: Option<&PendingAttach>,
@@ -175,7 +176,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         }
     }
 
-    /// Asks all coordinators at once.
+    /// Sends the requests to their coordinators concurrently, and records the responses in `attempt`.
     async fn ask_coordinators(
         &self,
         mut attempt: Box<Attempt>,

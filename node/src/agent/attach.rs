@@ -1,5 +1,6 @@
-//! Attaching a container. A task opens its namespace, has the event loop add the member, waits until the kernel has it
-//! and other hosts have confirmed it, and publishes it as ready. A failure undoes every step.
+//! Attaching a container. A task opens the container's namespace and tells the event loop to add a member. Once the
+//! member's kernel objects exist and other hosts have confirmed the member, the task publishes it as ready. A failure
+//! undoes every step.
 
 use std::time::Duration;
 
@@ -19,12 +20,12 @@ use crate::error::Error;
 use crate::model::{Entry, ItemId};
 use crate::store::Store;
 
-/// How long an attach waits for a container of the same name to end: when a container restarts, the old one ends while
-/// the new one begins.
+/// How long an attach waits for a container of the same name to exit. During a restart, the old container may still be
+/// exiting while the new one starts.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval for checking whether that container has ended.
+/// Interval for checking whether the container of the same name has exited.
 const NAME_INTERVAL: Duration = Duration::from_millis(50);
-/// How long an attach waits for other hosts unless the caller says otherwise.
+/// Default time that an attach waits for other hosts to confirm the new member.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Which other hosts of the network have a new member in their kernels, and how long its attach was delayed.
@@ -34,7 +35,7 @@ pub struct Propagation {
     pub applied: Vec<HostId>,
     /// Hosts that did not confirm the member in time.
     pub missing: Vec<HostId>,
-    /// How long the attach waited until the region could allocate.
+    /// How long the attach waited for its allocation.
     pub delay: AllocationDelay,
 }
 
@@ -45,8 +46,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.run_attach(request, pending).await
     }
 
-    /// As [`attach`](Self::attach), for a caller that may disconnect. Dropping the future undoes the attach, in a task
-    /// of its own.
+    /// Like [`attach`](Self::attach), for a caller that may disconnect. The attach runs in a separate task, which rolls
+    /// it back if this future is dropped.
     pub async fn attach_cancellable(self, request: AttachRequest) -> Result<(Entry, Propagation), Error>
     where
         S: 'static,
@@ -90,7 +91,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         }
     }
 
-    /// Opens the container's namespace and checks that members can join networks there.
+    /// Opens the container's namespace and checks that it can be attached to a private network.
     async fn open_netns(&self, netns: &Netns) -> Result<Container, Error> {
         let source = match netns {
             Netns::Path(path) => NetnsSource::Path(path.clone()),
@@ -119,8 +120,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         .hint("load the nf_tables module, or set `unguarded = true` to attach without protection"))
     }
 
-    /// Has the event loop allocate what the member needs and publish it as joining. Returns the hosts that have to
-    /// confirm it, or none if the container was already a member.
+    /// Tells the event loop to allocate the member's resources and publish it as joining. Returns the entry and the
+    /// hosts that must confirm the member; the hosts are `None` if the container was already a member.
     async fn add_member(
         &self,
         request: &AttachRequest,
@@ -151,8 +152,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         }
     }
 
-    /// Detaches the member that has the new container's name if its container has ended. Otherwise waits briefly for
-    /// that container to end.
+    /// Frees the container name that `entry` uses, by detaching that member if its container has exited. Otherwise
+    /// sleeps briefly so that the caller can retry, or fails if the deadline has passed.
     async fn release_name(&self, entry: Entry, deadline: Instant) -> Result<(), Error> {
         if !self.kernel.netns_exists(&entry.netns, entry.inode).await {
             tracing::info!(member = %entry.member, container = %entry.container, "container restarted: detaching its previous member");
@@ -169,8 +170,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Err(Error::conflict(message).hint("detach it first, or choose another --id"))
     }
 
-    /// Saves the entry and has the kernel build the member, while other hosts confirm that they have it. A failure
-    /// removes the member.
+    /// Saves the entry and builds the member's kernel objects, while collecting confirmations from other hosts. Removes
+    /// the member if saving or building fails.
     pub(super) async fn build_and_confirm(
         &self,
         entry: &Entry,
@@ -190,7 +191,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Ok(propagation)
     }
 
-    /// Has the reconciler build the member.
+    /// Queues the member for the reconciler, and waits until its kernel objects are built.
     pub(super) async fn build(&self, member: &MemberId, deadline: Instant) -> Result<(), Error> {
         let revision = self.send(|reply| Command::BuildMember(member.clone(), reply));
         let revision = tokio::time::timeout_at(deadline, revision).await.map_err(|_| kernel_timeout())??;
@@ -198,8 +199,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         status.failed.get(member).map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Asks other hosts to confirm that they have the member in their kernels. `is_new` says whether it was published a
-    /// moment ago.
+    /// Asks other hosts to confirm that they have the member in their kernels. `is_new` says whether the member has
+    /// just been published.
     pub(super) async fn confirm(
         &self,
         entry: &Entry,
@@ -235,7 +236,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     /// Publishes the member as ready.
     pub(super) async fn mark_ready(&self, member: &MemberId) -> Result<Entry, Error> {
         let entry = self.send(|reply| Command::MarkReady(member.clone(), reply)).await??;
-        // The event loop publishes before it handles the next command, so this waits for both.
+        // The event loop publishes the member before it handles the next command, so this call waits for the
+        // publication as well as for the disk.
         self.wait_for_disk(ItemId::Member(member.clone())).await?;
         Ok(entry)
     }

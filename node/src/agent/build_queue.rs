@@ -1,4 +1,5 @@
-//! Members that wait for the kernel. A few are built together, and become ready while the next ones are built.
+//! The queue of members whose kernel objects have yet to be built. Members are built in small groups, so one group can
+//! become ready while the next is being built.
 
 use std::collections::VecDeque;
 
@@ -9,25 +10,25 @@ use tokio::sync::oneshot;
 use super::EventLoop;
 use crate::store::Store;
 
-/// How many members are built together. None of them is ready before the last one is, and each group costs an update of
-/// every member of the network.
+/// Maximum number of members built together. A larger group delays its first members, because all become ready
+/// together. Smaller groups cost more, because each group updates every member of the network.
 const GROUP: usize = 6;
 
 /// The members that are waiting to be built.
 #[derive(Default)]
 pub(super) struct BuildQueue {
     waiting: VecDeque<(MemberId, oneshot::Sender<u64>)>,
-    /// The kernel revision of the last group. The next one waits until the kernel has reached it.
+    /// The kernel revision of the last group. The next group waits until this revision is applied.
     revision: u64,
 }
 
 impl BuildQueue {
-    /// Adds a member whose entry is on disk. The reply is the kernel revision that contains it.
+    /// Adds a member whose entry is on disk. The reply is the kernel revision that contains the member.
     pub(super) fn push(&mut self, member: MemberId, reply: oneshot::Sender<u64>) {
         self.waiting.push_back((member, reply));
     }
 
-    /// The next group, in order, if the kernel has reached the last one's revision. Attaches that gave up are skipped.
+    /// Dequeues the next group, unless the previous group is still being built. Skips abandoned attaches.
     fn next(&mut self, built: u64) -> Vec<(MemberId, oneshot::Sender<u64>)> {
         if built < self.revision {
             return Vec::new();
@@ -38,7 +39,7 @@ impl BuildQueue {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Has the kernel build the next group.
+    /// Passes the next group to the reconciler.
     pub(super) async fn build_next_members(&mut self) {
         let built = self.handle.kernel_status.borrow().revision;
         let group = self.build_queue.next(built);

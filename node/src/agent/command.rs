@@ -25,9 +25,9 @@ use crate::store::Store;
 
 /// A command, with the sender for its reply.
 pub(super) enum Command {
-    /// Allocate what a new member needs, and publish it as joining.
+    /// Allocate resources for a new member, and publish it as joining.
     AddMember(Box<(AttachRequest, Container)>, Box<Attempt>, oneshot::Sender<Round<AddOutcome>>),
-    /// The member's journal entry is on disk: build it. Replies with the kernel revision that contains it.
+    /// Build a member whose journal entry is on disk. Replies with the kernel revision that contains the member.
     BuildMember(MemberId, oneshot::Sender<u64>),
     /// Ask a host to confirm that it has a member in its kernel.
     ConfirmMember(ConfirmationRequest, oneshot::Sender<bool>),
@@ -37,11 +37,12 @@ pub(super) enum Command {
     RemoveMember(MemberId, oneshot::Sender<u64>),
     /// Check whether a member may get a new key, and which hosts must confirm the current one first.
     PrepareKeyChange(MemberId, oneshot::Sender<Result<KeyUsers, Error>>),
-    /// Replace a member's key if it is still this one. Replies with the kernel revision that contains the new key.
+    /// Replace a member's key if its public key still matches the given one. Replies with the kernel revision that
+    /// contains the new key.
     ReplaceKey(MemberId, PublicKey, PrivateKey, oneshot::Sender<Result<u64, Error>>),
     /// Publish the new keys that are already set on their interfaces. Replies whether there were any.
     PublishKeys(oneshot::Sender<bool>),
-    /// Do not recover this member, which the journal does not contain. Replies whether it might have been recovered.
+    /// Prevent the recovery of a member that has no journal entry. Replies whether recovery was still pending.
     DetachUnknown(MemberId, oneshot::Sender<bool>),
 
     /// Allocate an address for a member that will be identified later.
@@ -89,19 +90,19 @@ pub(super) enum Command {
     /// Send a diagnostic request to a host, which may be this one. Replies with its response in JSON, or with the
     /// reason why there is none.
     Diagnose(HostId, DiagnosticRequest, Duration, oneshot::Sender<Result<Vec<u8>, String>>),
-    /// Add an invitation to the region of a CA.
+    /// Create an invitation to the region that `ca` identifies.
     Invite { ca: CertificateDer<'static>, expires: i64, uses: usize, reply: oneshot::Sender<Token> },
-    /// Use an invitation.
+    /// Redeem an invitation.
     Redeem(Box<JoinRequest>, oneshot::Sender<Result<(), JoinRefused>>),
-    /// Record which key a host has.
+    /// Record that a host name belongs to a key.
     ClaimName(HostId, VerifyingKey, oneshot::Sender<Result<(), JoinRefused>>),
     /// Ask a host for a certificate. Replies with its response in JSON, or with the reason why there is none.
     RequestCertificate(HostId, CertificateRequest, oneshot::Sender<Result<Vec<u8>, String>>),
     /// List the other live hosts that can issue certificates.
     ListIssuers(oneshot::Sender<Vec<HostId>>),
-    /// List addresses at which a new host finds the region.
+    /// List seed addresses for a new host.
     ListSeeds(oneshot::Sender<Vec<SocketAddr>>),
-    /// Which hosts responded to a probe through the tunnel.
+    /// Record which hosts responded to a tunnel probe.
     TunnelsProbed(Vec<(HostId, bool)>),
     /// Reply with the journal's revision. Also the liveness probe of the event loop.
     JournalRevision(oneshot::Sender<u64>),
@@ -110,13 +111,13 @@ pub(super) enum Command {
 /// The result of one round of an allocation.
 pub(super) type Round<T> = Result<T, Blocked>;
 
-/// Why a round has allocated nothing.
+/// Why a round ended without an allocation.
 pub(super) enum Blocked {
     /// Coordinators have to be asked first.
     Ask(Box<Attempt>, Vec<(HostId, AllocationRequest)>),
-    /// Nothing can be allocated before this time, for this reason.
+    /// The allocation must wait until the given time. The string is the reason.
     Wait(Box<Attempt>, Instant, String),
-    /// Another round would not help.
+    /// The allocation failed permanently.
     Failed(Error),
 }
 
@@ -132,7 +133,7 @@ pub(super) enum AddOutcome {
     Existing(Box<Entry>),
     /// The member is published as joining. These hosts have members of its network.
     New(Box<Entry>, Vec<HostId>),
-    /// The container has interfaces of an earlier member that the journal does not contain.
+    /// The container still has interfaces left by an earlier member that is not in the journal.
     Leftovers,
     /// An earlier member is still being removed from the container: try again at this time.
     Leaving(Instant),
@@ -146,7 +147,7 @@ pub(super) struct KeyUsers {
     pub(super) entry: Entry,
     /// Other hosts with members of the network.
     pub(super) hosts: Vec<HostId>,
-    /// The kernel revision in which this host's other members know the member's current key.
+    /// The kernel revision in which this host's other members are configured with the member's current key.
     pub(super) revision: u64,
     /// How long to wait before the change.
     pub(super) pause: Duration,
@@ -159,7 +160,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 let (request, container) = *asked;
                 let outcome = self.add_member(request, container, attempt);
                 let is_changed = matches!(outcome, Ok(AddOutcome::New(..) | AddOutcome::Existing(..)));
-                // Reply first: the entry is written to disk while the member is published.
+                // Reply first, so that the attach task can proceed while the member is being published.
                 let _ = reply.send(outcome);
                 if is_changed {
                     self.update().await;
@@ -201,7 +202,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Commands whose effect is published before the reply.
+    /// Handles the commands whose effect is published before the reply.
     async fn handle_change(&mut self, command: Command) {
         match command {
             Command::ReserveAddress(reservation, attempt, reply) => {

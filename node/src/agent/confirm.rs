@@ -1,4 +1,5 @@
-//! Confirms new members to the hosts that attach them: the response waits until this host's kernel has the member.
+//! Answers other hosts' requests to confirm a new member. The response is sent once the member is in this host's
+//! kernel.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,11 +19,11 @@ use crate::store::Store;
 
 /// How long a confirmation waits for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the member's record before asking its host for it. Eager push reaches a thousand hosts within
-/// 30 ms. With a shorter wait, every host of the network would send that host a needless request.
+/// How long to wait for the member's record before pulling it from the member's host. Eager push reaches a thousand
+/// hosts within 30 ms. With a shorter wait, every host of the network would send that host a needless request.
 const RECORD_TIMEOUT: Duration = Duration::from_millis(60);
 
-/// Confirmations that wait for a record or for the kernel.
+/// Confirmations that are waiting for a record or for the kernel.
 #[derive(Default)]
 pub(super) struct Confirmations(Vec<Confirmation>);
 
@@ -30,9 +31,9 @@ struct Confirmation {
     from: HostId,
     claim: PublishedClaim,
     deadline: Instant,
-    /// The kernel revision with the member; none until its record has arrived.
+    /// The kernel revision that contains the member; `None` until the member's record has arrived.
     revision: Option<u64>,
-    /// When to ask its host for the record; none once that has happened.
+    /// When to pull the record from the member's host; `None` after the pull.
     pull_at: Option<Instant>,
     reply: oneshot::Sender<Vec<u8>>,
 }
@@ -57,7 +58,7 @@ fn starts_handshake(state: MemberState, is_awaited: bool) -> bool {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// The other live hosts with members of a network: these have to confirm a new one.
+    /// The other live hosts with members in a network. These hosts must confirm each new member.
     pub(super) fn hosts_in(&self, network: NetworkId) -> Vec<HostId> {
         let is_reachable = |h: &Host| matches!(h.liveness, Liveness::Alive | Liveness::Suspect);
         let hosts = self.all_hosts_in(network).filter(|(_, h)| is_reachable(h));
@@ -97,7 +98,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Confirms all members that are now in the kernel, and those of networks without members here.
+    /// Answers the pending confirmations whose member is now in the kernel, or whose network has no members here.
     pub(super) fn answer_confirmations(&mut self) {
         let built = self.handle.kernel_status.borrow().revision;
         let now = Instant::now();

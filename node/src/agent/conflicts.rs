@@ -20,7 +20,7 @@ use crate::store::Store;
 /// Maximum number of members that get new resources within one tick.
 const REALLOCATIONS_PER_TICK: usize = 10;
 
-/// Conflicts of this host's members.
+/// The state of conflict resolution for this host's members.
 pub(super) struct Conflicts {
     /// Members that are getting new resources.
     resolving: BTreeSet<MemberId>,
@@ -50,7 +50,7 @@ impl Conflicts {
 }
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Allocates new resources for a member that lost its own. It keeps its key and its names.
+    /// Allocates new resources for a member that lost its own. The member keeps its key and its names.
     async fn resolve_conflict(self, member: MemberId) {
         // The event loop logs errors.
         let _ = self
@@ -109,14 +109,16 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Lowers the counters of members whose resources another host claims late. Returns whether anything changed.
+    /// Lowers the counters of local members so that they beat other hosts' late claims. Returns whether anything
+    /// changed.
     pub(super) fn defend_claims(&mut self) -> bool {
         let is_current = self.region.gossip.is_some() && self.view.complete;
         let with_new_counter = |entry: &Entry| {
             let has_rival = || self.resources.ledger.claims(entry.network).has_rival(&entry.record());
             let counter = match (self.resources.disputes.counter_to_win(&entry.member), entry.counter) {
                 (Some(needed), counter) if needed < counter => needed,
-                // The dispute is over. A replacement of this member needs room for a lower counter.
+                // The dispute is over. Raise the counter from 0, so that a future replacement of this member can claim
+                // its resources with a lower counter.
                 (None, 0) if is_current && !has_rival() => self.resources.ledger.next_counter(),
                 _ => return None,
             };
@@ -157,7 +159,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Reports members that lost the ordinal that their caller chose, and those that have it again.
+    /// Reports members that have lost or regained an explicitly chosen ordinal.
     pub(super) fn report_lost_ordinals(&mut self) {
         if self.region.gossip.is_none() {
             return;
@@ -194,7 +196,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// The other member that has this member's ordinal.
+    /// The winning claim to this member's ordinal, if that claim belongs to another member.
     fn ordinal_winner(&self, entry: &Entry) -> Option<&Claim> {
         let claims = self.resources.ledger.claims(entry.network);
         let holder = claims.ordinal_holder(entry.app, &entry.process, entry.ordinal?)?;
@@ -207,7 +209,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let record = entry.record();
         let is_outside = !entry.claim.subnet.contains(&entry.address);
         let address = is_outside || self.resources.ledger.has_lost_address(&key, &record);
-        // A chosen ordinal is never replaced: the member has no numbered name until it is free.
+        // A chosen ordinal is never replaced: the member has no numbered name until the ordinal is free.
         let ordinal = !entry.ordinal_chosen && self.resources.ledger.has_lost_ordinal(&key, &record);
         (address || ordinal).then(|| Requirements {
             network: entry.network,
@@ -261,8 +263,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 }
 
-/// The member with new resources. A new address is a new claim. A new ordinal leaves the age of the address's claim
-/// unchanged: a newer claim could lose the address as well.
+/// Returns the entry with its new resources. Only a new address gets a new counter: raising the counter for a new
+/// ordinal could make the member lose its address as well.
 fn with_resources(mut entry: Entry, address: Option<Ipv4Addr>, ordinal: Option<u32>, counter: u64) -> Entry {
     if let Some(address) = address {
         entry.address = address;

@@ -1,4 +1,5 @@
-//! Checks whether the containers of this host's members still run, and finishes attaches that a restart interrupted.
+//! Checks whether the containers of this host's members are still running, and finishes attaches that a restart
+//! interrupted.
 
 use netplumb::kernel::Kernel;
 use tokio::task::AbortHandle;
@@ -11,7 +12,7 @@ use crate::store::Store;
 #[derive(Default)]
 pub(super) struct ContainerCheck(Option<AbortHandle>);
 
-/// What a member needs after a check.
+/// The action to take for a member after its container has been checked.
 #[derive(Debug, PartialEq)]
 enum Action {
     /// The runtime may have moved the interface into the container.
@@ -23,7 +24,8 @@ enum Action {
     Nothing,
 }
 
-/// `netns_exists` refers to the namespace in the entry: the host's own, until the runtime has taken the interface.
+/// Chooses the action for a member. `netns_exists` refers to the namespace in the entry, which is the host's own until
+/// the runtime has moved the interface into the container.
 fn action(entry: &Entry, netns_exists: bool) -> Action {
     if entry.is_awaiting_runtime() {
         Action::CheckSandbox

@@ -16,7 +16,8 @@ use crate::allocation::{ChangedMembers, ChangedNetworks, Ledger, MemberKey};
 use crate::model::{Entry, Journal};
 use crate::projection::{self, Inputs, LocalHost, NetworkUpdate, ProjectedNetwork};
 
-/// How long a member counts as recent. This host starts the handshake with it, unless it confirmed the member in time.
+/// How long a new remote member counts as recent. This host initiates the WireGuard handshake with recent members,
+/// except those that it confirmed in time.
 const RECENT: Duration = Duration::from_secs(10);
 
 /// The desired state, and the channel that sends it to the reconciler.
@@ -56,7 +57,7 @@ impl DesiredKernel {
         }
     }
 
-    /// What the reconciler was last given.
+    /// The last target sent to the reconciler.
     pub(super) fn target(&self) -> Target {
         self.reconciler.borrow().clone()
     }

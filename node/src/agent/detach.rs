@@ -26,7 +26,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     /// removing it at once and retries failures; an attach into the same container waits for the removal.
     ///
     /// # Errors
-    /// The disk cannot be written: the member has ended, but returns if the agent restarts before the disk recovers.
+    /// The journal cannot be written. The member is detached, but reappears if the agent restarts before the disk
+    /// recovers.
     pub async fn detach(self, entry: Entry) -> Result<(), Error> {
         self.end(entry.member).await.map(|_| ())
     }
@@ -56,8 +57,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Ok(is_unknown)
     }
 
-    /// The release of a member without a journal entry reaches the disk only with the recovery. Waits a moment for
-    /// that, because a crash before it would bring the member back. Returns whether it had to wait.
+    /// Waits briefly for recovery to finish if the member has no journal entry. Such a member's release is saved only
+    /// during recovery, so an earlier crash would bring the member back. Returns whether recovery was pending.
     async fn wait_for_recovery(&self, member: &MemberId) -> Result<bool, Error> {
         let (deadline, mut has_waited) = (Instant::now() + RECOVERY_TIMEOUT, false);
         while Instant::now() < deadline
@@ -96,7 +97,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         is_unknown
     }
 
-    /// Notes which released members have left the kernel.
+    /// Marks released members as torn down once their kernel objects have been removed.
     pub(super) async fn finish_teardown(&mut self, status: &KernelStatus) {
         if status.revision < self.desired.revision {
             return;

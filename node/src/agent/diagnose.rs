@@ -1,5 +1,5 @@
-//! Diagnoses the path between two containers for `warren explain`: what this host knows, what its kernel has, and which
-//! echoes are answered.
+//! Diagnoses the path between two containers for `warren explain`: reports this host's records and kernel state, and
+//! the results of pings.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -21,15 +21,15 @@ use crate::model::Entry;
 use crate::projection;
 use crate::store::Store;
 
-/// Time limit for the first echo. It includes a WireGuard handshake with its first retries.
+/// Time limit for the first ping. Allows for a WireGuard handshake and its first retries.
 pub(super) const FIRST_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time limit for an echo after one was answered.
+/// Time limit for subsequent pings, once the first has been answered.
 const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Length of a small packet in bytes, as `ping` sends it.
+/// Size of a small probe packet in bytes; the same as the default of `ping`.
 pub(super) const SMALL: u32 = 84;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Responds with this host's state of the path from its member to another one.
+    /// Responds with the state of the path from a local member to another member, as seen by this host.
     pub(super) fn inspect(&mut self, query: PathQuery, reply: oneshot::Sender<Vec<u8>>) {
         let (before, kernel) = (self.known_of(query), self.handle.kernel.clone());
         self.tasks.spawn(async move {
@@ -42,7 +42,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
     }
 
-    /// Sends echoes from one of this host's members to another member, and responds with the results.
+    /// Sends pings from one of this host's members to another member, and responds with the results.
     pub(super) fn probe(&mut self, request: &ProbeRequest, reply: oneshot::Sender<Vec<u8>>) {
         let entry =
             self.journal.durable().find(|e| e.member == request.member && e.network == request.network);
@@ -83,7 +83,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         });
     }
 
-    /// The event loop's state of the path, before the kernel is observed.
+    /// Collects the facts about the path that are available without querying the kernel.
     fn known_of(&self, query: PathQuery) -> PathInputs {
         let entry = self.journal.durable().find(|e| e.member == query.member && e.network == query.network);
         let key =
@@ -144,7 +144,7 @@ pub(super) struct Echoes<'a, K> {
 }
 
 impl<K: Kernel> Echoes<'_, K> {
-    /// Sends a small packet, and one of full length if the small one is answered.
+    /// Sends a small packet and, if it is answered, a packet of `full` bytes.
     async fn small_and_full(&self, full: u32) -> (PingResult, PingResult) {
         let small = self.send(SMALL, FIRST_TIMEOUT).await;
         let long = if small.arrived() { self.send(full, NEXT_TIMEOUT).await } else { PingResult::Timeout };
@@ -175,7 +175,7 @@ impl<K: Kernel> Echoes<'_, K> {
     }
 }
 
-/// Sends one echo from a container of this host to an address.
+/// Pings an address once from a container on this host.
 pub async fn ping<K: Kernel>(
     kernel: &K,
     netns: NetnsRef,

@@ -1,5 +1,5 @@
-//! Draining this host: it accepts no new members, and its members leave DNS. They keep running, with their connections,
-//! until they are detached.
+//! Draining this host: it accepts no new members, and its members leave DNS. Existing members keep running, and their
+//! connections stay open, until they are detached.
 
 use netplumb::kernel::Kernel;
 

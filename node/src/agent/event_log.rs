@@ -1,4 +1,4 @@
-//! The most recent events on this host. They are saved to disk, and their numbers continue after a restart.
+//! The most recent events on this host. They are saved to disk, and their numbering continues after a restart.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::store::Store;
 
 /// How many events are kept.
 const EVENTS_MAX: usize = 256;
-/// How many hosts one event names.
+/// Maximum number of host names listed in one event.
 const NAMED_MAX: usize = 8;
 
 /// A bounded log of events.
@@ -24,7 +24,7 @@ pub(super) struct EventLog {
     clock: WallClock,
     count: u64,
     log: Arc<VecDeque<Event>>,
-    /// The number of the last event on disk. Locked during a write, because a file has one writer at a time.
+    /// The sequence number of the last event on disk. Locked during a write, to prevent concurrent writes to the file.
     saved: Arc<Mutex<u64>>,
     /// Whether events were added since the last write began.
     is_changed: bool,
@@ -41,7 +41,7 @@ impl EventLog {
         self.is_changed && self.saved.try_lock().is_ok()
     }
 
-    /// Saves the events that the log has now. If that fails, the next write includes them.
+    /// Saves the current events. If the write fails, the next write includes them.
     pub(super) fn save<S: Store>(&mut self, store: S) -> impl Future<Output = ()> + use<S> {
         self.is_changed = false;
         let (saved, count, log) = (self.saved.clone(), self.count, self.log());
@@ -50,7 +50,7 @@ impl EventLog {
             if *saved < count {
                 match store.set_events(log).await {
                     Ok(()) => *saved = count,
-                    // `status` reports a full disk.
+                    // Debug level is enough, because `warren status` reports a full disk.
                     Err(error) => tracing::debug!("failed to save the events: {error}"),
                 }
             }

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::dns::NoDnsSockets;
 use crate::store::Store;
 
-/// The gossip address of the agent with this number. All agents use the first as their seed.
+/// The gossip address of the agent with this number. All agents use agent 1 as their seed.
 pub(crate) fn address(number: u8) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::new(192, 0, 2, number), 7946))
 }
@@ -23,7 +23,7 @@ pub(crate) fn kernel(number: u8) -> MemoryKernel {
     MemoryKernel::new(address(number).ip(), 1500)
 }
 
-/// An agent with this number, in the region of its network.
+/// Starts the agent with this number on the in-memory network.
 pub(crate) async fn agent<S: Store + Clone>(
     network: &MemoryNetwork,
     number: u8,
@@ -55,14 +55,14 @@ pub(crate) async fn agent_with<S: Store + Clone>(
     start(config, seams).await.unwrap()
 }
 
-/// A call to attach a new container.
+/// Starts a container and returns a request to attach it.
 pub(crate) fn call(kernel: &MemoryKernel, network: NetworkId, container: &str) -> AttachRequest {
     let netns = kernel.start_container(format!("/run/netns/{container}"), None);
     let options = AttachOptions::new(AppId::random(), web(), Netns::Path(netns.path));
     AttachRequest { network: network.into(), container: container.into(), options }
 }
 
-/// The configuration of the host with the number `host`, at the address with another number.
+/// The configuration for `host-<host>`, listening on `address(number)`.
 pub(crate) fn config(host: u8, number: u8) -> Config {
     let host = format!("host-{host}").parse().unwrap();
     Config::in_memory("r".parse().unwrap(), host, address(number), vec![address(1).to_string()])

@@ -20,19 +20,19 @@ use crate::state::{JournalStatus, KernelStatus};
 use crate::store::Store;
 use crate::traffic::Observer;
 
-/// Time limit for an attach. The wait for other hosts is not part of it.
+/// Time limit for an attach, excluding the wait for confirmations from other hosts.
 pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for a write to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends commands to the agent's event loop. Clones refer to the same agent.
 pub struct Handle<K, S> {
-    /// The kernel, to inspect namespaces.
+    /// The kernel interface, used to inspect namespaces.
     pub kernel: Arc<K>,
     /// Storage for data that is not in the journal. Only the agent writes the journal.
     pub store: S,
     pub(super) commands: mpsc::Sender<Command>,
-    /// What the reconciler has built.
+    /// The reconciler's latest status.
     pub kernel_status: watch::Receiver<Arc<KernelStatus>>,
     /// How much of the journal is on disk.
     pub journal_status: watch::Receiver<Arc<JournalStatus>>,
@@ -42,9 +42,9 @@ pub struct Handle<K, S> {
     pub(super) certificates: Option<Certificates>,
     /// Attaches in progress.
     pub pending_attaches: PendingAttaches,
-    /// The traffic of this host's members.
+    /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
-    /// The region, for the ids of its networks.
+    /// The region's name, used to derive network ids from network names.
     pub(super) region: Region,
 }
 
@@ -73,7 +73,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
             .is_ok_and(|reply| reply.is_ok())
     }
 
-    /// Sends a diagnostic request to a host, which may be this one. Fails with a reason if it does not respond.
+    /// Sends a diagnostic request to a host, which may be this one. Fails with a reason if the host does not respond.
     pub async fn diagnose(
         &self,
         host: HostId,
@@ -96,7 +96,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.allocate(deadline, command).await?;
         let saved = self.wait_for_disk(ItemId::Network(network.id(&self.region))).await;
         if saved.is_err() {
-            // A member that joined meanwhile keeps the network.
+            // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
             let _ = self.send(|reply| Command::RemoveNetwork(network, reply)).await?;
         }
         saved
@@ -127,7 +127,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.wait_for_disk(ItemId::RemovedHosts).await.map_err(lost_at_restart)
     }
 
-    /// Makes the other hosts forget this one when the agent stops.
+    /// Makes this host leave the region when the agent stops.
     pub async fn leave(self) -> Result<(), Error> {
         self.send(Command::Leave).await
     }

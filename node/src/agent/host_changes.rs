@@ -1,5 +1,5 @@
-//! Tracks changes to the host while the agent runs: underlay, clock and certificate. A task reads them; the event loop
-//! applies what it can and reports the rest.
+//! Tracks changes to the host while the agent runs: underlay, clock and certificate. A task polls these facts; the
+//! event loop reports each change and applies it where possible.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::store::Store;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two readings, however often the kernel reports changes.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A larger offset since the last reading counts as a clock step. NTP adjusts the clock far more slowly.
+/// Smallest jump between two readings that counts as a clock step, in seconds. NTP slews the clock far more slowly.
 const CLOCK_STEP_S: i64 = 2;
 
 /// Reads the facts regularly, and when the underlay or the region's trust changes. Ends when the last receiver is
@@ -60,13 +60,13 @@ pub(super) async fn watch_host<K: Kernel>(
     }
 }
 
-/// What is wrong with the certificate's files, and whether this host can issue certificates.
+/// Returns any problem with the certificate files, and whether this host can issue certificates.
 pub(super) fn read_certificate(certificates: Option<&Certificates>) -> (Option<String>, bool) {
     let problem = certificates.and_then(Certificates::check);
     (problem, certificates.is_some_and(|files| matches!(files.authority(), Ok(Some(_)))))
 }
 
-/// Detects that the wall clock was set: it moved by more than the time that passed.
+/// Detects clock steps by comparing the wall clock with the monotonic clock.
 struct ClockSteps {
     /// When the clock was last read, and the nanoseconds since 1970 that it showed.
     read: (Instant, u64),
@@ -95,7 +95,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let mtu = facts.mtu.unwrap_or(self.here.underlay_mtu);
         if (mtu, facts.issues) != (self.here.underlay_mtu, self.facts.issues) {
             self.here.underlay_mtu = mtu;
-            // Both are part of this host's record.
+            // The MTU and the issuer flag are part of this host's record, so invalidate the cached records.
             self.own = OwnRecords::default();
         }
         self.facts = facts;

@@ -38,7 +38,7 @@ pub(super) enum HostRequest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateRequest {
-    /// From a host without a certificate: a [`JoinRequest`]. Any host may pass it on.
+    /// A signed [`JoinRequest`] from a host without a certificate. Any host may relay it to the issuer.
     Join(Signed),
     /// The chain of a certificate to renew. Any host may request this, because a certificate is useless without its
     /// key.
@@ -53,17 +53,17 @@ pub enum CertificateRequest {
 pub(super) struct PublishedClaim {
     pub(super) network: NetworkId,
     pub(super) member: MemberId,
-    /// The lowest counter of the claim.
+    /// The minimum counter that the member's record must have to be confirmed.
     pub(super) counter: u64,
     pub(super) key: PublicKey,
 }
 
-/// Which host has to confirm which member.
+/// A request for one host to confirm one member.
 pub(super) struct ConfirmationRequest {
     pub(super) host: HostId,
     pub(super) claim: PublishedClaim,
     pub(super) timeout: Duration,
-    /// Whether the member was published a moment ago: then its convergence is measured.
+    /// Whether the member has just been published. If so, the response time is recorded in the convergence metric.
     pub(super) is_new: bool,
 }
 
@@ -74,7 +74,7 @@ pub enum DiagnosticRequest {
     /// What your records, kernel and DNS say about the path from your member to another one: a
     /// [`crate::explain::PathState`].
     Path(PathQuery),
-    /// Which echoes from your member to another one are answered: [`crate::explain::ProbeResults`].
+    /// Which pings from your member to another one are answered: [`crate::explain::ProbeResults`].
     Probe(ProbeRequest),
     /// The operations that would repair your kernel, as text.
     Drift,
@@ -95,7 +95,7 @@ pub(super) struct PublishedMember {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Handles a request from another host. Dropping the reply refuses it.
+    /// Handles a request from another host. Dropping the reply channel rejects the request.
     pub(super) fn handle_request(&mut self, request: NodeRequest) {
         match serde_json::from_slice(&request.body) {
             Ok(HostRequest::ConfirmMember(claim)) => self.confirm_member(request, claim),
@@ -129,7 +129,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// A host's members in this host's view, including those that vanished with an older generation.
+    /// A host's members in this host's view, including those that vanished when the host's generation changed.
     pub(super) fn published_members(&self, host: &HostId) -> Vec<PublishedMember> {
         let view = &self.region.view;
         let published = view.hosts.get(host).map(|h| &h.records.members).into_iter().flatten();

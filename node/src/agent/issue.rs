@@ -1,4 +1,4 @@
-//! Certificates for other hosts: for new ones by invitation, and for those whose own certificate is about to expire.
+//! Issues certificates to invited hosts, and renews the certificates of existing hosts before they expire.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ pub struct NewInvitation {
     pub expires: i64,
 }
 
-/// Answers hosts without a certificate. They may ask any host of the region, which passes the request on to the issuer.
-/// Ends when the transport closes.
+/// Handles join requests from hosts without a certificate. A new host may contact any host of the region, which relays
+/// the request to the issuer. Returns when the transport closes.
 pub async fn answer_joining_hosts<K: Kernel, S: Store + Clone>(wire: Arc<Quic>, agent: Handle<K, S>) {
     let mut answering = JoinSet::new();
     while let Some(JoinQuestion { from, body, reply }) = wire.recv_join().await {
@@ -104,7 +104,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         serde_json::from_slice(&response).map_err(|error| format!("cannot read its response: {error}"))
     }
 
-    /// Issues a certificate as this host.
+    /// Issues a certificate, with this host as the issuer.
     async fn issue(
         &self,
         here: HostId,
@@ -147,7 +147,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Responds to another host, or to this one, with a certificate.
+    /// Handles a certificate request from any host, including this one.
     pub(super) fn issue_certificate(&mut self, request: CertificateRequest, reply: oneshot::Sender<Vec<u8>>) {
         let (handle, here) = (self.handle.clone(), self.here.host.clone());
         self.tasks.spawn(async move { respond(&handle.issue(here, request).await, reply) });
@@ -193,8 +193,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// Records that a name belongs to a key before its certificate is renewed. The host must have sealed its records
-    /// with that key. Otherwise, an issuer could invent hosts that no operator sees, and have others renew them.
+    /// Records that a host name belongs to a key, before the host's certificate is renewed. The host must have sealed
+    /// its records with that key. Otherwise, an issuer could create certificates for hosts that no operator can see,
+    /// and get other issuers to renew them.
     pub(super) fn claim_name(&mut self, host: HostId, key: VerifyingKey) -> Result<(), JoinRefused> {
         if self.published_key(&host) != Some(key) {
             return Err(JoinRefused::Altered);

@@ -18,11 +18,11 @@ use crate::store::{Store, is_disk_full};
 
 /// Time until the next attempt after a failed join.
 const JOIN_RETRY: Duration = Duration::from_secs(5);
-/// The retry interval while an agent at another address has this host's name. That may be this host's own crashed
-/// agent, which the region considers alive until its heartbeats time out.
+/// The retry interval while an agent at another address is using this host's name. The other agent may be this host's
+/// own crashed agent, which the region considers alive until its heartbeats time out.
 const DUPLICATE_RETRY: Duration = Duration::from_secs(1);
 
-/// What a join needs.
+/// The configuration and handles needed to join the region.
 pub(super) struct Joiner<S, W> {
     pub(super) config: gossip::Config,
     pub(super) transport: W,
@@ -106,7 +106,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.start_join(joiner, pause);
     }
 
-    /// Compares this host's records with the region's, and joins with those that remain.
+    /// Reconciles this host's records with the region's, then joins and publishes the result.
     async fn join<W: gossip::Wire + Clone>(&mut self, attempt: JoinAttempt, joiner: &Joiner<S, W>) {
         self.region.view = attempt.view();
         let others = projection::live_tunnel_endpoints(&self.region.view, &self.here.host);
@@ -118,7 +118,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if !self.recovery.is_done && (is_alone || is_known) {
             self.recover_members(Vec::new()).await;
         }
-        // If the journal was lost, the region still remembers which hosts were removed through this one.
+        // Restore the host removals that this host published earlier, in case its journal was lost.
         let removed = self.region.own_host().map(|own| own.records.host.removed_hosts.clone());
         for (node_id, generation) in removed.into_iter().flatten() {
             self.journal_mut().remove_host(node_id, generation);
@@ -154,8 +154,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.update().await;
     }
 
-    /// Gives up addresses that a member of a live host now holds. The claim of this host gets the highest counter, so
-    /// that it loses in every view.
+    /// Gives up addresses that a member of a live host now holds. This host's claim gets the highest counter, so that
+    /// it loses in every view.
     fn yield_taken_addresses(&mut self) {
         // A host that is known only from disk may be long gone.
         let is_live = |h: &Host| h.liveness.is_up() && h.source != RecordSource::Disk;
@@ -181,9 +181,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 }
 
-/// Stores a generation before it is used. An agent whose first start is on a full disk joins without storing it, so
-/// that containers which it recovers stay in DNS. Its next start asks other hosts for the generation, as after a lost
-/// file.
+/// Stores a generation before it is used. If the disk is full at the agent's first start, the agent joins without
+/// storing the generation, so that the containers it recovers stay in DNS. At its next start, the agent gets the
+/// generation from other hosts, as it would if the file were lost.
 fn store_generation(store: &impl Store, generation: u64) -> io::Result<()> {
     match store.set_generation(generation) {
         Err(error) if is_disk_full(&error) => {

@@ -55,7 +55,8 @@ struct Host {
 }
 
 impl Host {
-    /// Starts an agent whose certificate has this validity. The first one, without seeds, can issue certificates.
+    /// Starts an agent whose certificate has this validity. An agent without seeds gets the CA key, so it can issue
+    /// certificates.
     async fn start_with(
         ca: &Authority,
         (name, last): (&str, u8),
@@ -156,7 +157,7 @@ async fn a_host_joins_through_any_host_and_talks_to_all() {
     let token = first.invite(1).await;
     assert_eq!(token.addresses(), [first.address(), second.address()]);
 
-    // The CA has issued b's certificate elsewhere, but b's seal shows whose name it is.
+    // Host a did not issue b's certificate, but b's seal shows which key owns the name.
     let refusal = join(&token, "b", &SigningKey::generate()).await.unwrap_err();
     assert_eq!(refusal, JoinRefused::NameTaken { host: id("b"), issuer: id("a") });
 
@@ -236,18 +237,18 @@ async fn a_relay_can_neither_change_a_request_nor_its_answer_and_a_lost_answer_c
 
     let theirs = SigningKey::generate();
     let relaying = async {
-        // Another name in the request.
+        // The relay changes the host name in the request.
         let asked = relay.recv_join().await.unwrap();
         let changed = String::from_utf8(asked.body).unwrap().replace("victim", "wanted");
         let outcome = ask(serde_json::from_str(&changed).unwrap()).await;
         assert_eq!(outcome, Err(JoinRefused::Altered));
         asked.reply.send(serde_json::to_vec(&outcome).unwrap()).unwrap();
-        // A response meant for another host.
+        // The relay substitutes a certificate for a different key.
         let asked = relay.recv_join().await.unwrap();
         let mut outcome = ask(serde_json::from_slice(&asked.body).unwrap()).await.unwrap();
         outcome.chain = vec![ca.issue(&id("victim"), &theirs.verifying_key(), Validity::after(unix_s(), 60))];
         asked.reply.send(serde_json::to_vec(&Ok::<_, JoinRefused>(outcome)).unwrap()).unwrap();
-        // No answer, and then the right one.
+        // The relay drops the first response, then forwards the retry unchanged.
         let lost = relay.recv_join().await.unwrap();
         ask(serde_json::from_slice(&lost.body).unwrap()).await.unwrap();
         drop(lost);

@@ -1,4 +1,5 @@
-//! Leaving the region: once this agent has stopped, the other hosts forget this one, instead of waiting for its return.
+//! Leaving the region: once this agent has stopped, the other hosts treat this host as removed instead of
+//! waiting for it to return.
 
 use netplumb::kernel::Kernel;
 

@@ -1,4 +1,4 @@
-//! Networks created on this host, which exist without members, and their settings.
+//! Creates, updates and removes networks. An explicitly created network exists even when it has no members.
 
 use std::iter;
 
@@ -25,7 +25,8 @@ use crate::text::count;
 const CREATED_MAX: usize = 512;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// One round of creating a network. A network that exists with the same subnet is kept, and can gain AAAA records.
+    /// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`
+    /// can enable its AAAA records.
     pub(super) fn create_network(
         &mut self,
         written: IdOrName<NetworkId>,
@@ -138,7 +139,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// Returns the network's record with this setting, and applies it to all local members at once.
+    /// Returns the network's record with the given forwarding setting, and applies that record to all local members.
     pub(super) fn with_forwarding(
         &mut self,
         network: NetworkId,

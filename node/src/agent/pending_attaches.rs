@@ -1,5 +1,6 @@
-//! Attaches in progress, by network and container name. A detach cancels them and waits for them to finish, so that
-//! none completes after the detach that followed it: runtimes kill a plugin that takes too long, and then detach.
+//! Attaches in progress, by network and container name. A detach cancels the container's attaches and waits for them to
+//! finish, so that an earlier attach cannot complete after the detach. This matters because runtimes kill a plugin that
+//! takes too long, and then detach the container.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use crate::error::Error;
 #[derive(Debug, Clone, Default)]
 pub struct PendingAttaches(Arc<watch::Sender<Attaches>>);
 
-/// Network, container name and number of an attach.
+/// Network, container name and sequence number of an attach.
 type Key = (NetworkId, String, u64);
 
 #[derive(Debug, Default)]
 struct Attaches {
-    /// The number of the last attach.
+    /// The sequence number of the latest attach.
     last: u64,
     /// Whether each attach is cancelled.
     cancelled: BTreeMap<Key, bool>,
@@ -57,7 +58,7 @@ impl PendingAttaches {
             let ours = attaches.cancelled.range_mut(all.clone());
             ours.map(|(_, cancelled)| *cancelled = true).count() > 0
         });
-        // `self` has the sender, so this cannot fail.
+        // `self` owns the sender, so this cannot fail.
         let _ = self.0.subscribe().wait_for(|now| now.cancelled.range(all.clone()).next().is_none()).await;
     }
 }
@@ -75,11 +76,11 @@ impl PendingAttach {
     /// Returns once the attach is cancelled.
     pub(super) async fn cancelled(&self) {
         let is_cancelled = |attaches: &Attaches| attaches.cancelled.get(&self.key) == Some(&true);
-        // `self` has the sender, so this cannot fail.
+        // `self` owns the sender, so this cannot fail.
         let _ = self.all.0.subscribe().wait_for(is_cancelled).await;
     }
 
-    /// A guard for the caller that waits for the attach.
+    /// Returns a guard that cancels this attach when dropped.
     pub(super) fn cancel_on_drop(&self) -> CancelOnDrop {
         CancelOnDrop { all: self.all.clone(), key: self.key.clone() }
     }

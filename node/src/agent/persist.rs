@@ -1,5 +1,5 @@
-//! The task that writes the journal to disk and reports what is written. It is the only writer, so a write that began
-//! before a member ended cannot bring the member back.
+//! The task that writes the journal to disk and reports its progress. It is the only writer, so a write that began
+//! before a member was released cannot bring the member back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl JournalWriter {
         (JournalWriter(writer), journals)
     }
 
-    /// Writes the journal if it has changed. Returns its revision.
+    /// Queues the journal for writing if it has changed. Returns the journal's revision.
     pub(super) fn write(&self, journal: &Arc<Journal>) -> u64 {
         self.0.send_if_modified(|last| {
             let is_changed = !Arc::ptr_eq(&last.journal, journal);
@@ -47,7 +47,7 @@ impl JournalWriter {
     }
 }
 
-/// Writes what differs from the `stored` items when the journal changes, and retries after an error.
+/// Whenever the journal changes, writes the items that differ from `stored`. Retries after an error.
 pub(super) async fn persist<S: Store>(
     store: S,
     mut stored: BTreeMap<ItemId, Item>,
@@ -106,8 +106,8 @@ async fn write<S: Store>(
     failed
 }
 
-/// Writes an item. If a released member cannot be written because the disk is full, its entry is removed instead: only
-/// the cool-down of its address is lost at a restart.
+/// Writes an item. If a released member cannot be written, as on a full disk, its entry is deleted instead. A restart
+/// then loses only the cool-down of the member's address.
 async fn put<S: Store>(store: &S, item: &Item) -> std::io::Result<()> {
     match (store.put(item).await, item) {
         (Err(_), Item::Member(entry)) if entry.state == MemberState::Released => {
@@ -124,7 +124,7 @@ mod tests {
     use crate::projection::fixtures::entry;
     use crate::store::MemoryStore;
 
-    /// The task, and a journal that it writes.
+    /// A journal and the channels to the task that writes it.
     struct Disk {
         journal: Arc<Journal>,
         writer: JournalWriter,
@@ -164,7 +164,7 @@ mod tests {
         disk.change(|journal| journal.insert(entry(1, MemberState::Ready)));
         disk.wait().await;
         store.slow_writes(Duration::from_secs(1));
-        // A conflict changes the entry, and the container ends while that is written.
+        // A conflict changes the entry, and the container exits while that change is being written.
         disk.change(|journal| _ = journal.change(&member, |e| e.counter = 7));
         tokio::time::sleep(Duration::from_millis(500)).await;
         disk.change(|journal| journal.release(&member, 8, Instant::now()));
@@ -194,7 +194,7 @@ mod tests {
         let failed = disk.wait().await.failed.clone();
         assert_eq!(failed.into_keys().collect::<Vec<_>>(), [ItemId::Member(new.member.clone())]);
         assert_eq!(states(&store), [MemberState::Released]);
-        // A member that was never written ends without needing space.
+        // Releasing a member that was never written needs no disk space.
         let third = entry(3, MemberState::Joining);
         disk.change(|journal| journal.insert(third.clone()));
         disk.change(|journal| journal.release(&third.member, 9, Instant::now()));

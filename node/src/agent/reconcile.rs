@@ -1,4 +1,4 @@
-//! The task that makes the kernel follow the desired state and reports what it has built.
+//! The task that reconciles the kernel with the desired state and reports the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +24,13 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 const SETTLE: Duration = Duration::from_millis(200);
 /// Shortest time between two checks, however often the kernel reports changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long flushed firewall rules are reported.
+/// How long the status keeps reporting that a member's firewall rules were flushed.
 const FLUSHED_REPORT: Duration = Duration::from_secs(600);
 
 /// The state that the reconciler must reach.
 #[derive(Clone)]
 pub(super) struct Target {
-    /// 0 until there is a desired state.
+    /// The revision of the desired state; 0 until the first one is computed.
     pub(super) revision: u64,
     pub(super) desired: Arc<Desired>,
     /// The kernel objects that warren owns and may change.
@@ -44,7 +44,7 @@ impl Default for Target {
     }
 }
 
-/// Why the reconciler acts.
+/// The event that woke the reconciler.
 enum Trigger {
     /// The target is new, or a failed operation is retried.
     Target,
@@ -83,7 +83,7 @@ pub(super) async fn reconcile<K: Kernel>(
             }
             () = changes.due() => Trigger::Changes(changes.take(Instant::now())),
         };
-        // Only a reconciliation marks a new target as seen: it takes precedence over checks and audits.
+        // Only a full reconciliation marks a new target as seen, so a check or an audit never causes one to be skipped.
         let is_complete = matches!(trigger, Trigger::Target);
         let target = if is_complete { targets.borrow_and_update().clone() } else { targets.borrow().clone() };
         if target.revision == 0 {
@@ -164,7 +164,7 @@ fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
 #[derive(Default)]
 struct ReportedChanges {
     locations: BTreeSet<Location>,
-    /// When the first of them was reported.
+    /// When the first pending change was reported.
     since: Option<Instant>,
     last_check: Option<Instant>,
 }

@@ -1,5 +1,5 @@
-//! Recovers what the last run of the agent left: entries on disk, and members whose entries were lost. Other hosts
-//! remember the records of those, and the kernel still has their interfaces and keys.
+//! Recovers state from the agent's previous run: journal entries on disk, and members whose entries were lost. A lost
+//! entry is rebuilt from other hosts' copies of the member's record, and from its interface and key in the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::store::Store;
 pub(super) struct Recovery {
     /// The journal was complete, or the search for its missing members has finished.
     pub(super) is_done: bool,
-    /// Members that were detached before the region could tell whether this host had them.
+    /// Members that were detached while recovery was pending. They must not be restored.
     pub(super) detached: BTreeSet<MemberId>,
 }
 
@@ -33,8 +33,8 @@ impl Recovery {
     }
 }
 
-/// Releases entries of another boot, of an unfinished attach, and of a namespace that no longer exists. The reconciler
-/// then removes what is left of them. An attach that was reported to a runtime is kept.
+/// Releases entries that belong to an earlier boot, an unfinished attach, or a namespace that no longer exists. The
+/// reconciler then removes their kernel objects. An unfinished attach is kept if it was already reported to a runtime.
 pub(super) async fn release_dead_entries<K: Kernel>(
     mut entries: Vec<Entry>,
     boot_id: &str,
@@ -54,7 +54,7 @@ pub(super) async fn release_dead_entries<K: Kernel>(
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Recovers members that another host remembers, unless that has already happened.
+    /// Recovers the members that another host reported, unless recovery has already run.
     pub(super) async fn recover_once(&mut self, remembered: Vec<PublishedMember>) {
         if !self.recovery.is_done {
             self.recover_members(remembered).await;
@@ -62,9 +62,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Recovers members that the region remembers and whose interfaces still exist, and removes all of warren's kernel
-    /// objects that no entry names. Call it only once the region's records are known, or if this is the only host:
-    /// before that, leftovers may belong to live members.
+    /// Recovers members that appear in the region's records and whose interfaces still exist, and removes all of
+    /// warren's kernel objects that no journal entry refers to. Call it only once the region's records are known, or if
+    /// this is the only host: before that, leftovers may belong to live members.
     pub(super) async fn recover_members(&mut self, remembered: Vec<PublishedMember>) {
         self.recovery.is_done = true;
         let here = self.here.host.clone();
@@ -87,8 +87,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// Asks another host which of this host's members it remembers. Another host is asked at the next tick if it does
-    /// not respond.
+    /// Requests this host's member records from a random live host. If there is no response, the next tick retries.
     pub(super) fn request_own_members(&mut self) {
         if self.recovery.is_done || !self.region.view.complete {
             return;
@@ -112,13 +111,14 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     ) {
         let own = self.region.own_host().and_then(|h| h.records.networks.get(&network));
         let claim = self.resources.ledger.networks.get(network).or_else(|| own.cloned());
-        // No other host has the record of a network that only this host used, so rebuild it from its members.
+        // No other host has the record of a network that only this host used, so rebuild the record from the member's
+        // interface.
         let claim = claim.unwrap_or_else(|| {
             let (counter, vni) = (self.resources.ledger.next_counter(), vni_candidate(network, 0));
             NetworkRecord::new(counter, vni, found.subnet.unwrap_or(DEFAULT_SUBNET))
         });
-        // An attach that did not finish was never reported to its caller. It is removed, as is a member that was
-        // detached meanwhile.
+        // Release the member if its attach never finished (the caller was never told about it), or if it was detached
+        // in the meantime.
         let is_kept = record.state == MemberState::Ready && !self.recovery.detached.contains(&member);
         let entry = Entry {
             // The caller's name for the container is lost.

@@ -17,7 +17,7 @@ use crate::projection::LocalHost;
 /// Interval between two warnings that no seed responds.
 const ISOLATION_WARNING: Duration = Duration::from_secs(60);
 
-/// The region, as far as this host knows it.
+/// This host's gossip state: its view of the region, and the records that it has published.
 pub(super) struct Region {
     own: HostId,
     /// None until this host has joined.
@@ -34,7 +34,7 @@ pub(super) struct Region {
     isolation_warned: Option<Instant>,
 }
 
-/// What this host has last published.
+/// The records that this host last published.
 struct Published {
     journal: Arc<Journal>,
     records: BTreeMap<Key, Record>,
@@ -62,7 +62,7 @@ impl Region {
         &self.own
     }
 
-    /// This host as it was published.
+    /// This host's own entry in the gossip view.
     pub(super) fn own_host(&self) -> Option<&Host> {
         self.view.hosts.get(&self.own)
     }
@@ -84,7 +84,7 @@ impl Region {
         self.published = None;
     }
 
-    /// Publishes what has changed. A record that gossip refuses does not hold up the others.
+    /// Publishes the records that have changed. A record that gossip refuses does not hold up the others.
     pub(super) async fn publish(&mut self, journal: &Arc<Journal>, host: HostRecord) {
         let Some(gossip) = self.gossip.clone() else { return };
         let none = BTreeMap::new();
@@ -97,8 +97,8 @@ impl Region {
         };
         let records: BTreeMap<Key, Record> =
             journal.initial_records().into_iter().map(|record| (record.key(), record)).collect();
-        // Networks come before their members (the order of keys), and deletions last: no reader sees a member of a
-        // network without a record.
+        // Key order puts networks before their members, and deletions go last. Other hosts therefore never see a member
+        // whose network has no record.
         let deleted = old.keys().filter(|k| !records.contains_key(k)).cloned().map(Change::Delete);
         let new = records.iter().filter(|(k, r)| old.get(k) != Some(r));
         let host = (old_host.as_ref() != Some(&new_host)).then_some(Change::Put(Record::Host(host)));

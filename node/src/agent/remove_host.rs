@@ -1,4 +1,4 @@
-//! Removing a dead host from the region: releases its members' resources without waiting for it to expire.
+//! Removing a dead host from the region: releases its members' resources without waiting for the host to expire.
 
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
@@ -11,8 +11,8 @@ use crate::state::EventKind;
 use crate::store::Store;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Removes a dead host from the region. This host publishes the removal, so that a host that is isolated now learns
-    /// of it later.
+    /// Removes a dead host from the region. This host keeps publishing the removal, so that hosts that are currently
+    /// unreachable receive it later.
     ///
     /// # Errors
     /// The host is unknown, or may be alive.
@@ -59,7 +59,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(())
     }
 
-    /// Stops publishing removals of hosts that have returned or that no host remembers. Returns whether there were any.
+    /// Stops publishing removals of hosts that have returned or that are no longer in the view. Returns whether there
+    /// were any.
     pub(super) fn expire_removed_hosts(&mut self) -> bool {
         let view = &self.region.view;
         let own = self.is_leaving.then(|| self.here.host.node_id());

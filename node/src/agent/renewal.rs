@@ -1,4 +1,4 @@
-//! Renews this host's certificate before it expires. The host keeps its key, and its connections.
+//! Renews this host's certificate before it expires. The host keeps its key, and its connections stay open.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use super::host_requests::CertificateRequest;
 use crate::certificates::Certificates;
 use crate::store::Store;
 
-/// Longest time between two checks, in seconds. The clock may jump meanwhile.
+/// Longest time between two expiry checks, in seconds. Kept short because the wall clock may jump.
 const PAUSE_S: i64 = 60;
-/// A failed renewal is retried within this fraction of the certificate's remaining lifetime.
+/// A failed renewal is retried within `1 / RETRY_PART` of the certificate's remaining lifetime.
 const RETRY_PART: i64 = 20;
 
 /// Renews the certificate after two thirds of its lifetime, or when the region retires its authority. Never returns.
@@ -41,7 +41,7 @@ pub(super) async fn renew_certificate<K: Kernel, S: Store>(certificates: Certifi
     }
 }
 
-/// Gets a new certificate: from this host's own key, or from any host that can issue one.
+/// Issues a new certificate locally if this host is an issuer. Otherwise requests one from each issuer in turn.
 async fn renew<K: Kernel, S: Store>(certificates: &Certificates, agent: &Handle<K, S>) -> Result<(), String> {
     let identity = &certificates.identity;
     if let Some(authority) = certificates.authority().map_err(|error| error.message)? {

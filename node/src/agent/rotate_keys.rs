@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest time between two changes of a key. An interface accepts only its last two keys, and a handshake with an
 /// older key may still be under way.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Interval for looking for keys that are too old.
+/// Interval between checks for keys that are due for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The state of key rotation.
@@ -35,7 +35,7 @@ pub(super) struct KeyRotation {
     /// The age at which keys are replaced; `None` if keys are never replaced automatically.
     age_max: Option<Duration>,
     next_check: Instant,
-    /// Members with an unpublished key, and the kernel revision that contains it.
+    /// Members with an unpublished key, and the kernel revision that contains each key.
     revisions: BTreeMap<MemberId, u64>,
 }
 
@@ -46,8 +46,8 @@ impl KeyRotation {
 }
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Gives these members new keys, one after the other. Returns each with its new public key, or with the reason why
-    /// it keeps its key. Its connections continue in either case.
+    /// Rotates the keys of these members, one at a time. Returns each member's new public key, or the error that
+    /// prevented its rotation. Open connections are unaffected in either case.
     pub async fn rotate_keys(&self, members: Vec<MemberId>) -> Vec<(MemberId, Result<PublicKey, Error>)> {
         let mut silent = BTreeSet::new();
         let mut results = Vec::with_capacity(members.len());
@@ -58,9 +58,11 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         results
     }
 
-    /// `silent` are hosts that failed to confirm an earlier member's key. They are not asked again.
+    /// Rotates one member's key. `silent` holds the hosts that failed to confirm an earlier member's key; they are not
+    /// queried again.
     async fn rotate_key(&self, member: &MemberId, silent: &mut BTreeSet<HostId>) -> Result<PublicKey, Error> {
-        // A restarted agent then has the current key or the new one, and both are valid.
+        // Save the current key first. After a crash, the agent then restores either that key or the new one, and both
+        // are valid.
         self.wait_for_disk(ItemId::Member(member.clone())).await?;
         let users = self.send(|reply| Command::PrepareKeyChange(member.clone(), reply)).await??;
         let KeyUsers { entry, hosts, revision, pause } = users;
@@ -101,7 +103,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if self.key_rotation.revisions.contains_key(member) {
             return Err(Error::conflict(format!("member {member} is already getting a new key")));
         }
-        // The containers of a host whose agent is down may still run.
+        // The containers of a host whose agent is down may still be running.
         let mut hosts = Vec::new();
         for (host, h) in self.all_hosts_in(entry.network) {
             match h.liveness {

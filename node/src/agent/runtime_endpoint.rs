@@ -1,6 +1,6 @@
-//! Attaching for a runtime that asks for an address before the container has a namespace (Docker's libnetwork): reserve
-//! an address, bind it to an interface that waits in the host's namespace, and finish once the runtime has moved that
-//! into the container.
+//! Attaching for a runtime that requests an address before the container has a namespace (Docker's libnetwork). The
+//! agent reserves an address, creates an interface for it in the host's namespace, and finishes the attach once the
+//! runtime has moved the interface into the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -31,17 +31,17 @@ use crate::store::Store;
 const HOST_NETNS: &str = "/proc/self/ns/net";
 /// Interval for checking whether the runtime has moved the interface.
 const SANDBOX_INTERVAL: Duration = Duration::from_millis(5);
-/// How long the fast polling lasts. After that, the agent's tick takes over.
+/// How long to poll at `SANDBOX_INTERVAL`. After that, the agent checks once per tick.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a reserved address or a waiting interface is kept without a container.
+/// How long a reserved address or its interface is kept if no container uses it.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reservations and interfaces that no container uses yet, and since when.
+/// Reservations and interfaces that no container uses yet, each with the time at which it was first seen unused.
 #[derive(Default)]
 pub(super) struct UnusedEndpoints(BTreeMap<MemberId, Instant>);
 
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Reserves an address of a network. It is released unless it is bound within a minute.
+    /// Reserves an address in a network. The address is released unless it is bound within a minute.
     pub async fn reserve_address(
         &self,
         network: IdOrName<NetworkId>,
@@ -56,13 +56,13 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.allocate(Some(Instant::now() + ATTACH_TIMEOUT), command).await
     }
 
-    /// Binds a reserved address to a container. When this returns, its interface is in the host's namespace, under the
-    /// name in the entry.
+    /// Binds a reserved address to a container. When this returns, the member's interface is in the host's namespace,
+    /// under the name in the entry.
     pub async fn bind_endpoint(&self, binding: EndpointBinding) -> Result<(Entry, Propagation), Error> {
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         let bound = match self.bind_once(&binding).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
-                // The agent restarted since the address was reserved.
+                // The agent has restarted since the address was reserved.
                 self.reserve_address(binding.network.clone(), None, Some(binding.address)).await?;
                 self.bind_once(&binding).await
             }
@@ -74,7 +74,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         };
         let (entry, hosts) = bound?;
         let propagation = self.build_and_confirm(&entry, hosts, CONFIRMATION_TIMEOUT, deadline).await?;
-        // A running container has its namespace already, and so has a new one since Docker 28.
+        // The namespace already exists if the container is running. Since Docker 28, it also exists for a new
+        // container.
         self.check_sandbox(&entry).await;
         Ok((entry, propagation))
     }
@@ -89,7 +90,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     /// as soon as its interface is in the container.
     ///
     /// # Errors
-    /// The member has ended, or another one has its ordinal.
+    /// The member has been released, or another member holds the required ordinal.
     pub async fn identify_member(&self, member: &MemberId, spec: MemberSpec) -> Result<(), Error> {
         let identified = match self.identify_once(member, &spec).await {
             Err(error) if error.kind == ErrorKind::Conflict => {
@@ -148,15 +149,16 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     async fn complete(&self, joined: Entry, ipv6: bool) -> Result<(), Error> {
         let member = joined.member.clone();
         self.send(|reply| Command::InterfaceMoved(Box::new(joined), ipv6, reply)).await?;
-        // Save before building: our routes hide the runtime's routes, which identify the interface.
+        // Save before building: warren's routes hide the runtime's route, which `moved_interface` needs to find the
+        // interface.
         self.wait_for_disk(ItemId::Member(member.clone())).await?;
         self.finish(&member).await
     }
 
-    /// Adds what the runtime does not (firewall rules, routes, DNS) and publishes the member as ready.
+    /// Sets up firewall rules, routes and DNS, which the runtime does not configure, and publishes the member as ready.
     ///
     /// # Errors
-    /// The member has ended, or cannot be built.
+    /// The member has been released, or cannot be built.
     pub(super) async fn finish(&self, member: &MemberId) -> Result<(), Error> {
         self.build(member, Instant::now() + ATTACH_TIMEOUT).await?;
         self.mark_ready(member).await?;
@@ -256,7 +258,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok((entry, self.hosts_in(network)))
     }
 
-    /// One round of identifying a member. It keeps its ordinal unless its app changes.
+    /// One round of identifying a member. The member keeps its ordinal unless its app changes.
     pub(super) fn identify_member(
         &mut self,
         member: &MemberId,
@@ -274,11 +276,11 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(entry)
     }
 
-    /// The entry with app, name and a free ordinal.
+    /// Allocates an ordinal, and returns the entry with that ordinal and the app and name from `spec`.
     fn identified(&mut self, entry: &Entry, spec: MemberSpec, attempt: Box<Attempt>) -> Round<Entry> {
         let app = spec.app.id(entry.network);
-        // During a partition each host considers the other one dead, so only a user may take over the ordinal of a
-        // member on a dead host.
+        // During a partition, each side considers the other dead. The ordinal of a member on a dead host is therefore
+        // taken over only if the user explicitly requested it.
         let claims = self.resources.ledger.claims(entry.network);
         let is_on_dead_host = |ordinal: &u32| {
             let claims = claims.ordinal_claims(app, &spec.process, *ordinal);
@@ -308,14 +310,14 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         })
     }
 
-    /// The container's namespace exists, so its first process may start at any moment.
+    /// Prepares DNS as soon as the container's namespace exists, because its first process may start at any moment.
     pub(super) fn sandbox_found(&mut self, member: &MemberId, netns: &NetnsRef) {
         if let Some(entry) = self.journal.get(member).filter(|e| e.state == MemberState::Joining) {
             self.dns.prepare(entry, netns);
         }
     }
 
-    /// The runtime has moved the interface into the container, as `joined` says.
+    /// Records that the runtime has moved the interface. `joined` holds the new namespace and interface name.
     pub(super) fn interface_moved(&mut self, joined: Entry, ipv6: bool) {
         let address6 = self.ipv6_address(joined.network, joined.address, ipv6);
         let Entry { netns, inode, ifname, endpoint, .. } = joined;

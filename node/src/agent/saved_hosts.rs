@@ -1,4 +1,4 @@
-//! The other hosts, saved to disk so that an agent that restarts knows the region before it has joined.
+//! Saves the other hosts' records to disk, so that a restarted agent has a view of the region before it rejoins.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use super::region::Region;
 use crate::allocation::Disputes;
 use crate::store::Store;
 
-/// Shortest time between two saves, for each host of the region: large regions take longer to write, so they are saved
-/// less often.
+/// The minimum time between two saves is this interval times the number of hosts. Large regions take longer to write,
+/// so they are saved less often.
 const INTERVAL_PER_HOST: Duration = Duration::from_millis(50);
 
-/// What was saved last, and the task that saves.
+/// A summary of the hosts as last saved, and the task that writes them.
 pub(super) struct SavedHosts<S> {
     store: S,
     hosts: Vec<SavedHost>,
@@ -31,7 +31,7 @@ pub(super) struct SavedHosts<S> {
 struct SavedHost {
     generation: u64,
     version: u64,
-    /// How long it has been silent: in minutes until it expires, then in hours.
+    /// How long the host has been silent, as a unit and a count: minutes until the host expires, then hours.
     silent: Option<(Duration, u64)>,
 }
 
@@ -57,7 +57,7 @@ impl<S: Store + Clone> SavedHosts<S> {
         SavedHosts { store, hosts: Vec::new(), not_before: None, task: None }
     }
 
-    /// Saves all hosts, unless each is the `same` as when it was last saved.
+    /// Saves all hosts, unless `same` reports every host as unchanged since the last save.
     fn save(
         &mut self,
         region: &Region,
@@ -103,7 +103,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         );
     }
 
-    /// Saves immediately when a host has died: an agent that restarts must not consider it alive.
+    /// Saves the hosts early when one has died, so that a restarted agent does not consider that host alive.
     pub(super) fn save_hosts_that_died(&mut self) {
         let same = |last: &SavedHost, now: &SavedHost| last.liveness() == now.liveness();
         self.saved_hosts.save(

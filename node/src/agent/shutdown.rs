@@ -1,4 +1,4 @@
-//! A running agent, and how it ends: gracefully, or as in a crash.
+//! A running agent, and the two ways to stop it: gracefully, or abruptly as in a crash.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::store::Store;
 
 /// A running agent. Dropping it acts like a crash: its tasks end at once, and the region is not notified.
 pub struct Agent<K, S> {
-    /// Attaches, detaches and changes settings.
+    /// The handle for attaching, detaching and changing settings.
     pub handle: Handle<K, S>,
     /// The agent's latest state.
     pub state: watch::Receiver<AgentState>,
@@ -23,7 +23,7 @@ pub struct Agent<K, S> {
 }
 
 impl<K, S> Agent<K, S> {
-    /// Stops gracefully: the region learns that this agent restarts, and containers keep running.
+    /// Stops gracefully: the region learns that this agent is restarting, and containers keep running.
     pub async fn stop(mut self) {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());

@@ -1,4 +1,4 @@
-//! Starts an agent: reads what the last run left, spawns the tasks, and runs the event loop.
+//! Starts an agent: restores the state of the previous run, spawns the tasks, and runs the event loop.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -49,9 +49,9 @@ use crate::store::{Store, StoredState};
 /// The initial reason for not having joined the region.
 const NOT_JOINED: &str = "the agent has just started";
 
-/// What an agent runs on. The simulation replaces these and nothing else.
+/// An agent's external dependencies. The simulation replaces these and nothing else.
 pub struct Environment<K, S, W> {
-    /// Transport of gossip.
+    /// The gossip transport.
     pub transport: W,
     /// This host's certificate and key.
     pub identity: Arc<Identity>,
@@ -61,15 +61,15 @@ pub struct Environment<K, S, W> {
     pub store: S,
     /// Wall clock in nanoseconds since 1970, for generations, start counts and events.
     pub clock: WallClock,
-    /// Id of this boot: namespaces do not outlive it.
+    /// The id of the current boot. Namespaces from other boots no longer exist.
     pub boot_id: String,
-    /// Sockets for DNS queries of containers.
+    /// The sockets that receive the containers' DNS queries.
     pub dns_listener: Arc<dyn DnsSockets>,
     /// This host's certificate. None in a simulation, which has no files.
     pub certificates: Option<Certificates>,
 }
 
-/// Starts an agent. It serves its own containers at once and joins the region meanwhile.
+/// Starts an agent. It serves its own containers immediately and joins the region in the background.
 ///
 /// # Errors
 /// The store cannot be read, or no interface has the underlay address.
@@ -150,7 +150,7 @@ where
     Ok(Agent { handle, state: states, metrics, stop: Some(stop), task })
 }
 
-/// The underlay's MTU, and all facts of this host.
+/// Reads the underlay's MTU and the initial `HostFacts`.
 async fn read_facts<K: Kernel>(
     kernel: &K,
     config: &Config,
@@ -192,7 +192,7 @@ impl Restored {
     }
 }
 
-/// Reads the store, counts this start, and releases members that did not outlive the last run.
+/// Loads the store, records the time of this start, and releases members that did not survive the restart.
 async fn restore<K: Kernel, S: Store + Clone>(
     store: &S,
     identity: &Identity,
@@ -217,7 +217,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
     } = stored;
     let saving = store.clone();
     identity.restore_trust(&statements, move |statements| saving.set_statements(statements));
-    // An empty journal may be a lost one.
+    // An empty journal is indistinguishable from a lost one.
     let is_journal_complete = damaged.is_empty() && !entries.is_empty();
     for path in damaged {
         tracing::error!(path = %path.display(), "moved a damaged file of the store aside");
@@ -245,7 +245,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
     })
 }
 
-/// The tasks for kernel, disk and host, and the channels to and from them.
+/// The reconciler, journal writer and host watcher tasks, with their channels.
 struct Spawned {
     tasks: JoinSet<()>,
     targets: watch::Sender<Target>,

@@ -31,7 +31,7 @@ async fn shows<S>(agent: &Agent<MemoryKernel, S>, what: impl Fn(&AgentState) -> 
 async fn every_way_to_attach_enforces_the_same_limits() {
     let (network, kernel, store) = (MemoryNetwork::new(), kernel(1), MemoryStore::default());
     let agent = agent(&network, 1, &kernel, store, gossip::unix_ns).await;
-    // The host's own namespace, where an interface waits for Docker.
+    // The host's own namespace, which holds an interface until Docker moves it.
     kernel.start_container("/proc/self/ns/net", None);
     let private = NetworkId::random();
     let many = vec!["tcp/3000:http".parse().unwrap(); 100];
@@ -41,7 +41,7 @@ async fn every_way_to_attach_enforces_the_same_limits() {
     let refusal = agent.handle.clone().attach(attach).await.unwrap_err();
     assert!(refusal.kind == ErrorKind::Invalid && refusal.hint.is_some(), "{refusal:?}");
 
-    // As Docker's driver does, with what it reads from labels.
+    // Attach as the Docker driver does, with a spec taken from the container's labels.
     let reserved = agent.handle.reserve_address(private.into(), None, None).await.unwrap();
     let naming = MemberSpec {
         container: "c2".into(),
@@ -61,7 +61,7 @@ async fn every_way_to_attach_enforces_the_same_limits() {
     };
     let refusal = agent.handle.bind_endpoint(binding.clone()).await.unwrap_err();
     assert!(refusal.message.contains("c2 publishes 100 ports"), "{refusal}");
-    // The same if the member is identified later.
+    // The limit also applies if the member is identified later.
     let (bound, _) = agent.handle.bind_endpoint(EndpointBinding { spec: None, ..binding }).await.unwrap();
     let refusal = agent.handle.identify_member(&bound.member, naming).await.unwrap_err();
     assert!(refusal.message.contains("c2 publishes 100 ports"), "{refusal}");
@@ -268,7 +268,7 @@ async fn a_network_and_an_app_are_the_same_by_name_and_by_id() {
     assert_eq!(named(&other), (id, "shop".into(), front.app.to_string()));
     assert_eq!((other.claim.subnet, other.ordinal), (front.claim.subnet, Some(2)), "one network, one app");
 
-    // Networks with names do not overlap, so a container can join several of them.
+    // The subnets of named networks do not overlap, so a container can join several such networks.
     request.network = test;
     let (beside, _) = hosts[0].handle.clone().attach(request).await.unwrap();
     assert_eq!(beside.network().to_string(), "test");
@@ -295,7 +295,8 @@ async fn old_keys_are_replaced_unless_a_host_might_miss_the_new_ones() {
     let rotations = shows(&host, published).await.events;
     assert_eq!(rotations.iter().filter(|event| event.kind == EventKind::KeyRotated).count(), 1);
 
-    // A new key would cut off the dead host's container, which may still run. After 15 minutes it is cut off anyway.
+    // A new key would cut off the dead host's container, which may still be running. After 15 minutes it is cut off
+    // anyway.
     drop(other);
     tokio::time::sleep(Duration::from_secs(12 * 60)).await;
     assert_eq!(key(&host.state.borrow()), second);

@@ -1,4 +1,4 @@
-//! Follows the region's revocations. A revoked host leaves the region: the others refuse its connections, and its
+//! Tracks the region's revocations. A revoked host leaves the region: the others refuse its connections, and its
 //! containers must lose their peers on other hosts.
 
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::error::Error;
 use crate::state::{EventKind, rfc3339};
 use crate::store::Store;
 
-/// How a revoked host gets a new key.
+/// The hint that tells the operator how a revoked host can rejoin.
 const RETURN: &str = "to join again, run `warren down` here, and `warren up` with a new token";
 
-/// Who belongs to the region, and whether this host still does.
+/// Tracks the region's trust state, to detect the revocation of this host or others.
 pub(super) struct FollowedTrust {
     identity: Arc<Identity>,
     /// The trust state that was last reported.
@@ -34,7 +34,7 @@ impl FollowedTrust {
         self.identity.trust.subscribe()
     }
 
-    /// The revocation of this host, or of the one that issued its certificate.
+    /// The revocation of this host, or of the host that issued its certificate.
     pub(super) fn revocation(&self) -> Option<Revocation> {
         self.identity.revocation()
     }

@@ -20,7 +20,7 @@ use crate::store::Store;
 /// How many hosts are probed at once, in addition to those that did not respond last time.
 const PROBED_MAX: usize = 8;
 
-/// The tunnels as last probed.
+/// The results of the latest tunnel probes.
 #[derive(Debug, Default)]
 pub(super) struct Tunnels {
     last_probe: Option<Instant>,
@@ -42,13 +42,13 @@ enum TunnelChange {
 }
 
 impl Tunnels {
-    /// The hosts whose silence was reported, with the time at which it began.
+    /// The hosts whose tunnel was reported as down, each with the time of the first failed probe.
     pub(super) fn broken(&self) -> BTreeMap<HostId, Instant> {
         let broken = self.silent.iter().filter(|(_, silence)| silence.is_reported);
         broken.map(|(host, silence)| (host.clone(), silence.since)).collect()
     }
 
-    /// Records which hosts responded. A silence is reported once it has lasted for `tolerance`.
+    /// Records which hosts responded. A tunnel is reported as down once its probes have been failing for `tolerance`.
     fn record(
         &mut self,
         probed: Vec<(HostId, bool)>,
@@ -74,7 +74,7 @@ impl Tunnels {
 }
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
-    /// Probes some of the live hosts that share a network with this one, unless that happened a short while ago.
+    /// Probes some of the live hosts that share a network with this one, if the probe interval has elapsed.
     pub(super) fn probe_tunnels(&mut self) {
         let (now, interval) = (Instant::now(), 2 * self.settings.timings.detection);
         if self.tunnels.last_probe.is_some_and(|last| now < last + interval) {

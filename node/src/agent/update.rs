@@ -146,7 +146,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         !outdated.is_empty()
     }
 
-    /// Removes the IPv6 address of members whose container refused it, which also removes it from DNS.
+    /// Removes the IPv6 address of members whose container refused it. This also removes the address from DNS.
     pub(super) async fn remove_refused_ipv6(&mut self, status: &KernelStatus) {
         let refused =
             |e: &&Entry| e.ipv6 && e.state == MemberState::Ready && status.without_ipv6.contains(&e.member);
@@ -200,7 +200,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         host_record(&self.here, self.facts.issues, &self.journal, self.resources.ledger.counter_max)
     }
 
-    /// This host's first records after a join.
+    /// The records that this host publishes when it joins.
     pub(super) fn initial_records(&self) -> Vec<Record> {
         let host = self.host_record();
         self.journal.initial_records().into_iter().chain([Record::Host(host)]).collect()

@@ -1,4 +1,4 @@
-//! Decides how a member gets its resources, on both sides: the host that needs them, and their coordinator. Pure.
+//! The allocation logic of both sides: the host that requests a resource, and the resource's coordinator. Pure.
 
 mod attempt;
 mod coordinator;
@@ -25,13 +25,13 @@ use super::resource::Resource;
 /// an attempt asks for an address, one after another.
 pub const ROUNDS_MAX: u32 = 5;
 
-/// Decides allocations. Holds all inputs of a decision.
+/// Makes allocation decisions. Its fields are all the state that a decision depends on.
 pub struct Allocator<'a> {
-    /// Who holds what. Tracks the network of the request.
+    /// The holders of resources. Must already track the requested network.
     pub ledger: &'a Ledger,
     /// Which host coordinates a resource.
     pub coordinators: &'a Coordinators,
-    /// What this host granted recently.
+    /// This host's recent grants.
     pub grants: &'a mut Grants,
     /// The current time.
     pub now: Instant,

@@ -41,7 +41,7 @@ impl ChangedNetworks {
         self.networks.insert(network, ChangedMembers::All);
     }
 
-    /// Adds other changes.
+    /// Merges another set of changes into this one.
     pub fn extend(&mut self, other: ChangedNetworks) {
         self.all |= other.all;
         for (network, changed) in other.networks {

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::resource::{Resource, hash, rank};
 use super::view_changes::ViewChanges;
 
-/// Shortest time between two suspensions that the same host causes: a flapping host must not keep the others
-/// from coordinating.
+/// Minimum time between two suspensions of grants caused by the return of the same host. Without this limit, a flapping
+/// host could keep the others from coordinating.
 const SUSPENSION_PERIOD: Duration = Duration::from_secs(60);
 
 /// The hosts that can coordinate resources.
@@ -29,7 +29,7 @@ pub struct Coordinators {
     others: BTreeMap<HostId, Candidate>,
     /// When this host published its record.
     published: Option<Instant>,
-    /// Whether the view has all records, or no live host could complete it.
+    /// Whether the view is complete, or there is no live host to supply the missing records.
     complete: bool,
     /// Whether all other hosts look dead because this host is isolated.
     isolated: bool,
@@ -37,7 +37,8 @@ pub struct Coordinators {
     alone: bool,
     /// The address of another machine that uses this host's name.
     duplicate: Option<SocketAddr>,
-    /// This host grants nothing until then: it may have missed what others granted.
+    /// When the current suspension ends. Until then this host grants nothing, because it may have missed other hosts'
+    /// grants.
     suspended: Option<Instant>,
     /// When the event loop last ran.
     last_run: Instant,
@@ -53,7 +54,7 @@ struct Candidate {
     suspended: Option<Instant>,
 }
 
-/// Why this host grants nothing at the moment.
+/// Why this host cannot grant resources at the moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotReady {
     /// When the host will be ready, if that is known.
@@ -63,7 +64,7 @@ pub struct NotReady {
 }
 
 impl Coordinators {
-    /// A host that has published nothing and knows no other host.
+    /// Creates the initial state: this host has published nothing and has seen no other host.
     pub fn new(local: HostId, stabilization_period: Duration, now: Instant) -> Coordinators {
         let local_hash = hash(local.as_str().as_bytes());
         Coordinators {
@@ -96,7 +97,8 @@ impl Coordinators {
         self.published = Some(now);
     }
 
-    /// Detects that the event loop has stalled. Suspends this host if its view is older than the stabilization period.
+    /// Suspends this host's grants if the event loop has not run for longer than the stabilization period, because the
+    /// view may then be stale.
     pub fn detect_stall(&mut self, now: Instant) {
         if now > self.last_run + self.stabilization_period {
             self.suspended = Some(now + self.stabilization_period);
@@ -117,14 +119,15 @@ impl Coordinators {
                 (_, None) => _ = self.others.remove(*host),
             }
         }
-        // Without a live host, the view stays incomplete until the dead hosts expire. Attaches must not fail that long.
+        // Without a live host, the view stays incomplete until the dead hosts expire. Attaches must not keep failing
+        // until then.
         self.complete = changes.view.complete || !self.others.values().any(|candidate| candidate.eligible);
         self.alone = changes.view.complete && !changes.view.seeds_unreachable && self.others.is_empty();
         self.duplicate = changes.view.duplicate_host;
         self.isolated = changes.view.isolated;
     }
 
-    /// Whether this host reaches no other host of a region of three or more.
+    /// Whether this host cannot reach any other host, in a region of three or more hosts.
     pub fn is_isolated(&self) -> bool {
         self.isolated
     }
@@ -141,7 +144,7 @@ impl Coordinators {
         if !self.complete {
             return not_ready(None, "this host does not have all records of the region; check its seeds");
         }
-        // A host that was alone missed no grants.
+        // The only host of a region cannot have missed any grants, so it does not need to wait.
         let stable = if self.alone { published } else { published + self.stabilization_period };
         match self.suspended.filter(|until| *until > stable).unwrap_or(stable) {
             until if until <= now => Ok(()),
@@ -166,7 +169,8 @@ impl Coordinators {
             && self.outranks(resource, |other| other.eligible || other.down_since.is_some_and(recently))
     }
 
-    /// Whether this host outranks all known hosts, dead or alive. Two sides of a partition never share such a resource.
+    /// Whether this host outranks all known hosts, dead or alive, for a resource. If so, no host across a
+    /// partition prefers the same resource.
     pub fn outranks_all(&self, resource: &Resource) -> bool {
         self.outranks(resource, |_| true)
     }
@@ -185,14 +189,16 @@ impl Candidate {
             hash: hash(id.as_str().as_bytes()),
             generation: host.generation,
             eligible: is_eligible(host.liveness),
-            // A host that was dead before this agent started may be behind a partition, and coordinate there.
+            // A host that was dead before this agent started may still be acting as a coordinator on the other side of
+            // a partition.
             down_since: host.down_since,
             suspended: None,
         }
     }
 
-    /// Updates the candidate. Returns whether it is back from behind a partition, where it may have granted resources:
-    /// it was down for the stabilization period and did not restart.
+    /// Updates the candidate. Returns whether this host must suspend its grants because the candidate has returned from
+    /// a partition, during which it may have granted resources. A partition is assumed if the candidate was down for
+    /// the stabilization period and did not restart.
     fn update(&mut self, host: &Host, stabilization_period: Duration, now: Instant) -> bool {
         let eligible = is_eligible(host.liveness);
         let was_down_long = self.down_since.is_some_and(|since| now >= since + stabilization_period);

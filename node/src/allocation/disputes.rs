@@ -2,7 +2,7 @@
 //!
 //! The lowest counter wins a conflict, but a host chooses its own counters. So each agent also checks the order in
 //! which claims arrive. A claim is *late* if its host was alive long enough to see that the resource has a holder. The
-//! agent leaves a late claim out of its view for as long as it would win. The holder's host lowers the holder's
+//! agent leaves a late claim out of its view for as long as that claim would win. The holder's host lowers the holder's
 //! counter, which settles the conflict for agents that did not see the order.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,17 +45,19 @@ pub struct Disputes {
     timings: Timings,
     /// The current view, with all claims.
     view: Arc<View>,
-    /// The claims with counter 0, by host. There are none except during an attack.
+    /// The claims with counter 0, by host. Such claims exist only during an attack.
     at_zero: BTreeMap<(NetworkId, Exclusive), BTreeMap<HostId, BTreeSet<MemberId>>>,
     last_tick: Instant,
     /// The view at the start of the current period.
     sample: (Instant, Arc<View>),
-    /// For each host, the latest view whose claims it must have seen: the host was alive then, and a period later.
+    /// For each host, the latest view whose claims it must have seen: the host was alive in that view, and still alive
+    /// one period later.
     seen_by: BTreeMap<HostId, Arc<View>>,
     late_claims: BTreeSet<Dispute>,
     /// The late claims that would win, each with the holder's counter and the time at which it was first seen.
     undefended: BTreeMap<(Dispute, u64), Instant>,
-    /// Hosts that publish another subnet for a network that they knew. That would replace all its addresses.
+    /// Hosts that publish a different subnet for a network although they must have seen its current subnet. Accepting
+    /// the new subnet would change the address of every member.
     late_subnets: BTreeSet<(HostId, NetworkId)>,
 }
 
@@ -80,7 +82,7 @@ impl Exclusive {
         members.filter(|member| self.counter(view, member).is_some()).collect()
     }
 
-    /// The counter with which a member claims this resource. None if it does not.
+    /// The counter with which a member claims this resource. None if the member does not claim it.
     fn counter(&self, view: &View, member: &MemberKey) -> Option<u64> {
         let record = live_record(view, member)?;
         Exclusive::all_of(record).any(|claimed| claimed == *self).then_some(record.counter)
@@ -110,7 +112,7 @@ impl Dispute {
 }
 
 impl Disputes {
-    /// Starts without any history, as host `local`.
+    /// Creates an empty dispute tracker for the host `local`.
     pub fn new(local: HostId, timings: Timings, now: Instant) -> Disputes {
         Disputes {
             local,
@@ -126,12 +128,13 @@ impl Disputes {
         }
     }
 
-    /// A host that still counts as alive after this time has had time to receive every earlier claim.
+    /// The sampling period. A host that stays alive for this long has had time to receive every earlier claim.
     fn period(&self) -> Duration {
         self.timings.detection + self.timings.stabilization
     }
 
-    /// Notes what the other hosts must have seen by now. Call it every second. Returns whether a dispute has ended.
+    /// Records which claims the other hosts must have seen by now. Must be called every second. Returns whether a
+    /// dispute has ended.
     pub fn tick(&mut self, now: Instant) -> bool {
         let has_stalled = now - std::mem::replace(&mut self.last_tick, now) > self.timings.silence_min;
         if has_stalled || self.view.hosts_up().all(|(host, _)| *host == self.local) {
@@ -156,7 +159,8 @@ impl Disputes {
         }
     }
 
-    /// Ends the disputes whose holder could lower its counter and does not: its host has accepted the loss.
+    /// Ends the disputes in which the holder could have lowered its counter but did not do so in time. This means that
+    /// the holder's host has accepted the loss.
     fn drop_undefended(&mut self, now: Instant) -> bool {
         let before = std::mem::take(&mut self.undefended);
         let count = self.late_claims.len();
@@ -257,7 +261,8 @@ impl Disputes {
         let others =
             others.flat_map(|(other, ids)| ids.iter().map(|id| (other.clone(), *network, id.clone())));
         for other in &others.collect::<Vec<_>>() {
-            // Whether the other host must have seen the claim, and whether this agent had it before.
+            // A claim's seniority: whether the opposing host must have seen it, and whether it was in this agent's
+            // previous view.
             let age = |of: &MemberKey, against: &MemberKey| {
                 let views = [self.seen_by.get(&against.0).map(Arc::as_ref), Some(before)];
                 views.map(|view| view.and_then(|view| resource.counter(view, of)).is_some())
@@ -296,11 +301,13 @@ impl Disputes {
         self.late_claims.iter().filter(|dispute| dispute.rival_may_win(&self.view))
     }
 
-    /// Removes the members with late claims from a view. An agent that read those claims from disk would accept them.
+    /// Removes the members with late claims from a view before it is saved. A restarted agent that read those claims
+    /// from disk would accept them.
     pub fn without_rivals(&self, mut view: Arc<View>) -> Arc<View> {
         for Dispute { rival: (host, network, member), .. } in &self.late_claims {
             let Some(host) = Arc::make_mut(&mut view).hosts.get_mut(host) else { continue };
-            // With a lower version and no signature, gossip replaces these records, and no snapshot passes them on.
+            // Lower the version so that gossip replaces these records, and drop the signature so that they are left out
+            // of snapshots.
             host.version = host.version.saturating_sub(1).max(1);
             let records = Arc::make_mut(&mut host.records);
             records.members.remove(&(*network, member.clone()));
@@ -315,7 +322,7 @@ impl Disputes {
         against.filter_map(|dispute| Some(dispute.counters(&self.view)?.1.saturating_sub(1))).min()
     }
 
-    /// The hosts with records that are left out of the view, each with one example of what it claims.
+    /// The hosts whose records are partly left out of the view, each with a description of one rejected claim.
     pub fn rejected(&self, ledger: &Ledger) -> BTreeMap<HostId, String> {
         let claims = self.rejected_claims().map(|Dispute { resource, holder: (host, _, member), rival }| {
             (rival.0.clone(), format!("{resource} of member {member} on host {host}"))
@@ -327,8 +334,8 @@ impl Disputes {
     }
 }
 
-/// The subnet that a host's record of a network would replace. None if a second host publishes the same subnet: then
-/// the network is moving, and a host that stayed behind would split it.
+/// The subnet that a host's record of a network would replace. None if a second host publishes the new subnet too. In
+/// that case the network is changing its subnet, and rejecting the change would split the network.
 fn displaced_subnet(view: &View, ledger: &Ledger, host: &HostId, network: NetworkId) -> Option<Ipv4Net> {
     let (theirs, current) =
         (view.hosts.get(host)?.records.networks.get(&network)?, ledger.networks.get(network)?);

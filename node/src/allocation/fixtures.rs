@@ -120,7 +120,7 @@ impl TestRegion {
     }
 }
 
-/// A random change of a region.
+/// A random change to a region.
 #[derive(Debug, Clone)]
 pub enum Edit {
     Put(u8, u64, MemberRecord),

@@ -1,4 +1,4 @@
-//! What this host has granted as a coordinator and not seen claimed yet. Pure.
+//! The grants that this host has made as a coordinator and whose claims are not in the view yet. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::resource::Resource;
 pub struct Grants {
     lifetime: Duration,
     members: BTreeMap<Resource, (HostId, Instant)>,
-    /// Every host of a new network asks for its VNI, and all get the same record.
+    /// The records granted to new networks, kept so that all hosts that request a network's VNI get the same record.
     networks: BTreeMap<NetworkId, (NetworkRecord, Instant)>,
 }
 

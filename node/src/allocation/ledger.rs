@@ -1,7 +1,7 @@
-//! Who holds what, computed from the view. Pure.
+//! The holder of each resource, computed from the view. Pure.
 //!
-//! The ledger is updated incrementally from changes to the view. Equal views give equal ledgers, whatever happened
-//! before.
+//! The ledger is updated incrementally from changes to the view. Equal views give equal ledgers, regardless of the
+//! changes that led to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -21,10 +21,10 @@ mod claims;
 
 pub use claims::{AddressCounts, Claim, ClaimState, Claims};
 
-/// The first counter of a region. Not 0, because a claim that replaces one of a dead host needs a lower counter.
+/// The first counter of a region. Not 0, because a claim that replaces a dead host's claim needs a lower counter.
 pub const COUNTER_FIRST: u64 = 1 << 20;
 
-/// What changed when the ledger applied the changes of a view.
+/// The effects of applying a view change to the ledger.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct LedgerChanges {
     /// The networks whose members, members' hosts, VNI or subnet changed.
@@ -51,7 +51,7 @@ impl Tracked {
     }
 }
 
-/// Who holds what in a region.
+/// The holder of each resource in a region.
 ///
 /// An agent [`track`](Self::track)s only the networks that it needs, usually those with members on its host.
 #[derive(Debug, Clone, PartialEq)]
@@ -131,12 +131,12 @@ impl Ledger {
         self.claims.entry(network).or_default()
     }
 
-    /// Whether the ledger has the claims of a network.
+    /// Whether the ledger tracks the claims of a network.
     pub(super) fn tracks(&self, network: &NetworkId) -> bool {
         self.tracked.has(network)
     }
 
-    /// Stops tracking the claims of all networks but these.
+    /// Stops tracking the claims of all networks except those in `keep`.
     pub fn untrack_others(&mut self, keep: &BTreeSet<NetworkId>) {
         if let Tracked::Only(tracked) = &mut self.tracked {
             tracked.retain(|network| keep.contains(network));

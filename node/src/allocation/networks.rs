@@ -13,22 +13,24 @@ use super::view_changes::each_change;
 
 /// The networks of the region.
 ///
-/// Several hosts publish a record of the same network. The record with the lowest (counter, host) wins, together with
-/// the latest settings of any host, and with a name and IPv6 if any host has them. If two networks have the same VNI,
-/// the one with the lower (counter, network) keeps it, and the other takes its next candidate.
+/// Several hosts publish a record of the same network. The record with the lowest (counter, host) wins. It is merged
+/// with the latest settings from all hosts, and gets a name and IPv6 if any host's record has them. If two networks
+/// have the same VNI, the one with the lower (counter, network) keeps it, and the other takes its next VNI candidate.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Networks {
     /// The winning record of each network.
     winners: BTreeMap<NetworkId, Winner>,
-    /// By VNI, the networks whose winning record has it. The first one keeps it.
+    /// For each VNI, the networks whose winning record claims it. The first network in the set keeps the VNI.
     vnis: BTreeMap<u32, BTreeSet<(u64, NetworkId)>>,
     /// The networks that lost their VNI, with the VNI that they take instead.
     replaced_vnis: BTreeMap<NetworkId, u32>,
-    /// New winners that [`settle`](Self::settle) applies. None if it has to compare the records of all hosts.
+    /// New winners that [`settle`](Self::settle) applies. None means that the winner must be recomputed from the
+    /// records of all hosts.
     unsettled: BTreeMap<NetworkId, Option<Winner>>,
 }
 
-/// The winning record of a network. Records of expired hosts win only if no other host has one: they may be outdated.
+/// The winning record of a network. An expired host's record may be outdated, so it wins only if no unexpired host
+/// publishes the network.
 #[derive(Debug, Clone, PartialEq)]
 struct Winner {
     expired: bool,
@@ -52,7 +54,8 @@ impl SharedSettings {
         SharedSettings { forwarding: *forwarding, requests: *requests, name: name.clone(), ipv6: *ipv6 }
     }
 
-    /// The latest settings of both. Names do not differ, because a network's id follows from its name.
+    /// Merges two sets of settings, keeping the latest value of each. Names cannot conflict, because a network's id is
+    /// derived from its name.
     fn merge(self, other: SharedSettings) -> SharedSettings {
         let forwarding = self.forwarding.max(other.forwarding);
         let requests = self.requests.max(other.requests);
@@ -98,7 +101,7 @@ impl Winner {
         Some(Winner { record: merged.apply(winner.record), ..winner })
     }
 
-    /// Compares the records of all hosts.
+    /// Finds the winner by comparing the records of all hosts.
     fn of(view: &View, network: NetworkId) -> Option<Winner> {
         let records = view.hosts.iter().filter_map(|(id, host)| {
             Some((host.liveness == Liveness::Expired, id, host.records.networks.get(&network)?))
@@ -111,7 +114,7 @@ impl Winner {
     }
 }
 
-/// Whether a change to one host may remove a setting that the network has from this host.
+/// Whether a change to one host's record may withdraw a setting that the host contributed to the merged settings.
 fn is_lost(
     all: Option<&SharedSettings>,
     before: Option<&SharedSettings>,
@@ -136,18 +139,18 @@ impl Networks {
         Some(NetworkRecord { vni, ..record.clone() })
     }
 
-    /// A network's record with the settings of all hosts, without the cost of a ledger. Its VNI may have lost a
-    /// conflict.
+    /// A network's record, merged with the settings of all hosts. Cheaper than building a ledger, but does not resolve
+    /// VNI conflicts.
     pub fn settings(view: &View, network: NetworkId) -> Option<NetworkRecord> {
         Winner::of(view, network).map(|winner| winner.record)
     }
 
-    /// Whether the names of a network have AAAA records.
+    /// Whether a network's DNS names have AAAA records.
     pub fn publishes_ipv6(&self, network: NetworkId) -> bool {
         self.winners.get(&network).is_some_and(|winner| winner.record.ipv6)
     }
 
-    /// The network by its name, if that is known.
+    /// The network's name if it is known, or else its id.
     pub fn written(&self, network: NetworkId) -> IdOrName<NetworkId> {
         let name = self.winners.get(&network).and_then(|winner| winner.record.name.clone());
         IdOrName::new(network, name)
@@ -173,7 +176,7 @@ impl Networks {
         &self.replaced_vnis
     }
 
-    /// The network that has a VNI.
+    /// The network that holds a VNI.
     pub fn vni_holder(&self, vni: u32) -> Option<NetworkId> {
         let first = self.vnis.get(&vni).and_then(|networks| networks.first()).map(|(_, network)| *network);
         let replaced =
@@ -181,7 +184,7 @@ impl Networks {
         first.or_else(replaced)
     }
 
-    /// Notes a change of one host. [`settle`](Self::settle) applies the changes of all hosts.
+    /// Queues the changes to one host's network records. [`settle`](Self::settle) applies all queued changes.
     pub(super) fn apply(&mut self, host: &HostId, old: Option<&Host>, new: Option<&Host>) {
         let none = BTreeMap::new();
         let expired = |host: Option<&Host>| host.is_none_or(|host| host.liveness == Liveness::Expired);
@@ -204,7 +207,7 @@ impl Networks {
         });
     }
 
-    /// Applies the noted changes. Returns the networks whose record changed.
+    /// Applies the queued changes. Returns the networks whose record changed.
     pub(super) fn settle(&mut self, view: &View) -> BTreeSet<NetworkId> {
         let mut changed = BTreeSet::new();
         for (network, winner) in std::mem::take(&mut self.unsettled) {

@@ -21,9 +21,9 @@ pub enum AllocationRequest {
         /// The network's subnet.
         #[serde(deserialize_with = "subnet")]
         subnet: Ipv4Net,
-        /// The address that selected the coordinator.
+        /// The preferred address, which determines the coordinator.
         preferred: Ipv4Addr,
-        /// Whether the caller chose the address, so that no other will do.
+        /// Whether the caller chose the address explicitly. If so, the coordinator must not substitute another.
         chosen: bool,
     },
     /// An ordinal for a member.
@@ -42,7 +42,7 @@ pub enum AllocationRequest {
     Network {
         /// The network.
         network: NetworkId,
-        /// The VNI that selected the coordinator.
+        /// The requested VNI, which determines the coordinator.
         vni: u32,
         /// The subnet that the network gets.
         #[serde(deserialize_with = "subnet")]
@@ -68,9 +68,9 @@ pub enum AllocationResponse {
         /// The holder. None while the resource is granted but not claimed yet.
         member: Option<MemberId>,
     },
-    /// Another network has the VNI.
+    /// Another network holds the VNI.
     VniTaken(NetworkId),
-    /// This other host is the coordinator.
+    /// The responding host is not the coordinator; the given host is.
     NotCoordinator(HostId),
     /// The coordinator is not ready. Retry after this many milliseconds.
     RetryAfter(u64),
@@ -78,7 +78,8 @@ pub enum AllocationResponse {
     Full,
 }
 
-/// Rejects subnets that no network may have: the coordinator iterates over all addresses of the subnet.
+/// Deserializes a subnet and rejects invalid ones. An oversized subnet would stall the coordinator, which iterates over
+/// all of its addresses.
 fn subnet<'de, D: Deserializer<'de>>(from: D) -> Result<Ipv4Net, D::Error> {
     let subnet = Ipv4Net::deserialize(from)?;
     check_subnet(subnet).map_err(D::Error::custom)?;

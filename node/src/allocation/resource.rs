@@ -36,7 +36,7 @@ impl Resource {
     }
 }
 
-/// The `i`-th VNI that a network tries: 24 bits of a hash, except 0, 1 (often configured by hand) and all ones
+/// The `i`-th VNI candidate of a network: 24 bits of a hash, except 0, 1 (often configured by hand) and all ones
 /// (reserved by some implementations of RFC 7348).
 pub fn vni_candidate(network: NetworkId, i: u32) -> u32 {
     let mut bytes = network.as_bytes().to_vec();

@@ -1,4 +1,4 @@
-//! Whole allocations between several hosts, as they happen in a region.
+//! Tests of complete allocations that involve several hosts.
 
 mod replaced;
 mod world;
@@ -69,7 +69,7 @@ async fn a_coordinator_grants_an_address_to_one_host() {
     assert_eq!(again, Some(AllocationResponse::Address(address)));
 }
 
-/// Addresses that others granted before are in the view by then.
+/// The delay ensures that addresses granted by the previous coordinators are in the new host's view.
 #[tokio::test(start_paused = true)]
 async fn a_new_host_coordinates_only_after_the_stabilization_period() {
     let mut region = TestRegion::of(&["a", "b"]);
@@ -251,7 +251,7 @@ async fn a_network_fills_to_its_last_address() {
     assert!(matches!(world.allocate("b", &addresses_only).0, Err(AllocationError::Full { .. })));
 }
 
-/// A silent coordinator costs 300 ms.
+/// Each round with an unresponsive coordinator takes 300 ms.
 #[tokio::test(start_paused = true)]
 async fn an_attach_gives_up_after_five_silent_rounds() {
     let names = ["a", "b", "c"];

@@ -1,5 +1,5 @@
-//! The differences between two views, host by host. The cost of a change then depends on the size of that host, not of
-//! the region. Pure.
+//! The differences between two views, host by host. The cost of processing a change therefore depends on the number of
+//! records on the changed host, not on the size of the region. Pure.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -26,9 +26,9 @@ pub struct ViewChanges<'v> {
 pub struct VanishedChange<'v> {
     /// The member.
     pub key: &'v MemberKey,
-    /// In the old view.
+    /// The member's entry in the old view.
     pub old: Option<&'v VanishedMember>,
-    /// In the new view.
+    /// The member's entry in the new view.
     pub new: Option<&'v VanishedMember>,
 }
 

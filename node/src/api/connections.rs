@@ -122,7 +122,7 @@ mod tests {
     async fn s06_a_connection_without_a_request_times_out() {
         let address = server(Limit::Wait(CONNECTIONS_MAX)).await;
         let held = hold(address, CONNECTIONS_MAX + 1).await;
-        // One more than the limit: it is served when the others time out.
+        // The limit is exceeded, so this request is served only after the idle connections time out.
         let asked = tokio::time::timeout(HEAD_TIMEOUT * 2, ask(address)).await;
         assert!(asked.unwrap().ends_with("here"));
         drop(held);

@@ -1,4 +1,4 @@
-//! `/v1/explain`, `/v1/ping` and `/v1/doctor`: ask the agents of several hosts for their state, and ping between
+//! `/v1/explain`, `/v1/ping` and `/v1/doctor`: query the agents of several hosts for their state, and ping between
 //! members.
 
 use std::collections::BTreeMap;
@@ -27,12 +27,11 @@ use crate::store::Store;
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a host may take to send probes: the first ones may be lost, and then it searches for the largest packet
-/// that passes.
+/// Time limit for a host's probes. Allows for the loss of the first packets and the search for the path MTU.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(9);
-/// The longest packet, in bytes.
+/// Maximum size of a ping packet, in bytes.
 const PACKET_BYTES_MAX: u32 = 65_535;
-/// The shortest packet, in bytes: the headers of IP and ICMP.
+/// Minimum size of a ping packet, in bytes: the IP and ICMP headers.
 const PACKET_BYTES_MIN: u32 = 28;
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -62,7 +61,8 @@ pub(super) async fn explain_path<K: Kernel, S: Store + Clone>(
     check_path(from, to, &near, &far)
 }
 
-/// Asks both hosts for their state and for probes. If the probes fail, asks again, to count which packets arrived.
+/// Queries both hosts for their state and has them probe the path. If the probes fail, queries the state again to count
+/// the packets that arrived.
 async fn sides<K: Kernel, S: Store + Clone>(
     api: &ApiState<K, S>,
     from: &PathEnd,
@@ -125,7 +125,8 @@ pub struct RemoteHost {
 pub(super) async fn doctor<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
 ) -> Json<HostDiagnosis> {
-    // `warren up` ends with this request, and `docker run` may follow at once.
+    // Update the runtimes' networks now: this is the last request of `warren up`, and `docker run` may follow
+    // immediately.
     api.runtime_networks.update().await;
     let here = &api.config.host;
     let drift = ask(&api, here.clone(), DiagnosticRequest::Drift, PROBE_TIMEOUT).await;

@@ -37,7 +37,7 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     ends.into_iter().map(|(_, end)| end).collect()
 }
 
-/// Whether `text` is a name of the member without ids, such as `api`, `2.worker.api.shop.internal`, or
+/// Whether `text` is one of the member's human-readable names, such as `api`, `2.worker.api.shop.internal`, or
 /// `shop/api.worker.2` as `warren ps` shows it.
 fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
     let app = IdOrName::new(record.app, record.app_name.clone());
@@ -56,7 +56,7 @@ fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
         && ordinal.is_none_or(|text| text.parse().is_ok_and(|ordinal| record.ordinal == Some(ordinal)))
 }
 
-/// Two different members of one network.
+/// Resolves `from` and `to` to two different members of the same network.
 ///
 /// # Errors
 /// A name matches no member, or the members share no network.
@@ -79,7 +79,7 @@ pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(Pat
     Err(Error::not_found(detail).hint(hint))
 }
 
-/// Like [`find`], but an error if there is none.
+/// Like [`find`], but fails if no member matches.
 ///
 /// # Errors
 /// No member matches.

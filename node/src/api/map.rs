@@ -1,4 +1,4 @@
-//! `/v1/map` and `/v1/requests`: ask the hosts of a network for its traffic.
+//! `/v1/map` and `/v1/requests`: collect traffic data from a network's hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,9 +26,9 @@ use crate::schema;
 use crate::store::Store;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 
-/// How long a host may take for two readings, a second apart.
+/// Time limit for a host's traffic report, which may need two readings taken a second apart.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How many networks are mapped at a time.
+/// Maximum number of maps collected concurrently.
 const NETWORKS_AT_ONCE: usize = 16;
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -55,7 +55,7 @@ pub(super) async fn map<K: Kernel, S: Store + Clone>(
     Ok(Json(maps))
 }
 
-/// Asks every host of a network for its traffic.
+/// Builds a network's map from the traffic reports of all its hosts.
 pub(super) async fn network_map<K: Kernel, S: Store + Clone>(
     api: &ApiState<K, S>,
     network: NetworkId,
@@ -142,7 +142,7 @@ fn parse_cursor(cursor: &str) -> Option<BTreeMap<HostId, LogPosition>> {
     cursor.split_terminator(',').map(parse).collect()
 }
 
-/// The app's network, if it allows observing requests.
+/// The app's network. Fails if request observation is disabled for that network.
 fn observed_network<K, S>(
     api: &ApiState<K, S>,
     view: &View,
@@ -161,7 +161,7 @@ fn observed_network<K, S>(
         }
         None => find_network(api, &IdOrName::Id(*networks.first().ok_or_else(not_found)?))?,
     };
-    // An app that is being followed may have no members for a while.
+    // While a client is following the log, the app may temporarily have no members.
     if query.after.is_none() && !networks.contains(&network) {
         return Err(not_found());
     }
@@ -175,7 +175,7 @@ fn observed_network<K, S>(
     Ok(network)
 }
 
-/// The networks with live members, of one app or of any.
+/// The networks with live members. If `app` is given, only members of that app count.
 fn networks_of(view: &View, app: Option<&IdOrName<AppId>>) -> BTreeSet<NetworkId> {
     let live = view.members().filter(|(.., record)| record.state != MemberState::Released);
     live.filter(|(_, _, network, _, record)| app.is_none_or(|app| app.id(**network) == record.app))
@@ -194,7 +194,7 @@ fn find_network<K, S>(
     Ok((network, Networks::settings(&api.state.borrow().view, network).ok_or_else(not_found)?))
 }
 
-/// Does not wait for a host that is known to be down.
+/// Sends a request to a host. Fails immediately if the host is known to be down.
 async fn ask_host<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
     api: &ApiState<K, S>,
     host: &HostId,

@@ -102,7 +102,7 @@ pub(super) fn error_response(operation: &mut Operation, status: StatusCode) {
     );
 }
 
-/// Adds what the types of an operation do not contain: its name, its description and its errors.
+/// Adds the details that cannot be derived from an operation's types: its name, description and errors.
 pub(super) fn operation(
     id: &str,
     what: &str,
@@ -114,7 +114,7 @@ pub(super) fn operation(
         }
         let responses = &mut operation.inner_mut().responses.get_or_insert_default().responses;
         responses.sort_unstable_keys();
-        // Lists have no schema with a description.
+        // The schema of a list response has no description, so use the operation's.
         let plain = responses.values_mut().filter_map(ReferenceOr::as_item_mut);
         plain
             .filter(|response| response.description.is_empty())

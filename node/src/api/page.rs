@@ -40,7 +40,8 @@ use scene::Scene;
 const MAP_LIFETIME: Duration = Duration::from_secs(2);
 /// The time between the end of one path check and the start of the next.
 const EXPLAIN_PAUSE: Duration = Duration::from_secs(1);
-/// Browsers do not let other sites send this header, so those cannot start a path check.
+/// The header required to start a path check. Browsers do not let other sites send it, which prevents cross-site
+/// requests.
 const PAGE_HEADER: &str = "warren-page";
 
 /// How many maps are collected at a time.
@@ -48,8 +49,8 @@ const COLLECTIONS_MAX: usize = 8;
 /// How many requests are served at a time. The listener's other connections stay free for metrics and health checks.
 const VISITORS_MAX: usize = 32;
 
-/// The agent collects a few maps, renders one page and checks one path at a time. Separate tasks hold the locks, so
-/// that a client cannot release them by closing its connection.
+/// Concurrency limits for the status page: the agent collects a few maps, renders one page and checks one path at a
+/// time. Separate tasks hold the locks, so that a client cannot release them by closing its connection.
 #[derive(Clone)]
 pub(super) struct PageLimits {
     visitors: Arc<Semaphore>,
@@ -59,7 +60,7 @@ pub(super) struct PageLimits {
     explaining: Arc<Mutex<()>>,
 }
 
-/// A map and when it expires. Locked while it is collected.
+/// A cached map and its expiry time. Locked while the map is being collected.
 type SharedMap = Arc<Mutex<Option<(Instant, Arc<TrafficMap>)>>>;
 
 impl Default for PageLimits {
@@ -82,7 +83,7 @@ impl PageLimits {
         self.visitors.clone().try_acquire_owned().map_err(busy)
     }
 
-    /// A recent map of the network, or else the result of `collect`.
+    /// Returns the network's cached map if it is still fresh; otherwise runs `collect` and caches the result.
     async fn map(
         &self,
         network: NetworkId,
@@ -111,7 +112,7 @@ impl PageLimits {
         task.await.map_err(stopping)
     }
 
-    /// Runs `check`. Fails if another check does not finish in time.
+    /// Runs `check` once no other check is running. Fails if that wait times out.
     async fn explain<T: Send + 'static>(
         &self,
         check: impl Future<Output = T> + Send + 'static,
@@ -189,7 +190,8 @@ pub(super) struct EdgeQuery {
     to: String,
 }
 
-/// Only edges of the map can be checked: pings go between apps that talk to each other anyway.
+/// Checks the path of an edge. Only edges on the map are accepted, so a visitor can trigger pings only between apps
+/// that already communicate.
 pub(super) async fn explain<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Extension(limits): Extension<PageLimits>,

@@ -12,7 +12,7 @@ use crate::error::{Error, ErrorKind, Problem};
 /// The media type of a problem.
 pub(super) const JSON: &str = "application/problem+json";
 
-/// An error with its HTTP status, which may be more precise than that of its kind.
+/// An error with its HTTP status, which may be more precise than the default status for its `ErrorKind`.
 pub(super) struct Rejection {
     status: StatusCode,
     error: Error,
@@ -105,7 +105,7 @@ pub(super) async fn method_not_allowed() -> Rejection {
     Rejection { status: StatusCode::METHOD_NOT_ALLOWED, error }
 }
 
-/// The `host` header has a name that is not this host's.
+/// The rejection for a request whose `host` header does not name this host.
 pub(super) fn misdirected(host: &HeaderValue, names: &[String]) -> Rejection {
     let host = String::from_utf8_lossy(host.as_bytes());
     let error = Error::invalid(format!("{host:?} is not a name of this host"))

@@ -1,4 +1,4 @@
-//! What is wrong on this host and in its region, each with what to do about it.
+//! The problems on this host and in its region, each with a suggested fix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::text::count;
 
 /// All problems, the most important first. A cause comes before the problems that it may lead to.
 pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
-    // All containers of this host are affected.
+    // Problems that affect all containers on this host.
     let mut problems: Vec<String> = not_ready(state, &api.config).into_iter().collect();
     let known = problems.clone();
     problems.extend(state.host.problems().filter(|problem| !known.contains(problem)));
@@ -28,10 +28,10 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
         problems.push("the engine does not respond: see `journalctl -u warren -u warren-engine`".to_owned());
     }
 
-    // Another host may be compromised.
+    // Signs that another host may be compromised.
     problems.extend(suspicious_hosts(state));
 
-    // Some containers are unreachable.
+    // Problems that make some containers unreachable.
     problems.extend(other_address_family(state, &api.config));
     problems.extend(kernel_errors(&api.agent.kernel_status.borrow()));
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
@@ -43,12 +43,12 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
         }),
     );
 
-    // Running containers work, but new ones may fail.
+    // Problems that leave running containers working, but may make new ones fail.
     let unsaved = journal(&api.agent.journal_status.borrow());
     problems.extend(unsaved.or_else(|| full_disk(&api.config.state_dir)));
     problems.extend(api.runtime_networks.problems.borrow().iter().cloned());
 
-    // The agents repair these themselves.
+    // Problems that the agents repair automatically.
     let conflicts: usize = ledger.all_claims().map(|(_, claims)| claims.count_addresses().conflicts).sum();
     if conflicts > 0 {
         problems.push(format!(
@@ -61,7 +61,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     problems
 }
 
-/// Hosts that forge records or claim what others hold.
+/// Hosts that forge records or claim resources held by other hosts.
 fn suspicious_hosts(state: &AgentState) -> impl Iterator<Item = String> {
     let forgers = state.view.forgers.iter().map(|host| {
         format!(
@@ -101,7 +101,7 @@ pub(super) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
 }
 
 /// Why the agent is not ready although it has joined: it has seeds, and no other host has responded since its start.
-/// The region may exist without this host.
+/// The rest of the region may be running, but unreachable from this host.
 pub(super) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<String> {
     let seeds = config.other_seeds().join(", ");
     state.view.seeds_unreachable.then(|| {
@@ -114,7 +114,7 @@ pub(super) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<S
     })
 }
 
-/// Dead hosts with members of `networks`, and live hosts that no packets reach, each with the duration of the outage.
+/// Dead hosts with members of `networks`, and live hosts whose tunnel is down, each with the duration of the outage.
 fn unreachable_hosts(
     view: &View,
     networks: &BTreeSet<NetworkId>,
@@ -122,7 +122,7 @@ fn unreachable_hosts(
     vxlan_port: u16,
     now: Instant,
 ) -> Vec<String> {
-    // In that case the problem is this host, which `not_ready` reports.
+    // If no other host is reachable, the fault is probably local, and `not_ready` reports it.
     if view.isolated || view.seeds_unreachable {
         return Vec::new();
     }
@@ -149,7 +149,7 @@ fn unreachable_hosts(
             duration(now - *since)
         )
     });
-    // Members behind a broken tunnel are still in DNS, so clients keep trying them.
+    // List broken tunnels first: the members behind them are still in DNS, so clients keep trying to connect.
     broken.chain(dead).collect()
 }
 
@@ -160,7 +160,7 @@ fn duration(duration: Duration) -> String {
     }
 }
 
-/// Errors of the last reconciliation.
+/// Errors from the last reconciliation.
 fn kernel_errors(status: &KernelStatus) -> impl Iterator<Item = String> {
     status
         .errors
@@ -190,7 +190,7 @@ fn journal(status: &JournalStatus) -> Option<String> {
     ))
 }
 
-/// Reports a full disk before a change is lost to it.
+/// Reports a full disk before it causes a journal write to fail.
 fn full_disk(state_dir: &Path) -> Option<String> {
     let disk = rustix::fs::statvfs(state_dir).ok()?;
     // Some filesystems have no inode limit, and report 0 of 0.
@@ -204,7 +204,7 @@ fn full_disk(state_dir: &Path) -> Option<String> {
     })
 }
 
-/// Hosts whose tunnel endpoint has the other address family, so that no tunnel to them is possible.
+/// Hosts whose tunnel endpoint uses a different address family, so no tunnel to them is possible.
 fn other_address_family(state: &AgentState, config: &Config) -> impl Iterator<Item = String> {
     let own = config.underlay.address;
     let hosts = state.view.hosts.iter();
@@ -259,7 +259,7 @@ mod tests {
             (1, Liveness::Expired, 2, false),
             (1, Liveness::Dead, 0, false),
             (0, Liveness::Dead, 2, false),
-            // This host is cut off itself.
+            // This host itself is isolated.
             (1, Liveness::Dead, 2, true),
         ] {
             assert_eq!(

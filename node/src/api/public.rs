@@ -43,7 +43,7 @@ pub(super) async fn require_own_name(
     }
 }
 
-/// Addresses are always accepted: DNS rebinding needs a name.
+/// Whether a `host` header names this host. IP addresses are always accepted, because DNS rebinding needs a name.
 fn is_own(host: &HeaderValue, names: &[String]) -> bool {
     let Some(authority) = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok()) else {
         return false;

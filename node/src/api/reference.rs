@@ -134,7 +134,7 @@ fn fields(page: &mut String, schema: &Value) {
     }
 }
 
-/// A schema in a few words.
+/// A short description of a schema's type.
 fn kind(schema: &Value) -> String {
     let list = |kinds: Vec<String>| kinds.join(" or ");
     if let Some(reference) = schema["$ref"].as_str() {

@@ -20,18 +20,18 @@ use crate::schema;
 use crate::state::AgentState;
 use crate::text::count;
 
-/// A region's certificates and revocations, as the agent that responds knows them.
+/// A region's certificates and revocations, as seen by the responding agent.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RegionDetail {
     /// The region's name.
     pub region: String,
-    /// The host of the agent that responds.
+    /// The responding agent's host.
     #[schemars(with = "schema::HostId")]
     pub host: HostId,
-    /// The state directory of that agent. The CA's key may be there.
+    /// The responding agent's state directory, which may contain the CA's key.
     #[schemars(with = "String")]
     pub state_dir: PathBuf,
-    /// The file with the private key of that agent's host. An issuer signs with it.
+    /// The path of that host's private key, which an issuer uses for signing.
     #[schemars(with = "String")]
     pub key_file: PathBuf,
     /// The region's certificate authorities (CAs), and the hosts that issue certificates for them.
@@ -80,7 +80,7 @@ pub struct CertificateRow {
 /// A host that was revoked.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RevocationRow {
-    /// The host's name. Another host may have it by now.
+    /// The host's name. Another host may have reused the name since.
     #[schemars(with = "schema::HostId")]
     pub host: HostId,
     /// The revoked public key, in base64.
@@ -144,7 +144,8 @@ fn host_certificates<K, S>(api: &ApiState<K, S>, state: &AgentState) -> HostCert
     published.chain([own]).collect()
 }
 
-/// A stolen host is usually offline, so `warren region revoke` also needs the keys of hosts that have left the view.
+/// The public keys of all known hosts, including hosts that have left the view. `warren region revoke` needs those too,
+/// because a stolen host is usually offline.
 fn keys(
     state: &AgentState,
     trust: &Trust,
@@ -174,7 +175,7 @@ fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertif
     hosts
 }
 
-/// What an operator should do about the region's authorities, although nothing is broken yet.
+/// Warnings about the region's authorities: conditions that need an operator's attention but are not failures yet.
 pub(super) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
     let trust = api.identity.trust.current();
     let progress = |what: String, command: String| {

@@ -43,7 +43,7 @@ pub(super) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
     }
     let members: Vec<Entry> = api.state.borrow().journal.live().cloned().collect();
     let reset = ResetResponse { members: members.len() };
-    // In its own task, so that a client that disconnects does not stop it halfway.
+    // Detach in a separate task, so that a client that disconnects does not interrupt the reset.
     let ended = tokio::spawn(api.agent.clone().detach_all(members)).await;
     ended.unwrap_or_else(|e| Err(Error::failed(format!("reset panicked: {e}"))))?;
     if request.leave {

@@ -18,7 +18,7 @@ use crate::store::Store;
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RotateKeysRequest {
-    /// A member, or a container's name for all of its networks. Without it, all members of this host.
+    /// A member id, or a container name to select all of that container's members. Default: all members of this host.
     #[serde(default)]
     pub member: Option<String>,
 }
@@ -59,7 +59,7 @@ pub(super) async fn rotate_keys<K: netplumb::Kernel, S: Store + Clone>(
             .hint("`warren ps` lists this host's members"));
     }
     let members = entries.iter().map(|entry| entry.member.clone()).collect();
-    // Continues if the caller disconnects.
+    // Rotate in a separate task, which continues if the caller disconnects.
     let agent = api.agent.clone();
     let rotated = tokio::spawn(async move { agent.rotate_keys(members).await }).await;
     let rotated = rotated.map_err(|e| Error::failed(format!("the rotation failed: {e}")))?;

@@ -34,7 +34,7 @@ pub struct Status {
     pub pid: u32,
     /// The host's generation, which grows with every start; 0 before the agent has joined the region.
     pub generation: u64,
-    /// Whether the agent is ready: it has joined, knows the whole region and reaches other hosts.
+    /// Whether the agent is ready: it has joined, has all of the region's records and can reach other hosts.
     pub ready: bool,
     /// Whether the host is drained: it accepts no containers, and its members are not in DNS.
     pub draining: bool,
@@ -71,7 +71,7 @@ pub struct EngineProcess {
     pub pid: Option<u32>,
     /// Seconds since its start.
     pub uptime_s: u64,
-    /// How many times it was restarted since the agent started.
+    /// How many times the engine has restarted since the agent started.
     pub restarts: u64,
     /// Number of WireGuard interfaces that it serves; 0 with WireGuard in the kernel.
     pub interfaces: usize,

@@ -29,7 +29,7 @@ pub struct TrafficCounters {
     pub host: HostId,
     /// The host's members.
     pub members: Vec<MemberTraffic>,
-    /// Number of DNS queries by network. Queries for public names count for the container's first network.
+    /// Number of DNS queries by network. Queries for public names count towards the container's first network.
     pub dns_queries: BTreeMap<String, u64>,
 }
 

@@ -1,4 +1,4 @@
-//! The steps of a runtime that asks for an address before its container has a namespace (Docker's libnetwork).
+//! The attach steps for a runtime that requests an address before its container has a namespace (Docker's libnetwork).
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -12,35 +12,35 @@ use netplumb::kernel::Container;
 use super::check_naming;
 use crate::error::Error;
 
-/// First step: an address.
+/// The first step: a request to reserve an address.
 #[derive(Debug, Clone)]
 pub struct Reservation {
     /// The network.
     pub network: IdOrName<NetworkId>,
     /// The subnet of the network if it is new.
     pub subnet: Option<Ipv4Net>,
-    /// The address. Without it, any free one.
+    /// The requested address; `None` for any free address.
     pub address: Option<Ipv4Addr>,
-    /// The host's own namespace, where the interface waits.
+    /// The host's own namespace, which holds the interface until the runtime moves it.
     pub host: Container,
 }
 
-/// Second step: the container that gets the address.
+/// The second step: a request to bind the reserved address to a container.
 #[derive(Debug, Clone)]
 pub struct EndpointBinding {
     /// The network.
     pub network: IdOrName<NetworkId>,
     /// The reserved address.
     pub address: Ipv4Addr,
-    /// The runtime's id of the endpoint.
+    /// The runtime's id for the endpoint.
     pub endpoint: String,
     /// Path of the container's future namespace.
     pub sandbox: PathBuf,
-    /// App and name of the member. Without them, it has no DNS names until it is identified.
+    /// The member's app and name. If `None`, the member has no DNS names until it is identified.
     pub spec: Option<MemberSpec>,
 }
 
-/// What a container's labels say about its member.
+/// A member's settings, taken from its container's labels.
 #[derive(Debug, Clone)]
 pub struct MemberSpec {
     /// The runtime's name for the container.
@@ -49,13 +49,13 @@ pub struct MemberSpec {
     pub app: IdOrName<AppId>,
     /// The process type.
     pub process: ProcessType,
-    /// The ordinal that it should have.
+    /// The preferred ordinal.
     pub ordinal: Option<u32>,
     /// Fail if that ordinal is taken, instead of using another one.
     pub ordinal_required: bool,
-    /// The ports that it publishes.
+    /// The ports that the member publishes.
     pub ports: Vec<Port>,
-    /// Its other names, and its health.
+    /// The member's aliases and health.
     pub discovery: Discovery,
 }
 

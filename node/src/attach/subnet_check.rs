@@ -1,5 +1,5 @@
-//! Chooses the subnets of networks, and checks that they overlap nothing in a container: traffic for one would
-//! otherwise be routed to the other. Pure.
+//! Chooses subnets for networks, and checks that a subnet does not overlap a container's addresses or routes, which
+//! would misroute traffic. Pure.
 
 use std::net::Ipv4Addr;
 
@@ -16,7 +16,7 @@ use crate::projection;
 const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12);
 
 /// The subnet of a new network. A network created by id gets the default subnet. A named network gets a subnet of its
-/// own, outside of `occupied`, so that a container can join several of them.
+/// own, outside of `occupied`, so that a container can join several named networks.
 pub fn new_subnet(
     network: &IdOrName<NetworkId>,
     id: NetworkId,
@@ -26,13 +26,14 @@ pub fn new_subnet(
     if network.name().is_none() {
         return DEFAULT_SUBNET;
     }
-    // Hosts that choose at the same time choose the same subnet for one network, and different ones for two.
+    // Start the search at a hash of the network id. Hosts that choose concurrently then pick the same subnet for the
+    // same network, and usually different subnets for different networks.
     free_subnet(networks, occupied.chain([DEFAULT_SUBNET.into()]), vni_candidate(id, 0) as usize)
         .unwrap_or(DEFAULT_SUBNET)
 }
 
-/// A subnet of the default size that overlaps nothing in `occupied` and no network of the region: the first one after
-/// `start`.
+/// A subnet of the default size that overlaps nothing in `occupied` and no network of the region. The search begins at
+/// candidate number `start` and wraps around.
 fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start: usize) -> Option<Ipv4Net> {
     let taken: Vec<IpNet> = occupied.chain(networks.iter().map(|(_, record)| record.subnet.into())).collect();
     let candidates: Vec<Ipv4Net> = RANGE.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();
@@ -40,11 +41,11 @@ fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start
     in_order.copied().find(|candidate| !taken.iter().any(|net| overlap(net, &IpNet::V4(*candidate))))
 }
 
-/// A container, and the networks that it could join.
+/// Checks a network's subnet for overlaps with a container's addresses, routes and other networks.
 pub struct SubnetCheck<'a> {
     /// The container with its addresses and routes.
     pub container: &'a Container,
-    /// The networks that it is in, with their subnets.
+    /// The networks that the container is already in, with their subnets.
     pub members: Vec<(IdOrName<NetworkId>, Ipv4Net)>,
     /// All networks of the region.
     pub networks: &'a Networks,

@@ -1,4 +1,4 @@
-//! The underlay address of a host whose configuration names none: the source address of its default route.
+//! Detects the underlay address if none is configured: it is the source address of the default route.
 
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::state::AgentState;
 
-/// How often the agent looks for another address while the host does not have the one in use.
+/// How often the agent looks for a new address after the host has lost its underlay address.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Finds the address for [`Config::load`].
@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// There is no default route, or the seeds are reached from another address.
 pub fn find(state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
-    // The agent reports an unreadable list when it opens the store.
+    // The agent reports an unreadable list of known hosts when it opens the store.
     let known = crate::store::known_hosts(state_dir).unwrap_or_default();
     let seeds = addresses(seeds);
     let others = seeds.iter().copied().chain(known.iter().filter_map(gossip::KnownHost::vtep));
@@ -48,8 +48,8 @@ pub fn unused(_state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
     Ok(if is_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() })
 }
 
-/// Waits until the host has lost the address that was found at the start, and has another one. Pending forever if the
-/// address is configured: then the agent reports the loss.
+/// Waits until the host has lost the address that was detected at startup, and returns its new address. Never completes
+/// if the address is configured: in that case the agent only reports the loss.
 pub async fn changed(config: &Config, mut state: watch::Receiver<AgentState>) -> IpAddr {
     let used = config.underlay.address;
     while config.underlay.address_key.is_none()

@@ -124,7 +124,7 @@ async fn serve(
 ) -> anyhow::Result<()> {
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("cannot create run_dir {}", config.run_dir.display()))?;
-    // The directory has the namespaces of one agent; another one would remove them.
+    // Lock the directory: a second agent would remove the namespaces that this agent keeps there.
     let _held = crate::store::lock_directory(&config.run_dir, "run_dir")
         .with_context(|| format!("cannot use run_dir {}", config.run_dir.display()))?;
     raise_fd_limit().context("cannot raise the open file limit")?;
@@ -176,8 +176,8 @@ async fn serve(
         _ = stop.recv() => {}
         _ = interrupt.recv() => {}
         () = run_watchdog(&agent.handle) => {}
-        // Sockets, records and tunnels all have the old address. The engine holds the containers' sockets meanwhile.
-        // The region is not notified, because no packet would leave.
+        // Exit, because sockets, records and tunnels all use the old address. The engine holds the containers' sockets
+        // until the restart. The region is not notified, because nothing can be sent from the old address.
         new = address::changed(&config, agent.state.clone()) => {
             let message = format!("this host's address changed from {} to {new}", config.underlay.address);
             bail!(Error::failed(message).hint("start the agent again to use it, unless a service manager does"));
@@ -193,8 +193,8 @@ async fn serve(
     Ok(())
 }
 
-/// Starts the Docker plugin, the watchers of containers and traffic, and the CDI file. They stop when the result is
-/// dropped.
+/// Starts the Docker plugin, the container watchers, the traffic observer and the CDI file writer. They stop when the
+/// result is dropped.
 fn start_integrations(
     api: &ApiState<NetlinkKernel, DirStore>,
     inherited: &mut Inherited,

@@ -1,4 +1,4 @@
-//! Certificates of regions and hosts, and their keys: PEM files.
+//! Reads and writes CA certificates, host certificates and their keys as PEM files.
 
 use std::fs;
 use std::io;
@@ -19,16 +19,16 @@ use crate::store::write_whole;
 /// How long the CA certificate of a region is valid: ten years.
 pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// Creates a region's CA: `ca.pem` and `ca.key` in a directory. Uses the key if there is one without a certificate.
-/// Returns when it expires, in seconds since 1970.
+/// Creates a region's CA: `ca.pem` and `ca.key` in a directory. Reuses an existing `ca.key` that has no certificate.
+/// Returns the certificate's expiry time, in seconds since 1970.
 ///
 /// # Errors
-/// The directory has a CA, or cannot be written.
+/// The directory already contains a CA, or cannot be written.
 pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
     create_directory(dir)?;
     let (certificate, key) = (dir.join("ca.pem"), dir.join(certificates::CA_KEY));
     if certificate.exists() {
-        // Never replaced: hosts with certificates of different CAs reject each other.
+        // Never replace a CA: hosts with certificates from different CAs reject each other.
         return Err(Error::conflict(format!("{} already exists", certificate.display())).hint(
             "use another directory for another region, or replace this CA with `warren region rotate`",
         ));
@@ -70,10 +70,10 @@ pub fn open_ca(dir: &Path) -> Result<Authority, Error> {
         .ok_or_else(|| unusable(&key_path, "it is missing, or belongs to another CA".to_owned()))
 }
 
-/// Issues a host's certificate for a key. Returns when it expires, in seconds since 1970.
+/// Issues a host's certificate for a key. Returns the certificate's expiry time, in seconds since 1970.
 ///
 /// # Errors
-/// The file cannot be written, or exists and is not to be replaced.
+/// The file cannot be written, or it exists and `replace` is false.
 pub fn issue(
     ca: &Authority,
     host: &HostId,
@@ -88,7 +88,7 @@ pub fn issue(
     Ok(validity.to)
 }
 
-/// The key in a file. Creates it if it is missing.
+/// Reads the key from a file. Generates a key if the file is missing.
 ///
 /// # Errors
 /// The file holds something else, or cannot be written.
@@ -103,7 +103,7 @@ pub fn key_at(path: &Path) -> Result<SigningKey, Error> {
 /// Writes a new key.
 ///
 /// # Errors
-/// The file cannot be written, or exists.
+/// The file cannot be written, or already exists.
 pub fn new_key(path: &Path) -> Result<SigningKey, Error> {
     let key = SigningKey::generate();
     write(path, &key.to_pem(), 0o600, false)?;

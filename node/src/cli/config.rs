@@ -22,12 +22,12 @@ fn key_value(text: &str) -> Result<(String, String), String> {
 }
 
 impl ConfigArgs {
-    /// Loads the configuration. Finds the underlay address if it has none.
+    /// Loads the configuration. Detects the underlay address if none is configured.
     pub fn load(&self) -> Result<Config, Error> {
         self.load_with(&address::find)
     }
 
-    /// As [`load`](Self::load), without the underlay address if the configuration has none. Works without a network.
+    /// As [`load`](Self::load), but uses a placeholder if no underlay address is configured. Works without a network.
     pub fn load_offline(&self) -> Result<Config, Error> {
         self.load_with(&address::unused)
     }

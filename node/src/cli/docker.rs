@@ -1,4 +1,4 @@
-//! Finds containers of Docker and Podman by name.
+//! Finds Docker and Podman containers by name.
 
 use std::path::PathBuf;
 

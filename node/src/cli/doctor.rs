@@ -39,7 +39,7 @@ pub struct DoctorArgs {
 
 pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<ExitCode, Error> {
     let config = args.config.load_offline();
-    // The agent of this configuration, unless --socket names another one.
+    // Use the API socket from the configuration, unless --socket overrides it.
     let configured = config.as_ref().map_or_else(|_| DEFAULT_SOCKET.into(), Config::socket);
     let client = Client::new(socket.unwrap_or(configured));
     let status: Result<Status, Error> = client.get("/v1/status");

@@ -93,7 +93,7 @@ fn confirm(losses: &[String]) -> Result<(), Error> {
     Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to accept that"))
 }
 
-/// Removes certificates, keys and the agent's state. A directory that an operator has chosen may have other files.
+/// Removes certificates, keys and the agent's state. Keeps a custom state directory, which may contain unrelated files.
 fn remove_state(config: &Config) -> Result<(), Error> {
     let dir = &config.state_dir;
     let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);

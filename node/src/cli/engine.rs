@@ -62,13 +62,13 @@ pub fn find(config: &Config, log: &LogArgs) -> anyhow::Result<EngineClient> {
     Ok(engine)
 }
 
-/// Starts an engine from the binary of this process, even if it was replaced on disk: a newer one may use another
-/// protocol. The engine outlives this process.
+/// Starts an engine from the binary of this process, even if the file was replaced on disk: a newer binary may use
+/// another protocol. The engine outlives this process.
 fn launch(socket: &Path, flags: &[String]) -> io::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("warren").arg("engine").arg("--socket").arg(socket).args(flags);
     let mut engine = command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-    // Only prevents a zombie. The agent detects the engine's exit through its socket.
+    // This thread only reaps the child process. The agent detects the engine's exit through its socket.
     std::thread::Builder::new().name("engine-wait".to_owned()).spawn(move || drop(engine.wait()))?;
     Ok(())
 }

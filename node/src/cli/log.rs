@@ -1,4 +1,4 @@
-//! Logging of the agent and the engine.
+//! Logging for the agent and the engine.
 
 use std::io::{self, Write};
 
@@ -28,7 +28,7 @@ enum LogFormat {
 }
 
 impl LogArgs {
-    /// Only warnings and errors, unless WARREN_LOG says otherwise: for interactive commands.
+    /// The settings for interactive commands: only warnings and errors, unless WARREN_LOG overrides the level.
     pub fn warnings() -> LogArgs {
         let log = std::env::var("WARREN_LOG").unwrap_or_else(|_| "warn".to_owned());
         LogArgs { log_format: LogFormat::Text, log }
@@ -41,7 +41,7 @@ impl LogArgs {
             self.log.parse().map_err(|e| Error::invalid(format!("--log {}: {e}", self.log)))?;
         let filter = filter.with_target("boringtun", LevelFilter::OFF);
         let log = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
-        // Reporting a closed standard error on standard error would end the process.
+        // Ignore write errors. If standard error is closed, reporting the failure there would end the process.
         let log = log.with_writer(|| Lines).log_internal_errors(false);
         // journald adds timestamps itself.
         let journal = std::env::var_os("JOURNAL_STREAM").is_some();

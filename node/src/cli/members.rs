@@ -155,7 +155,7 @@ impl NetnsArgs {
     }
 }
 
-/// The name of a namespace such as `/run/netns/c1`, if an app can have that name.
+/// The name of a namespace such as `/run/netns/c1`, if it is usable as an app name.
 fn netns_name(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_str()?;
     (path.parent()?.ends_with("netns") && app_of_container(name).is_ok()).then(|| name.to_owned())

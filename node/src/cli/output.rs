@@ -49,7 +49,7 @@ impl Colour {
 pub struct Line {
     /// The text before the coloured word, its colour, and the word.
     pub word: Option<(String, Colour, &'static str)>,
-    /// The rest.
+    /// The rest of the line.
     pub text: String,
 }
 
@@ -108,7 +108,7 @@ impl Output {
         }
     }
 
-    /// Like [`rows`](Self::rows), but prints the header only if `begins`.
+    /// Like [`rows`](Self::rows), but prints the header only if `begins` is true.
     pub fn rows_below<T: Serialize>(
         &self,
         values: &[T],

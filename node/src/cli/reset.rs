@@ -41,7 +41,7 @@ pub fn run(args: ResetArgs) -> Result<ExitCode, Error> {
 /// Removes everything the agent created on this host.
 ///
 /// # Errors
-/// The agent runs, or something cannot be removed.
+/// The agent is running, or something cannot be removed.
 pub fn reset_host(config: &Config, log: &LogArgs) -> Result<(), Error> {
     std::fs::create_dir_all(&config.run_dir)
         .map_err(|e| Error::failed(format!("cannot create {}: {e}", config.run_dir.display())))?;
@@ -97,7 +97,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
     Ok(())
 }
 
-/// Removes the files of agent and engine from the run directory, and the directory if it is empty then.
+/// Removes the agent's and the engine's files from the run directory, and then the directory itself if it is empty.
 fn clear(run_dir: &Path) -> io::Result<()> {
     for file in ["warren.sock", "engine.sock", "engine.lock", "lock"] {
         gone(std::fs::remove_file(run_dir.join(file)))?;

@@ -65,14 +65,14 @@ fn use_resolver(dns: &ResolvConf) -> Result<(), Error> {
         let _ = writeln!(text, "search {}", dns.search.join(" "));
     }
     let _ = writeln!(text, "options {}", dns.options.join(" "));
-    // Any user can write to that directory, so the name is random and the file must not exist.
+    // Any user can write to the temporary directory, so the name is random and the file must not exist.
     let own = std::env::temp_dir().join(format!("warren-{}", Uuid::new_v4()));
     let over = || -> io::Result<()> {
-        // With systemd-resolved it is a symbolic link; the mount covers its target.
+        // With systemd-resolved, this file is a symbolic link; the mount covers its target.
         let target = Path::new("/etc/resolv.conf").canonicalize()?;
         let mut file = File::create_new(&own)?;
         let written = file.write_all(text.as_bytes());
-        // The command may drop root.
+        // Make the file world-readable, because the command may drop root privileges.
         let readable = written.and_then(|()| file.set_permissions(Permissions::from_mode(0o644)));
         let mounted = readable.and_then(|()| Ok(mount_bind(&own, &target)?));
         std::fs::remove_file(&own)?;
@@ -91,7 +91,7 @@ fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, 
     runtime.block_on(async {
         let signals = |e: std::io::Error| Error::failed(format!("cannot handle signals: {e}"));
         let mut terminate = signal(SignalKind::terminate()).map_err(signals)?;
-        // The terminal also interrupts the command. This process stays to detach.
+        // The terminal sends SIGINT to the command too. This process ignores it, so that it can detach afterwards.
         let mut interrupt = signal(SignalKind::interrupt()).map_err(signals)?;
         let spawned = tokio::process::Command::new(&command[0]).args(&command[1..]).envs(env).spawn();
         let mut child = match spawned {

@@ -12,7 +12,7 @@ use sd_notify::NotifyState;
 pub struct Inherited(Vec<UnixListener>);
 
 impl Inherited {
-    /// Takes the listeners from the environment. No other thread may read it meanwhile.
+    /// Takes the listeners from the environment. No other thread may read the environment during this call.
     pub fn take_all() -> Inherited {
         let mut given = ListenFd::from_env();
         let listeners = (0..given.len()).filter_map(|i| match given.take_unix_listener(i) {
@@ -45,7 +45,7 @@ pub fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
-/// The interval for watchdog notifications: half of its timeout. None without a watchdog.
+/// The interval for watchdog notifications: half of the watchdog's timeout. None without a watchdog.
 pub fn watchdog() -> Option<Duration> {
     sd_notify::watchdog_enabled().map(|patience| patience / 2)
 }

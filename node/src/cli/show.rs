@@ -73,7 +73,7 @@ fn local(at_ms: u64) -> String {
     rfc3339(at_ms / 1000 * 1000, local_offset(at_ms))
 }
 
-/// The offset of this machine's time zone at that time.
+/// The offset of this machine's time zone at `at_ms`.
 pub fn local_offset(at_ms: u64) -> UtcOffset {
     let seconds = libc::time_t::try_from(at_ms / 1000).unwrap_or_default();
     let mut local = std::mem::MaybeUninit::<libc::tm>::zeroed();

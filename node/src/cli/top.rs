@@ -66,7 +66,7 @@ pub fn run(client: &Client, args: &TopArgs, out: &Output) -> Result<ExitCode, Er
         let text = if redraws { in_place(&lines, size()) } else { lines.join("\n") + "\n" };
         let mut stdout = io::stdout();
         let written = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
-        // The reader has closed the pipe.
+        // A write error means that the reader has closed the pipe.
         if args.once || written.is_err() {
             return Ok(ExitCode::SUCCESS);
         }
@@ -157,7 +157,7 @@ pub fn in_place(text: &[String], (lines, width): (usize, usize)) -> String {
     format!("\x1b[H{shown}\x1b[J")
 }
 
-/// The lines and columns of the terminal.
+/// The terminal's size, in lines and columns.
 pub fn size() -> (usize, usize) {
     let found = rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0);
     found.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()))

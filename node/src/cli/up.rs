@@ -139,7 +139,8 @@ fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error>
         settings.set("region", region.as_str())?;
     }
     let mut config = settings.check(find_address)?;
-    // An operator has put certificates there, or an earlier `warren up` has ended before it wrote the settings.
+    // Take the region from an existing CA certificate. An operator installed it, or an earlier `warren up` stopped
+    // before writing the settings.
     if is_new && let Some(region) = certificate::region_of(&config.tls.ca) {
         settings.set("region", region.as_str())?;
     }
@@ -178,7 +179,7 @@ fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error>
 }
 
 /// # Errors
-/// Another program uses the port of gossip or of VXLAN.
+/// Another program is using the gossip port or the VXLAN port.
 fn check_ports(config: &Config) -> Result<(), Error> {
     let in_use = |port, owner: &PortOwner, hint: &str| {
         Err(Error::conflict(format!("UDP port {port} is in use by {owner}")).hint(hint))
@@ -224,7 +225,7 @@ fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool
     Ok(true)
 }
 
-/// Whether the configuration specifies certificate files. `warren up` does not change those.
+/// Whether the configuration specifies certificate files. `warren up` never changes such files.
 fn has_operators_certificate(settings: &ConfigDocument) -> bool {
     ["tls.ca", "tls.cert", "tls.key"].iter().any(|key| settings.has(key))
 }
@@ -238,7 +239,7 @@ struct Report {
 }
 
 impl Report {
-    /// Waits until the agent is ready, and says what to do next.
+    /// Waits until the agent is ready, and prints what to do next.
     fn print(&self, progress: &mut Progress) -> Result<(), Error> {
         let client = Client::new(self.config.socket());
         let status = wait_until_ready(&client, progress)?;
@@ -283,7 +284,7 @@ fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
     }
 }
 
-/// The host that responds first, and how long it takes in microseconds.
+/// The host that responds fastest, and its response time in microseconds.
 fn nearest(client: &Client) -> Result<Option<(HostId, u64)>, Error> {
     let diagnosis: HostDiagnosis = client.get("/v1/doctor")?;
     let responses = diagnosis.hosts.into_iter().filter_map(|other| Some((other.host, other.response_us?)));

@@ -14,9 +14,9 @@ use super::{
     DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Thresholds, Tls, Underlay,
 };
 
-/// More threads than any host needs.
+/// The maximum for `wireguard.threads`: more than any host needs.
 const THREADS_MAX: u16 = 64;
-/// Ten years.
+/// The maximum for `wireguard.rotate_keys_h`: ten years.
 const ROTATE_KEYS_H_MAX: u32 = 87_600;
 
 /// The configuration file. Its comments are the text of `docs/reference/config.md`.
@@ -305,7 +305,7 @@ impl ConfigFile {
         })
     }
 
-    /// This host's underlay address, and the key that names it.
+    /// This host's underlay address, and the configuration key that sets it.
     fn configured_address(&self) -> Option<(&'static str, IpAddr)> {
         let GossipSection { advertise, listen, .. } = &self.gossip;
         let listen = listen.map(|socket| socket.ip()).filter(|address| !address.is_unspecified());
@@ -350,7 +350,7 @@ impl GossipSection {
 }
 
 impl DnsSection {
-    /// With `unguarded`, no rule redirects port 53, so the server has to use it.
+    /// With `unguarded`, no rule redirects port 53, so the server has to listen on that port.
     fn check(self, unguarded: bool) -> anyhow::Result<Dns> {
         let dns = Dns {
             zone: self.zone,

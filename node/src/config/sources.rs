@@ -1,8 +1,8 @@
-//! Keys from flags and environment variables, and errors about them.
+//! Sets configuration keys from flags and environment variables, and formats errors about invalid keys.
 
 use anyhow::Context as _;
 
-/// Every key. Its environment variable has the prefix `WARREN_`, and underscores instead of dots.
+/// All configuration keys. A key's environment variable has the prefix `WARREN_`, and underscores instead of dots.
 pub(super) const KEYS: &[&str] = &[
     "region",
     "host",

@@ -24,7 +24,8 @@ impl FdStore {
         FdStore(engine)
     }
 
-    /// The sockets that the last run of the agent stored, and `N` more descriptors. Closes sockets on another address.
+    /// The sockets that the last run of the agent stored, and `N` more descriptors. Closes the stored sockets if they
+    /// are not bound to `listener`.
     fn restore<const N: usize>(
         &self,
         name: &str,
@@ -80,7 +81,7 @@ impl DnsSockets for FdStore {
             netns.enter(RedirectOwner::open).map_err(io::Error::other)?.map_err(io::Error::other)?;
         // Install the rules before calling the engine: the container's first process is about to start.
         if let Err(error) = owner.install(address, redirect::bypass(forward)) {
-            // The previous redirect may still own the table. The renewal tries again, and reports its errors.
+            // The previous redirect may still own the table. The renewal task retries and logs any error.
             tracing::debug!("{error}");
         }
         self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd(), owner.as_fd()]);
@@ -96,7 +97,8 @@ impl DnsSockets for FdStore {
     }
 }
 
-/// The kernel does not reuse a namespace's cookie before the next boot, which ends the engine.
+/// The name under which the engine stores a namespace's sockets. It is unique, because the kernel reuses cookies only
+/// after a reboot, which also stops the engine.
 fn name(cookie: u64) -> String {
     format!("dns-{cookie}")
 }

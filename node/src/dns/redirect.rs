@@ -12,8 +12,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// If the agent hangs or keeps failing at its start, queries fall back to Docker within this time. If it has ended,
-/// they do so earlier: when the engine closes its copy of the [`RedirectOwner`].
+/// How long the redirect lasts without a renewal. If the agent hangs or repeatedly fails to start, queries fall back to
+/// Docker within this time. If the agent has exited, they fall back earlier: when the engine closes its copy of the
+/// [`RedirectOwner`].
 const LEASE: Duration = Duration::from_secs(20);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -23,7 +24,7 @@ pub struct Redirect {
     /// Queries wait here until they are served.
     sockets: Option<Sockets>,
     listener: Option<Listener>,
-    /// Whether the container may resolve other names. None removes the rules.
+    /// Whether the container may resolve public names. None removes the rules.
     forward: watch::Sender<Option<bool>>,
 }
 
@@ -59,7 +60,7 @@ impl Redirect {
         self.forward.send_if_modified(|current| current.replace(forward) != Some(forward));
     }
 
-    /// Leaves the container's queries to Docker.
+    /// Removes the redirect, so that Docker's resolver answers the container's queries again.
     pub(super) fn remove(self) {
         self.forward.send_replace(None);
     }
@@ -72,12 +73,13 @@ pub(super) fn has_docker_resolver(netns: &NetnsRef) -> bool {
     matches!(sockets, Ok(Ok(sockets)) if sockets.contains(&local_address))
 }
 
-/// With forwarding off the rules never expire: Docker would forward.
+/// Whether queries can bypass the redirect. With forwarding off, the rules never expire, because Docker's resolver
+/// would forward queries for public names.
 pub(super) fn bypass(forward: bool) -> Bypass {
     if forward { Bypass::Open { source: DockerResolver::RELAY_SOURCE, lease: LEASE } } else { Bypass::Closed }
 }
 
-/// Reinstalls the rules periodically, which also repairs them. Ends with the [`Redirect`].
+/// Reinstalls the rules periodically, which also repairs them. Returns when the [`Redirect`] is dropped.
 async fn renew(
     netns: NetnsRef,
     mut owner: RedirectOwner,

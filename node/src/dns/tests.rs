@@ -21,7 +21,7 @@ fn dns() -> Dns {
     Dns { forward: false, ..Dns::default() }
 }
 
-/// Counts opened sockets, and returns none.
+/// Counts the calls to `open`, without opening any sockets.
 #[derive(Default)]
 struct CountingListener(std::sync::atomic::AtomicUsize);
 
@@ -106,7 +106,7 @@ async fn the_ttl_is_lower_for_a_minute_after_a_change() {
     assert_eq!(follow(&mut names, &members[1..2], true), RECENT_TTL_S);
     tokio::time::advance(RECENT - Duration::from_secs(1)).await;
     assert_eq!(follow(&mut names, &members[1..], true), RECENT_TTL_S);
-    // An update without a change does not extend the minute.
+    // An update without a change does not extend the period with the lower TTL.
     tokio::time::advance(RECENT - Duration::from_secs(1)).await;
     assert_eq!(follow(&mut names, &members[1..], true), RECENT_TTL_S);
     assert!(!names.is_due(Instant::now()));

@@ -14,7 +14,7 @@ use crate::projection;
 pub(super) struct ZoneBuilder {
     network: NetworkId,
     zone: MutableZone,
-    /// The sum of the members' fingerprints. The serial of the zone follows from it.
+    /// The sum of the members' fingerprints. The zone's serial is derived from it.
     fingerprints: u64,
 }
 

@@ -49,7 +49,8 @@ impl Zones {
         self.recent.values().any(|until| *until <= now)
     }
 
-    /// Updates the zones. Returns the changed ones, or None if no network with members on this host changed.
+    /// Updates the zones. Returns the networks whose zones changed, or None if no network with members on this host
+    /// changed.
     pub(super) fn update(
         &mut self,
         view: &View,

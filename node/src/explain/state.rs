@@ -1,5 +1,5 @@
-//! One host's state of the path from its member to another one. Pure: combines what the agent knows with what the
-//! kernel has.
+//! The state of the path from a host's member to another member, as seen by that host. Pure: combines the agent's state
+//! with the observed kernel state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use netplumb::state::{Desired, Mac, Network, OwnedObjects, Peer, PublicKey, Vtep
 use super::{Comparison, Deviation, KernelPath, LocalMember, PathQuery, PathState, RemoteMember, StepKind};
 use crate::projection;
 
-/// What the agent knows of the path, without the kernel.
+/// The facts about the path that come from the agent's state rather than from the kernel.
 #[derive(Debug, Clone)]
 pub struct PathInputs {
     /// The host's member.
@@ -98,7 +98,7 @@ fn list(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(" and ")
 }
 
-/// The other member, as this host's kernel knows it.
+/// Identifies the other member in this host's kernel.
 struct Towards<'a> {
     key: PublicKey,
     mac: Mac,

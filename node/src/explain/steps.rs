@@ -1,4 +1,4 @@
-//! Evaluates the facts of both hosts, step by step. Pure.
+//! Evaluates the facts from both hosts, step by step. Pure.
 
 use gossip::id::HostId;
 use gossip::record::MemberState;

@@ -85,7 +85,7 @@ fn wrong(side: &mut HostSide, step: StepKind) {
     kernel(side).deviations.push(Deviation { step, what: "it is gone".into() });
 }
 
-/// No VXLAN packet gets a reply.
+/// Makes all probes of one side time out.
 fn silent(side: &mut HostSide) {
     let (fabric, full) = (PingResult::Timeout, PingResult::Timeout);
     *probes(side) = ProbeResults {

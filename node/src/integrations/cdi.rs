@@ -1,4 +1,4 @@
-//! Writes a CDI file with a device for each private network, and another one for its name. Container engines then call
+//! Writes a CDI file with one device for each private network's id and one for its name. Container engines then call
 //! `warren hook` for containers with such a device (Container Device Interface, `SPEC.md`).
 
 use std::collections::BTreeSet;
@@ -31,15 +31,15 @@ pub struct Hook {
     pub socket: PathBuf,
 }
 
-/// Updates `file` when networks change, until the agent stops. The file remains: if a container starts while no agent
-/// runs, the hook fails with an explanatory error.
+/// Updates `file` when networks change, until the agent stops. The file is left in place: if a container starts while
+/// the agent is down, the hook fails with an explanatory error.
 pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentState>) {
     let mut written = None;
     let mut logged = None;
     while state.changed().await.is_ok() {
         let networks = {
             let now = state.borrow_and_update();
-            // Before the join, the agent knows fewer networks than the file has.
+            // Before the join, the view may lack networks that the file lists, so do not rewrite the file yet.
             (now.generation > 0).then(|| networks(&now.view))
         };
         if let Some(networks) = networks
@@ -47,7 +47,7 @@ pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentS
         {
             match write(&file, &hook, &networks) {
                 Ok(()) => (written, logged) = (Some(networks), None),
-                // Logged once. The next change tries again.
+                // This error is already logged. The write is retried after the next change.
                 Err(error) if logged == Some(error.kind()) => {}
                 Err(error) => {
                     tracing::warn!("cannot write the CDI file {}: {error}", file.display());
@@ -70,7 +70,7 @@ fn networks(view: &View) -> BTreeSet<Device> {
     devices.flatten().collect()
 }
 
-/// Without networks, removes the file: a CDI file must have a device.
+/// Writes the CDI file. Removes it if there are no networks, because a CDI file must list at least one device.
 fn write(file: &Path, hook: &Hook, networks: &BTreeSet<Device>) -> io::Result<()> {
     if networks.is_empty() {
         return match std::fs::remove_file(file) {

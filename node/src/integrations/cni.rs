@@ -1,5 +1,6 @@
 //! The CNI plugin (CNI specification 1.1). The runtime runs `warren` with environment variables and the configuration
-//! on standard input. Alone, it creates the container's only interface; chained after another plugin, it adds one.
+//! on standard input. On its own, the plugin creates the container's only interface; chained after another plugin, it
+//! adds another interface.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -25,7 +26,7 @@ const UNDECODABLE: u32 = 6;
 const BAD_CONFIG: u32 = 7;
 const TRY_AGAIN: u32 = 11;
 const UNAVAILABLE: u32 = 50;
-/// Plugin-specific error codes: this plus the exit code of the command line.
+/// The base of plugin-specific error codes. The error's exit code is added to it.
 const OWN: u32 = 100;
 
 /// The network's configuration.
@@ -49,7 +50,7 @@ struct NetworkConfig {
     valid: Option<Vec<Attachment>>,
 }
 
-/// Runtimes in Go write an empty list as `null`, which differs from an absent one.
+/// Reads `null` as an empty list, which is how runtimes written in Go encode it. Only a missing field is None.
 fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Attachment>>, D::Error> {
     Option::deserialize(from).map(|list| Some(list.unwrap_or_default()))
 }
@@ -249,7 +250,7 @@ impl Invocation {
         let netns = self.environment.get("CNI_NETNS").cloned().unwrap_or_default();
         let interface = json!({ "name": attached.ifname, "mac": "", "sandbox": netns });
         if let Some(previous) = &self.config.prev_result {
-            // With an address here, the other plugin's CHECK would expect it on its own interface.
+            // Add no address to the result: the other plugin's CHECK would expect it on its own interface.
             let mut result = previous.clone();
             result["cniVersion"] = json!(version);
             match result["interfaces"].as_array_mut() {
@@ -332,8 +333,8 @@ impl Invocation {
         Ok(member_path(&self.network()?, &self.attachment()?))
     }
 
-    /// The container's name for the agent: the specification's key of an attachment, which consists of configuration,
-    /// container and interface.
+    /// The container name that is sent to the agent. It consists of the three values that identify an attachment in the
+    /// CNI specification: configuration name, container ID and interface name.
     fn attachment(&self) -> Result<String, CniError> {
         let (container, ifname) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
         Ok(format!("{}{container}:{ifname}", self.prefix()?))

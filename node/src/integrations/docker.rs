@@ -154,7 +154,7 @@ fn error_response(method: &str, error: &Error) -> Value {
     let hint = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
     let text = format!("{error}{hint}");
     tracing::warn!(method, "Docker plugin call failed: {text}");
-    // The two parts of the protocol use different names.
+    // The IPAM and network driver protocols use different names for the error field.
     if method.starts_with("IpamDriver.") { json!({ "Error": text }) } else { json!({ "Err": text }) }
 }
 

@@ -48,8 +48,8 @@ impl State {
         image::container_name(&self.bundle, &self.id)
     }
 
-    /// The name under which the agent knows the container. It includes part of the id: after a rename, another
-    /// container may get the same name.
+    /// The name under which the container is attached. It includes part of the id: after a rename, another container
+    /// may get the same name.
     fn unique_name(&self) -> String {
         self.name().map_or_else(|| self.id.clone(), |name| format!("{name}-{:.6}", self.id))
     }
@@ -109,8 +109,9 @@ fn detach(client: &Client, args: &HookArgs, state: &State) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// The annotations that the container's user has set. Those of the image do not count: its author must not decide which
-/// network a container joins. Environment variables do not count, because those of the image cannot be told apart.
+/// The annotations that the container's user has set. The image's annotations are ignored: the image's author must not
+/// decide which network a container joins. Environment variables are ignored too, because the user's variables cannot
+/// be distinguished from the image's.
 struct OwnAnnotations<'a> {
     annotations: &'a BTreeMap<String, String>,
     image: image::Pairs,

@@ -19,7 +19,7 @@ use crate::error::Error;
 
 /// The directory in which netavark looks for plugins.
 const DIRECTORY: &str = "netavark";
-/// The protocol's own version.
+/// The version of netavark's plugin API.
 const API_VERSION: &str = "1.0.0";
 
 /// The fields of a Podman network that the plugin needs.

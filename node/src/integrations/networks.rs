@@ -1,7 +1,8 @@
 //! Creates a network in Docker and Podman for each named network of the region.
 //!
-//! A stopped container cannot start again once its network has been removed. So a missing record removes nothing: only
-//! `warren network rm` and `warren down` do. Networks that the user has made are never changed.
+//! A stopped container cannot start again once its network has been removed. The agent therefore does not remove a
+//! network just because its record is missing; that takes `warren network rm` or `warren down`. Networks that the user
+//! created are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -105,7 +106,8 @@ impl WantedNetworks {
         WantedNetworks { named, removed, is_leaving }
     }
 
-    /// Whether an agent has created this network for one that was removed, or replaced by one with another subnet.
+    /// Whether this is an agent-created network that is no longer needed: its private network was removed or now has
+    /// another subnet, or this host is leaving the region.
     fn is_obsolete(&self, network: &Network) -> bool {
         let Some(id) = network.label(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
         let wanted = self.named.values().find(|(named, _)| *named == id).and_then(|(_, subnet)| *subnet);
@@ -129,7 +131,7 @@ impl ContainerRuntime {
         docker.into_iter().chain(others.map(podman)).collect()
     }
 
-    /// Creates and removes networks. Returns the problems; a runtime that does not run has none.
+    /// Creates and removes networks. Returns the problems; a runtime that is not running is not a problem.
     async fn update(&self, wanted: &WantedNetworks) -> Vec<String> {
         let mut problems = Vec::new();
         if *wanted == WantedNetworks::default() {

@@ -5,7 +5,7 @@ use std::process::Command;
 use super::docker::engine::Container;
 use crate::error::Error;
 
-/// What Podman calls a private network. `--network private` is one of its own network modes.
+/// The name of a private network in Podman. `private` is renamed, because Podman reserves it for a network mode.
 pub(super) fn network_name(private: &str) -> &str {
     if private == "private" { "warren-private" } else { private }
 }
@@ -15,7 +15,7 @@ pub(super) fn private_name(network: &str) -> &str {
     if network == network_name("private") { "private" } else { network }
 }
 
-/// Finds a container by name or ID, in Docker's format.
+/// Finds a container by name or ID, and returns its details in Docker's format.
 ///
 /// # Errors
 /// The container does not exist, or Podman is not installed.

@@ -1,5 +1,5 @@
-//! The name servers of a Podman container: ours, so that it needs no `--dns`, and then the host's, which answer while
-//! no agent runs.
+//! Sets the name servers of a Podman container. Ours comes first, so that the container needs no `--dns`. The host's
+//! name servers follow, as fallbacks for when the agent is down.
 
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -15,9 +15,9 @@ use serde::Deserialize;
 
 use crate::attach::ResolvConf;
 
-/// Resolvers use the first three name servers.
+/// Maximum number of fallback name servers. Resolvers use only three name servers, and ours is the first.
 const FALLBACKS_MAX: usize = 2;
-/// Longer than any real resolv.conf.
+/// Maximum number of bytes to read from a resolv.conf; more than any real file contains.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// How long to wait for Podman to write the file.
 const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
@@ -37,7 +37,8 @@ struct BundleMount {
     source: PathBuf,
 }
 
-/// Changes only the file that Podman wrote for this container, never one that the user mounted or a pod shares.
+/// Adds our name server to a container's resolv.conf. Changes only the file that Podman wrote for this container, never
+/// one that the user mounted or a pod shares.
 pub(super) fn set_name_server(bundle: &Path, container: &str, dns: &ResolvConf) -> io::Result<()> {
     let config: BundleConfig = serde_json::from_slice(&fs::read(bundle.join("config.json"))?)?;
     let own = Path::new(container).join("userdata/resolv.conf");
@@ -52,7 +53,7 @@ pub(super) fn set_name_server(bundle: &Path, container: &str, dns: &ResolvConf) 
     child.stdout.map_or(Ok(()), |mut ready| ready.read_exact(&mut [0]))
 }
 
-/// Adds our name server as soon as Podman has written `file`. Prints an empty line when it is watching.
+/// Adds our name server as soon as Podman has written `file`. Prints an empty line once the inotify watch is set up.
 pub(super) fn add_when_written(file: &Path, dns: &ResolvConf) -> io::Result<()> {
     let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&events, file, inotify::WatchFlags::CLOSE_WRITE)?;
@@ -67,14 +68,14 @@ fn add_name_server(file: &Path, dns: &ResolvConf) -> io::Result<()> {
     let Some(text) = with_name_server(&read(file)?, &host_files(), dns) else {
         return Ok(());
     };
-    // Write in place, because the file is mounted already. It is never empty meanwhile.
+    // Write in place, because the file is mounted already. Truncate last, so that the file is never empty.
     let file = fs::File::options().write(true).open(file)?;
     file.write_all_at(text.as_bytes(), 0)?;
     file.set_len(text.len() as u64)
 }
 
-/// Puts our name server before the host's name servers. None if the container has others, from `--dns` or a Podman
-/// network: it would lose their names.
+/// Puts our name server before the host's name servers. None if the container has other name servers, from `--dns` or a
+/// Podman network: the names that they serve would stop resolving.
 fn with_name_server(container: &str, host: &str, dns: &ResolvConf) -> Option<String> {
     let is_hosts = |address| host.lines().any(|line| name_server(line) == Some(address));
     (!container.is_empty() && container.lines().filter_map(name_server).all(is_hosts)).then(|| {

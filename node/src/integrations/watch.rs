@@ -1,6 +1,6 @@
-//! Follows the containers of Docker or Podman: those that already run when the agent or the runtime starts, and then
-//! the runtime's events. Updates the names and the health of members, and attaches containers with the label
-//! `warren.network`. These are detached when their network namespace ends.
+//! Watches Docker or Podman containers. Lists the running containers when the agent or the runtime starts, and then
+//! follows the runtime's events. Updates the names and the health of members, and attaches containers with the label
+//! `warren.network`. Such containers are detached when their network namespace is removed.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -27,7 +27,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// The initial and maximum delay before a failed attach is retried.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
-/// Watches the runtime at a socket (Docker or Podman). Waits for it if it does not run. Never returns.
+/// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
 pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: PathBuf) {
     let joins_by_label = api.config.watch.contains(&socket);
     Watcher { api, joins_by_label, engine: Engine::new(&socket), failed: BTreeMap::new() }.run().await;
@@ -45,7 +45,7 @@ struct Watcher<K, S> {
     api: ApiState<K, S>,
     engine: Engine,
     joins_by_label: bool,
-    /// By the container's id.
+    /// The containers to retry, by id.
     failed: BTreeMap<String, Failed>,
 }
 
@@ -139,7 +139,7 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         attached
     }
 
-    /// The members of a container. One that shares the namespace of another container has none of its own.
+    /// The members of a container. A container that shares another container's namespace has no members of its own.
     fn members(&self, container: &Container) -> Vec<Entry> {
         let netns = std::fs::metadata(format!("/proc/{}/ns/net", container.state.pid)).ok();
         let netns = netns.filter(|_| !container.host_config.network_mode.starts_with("container:"));
@@ -161,7 +161,8 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         attached.map(|_| ())
     }
 
-    /// Whether the container of this process has joined the network already. It may have had another name then.
+    /// Whether the container of this process has joined the network already. Compares namespaces, because the container
+    /// may have been renamed since.
     fn is_member(&self, network: NetworkId, pid: u32) -> bool {
         let Ok(netns) = std::fs::metadata(format!("/proc/{pid}/ns/net")) else { return false };
         let state = self.api.state.borrow();

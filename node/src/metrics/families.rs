@@ -6,7 +6,7 @@ use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
 /// A metric, as it is scraped and as the reference describes it.
 #[derive(Debug)]
 pub(crate) struct Family {
-    /// Without the prefix `warren_`.
+    /// The metric's name, without the prefix `warren_`.
     pub name: &'static str,
     pub kind: MetricType,
     pub labels: &'static [&'static str],
@@ -25,7 +25,7 @@ const fn family(
 const APP: &[&str] = &["network", "app", "type"];
 const EDGE: &[&str] = &["network", "from_app", "from_type", "app", "type"];
 
-/// Every metric by name.
+/// All metrics, sorted by name.
 pub(crate) const FAMILIES: &[Family] = &[
     family("addresses", Gauge, &["network", "state"], "Addresses of a network by state"),
     family(

@@ -37,7 +37,7 @@ pub struct Entry {
     pub netns: NetnsRef,
     /// The inode of the namespace. The kernel does not reuse it while the DNS sockets are open.
     pub inode: u64,
-    /// The boot that the namespace belongs to.
+    /// The ID of the boot that the namespace belongs to.
     pub boot: String,
     /// The interface in the container.
     pub ifname: String,
@@ -79,14 +79,14 @@ pub enum RuntimeEndpoint {
     Reserved,
     /// The interface exists in the host's namespace.
     Created {
-        /// The runtime's id of the endpoint.
+        /// The runtime's id for the endpoint.
         id: String,
         /// The path where the container's namespace will appear.
         sandbox: PathBuf,
     },
     /// The runtime has moved the interface into the container.
     Joined {
-        /// The runtime's id of the endpoint.
+        /// The runtime's id for the endpoint.
         id: String,
     },
 }
@@ -121,12 +121,12 @@ impl Entry {
         IdOrName::new(self.app, self.app_name.clone())
     }
 
-    /// Whether the interface waits in the host's namespace for the runtime.
+    /// Whether the interface is still in the host's namespace, waiting for the runtime to move it.
     pub fn is_awaiting_runtime(&self) -> bool {
         matches!(self.endpoint, Some(RuntimeEndpoint::Created { .. }))
     }
 
-    /// Whether the runtime has named the app.
+    /// Whether the runtime has reported the member's app.
     pub fn is_identified(&self) -> bool {
         self.app != Entry::unidentified_app()
     }
@@ -136,12 +136,12 @@ impl Entry {
         self.state == MemberState::Joining && matches!(self.endpoint, Some(RuntimeEndpoint::Joined { .. }))
     }
 
-    /// The app of a member whose runtime has not named one.
+    /// The placeholder app for a member whose runtime has not reported the app yet.
     pub fn unidentified_app() -> AppId {
         "ap-00000000-0000-0000-0000-000000000000".parse().expect("a nil UUID is a valid id")
     }
 
-    /// The runtime's id of the endpoint.
+    /// The runtime's id for the endpoint.
     pub fn endpoint_id(&self) -> Option<&str> {
         match &self.endpoint {
             Some(RuntimeEndpoint::Created { id, .. } | RuntimeEndpoint::Joined { id }) => Some(id),

@@ -8,7 +8,7 @@ use gossip::trust::certificate::CLOCK_SLACK_S;
 use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
 
-/// How long an invitation is remembered after it expires, so that the refusal can give that reason.
+/// How long an invitation is remembered after it expires, so that the refusal can say that the token has expired.
 const KEPT_S: i64 = 7 * 86_400;
 
 /// Invitations by their public key, and the owners of host names.
@@ -117,7 +117,7 @@ mod tests {
         }
     }
 
-    /// Invitation 1, for this many hosts.
+    /// A single invitation, with key 1, that admits `uses` hosts.
     fn invitations(uses: usize) -> Invitations {
         let mut invitations = Invitations::default();
         invitations.add(VerifyingKey([1; 32]), NOW + 60, uses, NOW);

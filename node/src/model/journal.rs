@@ -19,9 +19,9 @@ pub struct Journal {
     released: BTreeMap<MemberId, Released>,
     /// Members whose new key is not published yet, with the key that other hosts still use.
     former_keys: BTreeMap<MemberId, PublicKey>,
-    /// Networks that were created on this host. They exist without a member.
+    /// Networks that were created on this host. They exist even without members.
     created: BTreeMap<NetworkId, NetworkRecord>,
-    /// Networks that were removed through this host, the latest first. They are not stored.
+    /// Networks that were removed through this host, the latest first. This list is not saved to disk.
     removed_networks: Vec<NetworkId>,
     draining: bool,
     /// The hosts that were removed from the region through this host: the newest removed generation by node id.
@@ -108,7 +108,7 @@ impl Journal {
         self.live().find(|e| e.network == network && (e.member.as_str() == id || e.container == id))
     }
 
-    /// Whether [`take_changed`](Self::take_changed) returns anything.
+    /// Whether [`take_changed`](Self::take_changed) would return anything.
     pub fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }
@@ -163,7 +163,7 @@ impl Journal {
         self.changed.extend(self.entries.get(member).map(|entry| entry.network));
     }
 
-    /// Releases a member. Its address cools down until `until`. The counter orders released addresses by age.
+    /// Releases a member. Its address is in cool-down until `until`. The counter orders released addresses by age.
     pub fn release(&mut self, member: &MemberId, counter: u64, until: Instant) {
         let release = |entry: &mut Entry| (entry.state, entry.counter) = (MemberState::Released, counter);
         if self.change(member, release).is_some() {
@@ -288,8 +288,8 @@ impl Journal {
         self.entries.values().map(|e| ((e.network, e.member.clone()), record(e))).collect()
     }
 
-    /// The records of the networks that this host publishes. Released members have an old record of their network,
-    /// which counts only if the network has no live member here.
+    /// The records of the networks that this host publishes. A released member's copy of the network record may be
+    /// outdated, so it is used only if the network has no live member here.
     pub fn network_records(&self) -> BTreeMap<NetworkId, NetworkRecord> {
         let mut networks = BTreeMap::new();
         for entry in self.live().chain(self.entries.values()) {
@@ -338,8 +338,8 @@ impl Journal {
 /// The shadowed members, each with the member that shadows it.
 ///
 /// A container cannot use two networks whose subnets overlap. An attach to such a network is refused, but two sides of
-/// a partition may have given a network different subnets. The member with the older claim stays, if its address is in
-/// its network's subnet.
+/// a partition may have given a network different subnets. The member with the older claim stays active, if its address
+/// is in its network's subnet.
 pub(crate) fn shadowed<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeMap<MemberId, MemberId> {
     let mut live: Vec<&Entry> = entries.filter(|e| e.state != MemberState::Released).collect();
     live.sort_by_key(|e| (e.netns.cookie, !e.claim.subnet.contains(&e.address), e.counter, &e.member));
@@ -396,7 +396,7 @@ mod tests {
             // Its address is not in the subnet that its network has now.
             member(1, 1, "10.1.0.0/24", [10, 9, 0, 1]),
             member(2, 1, "10.1.0.0/16", [10, 1, 0, 2]),
-            // Overlaps only the first one, which is not served.
+            // These two subnets overlap, so the member with the newer claim is shadowed.
             member(3, 1, "10.2.0.0/24", [10, 2, 0, 3]),
             member(4, 1, "10.2.0.0/22", [10, 2, 0, 4]),
             // The same subnets in another container.
@@ -413,7 +413,7 @@ mod tests {
                 .map(|(a, b)| (a.member.clone(), b.member.clone())),
         );
         assert_eq!(journal.shadowed(), pairs);
-        // Removing a shadowed member leaves the routes that both need.
+        // Removing a shadowed member leaves the routes that the active member needs too.
         let ours = projection::owned_objects(journal.in_kernel());
         let beside = |n: usize| {
             let trace = &ours.networks[&entries[n].network.to_string()][entries[n].member.as_str()];

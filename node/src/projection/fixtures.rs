@@ -19,7 +19,7 @@ pub fn pn() -> NetworkId {
     "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c".parse().unwrap()
 }
 
-/// The record that every host publishes of the network.
+/// The network record that every host publishes.
 fn network_record() -> NetworkRecord {
     NetworkRecord::new(1, 42, DEFAULT_SUBNET)
 }

@@ -18,13 +18,14 @@ use crate::model::Entry;
 pub struct Inputs<'w> {
     /// The view of the region.
     pub view: &'w View,
-    /// Who holds what in the view.
+    /// The holder of each resource in the view.
     pub ledger: &'w Ledger,
     /// This host.
     pub here: &'w LocalHost,
     /// [`fabric_mtu`](super::fabric_mtu) of the region, in bytes.
     pub mtu: u32,
-    /// Whether a member is recent. It may have sent its handshake before this host had its peer.
+    /// Whether a member was added recently. Such a member may have sent its handshake before this host configured it as
+    /// a peer.
     pub young: &'w dyn Fn(&MemberKey) -> bool,
 }
 

@@ -1,4 +1,4 @@
-//! Updating a network step by step gives the same result as projecting it at once.
+//! Updating a network incrementally gives the same result as projecting it from scratch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,7 +73,7 @@ proptest! {
             let own: Vec<&Entry> = entries.iter().collect();
             let world = Inputs { view: &followed, ledger: &ledger, here: &here, mtu: 1450, young: &|_| false };
             let rebuilt = project_network(&world, pn(), &own);
-            // After a change of the journal, the agent projects the whole network.
+            // After a change to the journal, the agent projects the whole network.
             if let Some((last, _)) = last.take().filter(|(_, before)| *before == entries)
                 && let Some(rebuilt) = &rebuilt
             {

@@ -124,7 +124,7 @@ fn a_joining_member_is_in_the_datapath_but_not_in_dns() {
     assert_eq!(zone_members(&view, &ledger, pn()).len(), 1);
 }
 
-/// A kernel repeats a lost handshake only after 5 s.
+/// Kernel WireGuard retries a lost handshake only after 5 s.
 #[test]
 fn a_host_initiates_handshakes_with_recent_members_that_are_ready() {
     let own = [entry(1, MemberState::Ready)];

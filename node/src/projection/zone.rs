@@ -15,8 +15,8 @@ use super::network::held;
 use crate::allocation::{Ledger, MemberKey};
 
 /// The member to publish in DNS for an address: it holds the address and is ready, and its host is up and not draining.
-/// While this host is isolated, members of dead hosts stay: those hosts are probably up. A member that lost its ordinal
-/// has no numbered name.
+/// While this host is isolated, members of dead hosts stay in DNS: those hosts are probably up. A member that lost its
+/// ordinal has no numbered name.
 pub fn zone_member(
     view: &View,
     ledger: &Ledger,
@@ -34,7 +34,8 @@ pub fn zone_member(
         protocol: port.protocol.as_str(),
         number: port.number.get(),
     });
-    // Skip an alias that equals the member's own app name: the process type decides whether that name includes it.
+    // Skip an alias that equals the member's own app name: the process type decides whether that name resolves to the
+    // member.
     let aliases = record.discovery.aliases.iter().map(|name| (name, AppId::of_name(network, name)));
     let aliases = aliases.filter(|(_, app)| *app != record.app);
     Some(ZoneMember {
@@ -69,7 +70,7 @@ pub fn serial(prints: u64) -> u32 {
     (prints >> 32) as u32
 }
 
-/// A hash of everything in a member that its zone contains.
+/// A hash of the member's names, addresses, ports and health.
 pub fn fingerprint(member: &ZoneMember) -> u64 {
     let mut hash = Blake2b::<U8>::new();
     let names = member.aliases.iter().map(|(name, _)| name).chain(&member.app_name).chain(&member.project);

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-/// The host as it was last read.
+/// The most recently read facts about the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFacts {
     /// The underlay address.
     pub address: IpAddr,
-    /// The configuration key that names it. If none, the agent follows changes to the host's address.
+    /// The configuration key that sets the address. If none, the agent follows changes to the host's address.
     pub address_key: Option<&'static str>,
-    /// MTU of the underlay in bytes; none while no interface has its address.
+    /// MTU of the underlay in bytes; none while no interface has the underlay address.
     pub mtu: Option<u32>,
     /// What is wrong with the certificate's files, and what to do.
     pub certificate: Option<String>,

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// How long a caller waits for a runtime that is slow.
+/// How long a caller waits for a slow runtime.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle to that task.
+/// A handle to the task that creates networks in Docker and Podman.
 #[derive(Clone)]
 pub struct RuntimeNetworks {
     /// Requests an update. The task replies when it is done.
@@ -20,7 +20,7 @@ impl RuntimeNetworks {
     /// Waits until this host's runtimes have the current networks, so that the caller's next command can use them.
     pub async fn update(&self) {
         let (reply, done) = oneshot::channel();
-        // After a failure, the task catches up by itself.
+        // If the request fails or times out, the task still applies the change at its next check.
         if self.requests.try_send(reply).is_ok() {
             let _ = tokio::time::timeout(TIMEOUT, done).await;
         }

@@ -19,17 +19,17 @@ use super::{Store, StoredState};
 use crate::model::{Item, ItemId};
 use crate::state::Event;
 
-/// The other hosts of the region.
+/// The file that stores the other hosts of the region.
 const VIEW: &str = "view.json";
-/// The hosts that were removed through this host.
+/// The file that stores the hosts that were removed through this host.
 const REMOVED_HOSTS: &str = "removed-hosts.json";
-/// The region's statements.
+/// The file that stores the region's statements.
 const STATEMENTS: &str = "statements.json";
-/// Exists while this host is draining.
+/// A marker file that exists while this host is draining.
 const DRAINING: &str = "draining";
-/// The invitations of this host.
+/// The file that stores this host's invitations.
 const INVITATIONS: &str = "invitations.json";
-/// The most recent events on this host.
+/// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
@@ -37,7 +37,7 @@ const EVENTS: &str = "events.json";
 #[derive(Debug, Clone)]
 pub struct DirStore {
     dir: Arc<PathBuf>,
-    // Held as long as the store: two agents in one state directory would overwrite each other's files.
+    // Held for the store's lifetime: two agents in one state directory would overwrite each other's files.
     _lock: Arc<File>,
 }
 
@@ -200,7 +200,7 @@ impl Store for DirStore {
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
         let draining = self.dir.join(DRAINING).try_exists()?;
         let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
-        // Not reported as damaged, which would start a search for lost members.
+        // Do not report a damaged events file: that would start a search for lost members.
         let events = Arc::new(read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default());
         Ok(StoredState {
             generation,

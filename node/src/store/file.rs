@@ -1,4 +1,5 @@
-//! Atomic writes: readers see the old content of a file or the new one, never a part. A file has one writer at a time.
+//! Atomic writes: readers see the old content of a file or the new content, never a partial write. A file has one
+//! writer at a time.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -23,7 +24,7 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Writes a file atomically. Replaces an existing file only if `replace` is set.
 ///
 /// # Errors
-/// The file cannot be written. `AlreadyExists` if it is not to be replaced.
+/// The file cannot be written. `AlreadyExists` if the file exists and `replace` is false.
 pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::Result<()> {
     let new = path.with_added_extension("new");
     // A file left by a crash may have another mode.
@@ -49,7 +50,8 @@ pub(super) enum Durability {
     ContentAndName,
 }
 
-/// The longest file that is written in place on a full disk. A process writes one page completely or not at all.
+/// The maximum size of a file that is overwritten in place on a full disk. A process writes one page completely or not
+/// at all.
 const IN_PLACE_BYTES_MAX: usize = 4096;
 
 /// Creates a directory that only its owner can read, unless it exists.
@@ -62,12 +64,12 @@ pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Writes a file atomically, and creates its directory if it is missing. On a full disk, a short file that exists is
+/// Writes a file atomically, and creates its directory if it is missing. On a full disk, a small existing file is
 /// overwritten in place, so that the agent can still update its members.
 pub(super) fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let new = path.with_extension("new");
     let written = write_and_rename(&new, path, bytes, durability).or_else(|error| {
-        // Frees the space. The next start removes the file if this fails.
+        // Remove the temporary file to free its space. If this fails, the agent removes it at the next start.
         let _ = fs::remove_file(&new);
         if is_disk_full(&error) && has_room(path, bytes.len()) {
             write_in_place(path, bytes)

@@ -43,7 +43,7 @@ impl MemoryStore {
         self.with(|contents| contents.full = full);
     }
 
-    /// Writes only a part of the next member, without an error. The next load finds it damaged.
+    /// Simulates a torn write of the next member entry, without an error. The next load finds the entry damaged.
     pub fn tear_next(&self) {
         self.with(|contents| contents.tear_next = true);
     }
@@ -66,7 +66,7 @@ impl MemoryStore {
         });
     }
 
-    /// Copies the contents of another store, like a machine that was started from the other one's image.
+    /// Copies the contents of another store, like a machine that was started from another machine's disk image.
     pub fn copy_from(&self, other: &MemoryStore) {
         let (generation, starts, known_hosts, journal, docker_networks) = other.with(|contents| {
             let Contents { generation, starts, known_hosts, journal, docker_networks, .. } = contents;
@@ -187,7 +187,7 @@ impl Store for MemoryStore {
     }
 
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {
-        // The file is too long to be overwritten in place.
+        // The file is too large to be overwritten in place.
         let known_hosts = Some((own.clone(), view, Instant::now()));
         self.write(|_| false, |contents| contents.known_hosts = known_hosts)
     }

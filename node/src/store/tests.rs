@@ -40,7 +40,7 @@ fn item(id: &str) -> Item {
     Item::Member(Box::new(entry(id)))
 }
 
-/// Checks that a store returns after a restart what was last written. `open` starts the agent again.
+/// Checks that a store returns the last written state after a restart. `open` reopens the store.
 async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
     let (a, b) = (entry("00000000000000aa"), item("00000000000000bb"));
     let store = open();
@@ -77,7 +77,7 @@ async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
     assert!(stored.damaged.is_empty());
 }
 
-/// Checks that every kind of item can be removed, and removed again.
+/// Checks that every kind of item can be removed, and that removing it twice is not an error.
 async fn check_removal<S: Store>(store: S) {
     let network = Item::Network(NetworkId::random(), entry("00000000000000aa").claim);
     let hosts = Item::RemovedHosts(BTreeMap::from([("dead".to_owned(), 1)]));

@@ -1,4 +1,4 @@
-//! Counters and histograms that can be added up. They saturate, because containers and other hosts choose the values.
+//! Counters and histograms that can be added up. They saturate, because containers and other hosts control the values.
 //! Pure.
 
 use std::collections::BTreeMap;
@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 pub(super) type Count = Saturating<u64>;
 
-/// Buckets for each doubling of a duration. The middle of a bucket is within 2.2 % of its values.
+/// The number of histogram buckets per doubling of the duration. A bucket's midpoint is within 2.2 % of every value in
+/// the bucket.
 const STEPS: u16 = 16;
-/// The bucket of 2^32 µs, about an hour.
+/// The index of the last bucket, which ends at 2^32 µs, about an hour.
 const BUCKET_MAX: u16 = 32 * STEPS;
 
 /// The cumulative counters of an edge.
@@ -43,14 +44,14 @@ impl Totals {
     }
 }
 
-/// Requests with a histogram of their durations.
+/// Request and error counts, with a histogram of request durations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Latencies {
     pub requests: Count,
     pub errors: Count,
     pub sum_us: Count,
-    /// Bucket `n` ends at 2^(n / STEPS) µs.
+    /// Request counts by bucket index. Bucket `n` ends at 2^(n / STEPS) µs.
     buckets: BTreeMap<u16, Count>,
 }
 
@@ -85,7 +86,7 @@ impl Latencies {
         Some(((f64::from(*bucket) - 0.5) / f64::from(STEPS)).exp2().round() as u64)
     }
 
-    /// Upper bounds in seconds, from 256 µs to 17 s and infinity, each with the number of durations up to it.
+    /// Each bucket's upper bound in seconds, and its cumulative count. The bounds are 256 µs to 17 s, and infinity.
     pub fn cumulative(&self) -> Vec<(f64, u64)> {
         let bounded = (8..=24).map(|power| (f64::from(1 << power) / 1e6, self.count_up_to(power * STEPS)));
         bounded.chain([(f64::INFINITY, self.count_up_to(BUCKET_MAX))]).collect()

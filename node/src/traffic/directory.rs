@@ -62,7 +62,7 @@ impl Directory {
         Directory { network, parties, prefix: address6(network, Ipv4Addr::UNSPECIFIED).into() }
     }
 
-    /// The hosts with live members, of one app or of any.
+    /// The hosts with live members of `app`, or of any app if `app` is None.
     pub fn hosts(&self, app: Option<AppId>) -> BTreeSet<&HostId> {
         let live =
             self.parties.values().filter(|party| party.is_live && app.is_none_or(|app| app == party.app));

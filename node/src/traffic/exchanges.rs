@@ -1,7 +1,7 @@
 //! Pairs the HTTP/1.x requests to one member with its responses. Pure.
 //!
-//! Only the first segment of each message is known. A request acknowledges all that the server has sent so far, so its
-//! response is the segment that starts at that sequence number.
+//! Only the first segment of each message is captured. A request acknowledges all that the server has sent so far, so
+//! its response is the segment that starts at that sequence number.
 
 #[cfg(test)]
 mod tests;
@@ -16,12 +16,12 @@ use netplumb::traffic::CapturedSegment;
 
 /// Limits the requests that wait for a response, and each generation of remembered connections.
 const CONNECTIONS_MAX: usize = 2048;
-/// Longer paths are truncated.
+/// Maximum length of a logged path. Longer paths are truncated.
 pub(super) const PATH_BYTES_MAX: usize = 200;
 const METHOD_BYTES_MAX: usize = 16;
 const HEADERS_MAX: usize = 48;
 
-/// The client's end, and the member's port.
+/// The client's address and port, and the member's port.
 type ConnectionKey = (SocketAddr, u16);
 
 /// A request that has ended.
@@ -32,7 +32,7 @@ pub(super) struct Exchange {
     pub client: IpAddr,
     /// Method and path. None if only the response was recognized.
     pub line: Option<(String, String)>,
-    /// From 101 to 599. None if the connection ended without a response.
+    /// The HTTP status, from 101 to 599. None if the connection ended without a response.
     pub status: Option<u16>,
     /// The time to the first byte of the response.
     pub duration_us: Option<u64>,
@@ -40,13 +40,13 @@ pub(super) struct Exchange {
 
 #[derive(Debug)]
 struct WaitingRequest {
-    /// None after the clock has jumped.
+    /// When the request arrived, in microseconds since 1970. None if the clock has jumped since then.
     at_us: Option<u64>,
     response_sequence: u32,
     line: (String, String),
     /// Whether the request line was complete. Otherwise only a response shows that this is HTTP.
     is_http: bool,
-    /// Whether the server has sent the version of its response, and no more. BusyBox does that for CGI.
+    /// Whether the server has sent only the HTTP version of its status line so far. BusyBox does that for CGI.
     awaits_status: bool,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Exchanges {
 }
 
 impl Exchanges {
-    /// Returns the request that this segment ends.
+    /// Processes a segment. Returns the exchange that it completes, if any.
     pub fn handle(&mut self, segment: &CapturedSegment<'_>) -> Option<Exchange> {
         let key = (segment.peer, segment.port);
         let answered = if segment.is_outgoing {
@@ -88,14 +88,15 @@ impl Exchanges {
         answered.or(self.waiting.remove(&key).and_then(|request| request.unanswered(key, segment.at_us)))
     }
 
-    /// Discards the times that may span the jump: of the waiting requests, and of those that have just `ended`.
+    /// Discards timings that a clock jump may have distorted: the start times of waiting requests, and the durations in
+    /// `ended`.
     pub fn clock_jumped(&mut self, ended: &mut [Exchange]) {
         self.is_approximate |= !ended.is_empty();
         ended.iter_mut().for_each(|exchange| exchange.duration_us = None);
         self.waiting.values_mut().for_each(|request| request.at_us = None);
     }
 
-    /// The member has left, so the waiting requests get no response.
+    /// Returns the waiting requests as unanswered. Called when the capture ends, for example because the member left.
     pub fn finish(self, at_us: u64) -> Vec<Exchange> {
         self.waiting.into_iter().filter_map(|(key, request)| request.unanswered(key, at_us)).collect()
     }
@@ -110,7 +111,7 @@ impl Exchanges {
         if history.request.replace(segment.sequence) == Some(segment.sequence) {
             return;
         }
-        // The client had not seen the latest response yet.
+        // Whether the client sent this request before it received the latest response.
         let crosses = history.response == Some(segment.acknowledged);
         let can_pair = !(history.is_pipelined || overtakes || crosses);
         history.is_pipelined = !can_pair || is_followed;
@@ -145,7 +146,7 @@ impl Exchanges {
             return None;
         };
         if status < 200 && status != 101 {
-            // The final response follows an interim one.
+            // This is an interim (1xx) response. The final response follows it.
             request?.response_sequence = next_sequence;
             return None;
         }
@@ -160,7 +161,8 @@ impl Exchanges {
         Some(Exchange { at_us: segment.at_us, client: key.0.ip(), line, status: Some(status), duration_us })
     }
 
-    /// Forgets the connections that were idle for a whole generation.
+    /// Returns a connection's history. When `recent` is full, it replaces `older`. This discards the connections that
+    /// have been idle since the previous replacement.
     fn history(&mut self, key: ConnectionKey) -> &mut ConnectionHistory {
         if self.recent.len() >= CONNECTIONS_MAX {
             self.older = mem::take(&mut self.recent);
@@ -176,7 +178,7 @@ impl WaitingRequest {
     }
 }
 
-/// The request that starts a segment, and whether another one follows it there.
+/// Parses the request at the start of a segment. Also returns whether another request follows in the same segment.
 fn parse_request(segment: &CapturedSegment<'_>) -> Option<(WaitingRequest, bool)> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);

@@ -36,7 +36,7 @@ pub struct LoggedRequest {
 /// How far a log has been read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// Distinguishes a log from the one before a restart.
+    /// The log's random id, which distinguishes it from the log before a restart.
     pub log: u32,
     /// The number of requests before this position.
     pub requests: u64,
@@ -58,9 +58,9 @@ pub struct LogQuery {
 pub struct LogPage {
     /// The requests, oldest first.
     pub requests: Vec<LoggedRequest>,
-    /// The position after them.
+    /// The position after the last request.
     pub end: LogPosition,
-    /// Requests since the previous page that the log no longer has.
+    /// The number of unread requests that the log has evicted since the previous page.
     pub skipped: u64,
     /// Why requests may not have been observed.
     pub problem: Option<String>,
@@ -79,7 +79,7 @@ impl LogPage {
     }
 }
 
-/// A ring of requests, each with its client and server.
+/// A ring buffer of requests, each with its client and server.
 #[derive(Debug)]
 pub(super) struct RequestRing {
     requests: VecDeque<(Exchange, Option<Arc<Party>>, Arc<Party>)>,

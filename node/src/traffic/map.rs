@@ -109,14 +109,14 @@ pub struct Gap {
 }
 
 impl Gap {
-    /// Limits and escapes the reason, which may come from that host.
+    /// Creates a gap. Truncates and escapes `reason`, which may come from another host.
     pub fn new(host: &HostId, reason: &str) -> Gap {
         Gap { host: host.clone(), reason: printable(reason).chars().take(300).collect() }
     }
 }
 
 impl Workload {
-    /// Stands for members that have left, and for those beyond a limit. No app can have this name.
+    /// The placeholder for members that have left, and for clients beyond the edge limit. No app can have this name.
     pub fn other() -> Workload {
         Workload { app: "(other)".to_owned(), process: "web".to_owned() }
     }

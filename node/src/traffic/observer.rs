@@ -26,14 +26,14 @@ use crate::state::AgentState;
 
 /// How long a reading is reused, regardless of the number of callers.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Rates cover this much time at most.
+/// The longest interval over which rates are computed.
 const INTERVAL_MAX: Duration = Duration::from_secs(15);
-/// Listing a member's sockets walks the whole host's table. Lists are cached for this duration multiplied by the number
-/// of members.
+/// Socket lists are cached for this duration multiplied by the number of members, because listing one member's sockets
+/// scans the socket table of the whole host.
 const SOCKET_REUSE: Duration = Duration::from_millis(100);
 const SOCKET_REUSE_MAX: Duration = Duration::from_secs(10);
 
-/// The traffic of this host's members. It is empty unless [`follow`](Self::follow) runs.
+/// The traffic of this host's members. It is empty unless [`follow`](Self::follow) is running.
 #[derive(Default)]
 pub struct Observer {
     networks: Mutex<BTreeMap<NetworkId, ObservedNetwork>>,
@@ -47,9 +47,9 @@ struct ObservedNetwork {
 }
 
 impl Observer {
-    /// Observes each member from when it is ready until it leaves. Ends with the agent.
+    /// Observes each member from when it is ready until it leaves. Returns when the agent stops.
     pub async fn follow(self: Arc<Self>, host: HostId, mut states: watch::Receiver<AgentState>) {
-        // Dropping a sender closes the capture, which would keep its namespace alive.
+        // Dropping a sender closes the capture. An open capture would keep the container's namespace alive.
         let mut taps: BTreeMap<MemberId, oneshot::Sender<()>> = BTreeMap::new();
         let (turn, mut journal) = (Arc::default(), Weak::new());
         while let Ok(state) = states
@@ -66,7 +66,7 @@ impl Observer {
                 tally.lock().await.allow_requests(entry.claim.observes_requests());
                 if !tally.lock().await.has_member(&entry.member) {
                     let own = (*entry).clone();
-                    // The next reading tries again, and reports a failure.
+                    // Ignore errors here: the next reading retries and reports them.
                     let earlier =
                         spawn_blocking(move || own.netns.enter(|| read_flows(&own)).ok()?.ok()?).await;
                     tally.lock().await.add_member(party(&host, entry), earlier.ok().flatten());
@@ -156,7 +156,7 @@ impl ObservedNetwork {
         let reuse = SOCKET_REUSE_MAX.min(SOCKET_REUSE * state.journal.live().count() as u32);
         let with_sockets = sockets_at.is_none_or(|at| at.elapsed() >= reuse);
         let (tally, kernel) = (self.tally.clone(), kernel.clone());
-        // In a task of its own, so that clients who hang up cannot start more readings.
+        // Read in a separate task that holds the lock, so that clients cannot start extra readings by disconnecting.
         let reading = tokio::spawn(async move {
             let readings = read_members(entries, directory, with_sockets, &*kernel).await;
             tally.lock().await.add_readings(readings, Instant::now());
@@ -202,7 +202,8 @@ async fn read_members(
         readings.collect()
     };
     let mut readings = spawn_blocking(read_all).await.unwrap_or_default();
-    // Read this after the flows, so that every client in them has sent bytes.
+    // Read WireGuard's byte counters after the flow counters, so that every client with a flow has a nonzero byte
+    // count.
     for traffic in kernel.traffic(&owned).await {
         if let Some(reading) = readings.get_mut(&*traffic.member) {
             reading.bytes.insert(traffic.peer, (traffic.received, traffic.sent));

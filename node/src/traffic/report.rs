@@ -21,7 +21,7 @@ const FAILING_RATIO: f64 = 0.05;
 pub struct HostReport {
     /// The time between the last two readings.
     pub(super) interval_ms: u64,
-    /// By client and server.
+    /// The edges, as client workload, server workload and counts.
     pub(super) edges: Vec<(Workload, Workload, EdgeReport)>,
     /// What this host cannot observe, and why.
     pub(super) problem: Option<String>,
@@ -39,7 +39,7 @@ pub(super) struct EdgeReport {
     pub approximate: bool,
 }
 
-/// What one reading finds on an edge.
+/// The state of an edge at the time of one reading.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct EdgeState {
@@ -54,7 +54,7 @@ pub(super) struct EdgeState {
     pub unanswered: Count,
 }
 
-/// The lowest ports of those that were added.
+/// A set of ports that keeps only the lowest `PORTS_MAX`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct PortSet(BTreeSet<u16>);
 
@@ -87,7 +87,7 @@ impl EdgeState {
 }
 
 impl EdgeReport {
-    /// The part that a host with only clients can know.
+    /// Keeps only the fields that a host can observe if it runs the edge's clients but none of its servers.
     fn of_clients(self) -> EdgeReport {
         let EdgeState { example, tcp_ports, retransmits, unanswered, .. } = self.state;
         let state = EdgeState { example, tcp_ports, retransmits, unanswered, ..EdgeState::default() };
@@ -131,7 +131,8 @@ pub fn merge(
     (edges, gaps)
 }
 
-/// Each part comes with the interval over which its increase was measured, in seconds.
+/// Merges the hosts' parts of one edge. Each part comes with the interval over which its increase was measured, in
+/// seconds.
 fn edge(from: Workload, to: Workload, parts: Vec<(EdgeReport, f64)>) -> Edge {
     let rate = |of: fn(&Totals) -> Count| -> f64 {
         parts.iter().map(|(part, seconds)| of(&part.increase).0 as f64 / seconds).sum()

@@ -1,5 +1,5 @@
-//! Everything that this host has counted in one network. Connections, bytes and requests count on the server's host
-//! only. Pure.
+//! Everything that this host has counted in one network. Connections, bytes and requests are counted on the server's
+//! host only. Pure.
 
 mod reading;
 mod samples;
@@ -23,23 +23,23 @@ use super::log::{LogPage, LogQuery, RequestRing};
 use super::map::Workload;
 use super::report::{EDGES_MAX, EdgeReport, EdgeState, HostReport};
 
-/// Recent requests are those of this period and the one before.
+/// The length of one statistics period. Requests in the current and the previous period count as recent.
 const PERIOD: Duration = Duration::from_secs(30);
-/// How long numbers are marked as approximate after a loss.
+/// How long counts stay marked as approximate after a possible loss of traffic data.
 const APPROXIMATE_FOR: Duration = Duration::from_secs(60);
-/// How long an edge stays after the last reading that found it in use.
+/// How long an edge is kept after the last reading that found it in use.
 const EDGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The traffic of this host's members in one network.
 pub(super) struct Tally {
     pub directory: Arc<Directory>,
-    /// The source of the directory.
+    /// The view from which `directory` was built.
     view: Weak<View>,
     members: BTreeMap<MemberId, CountedMember>,
     servers: BTreeMap<Workload, ServerTally>,
-    /// By client and server.
+    /// The edges, by client workload and server workload.
     edges: BTreeMap<(Workload, Workload), EdgeTally>,
-    /// None unless the network allows observing requests.
+    /// The request log of each app. None unless the network allows observing requests.
     logs: Option<BTreeMap<AppId, RequestRing>>,
     period_start: Instant,
     /// The time of the last reading.
@@ -52,14 +52,14 @@ pub(super) struct Tally {
 struct CountedMember {
     party: Arc<Party>,
     flows: Flows,
-    /// Bytes received and sent, by peer. None if the counters are older than this agent and have not been read.
+    /// Bytes received and sent, by peer. None if the counters predate the agent's start and have not been read yet.
     bytes: Option<BTreeMap<PublicKey, (u64, u64)>>,
     sockets: SocketSummary,
     counter_problem: Option<String>,
     capture_problem: Option<String>,
 }
 
-/// The sums of a workload. They outlast its edges and members, so they never decrease.
+/// The totals of a server workload. They outlast its edges and members, so they never decrease.
 #[derive(Default)]
 struct ServerTally {
     totals: Totals,
@@ -139,7 +139,7 @@ impl Tally {
         !self.members.is_empty()
     }
 
-    /// Turning requests off discards their paths.
+    /// Turns request observation on or off. Turning it off discards the request logs, including the paths.
     pub fn allow_requests(&mut self, allow: bool) {
         self.logs = allow.then(|| self.logs.take().unwrap_or_default());
     }

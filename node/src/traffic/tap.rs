@@ -20,10 +20,11 @@ use crate::state::AgentState;
 
 /// The pause between two batches. The kernel timestamps the segments, so waiting does not change durations.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Segments in a batch. With the pause, this limits a member to less than 25,000 counted requests per second.
+/// Maximum number of segments per batch. With the pause, this limits a member to fewer than 25,000 counted requests per
+/// second.
 const BATCH_SEGMENTS: usize = 512;
 const RETRY: Duration = Duration::from_secs(1);
-/// A larger change of the wall clock against the monotonic clock is a jump.
+/// If the wall clock shifts by more than this relative to the monotonic clock, the shift counts as a clock jump.
 const JUMP_US: u64 = 50_000;
 
 /// The capture of one member.
@@ -32,7 +33,7 @@ pub(super) struct Tap {
     pub interface: InterfaceRef,
     pub tally: Arc<Mutex<Tally>>,
     pub state: watch::Receiver<AgentState>,
-    /// Shared by all taps, so that together they use one thread at most.
+    /// A lock shared by all taps, so that together they use one thread at most.
     pub turn: Arc<Mutex<()>>,
 }
 
@@ -87,7 +88,7 @@ impl Tap {
                 exchanges.clock_jumped(&mut ended);
             }
             if is_empty {
-                // No segment from before a jump is left.
+                // The socket is drained, so no segment from before a clock jump remains. Reset the baseline.
                 offset = clock_offset_us(started);
                 ready.clear_ready();
             }
@@ -108,7 +109,7 @@ impl Tap {
 }
 
 /// The wall clock minus the time since `started`. Preemption between the two reads lowers the result and would look
-/// like a jump, so this takes the highest of three.
+/// like a jump, so this takes the highest of three samples.
 fn clock_offset_us(started: Instant) -> u64 {
     let read = || wall_clock_us().saturating_sub(started.elapsed().as_micros() as u64);
     read().max(read()).max(read())

@@ -1,4 +1,4 @@
-//! From readings and requests to the map, with honest and hostile hosts.
+//! Tests how readings and requests become the map, with honest and hostile hosts.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,7 +22,7 @@ use crate::projection::fixtures::{entry, pn, view};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 240, 0, 2);
 
-/// Host `a` has `api`, `b` has its client `shop`, and `c` has `cron`. This is the tally of `a`.
+/// The tally of host `a`, which runs `api`. Host `b` runs the client `shop`, and host `c` runs `cron`.
 struct Counting {
     tally: Tally,
     api: Arc<Party>,
@@ -50,7 +50,7 @@ impl Counting {
         Counting { tally, api, now }
     }
 
-    /// The first edge after a reading, two seconds later.
+    /// Advances the time by two seconds, adds a reading, and returns the map's first edge.
     fn read(&mut self, flows: Option<Flows>, received: u64) -> Edge {
         self.now += Duration::from_secs(2);
         let bytes = BTreeMap::from([(self.tally.directory.find(CLIENT).unwrap().key, (received, 0))]);

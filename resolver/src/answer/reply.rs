@@ -23,7 +23,7 @@ const ADVERTISED_BYTES: u16 = 1232;
 /// UDP payload without EDNS (RFC 1035 §4.2.1). Smaller EDNS sizes count as this one (RFC 6891 §6.2.3).
 const UDP_BYTES_MIN: u16 = 512;
 
-/// Compression pointers have 14 bits.
+/// The first offset that a 14-bit compression pointer cannot address.
 const POINTER_END: usize = 1 << 14;
 
 /// A section of a message.
@@ -85,7 +85,7 @@ impl<'o> Reply<'o> {
         self.counts[Section::Answer as usize] += appended as u16;
         self.truncated |= appended < records.len();
         for (target, address) in glue {
-            // Compression pointers reach no further (RFC 1035 §4.1.4).
+            // Skip targets that a compression pointer cannot address (RFC 1035 §4.1.4).
             if target < POINTER_END {
                 self.push(Section::Additional, |out| {
                     let owner = pointer(target as u16);
@@ -173,7 +173,7 @@ impl<'o> Reply<'o> {
         record(self.out);
         if self.out.len() > self.end {
             self.out.truncate(start);
-            // Missing additional records do not truncate a reply (RFC 2181 §9).
+            // Omitting additional records does not set the TC flag (RFC 2181 §9).
             self.truncated |= section != Section::Additional;
         } else {
             self.counts[section as usize] += 1;

@@ -48,7 +48,7 @@ fn names_of_apps_and_networks_resolve_and_all_others_are_forwarded() {
         named("localhost", "web", 4),
     ];
     let zones = &mut [network("pn-1", Some("shop"), &members)];
-    // With the app's id in place of its name, this one would have more than 255 bytes.
+    // With the app's id in place of its name, this query name would exceed 255 bytes.
     let longest = format!("{}api.shop.internal", "x.".repeat(118));
     for (name, rtype, expected) in [
         ("api", rtype::A, FIRST),

@@ -98,7 +98,7 @@ fn every_name_and_record_type_gets_its_answer() {
         ("1.worker.ap-1.pn-1.Z", rtype::A, GONE1),
         ("x.1.web.ap-1.pn-1.Z", rtype::A, GONE1),
         ("ap-3.pn-1.Z", HTTPS, GONE1),
-        // There are only names below it.
+        // An empty non-terminal: the name has no records, but there are names below it.
         ("ap-2.pn-1.Z", rtype::A, PN1),
         ("ap-2.pn-1.Z", rtype::ANY, PN1),
         ("pn-1.Z", rtype::A, PN1),
@@ -257,7 +257,7 @@ fn replies_use_edns_only_if_the_query_does() {
         assert_eq!(message.edns.as_ref().map(|edns| edns.version()), Some(0));
         assert_eq!(message.answers.len(), 0);
     }
-    // Options are ignored, as long as they end with the message.
+    // Options are ignored, as long as they end exactly where the message ends.
     let mut query = TestQuery { edns: Some((4096, 0, false)), ..TestQuery::new(&name, rtype::A) }.bytes();
     let length_byte = query.len() - 1;
     query.extend([0, 10, 0, 2, 7, 7]);
@@ -274,7 +274,7 @@ fn replies_use_edns_only_if_the_query_does() {
 #[test]
 fn large_replies_are_truncated_between_records() {
     // With 113-byte names, 23 records fit into 512 bytes, and 68 into 1232 bytes with an OPT record. With 110-byte
-    // names the OPT record makes the difference.
+    // names 24 records fit into 512 bytes, but only without an OPT record.
     let cases = [
         ("worker", 23, None, 23, false),
         ("worker", 24, None, 23, true),

@@ -23,7 +23,7 @@ impl<T: Clone> Cached<T> {
         (now < *expiry || (now < *expiry + GRACE && self.reading.try_lock().is_err())).then(|| look(value))
     }
 
-    /// The value. If it has expired, `read` gets the old one and returns one that lasts for `max_age`.
+    /// Returns the value. If it has expired, calls `read` with the old value and caches the result for `max_age`.
     pub(super) async fn get<F: Future<Output = T>>(
         &self,
         max_age: Duration,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 /// Longest label (RFC 1035 §2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
-/// A 255-byte name has at most 127 labels of one byte each.
+/// Maximum labels per name. A 255-byte name has at most 127 labels of one byte each.
 const LABELS_MAX: usize = 127;
 
 /// The first labels of a name, in wire format and without a common suffix. Copies share the bytes.
@@ -21,8 +21,8 @@ pub(crate) struct QuestionName {
 }
 
 impl QuestionName {
-    /// Parses the name at the start of `bytes`. `None` if it is incomplete, too long or compressed: no name precedes
-    /// the first question that a pointer could refer to.
+    /// Parses the name at the start of `bytes`. `None` if it is incomplete, too long or compressed: in the first
+    /// question, a compression pointer has no earlier name to refer to.
     pub(crate) fn parse(bytes: &[u8]) -> Option<QuestionName> {
         let mut name = QuestionName { wire: [0; NAME_BYTES_MAX], len: 0, starts: [0; LABELS_MAX], labels: 0 };
         loop {

@@ -1,4 +1,4 @@
-//! Parses ordinary queries: one question, and at most an OPT record. `answer::fallback_parser` reads all others.
+//! Parses ordinary queries: one question, and optionally an OPT record. `answer::fallback_parser` reads all others.
 
 use super::name::QuestionName;
 use super::{HEADER_BYTES, rtype};
@@ -30,7 +30,7 @@ pub(crate) struct Edns {
 }
 
 impl<'q> Question<'q> {
-    /// Parses a standard query with one question and at most an OPT record. `None` for any other query.
+    /// Parses a standard query with one question and optionally an OPT record. `None` for any other query.
     pub(crate) fn parse(query: &'q [u8]) -> Option<Question<'q>> {
         let opts = match query.get(..HEADER_BYTES)? {
             [_, _, flags, _, 0, 1, 0, 0, 0, 0, 0, opts @ (0 | 1)] if flags & 0xf8 == 0 => *opts,

@@ -1,4 +1,4 @@
-//! Limits on what one container can use of the host's resources.
+//! Limits on each container's use of the host's resources.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -6,11 +6,12 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Queries per second for one container. A CPU core answers ten times as many.
+/// Default limit on queries per second for one container. A CPU core can answer ten times as many.
 const QUERIES_PER_S: u32 = 20_000;
-/// Length of the burst that an idle container may send, as time at the permitted rate.
+/// The burst allowance, as a duration: an idle container may send as many queries at once as its rate limit permits in
+/// this time.
 const BURST: Duration = Duration::from_millis(100);
-/// TCP connections of all containers of a host.
+/// Maximum TCP connections across all containers on a host.
 const CONNECTIONS_MAX: usize = 2048;
 
 /// Limits for the containers of one host. Clones share the connection limit.

@@ -15,11 +15,13 @@ use tokio::time::Instant;
 
 /// Limit on forwarded queries in flight for one container.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
-/// Limit on one container's queries that wait until Docker reports whether it has a short name. We answer the excess
-/// directly: queries pile up only while Docker asks an upstream, which means that Docker does not have the name.
+/// Maximum number of queries per container that wait while we check whether Docker resolves their short name. Further
+/// queries are answered directly from our zones: a backlog forms only while Docker is querying an upstream, which means
+/// that the name is not one of Docker's own.
 const SHORT_NAMES_MAX: usize = 512;
 
-/// A query's share of the container's limit, and of the host's. A short name needs the second only if Docker has it.
+/// A query's permits for the container's and the host's in-flight limits. A query for a short name needs the host
+/// permit only if Docker resolves that name.
 type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 /// What all listeners of a host share. Clones share counters and limits.
@@ -50,8 +52,8 @@ pub(super) struct QueryHandler {
     docker: Option<Arc<DockerResolver>>,
     in_flight: Arc<Semaphore>,
     short_names: Arc<Semaphore>,
-    /// By query, without its id. A client that repeats a query gets the same reply; some (Go) would ignore a reply to
-    /// their first query.
+    /// Pending upstream replies, keyed by the query without its id. A retry shares the original query's reply, because
+    /// some clients (Go) ignore a reply to the original once they have retried.
     pending: BTreeMap<Vec<u8>, Weak<PendingReply>>,
     rate_limiter: RateLimiter,
 }
@@ -211,14 +213,14 @@ impl QueryHandler {
     }
 }
 
-/// Our reply for a short name. It is sent unless Docker has the name in another network of the container.
+/// Our reply for a short name. It is sent unless Docker resolves the name in one of the container's other networks.
 struct ShortNameReply {
     docker: Arc<DockerResolver>,
     reply: Vec<u8>,
     counters: Arc<NetworkCounters>,
 }
 
-/// A query that waits for an upstream.
+/// A query that is waiting for an upstream.
 pub(super) struct ForwardedQuery {
     query: Vec<u8>,
     short_name: Option<ShortNameReply>,

@@ -11,9 +11,10 @@ use std::thread;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Buffer for queries that arrive while the agent is busy or restarts. The kernel drops the rest.
+/// Size of the buffer for queries that arrive while the agent is busy or restarting. When it is full, the kernel drops
+/// further queries.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
-/// Connections that may wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 64;
 
 /// Pause after a socket error that would repeat immediately, such as a lack of file descriptors.
@@ -21,8 +22,8 @@ pub(super) const BACKOFF: Duration = Duration::from_millis(100);
 
 /// The sockets that receive one container's queries. An open socket keeps the container's network namespace alive.
 ///
-/// The fields are public so that another process can keep copies. While the agent restarts the sockets stay bound, and
-/// queries wait instead of failing.
+/// The fields are public so that another process can keep copies. While the agent is restarting, the sockets stay
+/// bound, and queries wait instead of failing.
 #[derive(Debug)]
 pub struct Sockets {
     /// Receives datagrams.

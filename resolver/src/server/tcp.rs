@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Connections of one container. At the limit, a new one replaces the connection that has been idle longest.
 const CONNECTIONS_MAX: usize = 16;
-/// Time after which a connection without queries, or one that accepts no reply, is closed.
+/// A connection is closed if the client sends no query, or reads no reply, for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for receiving the rest of a query after its first byte.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Replies are written together up to this size.
+/// Replies are batched into one write until they reach this size.
 const WRITE_BYTES: usize = 16 * 1024;
 /// Initial size of the receive buffer: room for a few queries.
 const READ_BYTES: usize = 512;

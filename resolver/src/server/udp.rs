@@ -1,5 +1,5 @@
-//! DNS over UDP. Receives and sends datagrams in batches (recvmmsg(2), sendmmsg(2)), because system calls are most of a
-//! query's cost.
+//! DNS over UDP. Receives and sends datagrams in batches (recvmmsg(2), sendmmsg(2)), because system calls account for
+//! most of a query's cost.
 
 use super::query_handler::{Action, ForwardedQuery, QueryHandler};
 use super::socket::{BACKOFF, TrackedSocket};
@@ -17,7 +17,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-/// Datagrams in a batch. Other tasks run between two batches.
+/// Maximum datagrams per batch. Other tasks run between batches.
 const BATCH: usize = 32;
 
 thread_local! {
@@ -42,7 +42,7 @@ pub(super) async fn serve(socket: Arc<TrackedSocket<UdpSocket>>, mut handler: Qu
     }
 }
 
-/// Handles one batch of datagrams. Returns their number.
+/// Handles one batch of datagrams. Returns how many were received.
 fn answer_batch(
     socket: &Arc<TrackedSocket<UdpSocket>>,
     handler: &mut QueryHandler,
@@ -89,7 +89,8 @@ fn can_be_answered(from: SocketAddrV4) -> bool {
 
 /// Buffers for one batch.
 struct BatchBuffers {
-    /// One byte larger than the longest accepted query, so that longer ones are recognized.
+    /// The receive buffers. Each is one byte larger than the longest accepted query, so that longer ones are
+    /// recognized.
     queries: Box<[[u8; QUERY_BYTES_MAX + 1]]>,
     /// Length and source of each query.
     from: [Option<(usize, SocketAddrV4)>; BATCH],
@@ -111,7 +112,7 @@ impl BatchBuffers {
         }
     }
 
-    /// Receives up to a batch of datagrams. Returns their number.
+    /// Receives up to a batch of datagrams. Returns how many were received.
     fn receive(&mut self, socket: &UdpSocket) -> io::Result<usize> {
         let mut received = 0;
         let drained = socket.try_io(Interest::READABLE, || {

@@ -1,4 +1,4 @@
-//! The names of a network's apps. A name maps to the records of the app's id, so it needs none of its own.
+//! The names of a network's apps. A name maps to the records of the app's id, so it needs no records of its own.
 
 use crate::message::name::Labels;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! A network's names while its members change.
+//! A zone that is updated incrementally as a network's members change.
 
 use super::app_names::AppNames;
 use super::records::{RecordSet, TxtRecord};
@@ -17,7 +17,7 @@ const DEFAULT_PROCESS_TYPE: &str = "web";
 /// Rebuilds a [`Zone`] as its members change. Each build encodes only the names that changed since the
 /// last one.
 ///
-/// An address has at most one member.
+/// Each address belongs to at most one member.
 #[derive(Debug)]
 pub struct MutableZone {
     network: String,
@@ -42,16 +42,17 @@ struct MemberNames {
     member: ZoneMember,
     /// The most specific name.
     primary: Labels,
-    /// The same with the app's name in place of its id.
+    /// `primary` with the app's name in place of its id.
     short: Option<Labels>,
     has_ordinal: bool,
-    /// Name and id of its app, if that has a name, and of its aliases.
+    /// The name and app id of each alias, and of the member's own app if it has a name.
     named_apps: Vec<(Labels, Labels)>,
     names: Box<[(Labels, NameUse)]>,
 }
 
 impl MemberNames {
-    /// The name that PTR and SRV records point to. Apps' names resolve only below the name of a network.
+    /// The name that PTR and SRV records point to. It uses the app's name only in a named network, because app names
+    /// resolve only below `<network name>.internal`.
     fn target(&self, network: Option<&NetworkName>) -> &Labels {
         network.and(self.short.as_ref()).unwrap_or(&self.primary)
     }
@@ -60,13 +61,13 @@ impl MemberNames {
 /// Why a member needs a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum NameUse {
-    /// There is a name below it.
+    /// The name is the parent of another of the member's names.
     Parent,
-    /// It resolves to the member's addresses. The name with the ordinal also has the TXT record.
+    /// The name resolves to the member's addresses. The name with the ordinal also has the TXT record.
     Address,
-    /// It resolves to the member's addresses, as an alias or within a project.
+    /// The name resolves to the member's addresses, as an alias or within a project.
     Alias,
-    /// It is the name of a service that the member publishes on this port.
+    /// The name identifies a service that the member publishes on this port.
     Service(u16),
 }
 
@@ -77,7 +78,7 @@ impl MutableZone {
     /// [`ZoneError::Name`].
     pub fn new(network: &str, zone: &str, ttl_s: u32, subnet: Ipv4Net) -> Result<MutableZone, ZoneError> {
         let suffix = parse_suffix(&format!("{network}.{zone}"))?;
-        // The network's own name exists without members.
+        // The network's own name exists even without members.
         let names = BTreeMap::from([(Labels::default(), Arc::default())]).into();
         Ok(MutableZone {
             network: network.to_owned(),
@@ -288,7 +289,7 @@ struct NameContent<'m> {
     a: BTreeMap<Ipv4Addr, bool>,
     aaaa: BTreeMap<Ipv6Addr, bool>,
     targets: BTreeMap<Target<'m>, (bool, Option<Ipv4Addr>)>,
-    /// Belongs to the member with the lowest address.
+    /// The TXT record of the member with the lowest address.
     txt: Option<&'m TxtRecord>,
 }
 

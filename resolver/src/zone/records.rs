@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-/// Up to this number the records are shuffled. Larger sets are rotated by a random offset, because shuffling 1,022
+/// Maximum size of a record set that is shuffled. Larger sets are rotated by a random offset, because shuffling 1,022
 /// records costs more than the rest of a reply.
 const SHUFFLED_MAX: usize = 64;
 
@@ -21,12 +21,12 @@ pub(crate) struct RecordSet {
 }
 
 impl RecordSet {
-    /// Encodes A records. Each address is given with whether its host is suspect.
+    /// Encodes A records. `addresses` maps each address to whether its host is suspect.
     pub(crate) fn a(ttl_s: u32, addresses: &BTreeMap<Ipv4Addr, bool>) -> RecordSet {
         RecordSet::new(rtype::A, ttl_s, addresses.iter().map(|(a, suspect)| (a.octets(), *suspect)))
     }
 
-    /// Encodes AAAA records. Each address is given with whether its host is suspect.
+    /// Encodes AAAA records. `addresses` maps each address to whether its host is suspect.
     pub(crate) fn aaaa(ttl_s: u32, addresses: &BTreeMap<Ipv6Addr, bool>) -> RecordSet {
         RecordSet::new(rtype::AAAA, ttl_s, addresses.iter().map(|(a, suspect)| (a.octets(), *suspect)))
     }
@@ -59,7 +59,7 @@ impl RecordSet {
         self.wire.chunks_exact(self.record_bytes.max(1)).map(|record| &record[RECORD_HEADER_BYTES..])
     }
 
-    /// Appends as many records as fit into `room_bytes`, in random order. Returns their number.
+    /// Appends as many records as fit into `room_bytes`, in random order. Returns how many were appended.
     pub(crate) fn append(&self, out: &mut Vec<u8>, room_bytes: usize, rng: &mut impl Rng) -> usize {
         let fitting = room_bytes.checked_div(self.record_bytes).unwrap_or(0).min(self.len());
         let (preferred, suspect) = self.wire.split_at(self.preferred * self.record_bytes);
@@ -91,8 +91,8 @@ impl RecordSet {
     }
 }
 
-/// The content of a TXT record: character strings (RFC 1035 §3.3.14) of at most 255 bytes; the rest of longer texts is
-/// dropped. Copies share the bytes.
+/// The content of a TXT record: character strings (RFC 1035 §3.3.14) of at most 255 bytes; longer strings are
+/// truncated. Copies share the bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxtRecord(Arc<[u8]>);
 

@@ -48,7 +48,7 @@ impl ReverseZone {
         }
     }
 
-    /// Number of labels of a zone's name: octets and `in-addr.arpa`.
+    /// Number of labels in a reverse zone's name: its octets plus `in-addr.arpa`.
     pub(crate) fn apex_labels(&self) -> usize {
         self.apex_octets + 2
     }

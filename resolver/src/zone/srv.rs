@@ -7,9 +7,9 @@ use std::net::Ipv4Addr;
 /// A port a container publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedPort {
-    /// The service, such as `http`. With an underscore it is the first label of the SRV record's name.
+    /// The service, such as `http`. Prefixed with an underscore, it forms the first label of the SRV record's name.
     pub service: String,
-    /// `tcp` or `udp`. With an underscore it is the second label.
+    /// `tcp` or `udp`. Prefixed with an underscore, it forms the second label.
     pub protocol: &'static str,
     /// The port number.
     pub number: u16,
@@ -70,8 +70,8 @@ impl SrvRecordSet {
         self.records.len()
     }
 
-    /// Appends as many records as fit before the offset `end`, starting with a random one. Returns their number, and
-    /// the targets with a single address.
+    /// Appends as many records as fit before the offset `end`, starting with a random one. Returns how many were
+    /// appended, and the glue for each target that has a single address.
     pub(crate) fn append<'s, R: Rng>(
         &'s self,
         out: &mut Vec<u8>,

@@ -64,8 +64,8 @@ const PROBES: &[(&str, &str, &str)] = &[
         "+nocookie +edns=1 +noednsneg +noad +norec +dnssec SOA ZONE",
         "BADVERS qr ra, 0+0, EDNS 0 do",
     ),
-    // All options are ignored. NSID and EXPIRE are for operators and secondaries, COOKIE protects against forged
-    // sources, which the socket rules out, and ECS is for answers that depend on the client's location.
+    // All options are ignored. NSID and EXPIRE are for operators and secondaries. COOKIE protects against forged source
+    // addresses, but we identify clients by their socket. ECS is for answers that depend on the client's location.
     (
         "8.2.10, optlist",
         "+edns=0 +noad +norec +cookie=0102030405060708 +nsid +expire +subnet=0.0.0.0/0 SOA ZONE",
@@ -92,7 +92,7 @@ const PROBES: &[(&str, &str, &str)] = &[
         "+noedns +noad +norec -y hmac-sha256:.:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA= SOA ZONE",
         SOA,
     ),
-    // Not in the lists: truncated replies hold as many records as fit.
+    // The remaining probes are our own. Truncated replies hold as many records as fit.
     ("truncated at 512", "+noedns +noad +norec +ignore A worker.APP.ZONE", "NOERROR qr aa tc ra, 23+0"),
     (
         "truncated at 512, EDNS",
@@ -116,7 +116,7 @@ const PROBES: &[(&str, &str, &str)] = &[
     ("outside our zones", "+nocookie +noad +rec A example.org", "NXDOMAIN qr rd ra, 0+0, EDNS 0"),
 ];
 
-/// genreport's TYPE group without SOA and NS, which the zone's own name has.
+/// genreport's TYPE group without SOA and NS, which exist at the zone's apex.
 const TYPES: &str = "A MD MF CNAME MB MG MR NULL WKS PTR HINFO MINFO MX TXT RP AFSDB X25 ISDN RT NSAP NSAP-PTR SIG KEY \
     PX GPOS AAAA LOC NXT SRV NAPTR KX CERT A6 DNAME APL DS SSHFP IPSECKEY RRSIG NSEC DNSKEY DHCID NSEC3 NSEC3PARAM \
     TLSA SMIMEA HIP CDS CDNSKEY OPENPGPKEY SPF NID L32 L64 LP EUI48 EUI64 URI CAA AVC DOA DLV TYPE1000";

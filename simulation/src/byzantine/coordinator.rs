@@ -20,7 +20,7 @@ enum Lie {
     Taken,
     /// Names the requester as the coordinator.
     Redirect,
-    /// Is never ready.
+    /// Always tells the requester to retry later.
     Stall,
 }
 

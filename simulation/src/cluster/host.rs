@@ -44,7 +44,7 @@ pub struct Host {
     pub store: MemoryStore,
     /// The wall clock.
     pub clock: Clock,
-    /// Whether the agent runs.
+    /// Whether the agent is running.
     pub state: HostState,
     /// All starts of the agent.
     pub starts: Vec<Instant>,
@@ -58,7 +58,7 @@ pub struct Host {
     pub stopped_at: Option<Instant>,
     /// When drift was last injected, or kernel failures were last enabled or disabled.
     pub kernel_fault_at: Option<Instant>,
-    /// Durations of a slow disk's writes, and when each ended.
+    /// The periods in which the disk was slow: the delay per write, and when the period ended.
     pub(super) slow_disk: Vec<(Duration, Option<Instant>)>,
     /// When the state directory was last lost.
     pub state_lost_at: Option<Instant>,
@@ -70,7 +70,7 @@ pub struct Host {
     pub is_clone: bool,
     /// When the host was revoked.
     pub revoked_at: Option<Instant>,
-    /// The agent of a revoked host.
+    /// The agent, which keeps running after the host is revoked.
     pub(super) revoked_agent: Option<RunningAgent>,
     kernel_fails: bool,
     pub(super) config: Config,
@@ -80,7 +80,7 @@ pub struct Host {
     containers: usize,
 }
 
-/// Whether a host's agent runs, and since when.
+/// The state of a host's agent, and when it entered that state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostState {
     /// The agent was never started.
@@ -254,18 +254,18 @@ impl Host {
         matches!(self.state, HostState::Crashed(at) | HostState::Destroyed(at) if at < time)
     }
 
-    /// The state of the agent. `None` while no agent runs.
+    /// The state of the agent. `None` if no agent is running.
     pub fn agent_state(&self) -> Option<AgentState> {
         self.agent.as_ref().map(|running| running.agent.state.borrow().clone())
     }
 
     /// How long a new agent may wait before it joins: after three starts within a minute it waits 5 s, then 10 s and so
-    /// on up to 60 s. Clocks may jump, so all starts count.
+    /// on up to 60 s. Wall clocks may jump, so this bound counts all starts, not only recent ones.
     pub fn start_delay_max(&self) -> Duration {
         Duration::from_secs((self.starts.len().saturating_sub(2) as u64 * 5).min(60))
     }
 
-    /// The host's own part of the projection.
+    /// The host's local settings, as input to the projection.
     pub fn local_host(&self) -> LocalHost {
         LocalHost {
             region: self.config.region.clone(),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use gossip::memory::{Link, MemoryNetwork};
 use tokio::time::Instant;
 
-/// With more loss than this, a live host may be declared dead.
+/// The loss rate above which a live host may be declared dead.
 const LOSS_MAX: f64 = 0.11;
 
-/// The network with its current faults, and what the invariants need to know about past ones.
+/// The network with its current faults, and the fault history that the invariant checks need.
 pub struct NetworkConditions {
     /// The network itself.
     pub network: MemoryNetwork,
@@ -20,15 +20,15 @@ pub struct NetworkConditions {
     cuts: BTreeSet<(usize, usize)>,
     /// When the last cut ended. `None` while a link is cut.
     connected_since: Option<Instant>,
-    /// Last change of the link between two machines, by the lower and the higher number.
+    /// When the link between two machines last changed, keyed by their numbers in ascending order.
     link_changes: BTreeMap<(usize, usize), Instant>,
-    /// Machines whose messages take longer.
+    /// The extra message delay of each slow machine.
     delayed: BTreeMap<usize, Duration>,
     /// Last change of any link.
     last_change: Option<Instant>,
     /// Last time at which delayed messages could arrive.
     last_late_delivery: Option<Instant>,
-    /// Last time with so much loss that live hosts could be declared dead.
+    /// The last time at which loss was high enough for live hosts to be declared dead.
     last_heavy_loss: Option<Instant>,
     last_disturbance: Instant,
 }
@@ -49,8 +49,8 @@ impl NetworkConditions {
         }
     }
 
-    /// Records an event that could replace a coordinator or hide a claim. A join does neither: the old coordinator
-    /// stops at once, and the new one starts late.
+    /// Records an event that could replace a coordinator or hide a claim. A join does not count, because its handover
+    /// is safe: the old coordinator stops at once, and the new one waits before it takes over.
     pub fn disturb(&mut self) {
         self.last_disturbance = Instant::now();
     }
@@ -138,8 +138,8 @@ impl NetworkConditions {
         !self.cuts.contains(&(a, b)) && !self.cuts.contains(&(b, a))
     }
 
-    /// The last change of the link between two machines, if there was one. `None` while it is cut or a machine is
-    /// delayed.
+    /// When the link between two machines last changed; `Some(None)` if it never did. `None` while the link is cut or
+    /// either machine is delayed.
     pub fn link_since(&self, a: usize, b: usize) -> Option<Option<Instant>> {
         let is_delayed = self.delayed.contains_key(&a) || self.delayed.contains_key(&b);
         let is_good = self.is_connected(a, b) && !is_delayed;
@@ -151,7 +151,7 @@ impl NetworkConditions {
         self.connected_since
     }
 
-    /// When delayed messages could last arrive, such as heartbeats of dead hosts.
+    /// The last time at which delayed messages, such as heartbeats of dead hosts, could arrive.
     pub fn last_late_delivery(&self) -> Option<Instant> {
         self.last_late_delivery
     }

@@ -80,7 +80,7 @@ fn check_zones(
     }
 }
 
-/// Adds to a fingerprint everything that members' names depend on.
+/// Extends a fingerprint with every field that the members' DNS names depend on.
 fn with_members(view: &View, fingerprint: u64) -> u64 {
     let mut fingerprint = Fingerprint(fingerprint);
     for (host, _, network, member, record) in view.members() {

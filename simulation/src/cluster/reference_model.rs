@@ -36,7 +36,7 @@ pub struct AttachResult {
     pub host: usize,
     /// When the call started.
     pub began: Instant,
-    /// When the call ended. The current time if it has not.
+    /// When the call ended, or the current time if it is still pending.
     pub ended: Instant,
     /// Why it failed.
     pub error: Option<Error>,
@@ -47,7 +47,7 @@ pub struct AttachResult {
 pub struct Conflict {
     /// All members that ever claimed it.
     pub claimants: BTreeSet<MemberId>,
-    /// Members that got another address.
+    /// The claimants that moved to another address.
     pub left: BTreeSet<MemberId>,
 }
 
@@ -56,7 +56,7 @@ pub struct Conflict {
 pub struct ExpectedMember {
     /// The machine.
     pub host: usize,
-    /// The result of the attach, with later changes of address, ordinal and key.
+    /// The result of the attach, updated with later changes to the address, ordinal and key.
     pub entry: Entry,
     /// The key before the last change.
     pub former_key: Option<PublicKey>,
@@ -68,11 +68,11 @@ pub struct ExpectedMember {
     pub requested_at: Instant,
     /// When the attach succeeded.
     pub attached_at: Instant,
-    /// How often its address or ordinal has changed.
+    /// How many times its address or ordinal has changed.
     pub moves: usize,
     /// Whether a new key was ever requested for it.
     pub may_change_key: bool,
-    /// How often its key has changed.
+    /// How many times its key has changed.
     pub key_changes: usize,
     /// A detach has started or failed, so the member may or may not exist.
     pub leaving: bool,
@@ -100,7 +100,7 @@ pub struct EndedMember {
     pub at: Instant,
 }
 
-/// A member's network, app and process type. Known as soon as an agent's journal has its claim.
+/// A member's network, app and process type. Recorded as soon as the member appears in an agent's journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
     /// Its network.
@@ -195,7 +195,7 @@ pub struct ReferenceModel {
     pub new_members: BTreeSet<MemberId>,
     /// Members whose id was given to another container. There must be none.
     pub replaced: Vec<ExpectedMember>,
-    /// Pairs of members of which the first has reached the second, with the second one's address.
+    /// The (sender, receiver) pairs that were connected at the last check, each with the receiver's address.
     pub paths: BTreeMap<(MemberId, MemberId), Ipv4Addr>,
     pub(crate) observations: Arc<Mutex<Observations>>,
     pending: BTreeMap<u64, PendingCall>,

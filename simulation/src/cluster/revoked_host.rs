@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{Cluster, EndReason, HostState, running_agent};
 
 impl Cluster {
-    /// Revokes a host with the region's CA, through the agent of another one.
+    /// Revokes a host with the region's CA, and publishes the revocation through the agent on host `by`.
     pub async fn revoke(&mut self, by: usize, host: usize) -> anyhow::Result<()> {
         let revoked = self.hosts[host].agent.take();
         self.model.agent_ended(host);

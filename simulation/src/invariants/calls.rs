@@ -1,4 +1,4 @@
-//! Time limits of attach and detach.
+//! Time limits for attach and detach.
 
 use std::time::Duration;
 
@@ -9,18 +9,21 @@ use tokio::time::Instant;
 use super::claims::was_undisturbed;
 use crate::cluster::{AttachResult, Cluster};
 
-/// Time to try five unresponsive coordinators. A new coordinator adds the stabilization period.
+/// Time allowed for trying five unresponsive coordinators, excluding the stabilization period of a new coordinator.
 const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
-/// 250 ms to wait for other hosts, plus 500 ms to create the interfaces. In-memory kernels need no time themselves.
+/// Time allowed for setting up a member: 250 ms to wait for other hosts, plus 500 ms to create the interfaces.
+/// Operations on an in-memory kernel take no time.
 const CREATION: Duration = Duration::from_millis(3 * 250);
-/// Time limit of a whole call while its host joins or its kernel fails.
+/// Time limit for a whole call while its host is joining or its kernel operations are failing.
 const WHOLE_CALL: Duration = Duration::from_secs(15);
-/// Journal writes that an attach waits for: the claim and the member, each queued behind one write in progress.
+/// Number of journal writes that an attach waits for: the claim and the member, each queued behind one write in
+/// progress.
 const WRITES: u32 = 4;
-/// Time limit of a detach with a failing kernel and a slow disk.
+/// Time limit for a detach, allowing for a failing kernel and a slow disk.
 const DETACH: Duration = Duration::from_secs(17);
 
-/// Attaches end within their time limit. Without faults none fails because another host did not respond.
+/// Attaches finish within their time limit. Unless there was a recent fault, no attach fails because of an unresponsive
+/// host.
 pub fn check_attaches(cluster: &mut Cluster) -> anyhow::Result<()> {
     for attach in std::mem::take(&mut cluster.model.finished_attaches) {
         let label = cluster.hosts[attach.host].label();

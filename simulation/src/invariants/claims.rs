@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, ExpectedMember, SMALL_REGION};
 use crate::oracle::{LiveMember, address_holders, are_equal, live_members, ordinal_holders, ordinal_of};
 
-/// Time of the last event that could replace a coordinator or hide a claim. `None` while a fault lasts.
+/// Time of the last event that could replace a coordinator or hide a claim. `None` while a fault is active.
 pub fn undisturbed_since(cluster: &Cluster) -> Option<Instant> {
     let last = cluster.model.last_liveness_change().max(Some(cluster.conditions.last_disturbance()));
     // A clone that has joined hides the claims of its original.
@@ -50,7 +50,7 @@ pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
         }
         let address = new.entry.address;
         let cools_down = cluster.model.cooling_down(new.entry.network).contains(&address);
-        // A caller may choose an address in cool-down: names that resolved to it then resolve to it again.
+        // Cool-down does not apply if the caller chose the address, although cached DNS answers may still point to it.
         let is_allowed = new.address_chosen || may_be_full(cluster, new);
         ensure!(!cools_down || is_allowed, "{id} got {address} during its cool-down");
     }
@@ -97,7 +97,7 @@ fn may_be_full(cluster: &Cluster, new: &ExpectedMember) -> bool {
     live + ended + model.failed_attaches.len() >= new.entry.claim.subnet.hosts().count()
 }
 
-/// Of the members in a conflict, one keeps the address. Large regions do not track conflicts.
+/// At least one of the members in a conflict keeps the address. Conflicts are not tracked in large regions.
 pub fn check_conflicts(cluster: &Cluster) -> anyhow::Result<()> {
     if cluster.hosts.len() > SMALL_REGION {
         return Ok(());
@@ -131,7 +131,7 @@ pub fn check_one_holder(cluster: &Cluster) -> anyhow::Result<()> {
             }
             let Some(ordinal) = ordinal_of(member) else { continue };
             let holder = &ordinals[&ordinal];
-            // A member keeps a chosen ordinal and waits until it is free.
+            // A member whose caller chose its ordinal keeps claiming that ordinal until it is free.
             if holder.id != member.id && !member.record.ordinal_chosen && !is_ignored(holder) {
                 bail!("{}: {} and {} claim ordinal {}", host.label(), holder.id, member.id, ordinal.3);
             }
@@ -177,7 +177,7 @@ impl PartialEq for Records<'_> {
 pub fn check_equal_views(cluster: &Cluster) -> anyhow::Result<()> {
     let agents: Vec<_> = cluster.agents().collect();
     let Some(((_, first, first_state), others)) = agents.split_first() else { return Ok(()) };
-    // Records of a Byzantine host may differ.
+    // Compare only honest hosts: views may disagree on a Byzantine host's records.
     let known: BTreeSet<&HostId> = cluster.hosts.iter().map(|host| &host.id).collect();
     let expected = records(&first_state.view, &known);
     let different =

@@ -12,7 +12,7 @@ use super::check_each_agent;
 use crate::cluster::{Cluster, HostState};
 use crate::oracle::{Names, ServedNames, add_names, check_zones, served_names};
 
-/// No observer has found a wrong zone. In small regions they check zones whenever a view changes.
+/// No observer has found an incorrect zone. In small regions, observers check zones whenever a view changes.
 pub fn check_observed_zones(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.model.take_wrong_zone().map_or(Ok(()), |(host, error)| Err(error.context(host)))
 }
@@ -54,7 +54,7 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
     }
     let mut expected: BTreeMap<NetworkId, Names> = BTreeMap::new();
     for (_, entry) in &entries {
-        // A chosen ordinal never changes. While another member holds it, the member has no name with its ordinal.
+        // A chosen ordinal never changes. While another member holds it, this member gets no `n.type.app` name.
         let holder = ordinal_holders.get(&ordinal_of(entry));
         let is_holder = holder.is_some_and(|(.., member)| *member == entry.member);
         let names = expected.entry(entry.network).or_default();

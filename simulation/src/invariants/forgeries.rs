@@ -15,7 +15,8 @@ pub fn check_views(cluster: &Cluster) -> anyhow::Result<()> {
         for (id, seen) in state.view.hosts.iter().filter(|(id, _)| *id != attacker) {
             let owner = cluster.hosts.iter().find(|owner| owner.id == *id);
             let owner = owner.with_context(|| format!("{label} knows {id}, which does not exist"))?;
-            // An agent that loads a stolen claim from disk rejects both claims until it has current records.
+            // An agent that loads a stolen claim from disk rejects both the thief's and the victim's claims until it
+            // receives current records.
             if state.view.stale && state.rejected_claims.contains_key(id) {
                 continue;
             }

@@ -26,7 +26,7 @@ pub fn check_plans(cluster: &Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |last: &mut Option<(Arc<View>, Ledger)>, _, host, state| {
         let same_view = last.take().filter(|(view, _)| are_equal(view, &state.view));
         let ledger = same_view.map_or_else(|| Ledger::from_view(&state.view), |(_, ledger)| ledger);
-        // `diff` does not compare whether a member is recent.
+        // `diff` ignores whether a member is recent, so any value works here.
         let is_recent = |_: &_| false;
         let own = state.journal.durable();
         let desired = projection::desired(&state.view, &ledger, &host.local_host(), own, is_recent);

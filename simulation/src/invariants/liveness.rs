@@ -1,4 +1,4 @@
-//! Liveness: live hosts stay in DNS, dead hosts leave it. A host is live if its agent runs and can be reached.
+//! Liveness: live hosts stay in DNS, and dead hosts leave it. A host is live if its agent is running and reachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Host, HostState, RESTART_WINDOW, SEEDS, SMALL_REGION};
 
-/// How long a host may be unknown after its join or after a link was restored: others find it at random, and it counts
-/// as alive only after five intervals.
+/// How long other hosts may take to see a host as up after it joins or a link is restored. They contact it at random,
+/// and it counts as alive only after five intervals.
 fn discovery_time(cluster: &Cluster) -> Duration {
     cluster.timings.detection + cluster.timings.stabilization + 4 * cluster.interval
 }
@@ -87,7 +87,7 @@ fn must_know(cluster: &Cluster, observer: usize, other: usize) -> bool {
     have_met && since.is_some_and(|at| at.elapsed() >= discovery_time(cluster))
 }
 
-/// After the detection time a crashed host is no longer up for any agent. An isolated agent keeps its view.
+/// After the detection time, no agent sees a crashed host as up. Isolated agents are exempt.
 pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     let running: BTreeSet<&HostId> =
         cluster.hosts.iter().filter(|host| host.is_running()).map(|host| &host.id).collect();
@@ -119,8 +119,8 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// When the last agent with this host's name crashed. After a graceful stop, when its restart window ended for
-/// `observer`: the window starts when an agent learns of the stop.
+/// When the last agent with this host's name crashed. If a graceful stop came before the crash, the result is no
+/// earlier than the end of the restart window, which starts when `observer` learns of the stop.
 fn dead_since(cluster: &Cluster, observer: &Host, host: &Host) -> Option<Instant> {
     let with_name = || cluster.hosts.iter().filter(|other| other.id == host.id);
     let crashes = with_name().map(|other| match other.state {
@@ -134,7 +134,7 @@ fn dead_since(cluster: &Cluster, observer: &Host, host: &Host) -> Option<Instant
     crashes.max().flatten().map(|crash| window_end.map_or(crash, |end| crash.max(end)))
 }
 
-/// Whether a host is connected to no running agent.
+/// Whether a host is cut off from all other running agents.
 pub fn is_isolated(cluster: &Cluster, observer: usize) -> bool {
     let is_reachable = |other: usize| {
         other != observer

@@ -68,7 +68,7 @@ pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The host of a member always has it in its journal and in its kernel.
+/// Every member is always in its host's journal and kernel.
 pub fn check_local_members(cluster: &Cluster) -> anyhow::Result<()> {
     let mut by_host: BTreeMap<usize, Vec<(&MemberId, &ExpectedMember)>> = BTreeMap::new();
     for (id, member) in cluster.model.members.iter().filter(|(_, member)| !member.leaving) {
@@ -90,7 +90,7 @@ fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::
         let entry = state.as_ref().map(|state| journal_entry(state, id, member)).transpose()?;
         let former_key = host.kernel.former_key(&member.entry.network.to_string(), id.as_str());
         let Err(missing) = check_kernel(&kernel, id, member, former_key) else { continue };
-        // After a conflict the kernel has nothing until the member has another address.
+        // A member that lost a conflict has no kernel objects until it gets a new address.
         let lost_address = state.as_ref().zip(entry).is_some_and(|(state, entry)| {
             let holders = address_holders(&state.view, |network| *network == entry.network);
             holders.get(&(entry.network, entry.address)).is_none_or(|holder| holder.id != *id)
@@ -145,8 +145,8 @@ fn check_kernel(
     Ok(())
 }
 
-/// Every journal is on disk, and all of its records are published. So a restart loses nothing, and detached members do
-/// not return.
+/// Every journal is on disk, and all of its records are published. A restart therefore loses nothing, and detached
+/// members do not return.
 pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     for (_, host, state) in cluster.agents() {
         let stored = host.store.items();
@@ -162,7 +162,7 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Every view has each member with its key and address, unless the member's host has expired.
+/// Every view contains each member with its key and address, unless the member's host is down.
 pub fn check_records(cluster: &Cluster) -> anyhow::Result<()> {
     let mut last: Option<Arc<View>> = None;
     for (_, host, state) in cluster.agents() {

@@ -47,7 +47,7 @@ pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Large regions check a rotating subset of the hosts.
+/// Whether to check this host now. In large regions, a rotating subset of the hosts is checked.
 fn is_sampled(cluster: &Cluster, host: usize) -> bool {
     let turns = cluster.hosts.len().div_ceil(SMALL_REGION);
     let now = cluster.trace.elapsed().as_secs() / CHECK_ALL_INTERVAL.as_secs();
@@ -55,14 +55,15 @@ fn is_sampled(cluster: &Cluster, host: usize) -> bool {
 }
 
 /// A member that has reached another one keeps reaching it, whatever happens to agents and links. Exceptions: one of
-/// the two moves or ends, the other's host expires, or a kernel is changed.
+/// the two changes its address or is removed, the receiver's host expires, or a kernel fault is injected.
 pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
     let underlay = Underlay::of(cluster);
     let mut paths = BTreeMap::new();
     for (network, members) in members_by_network(cluster) {
         let name = network.to_string();
         for (from, sender) in members.iter().filter(|(_, sender)| is_steady(cluster, sender)) {
-            // Large regions check the same hosts each time, because paths are compared with those of the last check.
+            // In large regions, check the same hosts each time, because paths are compared with those from the last
+            // check.
             if sender.host >= SMALL_REGION {
                 continue;
             }
@@ -114,7 +115,7 @@ fn may_be_unreachable(
         let holders = address_holders(&state.view, |of| *of == network);
         holders.get(&(network, address)).is_some_and(|holder| holder.id != to)
     });
-    // If the receiver's host is down, all agents that knew the member may have restarted without it.
+    // If the receiver's host is down, every agent that had the member's record may have lost it in a restart.
     let (owner, key) = (&cluster.hosts[receiver.host], (network, to.clone()));
     let has_record =
         |view: &View| view.hosts.get(&owner.id).is_some_and(|host| host.records.members.contains_key(&key));
@@ -137,7 +138,7 @@ fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     !member.leaving && member.moves == 0 && host.state_lost_at.is_none() && !may_be_faulty
 }
 
-/// Whether the other host may have expired for this one, or a clone may have published wrong records.
+/// Whether `other` may have expired in the view of `host`, or a clone of either may have published incorrect records.
 fn may_have_expired(cluster: &Cluster, host: usize, other: usize) -> bool {
     let names = [&cluster.hosts[host].id, &cluster.hosts[other].id];
     let is_cloned = cluster.hosts.iter().any(|clone| clone.is_clone && names.contains(&&clone.id));

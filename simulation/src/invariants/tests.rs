@@ -1,4 +1,4 @@
-//! Every check detects a violation.
+//! Tests that each check detects a violation of its invariant.
 
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ async fn a_dead_host_that_stays_in_dns_is_detected() {
 #[tokio::test(start_paused = true)]
 async fn a_live_host_that_is_missing_in_dns_is_detected() {
     let mut cluster = region().await;
-    // Cuts the network directly, so that the host counts as connected.
+    // Cut the links without recording it in `NetworkConditions`, so that the checks still treat the host as connected.
     for other in [0, 2] {
         let (here, there) = (cluster.hosts[1].address, cluster.hosts[other].address);
         cluster.conditions.network.cut(here, there);

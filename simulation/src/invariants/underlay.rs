@@ -147,7 +147,7 @@ impl Machine {
         self.state.networks.get(network)?.fabric.as_ref()
     }
 
-    /// The member that decrypts and receives a frame in the network's bridge.
+    /// The member that receives and decrypts a frame that arrives at the network's bridge.
     fn receive(&self, network: &str, frame: &Frame<'_>) -> Option<&str> {
         let port = self.fabric(network)?.local_fdb.get(&frame.mac)?;
         let id = self.ports.get(network)?.get(port)?;

@@ -10,7 +10,7 @@ const LEFT: f64 = 58.0;
 const RIGHT: f64 = 24.0;
 const TOP: f64 = 56.0;
 const BOTTOM: f64 = 62.0;
-/// Start of a logarithmic axis. Smaller values are drawn there.
+/// Lowest value on a logarithmic axis. Smaller values are clamped to it.
 const LOG_FLOOR: f64 = 1.0;
 
 /// The scale of an axis.
@@ -67,7 +67,7 @@ pub struct Series {
     pub name: String,
     /// Colour.
     pub style: LineStyle,
-    /// Points in the order of x.
+    /// Points, sorted by x.
     pub points: Vec<(f64, f64)>,
     /// Whether the line is a step function.
     pub steps: bool,
@@ -233,7 +233,7 @@ impl Ruler {
     }
 }
 
-/// The next larger round number.
+/// Rounds up to 1, 2, 2.5 or 5 times a power of ten.
 fn round_up(top: f64) -> f64 {
     let power = 10f64.powf(top.max(1e-9).log10().floor());
     [1.0, 2.0, 2.5, 5.0, 10.0]

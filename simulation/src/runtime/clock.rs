@@ -29,14 +29,15 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
         return 0;
     }
     let clock_gettime = ORIGINAL.load(Ordering::Relaxed);
-    // SAFETY: the pointer is always a clock_gettime, libc's or one below. The caller guarantees the arguments.
+    // SAFETY: the pointer always refers to libc's clock_gettime, `look_up` or `system_call`, which have the same
+    // signature. The caller guarantees that the arguments are valid.
     unsafe { std::mem::transmute::<*mut c_void, ClockGettime>(clock_gettime)(clock, time) }
 }
 
 type ClockGettime = unsafe extern "C" fn(libc::clockid_t, *mut libc::timespec) -> c_int;
 
-/// The original clock_gettime(2), after its first use. libc's version reads the clock without a system call. tokio
-/// reads it so often that this saves 3 % of a run.
+/// libc's clock_gettime(2), looked up on first use. It reads the clock without a system call, which saves 3 % of the
+/// run time because tokio reads the clock so often.
 static ORIGINAL: AtomicPtr<c_void> = AtomicPtr::new(look_up as *mut c_void);
 
 #[cold]

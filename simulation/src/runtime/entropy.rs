@@ -1,7 +1,7 @@
 //! Derives all randomness of a run from its seed.
 //!
 //! `rand`, std's `RandomState` and tokio's `select!` get their seeds from libc's `getrandom`. The simulation replaces
-//! it for the whole process, so that libraries need no interface for randomness.
+//! that function for the whole process, so libraries need no hook for injecting randomness.
 
 use std::cell::Cell;
 use std::ffi::{c_uint, c_void};

@@ -25,7 +25,7 @@ use crate::trace::Trace;
 /// Number of shards in a large region. It exceeds the usual core count, because the load within a tick is uneven. On
 /// two cores, 1,000 hosts take 330 s with 8 shards, 400 s with two, and 550 s on one thread.
 pub const SHARDS: usize = 8;
-/// Step of the virtual time.
+/// How far virtual time advances in one step.
 const TICK: Duration = Duration::from_millis(1);
 
 thread_local!(static IS_DRIVER: Cell<bool> = const { Cell::new(false) });
@@ -160,7 +160,7 @@ async fn advance_on(tick: Arc<Notify>) {
 struct Worker {
     state: Mutex<State>,
     changed: Condvar,
-    /// Notified when the thread continues.
+    /// Notified when the thread resumes.
     resumed: Notify,
 }
 

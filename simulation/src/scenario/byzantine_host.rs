@@ -16,13 +16,14 @@ use crate::operation::{StolenResource, Workload};
 /// Attacks that do not expose the attacker as a forger. A forger's frames would be ignored for a minute.
 const UNDETECTED: [Tampering; 4] =
     [Tampering::Distort, Tampering::Equivocate, Tampering::Replay, Tampering::Withhold];
-/// Rounds with a restart or a partition.
+/// Number of rounds with a restart or a partition.
 const FAULT_ROUNDS: usize = 3;
-/// Seconds of each of the three rounds before a theft. Together they last until the victims' claims are protected.
+/// Duration of each of the three rounds before a theft, in seconds. Together they last long enough for agents to reject
+/// the thief's claims as late.
 const STABLE_SECONDS: usize = 8;
 
 pub(super) fn operations(Size { hosts, .. }: Size) -> Vec<Operation> {
-    // One host never gets forgeries before the end, so that the attacker's own records keep reaching the region.
+    // One host receives no forgeries until the revocation, so that it keeps relaying the attacker's own records.
     let victims = &shuffled((0..hosts).collect())[1..];
     let before_theft = random_range(0..=FAULT_ROUNDS);
     let mut operations = start(0..hosts);
@@ -106,8 +107,8 @@ fn mixed_attacks(hosts: usize) -> Vec<Operation> {
     all.filter(|step| random_bool(share(step))).map(Byzantine).collect()
 }
 
-/// Four seconds in which one host attaches two containers and detaches one. Hosts take turns, because a coordinator that
-/// lies can give two of them the same resource at the same moment.
+/// Four seconds in which one host attaches two containers and detaches one. Hosts take turns, because a Byzantine
+/// coordinator could grant the same resource to two hosts that attach at the same time.
 fn churn(host: usize) -> Vec<Operation> {
     let workload = || Workload { network: random_range(..4), app: random_range(..2), worker: random() };
     vec![

@@ -10,7 +10,7 @@ use crate::cluster::{EXPIRY, HostState, SEEDS};
 use crate::operation::{Disk, KernelFault, LinkQuality, Operation, Workload};
 use crate::runner::Runner;
 
-/// Number of hosts.
+/// Range for the number of hosts.
 const HOSTS: std::ops::RangeInclusive<u16> = 5..=50;
 /// Maximum number of containers that a host attaches at its start.
 const CONTAINERS_MAX: usize = 3;
@@ -20,7 +20,7 @@ const LATE_HOSTS_MAX: usize = 4;
 /// Number of attaches while a host joins, and their times in milliseconds after its start.
 const ATTACHES_DURING_JOIN: usize = 16;
 const JOIN_MS: std::ops::Range<u64> = 3..14;
-/// Time after which other hosts know a new member.
+/// Time for a new member's record to reach the other hosts.
 const SPREAD: Duration = Duration::from_secs(5);
 
 /// Draws the number of hosts.
@@ -30,7 +30,7 @@ pub fn hosts(rng: &mut SmallRng) -> u16 {
     a.min(b)
 }
 
-/// Runs a random scenario: a region starts, has faults for about `duration`, and recovers.
+/// Runs a random scenario: starts a region, injects faults for about `duration`, and lets the region recover.
 pub async fn run(runner: &mut Runner, rng: &mut SmallRng, duration: Duration) -> anyhow::Result<()> {
     start(runner, rng).await?;
     join_during_attaches(runner, rng).await?;
@@ -75,8 +75,8 @@ async fn expire_host(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<
     runner.run_all([Operation::Heal, Operation::Settle]).await
 }
 
-/// A host joins a quiet region while others attach members of one app. So coordinators change during allocation, and
-/// must not allocate a resource twice.
+/// A host joins a quiet region while others attach members of one app. Coordinators therefore change during allocation,
+/// and must not allocate a resource twice.
 async fn join_during_attaches(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
     let new = choose(runner, rng, |host| runner.cluster.hosts[host].state == HostState::New);
     let (Some(new), app) = (new, workload(rng)) else { return Ok(()) };
@@ -236,7 +236,7 @@ fn with_member(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| runner.cluster.hosts[host].is_running() && has(host))
 }
 
-/// A host that can recover a lost state directory, because connected hosts know all its members.
+/// Picks a host that can recover a lost state directory, because connected hosts store the records of all its members.
 fn recoverable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     let cluster = &runner.cluster;
     let is_spread = |host: usize| {
@@ -271,7 +271,8 @@ fn cloneable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| runner.cluster.hosts[host].is_running() && is_unique(host))
 }
 
-/// A host that can be revoked, because another host knows its certificate. Excludes seeds, which starting hosts need.
+/// Picks a host whose certificate is in the view of `by`, so that `by` can revoke it. Excludes seeds, which starting
+/// hosts need.
 fn revocable(runner: &Runner, rng: &mut SmallRng, by: usize) -> Option<usize> {
     let view = runner.cluster.hosts[by].agent_state()?.view;
     cloneable(runner, rng).filter(|host| {

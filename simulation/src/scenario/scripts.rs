@@ -11,7 +11,7 @@ use crate::operation::{KernelFault, Workload};
 const WEB: Workload = Workload { network: 0, app: 0, worker: false };
 const WORKER: Workload = Workload { network: 0, app: 0, worker: true };
 const API: Workload = Workload { network: 1, app: 1, worker: false };
-/// Addresses in a network's subnet.
+/// Number of usable addresses in a network's subnet.
 const ADDRESSES: usize = 1022;
 
 pub(super) fn seconds(seconds: u64) -> Operation {
@@ -58,9 +58,9 @@ pub(super) fn cold_start(Size { hosts, .. }: Size) -> Vec<Operation> {
     [starts, attach(0..hosts, WEB), vec![Settle, ExpectMembers(0, hosts), CoolDown]].concat()
 }
 
-/// Each network has a hundred members on different hosts. All hosts start within a second. Once they coordinate
-/// allocation, each attaches one member per second. The starts and attaches are spread, because real hosts do not
-/// gossip in step.
+/// Each network has a hundred members on different hosts. All hosts start within a second. Once they can act as
+/// coordinators, each attaches one member per second. The starts and attaches are staggered, because real hosts do not
+/// gossip in lockstep.
 pub(super) fn large_region(Size { hosts, members }: Size) -> Vec<Operation> {
     let networks = (hosts * members).div_ceil(100).max(members);
     let pause = Wait(Duration::from_secs(1) / hosts.max(1) as u32);
@@ -258,7 +258,7 @@ pub(super) fn key_rotation(Size { hosts, .. }: Size) -> Vec<Operation> {
     [
         region(hosts),
         rotate().chain([Settle, ExpectKeyChanges(rotated)]).collect(),
-        // A host that is down could not learn the new keys. Its containers still run.
+        // Keys must not change while an agent is down: its containers are still running and would not get the new keys.
         vec![Crash(last), seconds(15)],
         rotate().chain([seconds(5), ExpectKeyChanges(rotated), Start(last), Settle]).collect(),
         // The partition is still undetected. Hosts that miss the new keys must still reach all members.
@@ -342,7 +342,7 @@ pub(super) fn replaced_members(Size { hosts, .. }: Size) -> Vec<Operation> {
         ],
         // The replacements keep their addresses, even after a restart.
         vec![Restart(0), Settle, Start(last), Settle, ExpectMoves(1)],
-        // The host is removed while another host is disconnected, which learns of the removal later.
+        // The dead host is removed while host 1 is disconnected. Host 1 learns of the removal later.
         vec![
             Destroy(last),
             seconds(10),

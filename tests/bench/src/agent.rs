@@ -16,18 +16,20 @@ use tests::{Container, Host, Lab};
 use self::stub_hosts::{Size, StubHosts};
 use crate::report::Row;
 
-/// Regions with networks of 1,000 members, close to the limit, and their targets: MB, and per cent of a core.
+/// The measured regions, each with its memory target (MB) and CPU target (percent of a core). Their networks have 1,000
+/// members, which is close to the limit.
 const REGIONS: [(Size, f64, f64); 2] = [
     (Size { hosts: 100, members: 10, networks: 5, interval: Duration::from_millis(500) }, 40.0, 0.5),
     (Size { hosts: 1000, members: 10, networks: 2, interval: Duration::from_secs(1) }, 150.0, 2.0),
 ];
-/// One audit period, so that all periodic work is included.
+/// Duration of the measurement. It spans one audit interval, so that all periodic work is included.
 const MEASURED_S: u64 = 30;
-/// After the last attach the agent initiates handshakes for 10 s, and raises the DNS TTL after 60 s.
+/// How long to wait before measuring. After the last attach, the agent initiates handshakes for 10 s, and raises the
+/// DNS TTL after 60 s.
 const SETTLED_S: u64 = 65;
 /// Time budget for one audit, in seconds.
 const TARGET_AUDIT_S: f64 = 0.1;
-/// Gossip sent per second, for each host of the region.
+/// Target for the agent's outgoing gossip, in kB/s per host in the region.
 const TARGET_GOSSIP_KB: f64 = 0.4;
 
 pub use self::kills::measure as kills;
@@ -83,7 +85,7 @@ fn attach_all(host: &Host, size: Size) -> Vec<Container> {
     containers
 }
 
-/// Waits until the agent has the address claim of every member of this many hosts.
+/// Waits until the agent has received the address claims of all members on `hosts` hosts.
 fn wait_for_members(host: &Host, size: Size, hosts: usize) {
     let all = hosts * size.members * size.networks;
     eventually(seconds(120), "all members are known", || {

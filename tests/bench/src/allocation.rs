@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::report::Row;
 
 const HOSTS: u64 = 1000;
-/// Members of each host, 100 in each network.
+/// Number of members per host. This gives 100 members per network.
 const MEMBERS: u64 = 20;
 const NETWORKS: u64 = 200;
 const ROUNDS: u32 = 200;

@@ -1,4 +1,5 @@
-//! Attach and detach: compared with bare kernel calls on one host, and as whole calls in a region of three.
+//! Measures attach and detach latency: on one host, compared with bare kernel calls, and end to end in a region of
+//! three hosts.
 //!
 //! Calls go over the API's Unix socket from this process: CLI startup time is not included.
 
@@ -23,13 +24,13 @@ const MEMBERS: usize = 50;
 const SERIAL: usize = 30;
 /// Number of concurrent attaches.
 const CONCURRENT: usize = 20;
-/// Containers that receive traffic as soon as they are attached.
+/// Number of containers that receive traffic as soon as they are attached.
 const ECHOES: usize = 20;
 const PORT: u16 = 3000;
 /// The default gossip interval.
 const INTERVAL_MS: &str = "500";
 
-/// Runs the benchmark; `dir` is on a real disk.
+/// Runs the benchmark; `dir` must be on a real disk.
 pub fn measure(dir: &Path) -> Vec<Row> {
     let (mut rows, baseline) = single_host(&dir.join("one"));
     rows.extend(region(&dir.join("three"), baseline));
@@ -41,7 +42,7 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
     let lab = Lab::new("bench");
     let host = make_host(&lab, "solo", dir);
     lab::start(std::slice::from_ref(&host));
-    // A host starts allocating addresses five gossip intervals after it joins.
+    // Warm up with one attach: a host starts allocating addresses five gossip intervals after it joins.
     let first = host.bare_container("first");
     attach(&host, PN2, &first);
     detach(&host, PN2, &first);
@@ -86,7 +87,7 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
     (rows, own.p50())
 }
 
-/// Three hosts, each with members of the network.
+/// Times attaches and detaches in a region of three hosts that all have members in the network.
 fn region(dir: &Path, baseline: f64) -> Vec<Row> {
     let lab = Lab::new("bench");
     let hosts = ["a", "b", "c"].map(|name| make_host(&lab, name, &dir.join(name)));
@@ -147,7 +148,7 @@ fn make_host(lab: &Lab, name: &str, state: &Path) -> Host {
     fs::create_dir_all(state).unwrap_or_else(|e| panic!("{}: {e}", state.display()));
     let host = lab.host(name);
     host.set("state_dir", &state.display().to_string()).set("gossip.interval_ms", INTERVAL_MS);
-    // The baseline creates a TUN device.
+    // Use the userspace backend to match the baseline, which creates a TUN device.
     host.set("wireguard.backend", "userspace");
     host
 }
@@ -229,8 +230,8 @@ fn until_gone(hosts: &[Host], containers: &[&Container]) -> Duration {
     timed(|| eventually(seconds(10), "nothing is left", check)).1
 }
 
-/// Like [`until_gone`], and then until RTNL is free for the next measurement: the kernel holds it while it destroys
-/// namespaces in the background.
+/// Like [`until_gone`], but then pauses so that the RTNL lock is free for the next measurement. The kernel holds that
+/// lock while it destroys namespaces in the background.
 fn until_idle(hosts: &[Host], containers: &[&Container]) -> Duration {
     let gone = until_gone(hosts, containers);
     pause(seconds(3));
@@ -244,7 +245,7 @@ fn has_leftovers() -> bool {
     read("dev").is_ok_and(|text| text.contains("wg")) || read("udp").is_ok_and(|text| text.contains(":EE7D"))
 }
 
-/// How long the agent's reconciler has worked so far, in milliseconds.
+/// Total time that the agent has spent reconciling, in milliseconds.
 fn reconcile_ms(host: &Host) -> f64 {
     host.metric("warren_reconcile_duration_seconds_sum", &[]) * 1e3
 }

@@ -1,8 +1,8 @@
 //! The baseline: the kernel calls of an attach, made by a minimal program.
 //!
-//! There is no agent, journal, planning or observation. It uses blocking netlink, batches messages where ordering
-//! allows, and spawns one thread per namespace. It reuses warren's code for two steps: opening the TUN device, and
-//! the nft transaction, which reads the table before writing.
+//! There is no agent, journal, planning or observation. The program uses blocking netlink, batches messages where
+//! ordering allows, and spawns one thread per namespace. It reuses warren's code for two steps: opening the TUN device,
+//! and the nft transaction, which reads the table before writing.
 
 use std::fs::{self, File};
 use std::io;
@@ -67,11 +67,11 @@ pub struct Baseline {
 
 /// The timings of one attach.
 pub struct AttachTimings {
-    /// Creating the member's own objects.
+    /// Time to create the member's own objects.
     pub own: Duration,
-    /// The part of `own` that moves the TUN device.
+    /// The part of `own` spent moving the TUN device into the container.
     pub tun_move: Duration,
-    /// Adding the new member's neighbour entry to the binding namespaces of earlier members.
+    /// Time to add the new member's neighbour entry to the binding namespaces of earlier members.
     pub others: Duration,
 }
 
@@ -157,7 +157,7 @@ impl Baseline {
 }
 
 /// Configures the container in the same order as warren. Runs on a temporary thread in the container's namespace.
-/// Returns how long the move of the TUN device took.
+/// Returns the time taken to move the TUN device.
 fn configure_container(
     binding: &mut Route,
     container: &File,
@@ -202,7 +202,7 @@ fn configure_container(
 
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
-/// A blocking route netlink socket of the namespace it was opened in.
+/// A blocking rtnetlink socket, tied to the namespace in which it was opened.
 struct Route {
     socket: Socket,
     sequence: u32,
@@ -285,7 +285,7 @@ fn link(index: u32, attributes: Vec<LinkAttribute>, up: bool) -> Message {
     Message::SetLink(message)
 }
 
-/// Creates both ends in one message: the port here, `eth0` in `binding`.
+/// The message that creates a veth pair: the bridge port in the socket's namespace, and `eth0` in `binding`.
 fn veth(port: u32, binding: BorrowedFd<'_>, mac: [u8; 6]) -> Message {
     let mut peer = LinkMessage::default();
     peer.header.index = ETH0;

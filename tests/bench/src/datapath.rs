@@ -36,16 +36,16 @@ const TARGET_MBITS: f64 = 4000.0;
 const TARGET_CPU_S: f64 = 0.25;
 /// Target for small datagrams, in thousands per second.
 const TARGET_DATAGRAMS: f64 = 150.0;
-/// Target throughput as a multiple of boringtun-cli.
+/// Target throughput as a multiple of boringtun-cli's.
 const TARGET_BORINGTUN: f64 = 8.0;
-/// The same target against boringtun-cli without segmentation offload on the underlay.
+/// Target throughput as a multiple of boringtun-cli's, when the underlay has no segmentation offload.
 const TARGET_NO_OFFLOADS: f64 = 4.0;
 const ENGINE: &str = "warren";
 const CEILING: &str = "no WireGuard";
 /// Payload size of small datagrams, typical of a voice call.
 const SMALL: usize = 160;
 const SMALL_TIME: Duration = Duration::from_secs(2);
-/// How long a stream lasts.
+/// Duration of each TCP stream, in seconds.
 const ROUND_S: u64 = 5;
 
 /// A path from one container to another.
@@ -98,12 +98,13 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Whether `PART=observation` selects only the cost of observing traffic, which needs no other implementation.
+/// Whether `PART=observation` is set. If so, only the overhead of observing traffic is measured, which needs no
+/// third-party WireGuard daemon.
 pub fn is_observation_only() -> bool {
     env::var("PART").is_ok_and(|part| part == "observation")
 }
 
-/// A member on each host.
+/// Attaches a member on each host.
 fn join(hosts: &[Host; 2], name: &str) -> [(Container, Attached); 2] {
     hosts.each_ref().map(|host| {
         let container = host.bare_container(&format!("{name}-{}", host.name()));
@@ -123,7 +124,7 @@ fn test_path(name: &'static str, [from, to]: [Netns; 2], address: Ipv4Addr, proc
     TestPath { name, from, to, address: address.into(), processes }
 }
 
-/// TCP, latency and CPU time.
+/// Measures TCP throughput, latency and CPU time.
 fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     let flows = run_rounds("TCP", paths, rounds, |test_path| flow::stream(test_path, ROUND_S))?;
     let ours = flows[0].clone();
@@ -173,7 +174,7 @@ fn small_datagrams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// TCP over an underlay without segmentation offload.
+/// Measures TCP throughput over an underlay without segmentation offload.
 fn without_offloads(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     let flows = run_rounds("TCP", paths, rounds, |test_path| flow::stream(test_path, ROUND_S))?;
     let mbits = |flows: &[Flow]| median(flows.iter().map(|flow| flow.mbits));

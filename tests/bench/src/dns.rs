@@ -35,7 +35,7 @@ const ROUND: Duration = Duration::from_millis(500);
 /// Queries per second while measuring latency.
 const PACE: u32 = 5000;
 const PACED: Duration = Duration::from_millis(1500);
-/// Limit for our CPU time relative to NSD's, by kind.
+/// Limit for our CPU time relative to NSD's, for each kind of query.
 const TARGETS: [(Kind, f64); 2] = [(Kind::One, 1.0), (Kind::Twenty, 0.9)];
 
 /// Runs as a child process of this benchmark. `number` is a server's port, or the number of containers.
@@ -89,7 +89,7 @@ fn wait_for(server: &Server) {
     });
 }
 
-/// Median CPU time per query in nanoseconds, by server and kind.
+/// Median CPU time per query in nanoseconds, by server and kind of query.
 fn costs(servers: &[Server]) -> io::Result<Vec<Vec<f64>>> {
     let mut rounds = vec![vec![Vec::new(); Kind::ALL.len()]; servers.len()];
     for round in 0..ROUNDS {
@@ -105,7 +105,7 @@ fn costs(servers: &[Server]) -> io::Result<Vec<Vec<f64>>> {
     Ok(rounds.into_iter().map(|kinds| kinds.into_iter().map(median).collect()).collect())
 }
 
-/// Nanoseconds of CPU for each query in one round.
+/// Runs one round and returns the server's CPU time per query, in nanoseconds.
 fn cost(server: &Server, address: SocketAddr, kind: Kind, questions: &[Vec<u8>]) -> io::Result<f64> {
     let before = server.cpu_ns();
     let ReplyStats { answered, wrong, .. } = Client::of(address)?.flood(kind, questions, ROUND)?;

@@ -30,7 +30,8 @@ use tests::stage;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Set when the benchmark re-executes itself in new namespaces. Holds its working directory, on a real disk.
+/// Environment variable that is set when the benchmark re-executes itself in new namespaces. Its value is the working
+/// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
 const BENCHES: [&str; 8] =
@@ -92,7 +93,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints the rows and appends them to the file.
+/// Prints the rows and appends them to `bench.jsonl`.
 fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     report::check_comparisons(rows)?;
     report::table(rows);
@@ -102,8 +103,8 @@ fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     })
 }
 
-/// Runs this program again in namespaces of its own, so that all hosts, agents and links are removed however it exits.
-/// Without root, adds a user namespace.
+/// Runs this program again in namespaces of its own, so that all hosts, agents and links are removed no matter how it
+/// exits. Without root, adds a user namespace.
 fn enter(target: &Path) -> ExitCode {
     let failed = |what: String| {
         eprintln!("the benchmark cannot run: {what}");

@@ -11,11 +11,11 @@ use serde_json::json;
 pub struct Row {
     /// What was measured.
     pub metric: String,
-    /// The figure.
+    /// The measured value.
     pub value: f64,
     /// Its unit.
     pub unit: String,
-    /// The baseline: its name and figure.
+    /// The baseline's name and value.
     pub peer: Option<(String, f64)>,
     /// Its target, if it has one.
     pub target: Option<Target>,
@@ -36,7 +36,7 @@ impl Row {
         Row::figure(metric, "ms", value)
     }
 
-    /// A figure without a target.
+    /// A result without a target.
     pub fn figure(metric: impl Into<String>, unit: &str, value: f64) -> Row {
         Row { metric: metric.into(), value, unit: unit.into(), peer: None, target: None }
     }
@@ -169,10 +169,11 @@ pub fn append(file: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     Ok(())
 }
 
-/// If two compared figures differ by more than this factor, one of the programs did not work.
+/// Maximum plausible ratio between a result and its baseline. A larger ratio means that one of the programs
+/// malfunctioned.
 const RATIO_MAX: f64 = 100.0;
 
-/// Rejects comparisons with a program that did not work. They would look like a success.
+/// Rejects results with an implausible ratio to their baseline. Otherwise, a broken baseline would look like a win.
 pub fn check_comparisons(rows: &[Row]) -> io::Result<()> {
     for Row { metric, value, unit, peer, .. } in rows {
         if let Some((name, other)) = peer

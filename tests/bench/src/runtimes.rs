@@ -109,7 +109,7 @@ impl Side {
     ) -> io::Result<Side> {
         let waiting = Netns::at("/nowhere");
         let mut side = Side { title, private, waiting, dockers, _hosts: hosts, _lab: lab };
-        // The third host has a member too: names and addresses go to every host that has a member.
+        // Give the third host a member too, so that new names and addresses must also be sent to it.
         for docker in [&side.dockers[0], &side.dockers[2]] {
             side.run(docker, "waiting", "sleep 1000000")?;
         }

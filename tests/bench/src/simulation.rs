@@ -1,4 +1,5 @@
-//! Time and memory of the simulation, which has to run often on ordinary machines.
+//! Measures the run time and memory usage of the simulation, which must be cheap enough to run often on ordinary
+//! machines.
 
 use std::env;
 use std::io;
@@ -46,7 +47,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// How long a simulation runs, and its peak memory usage.
+/// Runs a simulation and returns its wall time and peak memory usage.
 fn run(args: &[&str]) -> io::Result<(Duration, f64)> {
     let began = clock();
     let peak = watch(&mut start("simulation", args, Stdio::null())?)?;

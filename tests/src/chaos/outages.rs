@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 /// A time span.
 pub type Span = Range<Instant>;
 
-/// Time for an agent to rebuild everything after the engine has died too. It first waits up to 2 s for the region. If
-/// the agent exits sooner, the next one starts over.
+/// Time that a restarted agent needs to rebuild the datapath if the engine was also killed. The agent first waits up to
+/// 2 s for the region. If it exits before it has finished, the next agent starts over.
 const REBUILD_TIME: Duration = Duration::from_secs(2);
 
 /// The faults so far, by host number.
@@ -15,7 +15,7 @@ const REBUILD_TIME: Duration = Duration::from_secs(2);
 pub struct Outages {
     /// Engines that were killed.
     pub killed: Vec<(usize, Span)>,
-    /// Hosts with no running agent to replace a killed engine.
+    /// Periods in which a host's agent was down and could not restart a killed engine.
     pub agents_down: Vec<(usize, Span)>,
     /// Pairs of hosts with a partition in at least one direction.
     pub partitions: Vec<([usize; 2], Span)>,

@@ -14,7 +14,7 @@ pub(crate) fn connect(underlay: &Netns, number: u8, mtu: u32, (netns, address): 
     add_address(netns, address);
 }
 
-/// Skips duplicate address detection, so that the agent can start immediately.
+/// Adds an address to `eth0`. Skips duplicate address detection, so that the agent can start immediately.
 fn add_address(netns: &Netns, address: IpAddr) {
     let options = if address.is_ipv6() { "/64 dev eth0 nodad" } else { "/24 dev eth0" };
     netns.run(&format!("ip address add {address}{options}"));
@@ -40,7 +40,7 @@ impl Host {
         self.netns.run(&format!("ip {family} route replace default dev eth0"));
     }
 
-    /// Replaces its `eth0` with a new link, with the same address and an MTU of 1500.
+    /// Replaces the host's `eth0` with a new link that has the same address and an MTU of 1500.
     pub fn replace_cable(&self) {
         self.netns.run("ip link del eth0");
         connect(&self.site.underlay, self.number, 1500, (&self.netns, self.address));

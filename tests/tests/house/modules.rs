@@ -8,7 +8,7 @@ use proc_macro2::{TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::{Attribute, Item, UseTree};
 
-/// A module's path from the crate's root; the root's is empty.
+/// A module's path from the crate root. Empty for the root module.
 type ModulePath = Vec<String>;
 
 /// A module without its tests.
@@ -17,7 +17,7 @@ struct Module {
     types: Vec<String>,
     /// Imported names, and the path each stands for.
     imports: BTreeMap<String, Vec<String>>,
-    /// Paths from which everything is imported.
+    /// The paths of glob imports.
     globs: Vec<Vec<String>>,
     /// Paths in the module's code, as written.
     paths: BTreeSet<Vec<String>>,
@@ -69,7 +69,7 @@ impl Crate {
         self.modules.insert(path, module);
     }
 
-    /// Names of types that several modules define, each with these modules.
+    /// Maps each type name that is defined more than once to the modules that define it.
     pub fn repeated_types(&self) -> BTreeMap<&str, Vec<String>> {
         let mut found: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (path, module) in &self.modules {
@@ -83,8 +83,8 @@ impl Crate {
 
     /// Groups of sibling modules that depend on each other, directly or through others.
     ///
-    /// A module uses a sibling if anything below it names anything below the sibling. Names that a parent re-exports
-    /// lead to the module that defines them.
+    /// A module depends on a sibling if it or one of its submodules refers to an item in the sibling or its submodules.
+    /// Names that a parent re-exports are resolved to the module that defines them.
     pub fn cycles(&self) -> Vec<Vec<String>> {
         let mut uses: BTreeMap<ModulePath, BTreeSet<ModulePath>> = BTreeMap::new();
         for (path, module) in &self.modules {
@@ -227,7 +227,7 @@ fn is_test(attribute: &Attribute) -> bool {
     attribute.path().is_ident("cfg") && attribute.to_token_stream().to_string().contains("test")
 }
 
-/// Collects `a::b::c`, also from the arguments of macros.
+/// Collects paths such as `a::b::c`, including those in macro arguments.
 fn find_paths(tokens: TokenStream, found: &mut BTreeSet<Vec<String>>) {
     let mut path: Vec<String> = Vec::new();
     let mut colons = 0;

@@ -52,7 +52,7 @@ pub(super) fn forge(frame: &[u8], forger: &Identity) -> Option<Bytes> {
     })
 }
 
-/// Changes a frame so that its seal stays valid.
+/// Changes only the parts of a frame that its seal does not cover.
 pub(super) fn distort(frame: &[u8]) -> Option<Bytes> {
     rewrite(frame, |mut delta| {
         delta.key_values.retain(|kv| kv.status == Status::Set);
@@ -65,7 +65,7 @@ pub(super) fn distort(frame: &[u8]) -> Option<Bytes> {
     })
 }
 
-/// Adds some malformed records to a frame of the host itself, and seals it again.
+/// Adds some malformed records to one of the host's own frames, and seals it again.
 pub(super) fn add_malformed(frame: &[u8], owner: &Identity) -> Option<Bytes> {
     rewrite(frame, |mut delta| {
         let is_unused = |version: &u64| delta.key_values.iter().all(|kv| kv.version != *version);

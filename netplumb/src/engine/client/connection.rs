@@ -104,7 +104,7 @@ impl Connection {
         self.version >= KEY_CHANGE_VERSION
     }
 
-    /// A copy of the connection, for detecting when it closes.
+    /// A duplicate of the socket, for detecting when the connection closes.
     pub(super) fn socket(&self) -> io::Result<OwnedFd> {
         self.channel.as_fd().try_clone_to_owned()
     }

@@ -73,7 +73,7 @@ fn only_consecutive_packets_are_merged() {
 #[test]
 fn packets_with_different_headers_are_not_merged() {
     let packets = [tcp(0, 0x10, 100).packet(), tcp(100, 0x10, 100).packet()];
-    // Position and flipped bits in an IPv6 packet with TCP, and whether to repair the checksum.
+    // Each case has a byte offset in an IPv6 TCP packet, the bits to flip, and whether to fix the checksum.
     let cases = [
         ("traffic class", 0, 0x01, false),
         ("congestion experienced", 1, 0x30, false),
@@ -159,7 +159,7 @@ fn read(written: Vec<(usize, Option<VnetHeader>, Vec<u8>)>) -> Vec<Vec<u8>> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
-    /// Interleaves several flows with everything that ends a batch.
+    /// Interleaves several flows, and includes every kind of packet that ends a batch.
     #[test]
     fn every_flow_arrives_unchanged_and_in_order(
         steps in proptest::collection::vec((0..6_usize, 0..4_usize, 0..5_u8), 1..150),

@@ -88,8 +88,9 @@ pub(super) fn set_peers(
     update(member, interface, initiated.iter().map(quiet).collect())
 }
 
-/// Gives peers new keys. One request moves the addresses, so there is always a peer for them. Initiates the
-/// handshakes: the peers' own initiations were dropped here, and they repeat them only after 5 s.
+/// Gives peers new keys. A single request moves the addresses from the former keys to the new ones, so no address is
+/// ever without a peer. Also initiates handshakes, because the peers' own initiations were dropped while their new keys
+/// were unknown, and they retry only after 5 s.
 pub(super) fn replace_peers(
     member: &str,
     interface: &InterfaceRef,
@@ -165,7 +166,7 @@ fn read(ifname: &str) -> io::Result<Device> {
     Device::get(&ifname.parse::<InterfaceName>()?, Backend::Kernel).map_err(without_keys)
 }
 
-/// Drops the text of errors without an errno: it contains the whole message, with the private key.
+/// Drops the text of errors without an errno: it contains the whole netlink message, with the private key.
 fn without_keys(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(errno) => io::Error::from_raw_os_error(errno),

@@ -18,13 +18,14 @@ use crate::netns;
 use crate::observed::ObservedPeer;
 use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
-/// Matches the maximum number of peers in one op.
+/// Maximum peers per request to the engine. Equals the maximum number of peers in one op.
 const PEERS_AT_ONCE: usize = 256;
 
 /// Opens the UDP socket in the binding namespace and the TUN device in the container, and passes both to the engine.
 ///
-/// A TUN device keeps alive the namespace that it was created in. If the engine cannot detect the end of that namespace's
-/// owner, the device is created in the binding namespace and moved, which holds RTNL for about 16 ms.
+/// A TUN device keeps alive the namespace that it was created in. If the engine cannot detect when the owner of the
+/// container's namespace is gone, the device is created in the binding namespace and moved, which holds RTNL for about
+/// 16 ms.
 pub(super) fn create(
     engine: &EngineClient,
     member: &str,
@@ -34,7 +35,7 @@ pub(super) fn create(
     port: u16,
     config: &InterfaceConfig,
 ) -> Result<(), Error> {
-    // Docker takes its interfaces from the host's namespace, which never ends.
+    // Docker takes its interfaces from the host's namespace, which is never destroyed.
     let is_host = netns::cookie().is_ok_and(|host| host == interface.netns.cookie);
     let owner = if is_host { None } else { netns::owner::open(&interface.netns.path) };
     let (origin, name) = if is_host || owner.is_some() {
@@ -73,7 +74,7 @@ pub(super) fn create(
     )?)
 }
 
-/// Adds or changes peers. Sends several members at once, up to a limit that keeps the engine responsive.
+/// Adds or changes peers. Batches the updates for several members, up to a limit that keeps the engine responsive.
 pub(super) fn set_peers(engine: &EngineClient, updates: &[PeerUpdate<'_>]) -> Vec<Result<(), Error>> {
     let mut results = Vec::with_capacity(updates.len());
     while let Some(first) = updates.get(results.len()) {

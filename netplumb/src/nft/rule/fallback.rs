@@ -1,7 +1,8 @@
 //! Rules that let a container list other name servers after ours, as a fallback while no agent is running. Pure.
 //!
-//! glibc and Go ask one server after another, and need a refusal to move on without a timeout. musl sends each query to
-//! all servers at once and takes the first reply, so its copies are dropped unless our listener is closed.
+//! glibc and Go query one server after another, and move on without a timeout only if the query is refused. musl sends
+//! each query to all servers at once and takes the first reply, so the rules drop the copies sent to other servers
+//! unless our listener is closed.
 
 use std::net::SocketAddrV4;
 
@@ -18,11 +19,12 @@ use super::{
 
 /// The set of queries that the listener has just received, by source port and DNS id.
 const QUERIES: &str = "queries";
-/// The number of the type `integer . integer`, which `nft list` needs.
+/// The nft type id of `integer . integer`, which `nft list` needs.
 const KEY_TYPE: u32 = (4 << 6) | 4;
-/// Shorter than the time after which a client repeats a query.
+/// How long a query stays in the set. Shorter than a client's retry interval.
 const TIMEOUT_MS: u64 = 1000;
-/// How often the kernel frees expired elements. A set has room for 65,535: three seconds at a listener's highest rate.
+/// How often the kernel frees expired elements. A set has room for 65,535 elements: three seconds of queries at a
+/// listener's maximum rate.
 const CLEANUP_INTERVAL_MS: u32 = 2000;
 
 /// Offset of the DNS id from the start of the UDP header.
@@ -71,7 +73,7 @@ fn key_description() -> Vec<u8> {
     let list =
         |values: &[Vec<u8>]| -> Vec<u8> { (0..).zip(values).flat_map(|(n, value)| item(n, value)).collect() };
     let number = |number: u32| number.to_ne_bytes().to_vec();
-    // Protocol and field are unknown. Offset and length are in bits.
+    // The two zeros mean "unknown protocol" and "unknown field". Offset and length are in bits.
     let field = |offset| {
         list(&[number(PAYLOAD), list(&[0, 0, NETWORK_BASE, 8 * (IPV4_HEADER + offset), 16].map(number))])
     };
@@ -88,7 +90,7 @@ pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 4] {
         key(IPV4_HEADER),
         vec![change_set(NFT_DYNSET_OP_UPDATE)],
     ];
-    // The client's socket ignores an error that quotes the listener's real port.
+    // Rewrite the quoted port to 53: the client's socket ignores an ICMP error that quotes the listener's real port.
     let refuse = [
         packets(SOURCE4, address, ICMP),
         field_is(0, PORT_UNREACHABLE),
@@ -119,8 +121,8 @@ fn field_is(offset: u32, value: [u8; 2]) -> Rule {
     vec![load(TRANSPORT_HEADER, offset, 2), compare(Operator::Equal, value.to_vec())]
 }
 
-/// Loads the key of the query whose UDP header is at `offset` in the IP packet. With offsets in the UDP header, `nft`
-/// would print keys of different types, and refuse to load its own listing.
+/// Loads the key of the query whose UDP header is at `offset` in the IP packet. If the offsets were relative to the UDP
+/// header, `nft` would print keys of different types, and refuse to load its own listing.
 fn key(offset: u32) -> Rule {
     vec![
         load(NETWORK_HEADER, offset + SOURCE_PORT, 2),

@@ -15,7 +15,7 @@ use super::{
 use crate::allocation::ledger::ClaimState;
 use crate::allocation::protocol::{AllocationRequest, AllocationResponse};
 
-/// What an allocation has so far, and how the coordinators responded.
+/// The resources granted so far in one allocation, and how the coordinators responded.
 #[derive(Debug, Clone, Default)]
 pub struct Attempt {
     pub(super) network: Option<Granted<NetworkRecord>>,
@@ -23,7 +23,7 @@ pub struct Attempt {
     pub(super) ordinal: Option<Granted<u32>>,
     /// When the attempt has to end. None before the first round.
     deadline: Option<Instant>,
-    /// Rounds of requests so far.
+    /// Number of request rounds so far.
     pub(super) rounds: u32,
     /// Rounds since the last wait. Limits how many coordinators are asked for an address.
     pub(super) rounds_since_wait: u32,
@@ -31,24 +31,24 @@ pub struct Attempt {
     silent_rounds: u32,
     /// Whether a request timed out in the last round.
     is_silent: bool,
-    /// Requests that timed out.
+    /// Number of requests that timed out.
     pub(super) timeouts: usize,
     /// Hosts that granted no address.
     pub(super) declined: BTreeSet<HostId>,
-    /// When the first host that declined can be asked again.
+    /// The earliest time at which a host in `declined` can be asked again.
     retry_declined_at: Option<Instant>,
-    /// Whether the coordinator of the ordinals did not respond, or granted no free one in time.
+    /// Whether the ordinal's coordinator failed to respond, or to grant a free ordinal in time.
     pub(super) ordinal_timed_out: bool,
     /// Which of the network's VNI candidates to request.
     pub(super) vni_candidate: u32,
-    /// Hosts that are not asked for a VNI again.
+    /// Coordinators whose VNI request timed out. They are not asked again.
     pub(super) vni_timed_out: BTreeSet<HostId>,
     /// When each coordinator was first asked.
     first_asked: BTreeMap<HostId, Instant>,
-    /// No request is sent before then.
+    /// The earliest time at which the next request may be sent.
     pub(super) not_before: Option<Instant>,
-    /// The pause after a response that names another coordinator. All pauses together last for the stabilization
-    /// period: by then, the views agree.
+    /// The delay before retrying after a redirect to another coordinator. `ROUNDS_MAX` such delays add up to the
+    /// stabilization period, after which the hosts' views agree.
     retry_interval: Duration,
     /// Why a chosen resource is unavailable.
     pub(super) error: Option<AllocationError>,
@@ -72,8 +72,8 @@ impl Attempt {
     /// How long a coordinator has to respond.
     pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 
-    /// Begins a round. Returns the deadline of the attempt: time for silent rounds, and for one coordinator that
-    /// becomes ready.
+    /// Begins a round and returns the attempt's deadline. The deadline allows for `ROUNDS_MAX` timeouts, plus one
+    /// stabilization period for a coordinator to become ready.
     pub(super) fn begin_round(&mut self, stabilization_period: Duration, now: Instant) -> Instant {
         self.retry_interval = stabilization_period / ROUNDS_MAX;
         self.silent_rounds += u32::from(std::mem::take(&mut self.is_silent));
@@ -85,8 +85,8 @@ impl Attempt {
         self.silent_rounds >= ROUNDS_MAX || self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
-    /// When a coordinator of an ordinal or a VNI is asked for the last time. If it grants nothing then, it counts as
-    /// silent: otherwise it could fail the attach by stalling.
+    /// The time of the final request to the coordinator of an ordinal or a VNI. If the coordinator still grants
+    /// nothing, the request counts as timed out. Otherwise a coordinator could make the attach fail by stalling.
     fn last_call(&self) -> Option<Instant> {
         self.deadline.map(|deadline| deadline - 2 * Self::RESPONSE_TIMEOUT)
     }
@@ -173,7 +173,8 @@ impl Attempt {
         self.declined.insert(host.clone());
     }
 
-    /// Waits for the only coordinator of a resource, or until the views agree which host that is.
+    /// Delays the next round, to give the resource's coordinator time to become ready, or the views time to agree on
+    /// which host is the coordinator.
     fn wait_for_coordinator(&mut self, response: Option<AllocationResponse>, requested: Instant) {
         let pause = match response {
             Some(AllocationResponse::RetryAfter(ms)) => Duration::from_millis(ms),
@@ -183,7 +184,8 @@ impl Attempt {
         self.pause(requested, pause);
     }
 
-    /// Schedules another request to the hosts that declined for now. Returns whether there are any, and time for it.
+    /// Schedules a retry with the hosts that declined temporarily. Returns false if there are no such hosts, or if the
+    /// retry would miss the deadline.
     pub(super) fn retry_declined(&mut self) -> bool {
         let in_time = |retry_at: &Instant| self.deadline.is_none_or(|deadline| *retry_at < deadline);
         let Some(retry_at) = self.retry_declined_at.take().filter(in_time) else { return false };
@@ -209,7 +211,8 @@ impl Attempt {
             |record: &NetworkRecord| vni_holder(record).is_some_and(|holder| holder != requirements.network);
         self.vni_candidate += u32::from(self.network.take_if(|it| is_vni_held(&it.resource)).is_some());
         if self.address.as_ref().is_some_and(|it| is_old(it.requested)) {
-            // The rounds since this grant were for other resources.
+            // The rounds since this grant were for other resources, so they do not count towards the limit for
+            // addresses.
             self.rounds_since_wait = 0;
         }
         let lost_address = self
@@ -222,7 +225,7 @@ impl Attempt {
         let chose_address = matches!(requirements.address, AddressRequirement::Chosen(_));
         let chose_ordinal = ordinal.is_some_and(|ordinal| ordinal.chosen.is_some());
         if (lost_address && chose_address) || (lost_ordinal && chose_ordinal) {
-            // The coordinator knows that the holder's host is dead. This host does not know it yet.
+            // The coordinator may already see the holder's host as dead. Wait for this host's view to catch up.
             self.not_before = self.not_before.max(Some(allocator.now + self.retry_interval));
         } else if got_held_ordinal && self.is_last_call(allocator.now) {
             self.ordinal_timed_out = true;
@@ -238,7 +241,7 @@ mod tests {
     use crate::allocation::DEFAULT_SUBNET;
     use crate::allocation::fixtures::pn;
 
-    /// With another address, the container could end up in another subnet, or shadow a server that it uses.
+    /// A mismatched address could put the container in the wrong subnet, or shadow a server that it uses.
     #[tokio::test(start_paused = true)]
     async fn s37_a_grant_must_match_the_request() {
         let preferred = Ipv4Addr::new(10, 240, 0, 7);

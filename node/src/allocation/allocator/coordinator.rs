@@ -1,4 +1,4 @@
-//! The coordinator's side: grants a resource, or says why not. Pure.
+//! The coordinator's side of an allocation: grants a resource, or returns the reason for refusing it. Pure.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::allocation::protocol::{AllocationRequest, AllocationResponse};
 use crate::allocation::resource::Resource;
 
 impl Allocator<'_> {
-    /// Handles a request of a host, which may be this one.
+    /// Handles a request from a host, which may be this one.
     pub fn handle_request(
         &mut self,
         requester: &HostId,
@@ -47,7 +47,7 @@ impl Allocator<'_> {
 
     fn redirect(&self, resource: &Resource) -> AllocationResponse {
         let coordinator = self.coordinators.coordinator_of(resource);
-        // This host ranks highest of the live hosts, but its predecessor may have granted the resource recently.
+        // This host ranks highest among the live hosts, but its predecessor may have granted the resource recently.
         if coordinator == self.coordinators.local() {
             AllocationResponse::RetryAfter(millis(self.coordinators.stabilization_period()))
         } else {
@@ -55,8 +55,8 @@ impl Allocator<'_> {
         }
     }
 
-    /// Grants the preferred address if it is free, else another free one. If no address is free anywhere, grants the
-    /// one that was released or vanished first.
+    /// Grants the preferred address if it is free, or else another free one. If the whole subnet has no free address,
+    /// reuses the oldest released address, or else the oldest retained one.
     fn grant_any_address(
         &mut self,
         requester: &HostId,
@@ -74,7 +74,7 @@ impl Allocator<'_> {
         } else {
             let mut free = self.free_addresses(network, subnet);
             free.shuffle(rng);
-            // Addresses that no other host coordinates even during a partition are safest.
+            // Prefer addresses for which this host outranks even dead hosts, to avoid conflicts during a partition.
             let safest = free.iter().find(|address| self.coordinators.outranks_all(&resource(address)));
             let free_here = safest.or_else(|| free.iter().find(|address| coordinates(address))).copied();
             if free_here.is_none() && !free.is_empty() {
@@ -108,7 +108,7 @@ impl Allocator<'_> {
     }
 
     /// Refuses a resource that was granted to another host. The same host may repeat its request, because the response
-    /// may have been lost; it settles conflicts between its own members.
+    /// may have been lost; that host resolves conflicts between its own members.
     fn granted_to_another(&self, requester: &HostId, resource: &Resource) -> Option<AllocationResponse> {
         let other = self.grants.holder(resource, self.now).filter(|host| *host != requester)?;
         Some(AllocationResponse::Taken { host: other.clone(), member: None })

@@ -11,7 +11,7 @@ use crate::allocation::ledger::AddressCounts;
 /// Why a member cannot have the resources that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AllocationError {
-    /// The chosen address is outside the subnet, or its network or broadcast address.
+    /// The chosen address is outside the subnet, or is the subnet's network or broadcast address.
     #[error("{0} is not a member address of {1}")]
     OutsideSubnet(Ipv4Addr, Ipv4Net),
     /// The chosen address has a holder.
@@ -47,7 +47,7 @@ pub enum AllocationError {
         size: usize,
         /// The addresses by state.
         counts: AddressCounts,
-        /// Requests that timed out.
+        /// Number of requests that timed out.
         timeouts: usize,
     },
     /// This host is the coordinator and is not ready.
@@ -68,9 +68,9 @@ pub enum AllocationError {
         resource: String,
         /// Its coordinator.
         coordinator: HostId,
-        /// Requests that timed out.
+        /// Number of requests that timed out.
         timeouts: usize,
-        /// Rounds of requests.
+        /// Number of request rounds.
         rounds: u32,
     },
 }

@@ -16,7 +16,7 @@ use super::{
 use crate::allocation::protocol::AllocationRequest;
 use crate::allocation::resource::{Resource, vni_candidate};
 
-/// How many VNIs are searched for one whose coordinator has not timed out.
+/// Maximum number of VNI candidates to examine when looking for one whose coordinator has not timed out.
 const VNI_CANDIDATES_MAX: usize = 16;
 
 /// A request with its coordinator.
@@ -52,8 +52,8 @@ impl Allocator<'_> {
         Next::Ask(requests)
     }
 
-    /// Decides the requests that this host coordinates. Returns the requests to other hosts, and those to this host
-    /// while it is not ready.
+    /// Decides the requests that this host coordinates. Returns the remaining requests: those for other hosts and, if
+    /// this host is not ready, its own.
     fn decide_local(
         &mut self,
         needed: &Requirements,
@@ -152,8 +152,8 @@ impl Allocator<'_> {
             let request = AllocationRequest::Ordinal { network, app, process: process.clone(), chosen };
             return self.to_coordinator(request, attempt, || format!("an ordinal of {process}")).map(Some);
         }
-        // The coordinator is silent, so this host decides. If another host takes the same ordinal, one of them gets a
-        // new ordinal later.
+        // The coordinator timed out, so this host picks the ordinal. If another host takes the same ordinal, one of the
+        // two members gets a new ordinal later.
         let ordinal = chosen.unwrap_or_else(|| self.lowest_free_ordinal(network, app, process));
         let claims = self.ledger.claims(network).ordinal_claims(app, process, ordinal);
         if let Some(holder) = self.blocking(claims).next() {
@@ -241,7 +241,7 @@ impl Allocator<'_> {
         self.not_granted(format!("an address of network {network}"), coordinator, attempt)
     }
 
-    /// Addresses a request to the coordinator of its resource, as long as there is time.
+    /// Pairs a request with the coordinator of its resource. Fails if the attempt has run out of time.
     fn to_coordinator(
         &self,
         request: AllocationRequest,

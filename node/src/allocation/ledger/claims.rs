@@ -15,7 +15,7 @@ use crate::allocation::MemberKey;
 pub enum ClaimState {
     /// The member is live and holds its resources.
     Live,
-    /// The member was released. Its address cools down, because clients may still have its DNS name cached.
+    /// The member was released. Its address is in cool-down, because clients may still have its DNS name cached.
     Released,
     /// The member vanished without a release, at this time.
     Retained(Instant),
@@ -26,7 +26,7 @@ pub enum ClaimState {
 pub struct Claim {
     /// Its state.
     pub state: ClaimState,
-    /// The counter that the member was claimed or released with.
+    /// The counter of the member's claim or release.
     pub counter: u64,
     /// The member's host.
     pub host: HostId,
@@ -37,7 +37,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Whether this is the claim of a member.
+    /// Whether this claim belongs to the given member.
     pub(super) fn is_of(&self, (host, _, member): &MemberKey) -> bool {
         (&self.host, &self.member) == (host, member)
     }
@@ -61,7 +61,7 @@ pub struct AddressCounts {
     pub released: usize,
     /// Retained for vanished members.
     pub retained: usize,
-    /// Live members that lost their address to another one, except members of dead hosts.
+    /// Live members that lost their address to another member, except members of dead hosts.
     pub conflicts: usize,
 }
 
@@ -125,8 +125,8 @@ impl Claims {
         self.addresses.iter().filter_map(|(address, claims)| Some((*address, claims.first()?)))
     }
 
-    /// The addresses to reuse when no address is free: released ones first, then retained ones, each with the oldest
-    /// first.
+    /// The addresses to reuse when no address is free: released ones first, then retained ones. Each group is sorted
+    /// oldest first.
     pub fn reusable(&self, subnet: Ipv4Net) -> Vec<Ipv4Addr> {
         let claims = self.addresses();
         let reusable = claims.filter(|(address, c)| subnet.contains(address) && c.state != ClaimState::Live);

@@ -86,7 +86,7 @@ fn the_record_with_the_lowest_counter_wins_for_a_network() {
         "the younger network takes another VNI"
     );
     assert_eq!(ledger.networks.vni_holder(moved.vni), Some(other));
-    // Its host publishes the new VNI, which is stable.
+    // The VNI does not change again once the network's host publishes it.
     region.put_network("c", PN2, moved.clone());
     assert_eq!(Ledger::from_view(&region.view).networks.get(other), Some(moved));
 }
@@ -186,7 +186,7 @@ proptest! {
         prop_assert_eq!(ledger, rebuilt);
     }
 
-    /// Invariant 4: the other members have lost the address.
+    /// Invariant 4: one member holds each claimed address, and all other claimants have lost it.
     #[test]
     fn every_claimed_address_has_one_holder(edits in prop::collection::vec(edit(), 1..40)) {
         let start = Instant::now();

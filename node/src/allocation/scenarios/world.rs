@@ -16,7 +16,7 @@ use crate::allocation::*;
 
 pub const STABILIZATION_PERIOD: Duration = Duration::from_millis(2500);
 
-/// What one host knows.
+/// The allocation state of one host.
 pub struct Node {
     pub name: HostId,
     pub view: View,
@@ -25,7 +25,7 @@ pub struct Node {
     pub grants: Grants,
 }
 
-/// Several hosts. A host's view changes only by [`World::update`]; silent hosts do not respond.
+/// Several hosts. A host's view changes only through [`World::update`]; silent hosts do not respond.
 pub struct World {
     pub now: Instant,
     pub nodes: Vec<Node>,

@@ -1,4 +1,4 @@
-//! The whole page, and its sections about the region and this host. It loads no other files. Pure.
+//! The whole page, and its sections about the region and this host. The page loads no other files. Pure.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ const SCRIPT: &str = include_str!("page.js");
 /// How many events are shown.
 const EVENTS_MAX: usize = 8;
 
-/// `nonce` is the one that the content security policy requires of scripts.
+/// Renders the page. `nonce` must match the script nonce in the content security policy.
 pub(super) fn render(status: &Status, state: &AgentState, scene: Option<&Scene>, nonce: &str) -> String {
     let health = match status.problems.len() {
         _ if !status.ready => Tone::Bad.badge("agent not ready"),

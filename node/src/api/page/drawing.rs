@@ -6,19 +6,19 @@ use super::scene::{Scene, fault, is_idle, magnitude, volume};
 use crate::http::segment;
 use crate::traffic::{Edge, Workload};
 
-/// The height of a node, in pixels like all lengths here.
+/// The height of a node. All lengths in this file are in pixels.
 const NODE_HEIGHT: f64 = 54.0;
 const LABEL_HEIGHT: f64 = 22.0;
 const ARROW_LENGTH: f64 = 9.0;
 
-/// The dimensions of a drawing. The style sheet shows the one that fits the screen.
+/// The dimensions of a drawing. The style sheet shows the drawing that fits the screen.
 pub(super) struct Canvas {
     class: &'static str,
     is_vertical: bool,
-    /// How many apps stay readable.
+    /// Maximum number of apps drawn, so that the map stays readable.
     apps_max: usize,
     node_width: f64,
-    /// How many characters of a name fit a node.
+    /// How many characters of a name fit in a node.
     name_max: usize,
     /// The distance between two layers.
     pitch: f64,
@@ -51,7 +51,8 @@ impl Canvas {
         let index = |app| apps.partition_point(|other| *other < app);
         let pairs: Vec<_> = edges.iter().map(|edge| (index(&edge.from), index(&edge.to))).collect();
         let layout = arrange(apps.len(), &pairs, &self.spacing);
-        // In reading order, each app followed by its edges: keyboards and screen readers follow the traffic.
+        // Emit the shapes in reading order, each app followed by its edges, so that keyboard focus and screen readers
+        // follow the direction of traffic.
         let mut nodes: Vec<_> = apps.iter().zip(&layout.nodes).collect();
         nodes.sort_by_key(|(_, slot)| (slot.layer, slot.at as i64));
         let mut shapes = String::new();
@@ -80,7 +81,7 @@ impl Canvas {
         )
     }
 
-    /// Converts a position along the traffic and across it into x and y.
+    /// Converts coordinates along and across the direction of traffic into x and y.
     fn turn(&self, along: f64, across: f64) -> (f64, f64) {
         if self.is_vertical { (across, along) } else { (along, across) }
     }
@@ -128,7 +129,7 @@ impl Canvas {
         let reach = direction * self.half_node();
         let tip = self.along(last.layer) - reach;
         let base = tip - direction * ARROW_LENGTH;
-        // The line is straight while it passes a layer of nodes, and curves between two of them.
+        // The line is straight where it crosses a layer of nodes, and curves between two such layers.
         let mut path = format!("M{}", self.point(self.along(first.layer) + reach, first.at));
         for hop in route.windows(3).step_by(2) {
             let [from, via, to] = [hop[0], hop[1], hop[2]];

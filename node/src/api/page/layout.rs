@@ -1,19 +1,19 @@
 //! Arranges a directed graph in layers, so that most edges point the same way (Sugiyama's method). Pure.
 //!
-//! Nodes are in the even layers. An edge has a slot in every layer that it crosses, and its label is in one of them.
-//! Slots never overlap, so no edge or label covers a node or another label.
+//! Nodes are in the even layers. An edge has a slot in every layer that it crosses, and its label is in one of those
+//! slots. Slots never overlap, so no edge or label covers a node or another label.
 
-/// How many times the slots move towards their neighbours.
+/// Number of passes that move the slots towards their neighbours.
 const SWEEPS: usize = 48;
 
 /// The space that each kind of slot takes within its layer, in pixels.
 pub(super) struct Spacing {
     pub node: f64,
-    /// The part of a node where edges start and end.
+    /// The length of the part of a node's side to which edges attach.
     pub side: f64,
     pub label: f64,
     pub line: f64,
-    /// How many nodes a layer holds. Further ones move to later layers.
+    /// Maximum number of nodes per layer. Additional nodes move to later layers.
     pub nodes_max: usize,
 }
 
@@ -29,14 +29,14 @@ pub(super) struct Slot {
 /// An arranged graph.
 pub(super) struct Layout {
     pub nodes: Vec<Slot>,
-    /// For each edge, the slots from its source to its target. The second-to-last has the label.
+    /// For each edge, the slots from its source to its target. The second-to-last slot holds the label.
     pub routes: Vec<Vec<Slot>>,
     pub layers: usize,
-    /// The space that the layers take, in pixels.
+    /// The size of the widest layer, in pixels.
     pub breadth: f64,
 }
 
-/// Arranges the nodes `0..nodes`. An edge connects two different nodes.
+/// Arranges the nodes `0..nodes`. Every edge must connect two different nodes.
 pub(super) fn arrange(nodes: usize, edges: &[(usize, usize)], spacing: &Spacing) -> Layout {
     let mut ranks = ranks(nodes, edges, spacing.nodes_max);
     shorten_edges(&mut ranks, edges, spacing.nodes_max);
@@ -116,7 +116,7 @@ fn fan_out(route: &[Slot], routes: &[Vec<Slot>], side: f64) -> Vec<Slot> {
     moved
 }
 
-/// Moves the slots of a layer without nodes to the middle of their lines.
+/// In a layer without nodes, moves each slot to the midpoint between its two neighbours on the route.
 fn straighten(routes: &mut [Vec<Slot>], layer: usize, breadth: f64) {
     let hops = routes.iter().flat_map(|route| route.windows(3)).filter(|hop| hop[1].layer == layer);
     let (mut slots, mut row): (Vec<_>, Vec<_>) =
@@ -142,7 +142,8 @@ fn untangle(slots: &mut [Slot], routes: &[Vec<usize>], layers: usize) -> f64 {
         let is_forward = sweep % 2 == 0;
         for layer in (0..layers).map(|layer| if is_forward { layer } else { layers - 1 - layer }) {
             for (index, wanted) in &mut rows[layer] {
-                // Early sweeps look only back, which finds the order. Later ones straighten the lines.
+                // Early sweeps consider only the previous layer, which establishes the order of the slots. Later sweeps
+                // consider both adjacent layers, which straightens the lines.
                 let counts = |other: &Slot| sweep > SWEEPS / 4 || (other.layer < layer) == is_forward;
                 let near: Vec<f64> =
                     neighbours[*index].iter().map(|i| slots[*i]).filter(counts).map(|slot| slot.at).collect();
@@ -160,7 +161,7 @@ fn untangle(slots: &mut [Slot], routes: &[Vec<usize>], layers: usize) -> f64 {
 
 /// Places a layer's slots in order and without overlap, as near as possible to the wanted positions.
 fn spread(slots: &mut [Slot], row: &[(usize, f64)], breadth: f64) {
-    // Runs of slots that touch: their number, and their mean shift from a tightly packed layer.
+    // For each run of touching slots: the number of slots, and their mean offset from their tightly packed positions.
     let mut runs: Vec<(usize, f64)> = Vec::new();
     let mut packed = 0.0;
     for &(index, wanted) in row {

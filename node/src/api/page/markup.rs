@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use crate::text::printable;
 
-/// How well something works. Each value has a symbol, so that nothing depends on colour alone.
+/// A health level. Each value has a symbol, so that nothing depends on colour alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tone {
     Bad,
@@ -44,13 +44,13 @@ impl Tone {
     }
 }
 
-/// Makes text safe in an element and in a quoted attribute.
+/// Escapes text for use in an HTML element or a quoted attribute.
 pub(super) fn escape(text: impl Display) -> String {
     let text = printable(&text.to_string()).replace('&', "&amp;");
     text.replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace('\'', "&#39;")
 }
 
-/// Escapes a message, and shows what is between backticks as code.
+/// Escapes a message, and renders text between backticks as code.
 pub(super) fn prose(text: &str) -> String {
     let parts = text.split('`').map(escape).enumerate();
     parts.map(|(i, part)| if i % 2 == 1 { format!("<code>{part}</code>") } else { part }).collect()
@@ -70,7 +70,7 @@ pub(super) fn table(class: &str, heads: &[&str], rows: &str) -> String {
     format!("<table class={class}><thead><tr>{heads}<tbody>{rows}</table>")
 }
 
-/// A number with a decimal only if it is small.
+/// Formats a number with one decimal place if it is between 0 and 10, and with none otherwise.
 pub(super) fn number(value: f64) -> String {
     format!("{value:.*}", usize::from(value > 0.0 && value < 9.95))
 }

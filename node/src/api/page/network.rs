@@ -1,4 +1,4 @@
-//! The page's sections about one network: the map, its numbers, and the apps. Pure.
+//! The page's sections about one network: the map, the traffic table, and the apps. Pure.
 
 use super::drawing::{NARROW, WIDE};
 use super::markup::{Tone, escape, number, prose, section, table};
@@ -7,12 +7,12 @@ use crate::http::segment;
 use crate::text::{count, member_name, milliseconds, rate};
 use crate::traffic::Edge;
 
-/// How many edges the table has for a whole network, and for a selected app.
+/// Maximum number of rows in the traffic table: for a whole network, and for a selected app.
 const ROWS_MAX: (usize, usize) = (20, 500);
-/// How many hosts with missing traffic are named.
+/// Maximum number of hosts listed in the warning about missing traffic data.
 const GAPS_MAX: usize = 5;
 
-/// The heading of a column of numbers, and its value for an edge.
+/// A numeric column: its heading, and a function that formats its value for an edge.
 type NumberColumn = (&'static str, fn(&Edge) -> Option<String>);
 
 const COLUMNS: [NumberColumn; 9] = [

@@ -17,7 +17,7 @@ function patch(old, fresh) {
   olds.slice(freshes.length).forEach((child) => child.remove());
 }
 
-// Applies what only the browser knows: the time zone and the filter.
+// Applies the browser's local state: the time zone and the app filter.
 function adapt(page) {
   for (const time of page.querySelectorAll('time')) {
     time.textContent = new Date(time.dateTime).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' });

@@ -1,4 +1,4 @@
-//! What the page shows of one network: its apps with their health, and its edges by importance. Pure.
+//! The data that the page shows for one network: its apps with their health, and its edges sorted by importance. Pure.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +19,9 @@ pub(super) struct Scene<'a> {
     pub apps: BTreeMap<Workload, Vec<SceneMember<'a>>>,
     /// The app that the viewer has selected.
     pub selected: Option<Workload>,
-    /// The edges of the selected app, or else all: failing ones first, then busy ones.
+    /// The edges of the selected app, or all edges if none is selected. Failing edges come first, then the busiest.
     pub edges: Vec<&'a Edge>,
-    /// The servers that fail for all of their clients.
+    /// The workloads whose incoming edges are all failing.
     failing: BTreeSet<&'a Workload>,
 }
 
@@ -55,7 +55,7 @@ impl<'a> Scene<'a> {
         Scene { failing, map, network, selected: selected.cloned(), apps, edges }
     }
 
-    /// The most important apps and edges that fit a drawing, ordered by name so that updates do not move them.
+    /// The most important apps and edges that fit in a drawing, ordered by name so that updates do not move them.
     pub(super) fn excerpt(&self, apps_max: usize) -> (Vec<&Workload>, Vec<&'a Edge>) {
         let (mut apps, mut edges): (BTreeSet<&Workload>, Vec<&Edge>) =
             (self.selected.iter().collect(), Vec::new());
@@ -73,7 +73,7 @@ impl<'a> Scene<'a> {
         (apps.into_iter().collect(), edges)
     }
 
-    /// Whether an app's members are ready and serve their clients, as a tone and in words.
+    /// An app's health, as a `Tone` and a label: whether its members are ready and serving their clients.
     pub(super) fn health(&self, app: &Workload) -> (Tone, String) {
         let Some(members) = self.apps.get(app) else { return (Tone::Warn, "no members".to_owned()) };
         match members.iter().filter(|member| member.tone == Tone::Ok).count() {
@@ -88,7 +88,7 @@ impl<'a> Scene<'a> {
         }
     }
 
-    /// Whether numbers are missing from a host of the edge's servers.
+    /// Whether traffic data is missing from any host that runs one of the edge's servers.
     pub(super) fn has_gap(&self, edge: &Edge) -> bool {
         let mut servers = self.apps.get(&edge.to).into_iter().flatten();
         servers.any(|server| self.map.gaps.iter().any(|gap| gap.host == *server.host))
@@ -109,7 +109,8 @@ impl<'a> Scene<'a> {
         format!("href='?network={}&amp;app={}'", segment(&self.network), segment(&app.to_string()))
     }
 
-    /// The attributes that make an element explain an edge. `place` keeps the ids of several such elements apart.
+    /// The HTML attributes that make an element open the path check for an edge. `place` keeps the id unique when
+    /// several elements refer to the same edge.
     pub(super) fn explains(&self, edge: &Edge, place: &str) -> String {
         let [from, to] = [&edge.from, &edge.to].map(|app| segment(&app.to_string()));
         let title = escape(format_args!("{} to {}", edge.from, edge.to));
@@ -122,7 +123,7 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// The network with this name or id. Without either, the one with the most members.
+/// The network whose name or id is `wanted`. Defaults to the network with the most members.
 pub(super) fn find_network(view: &View, wanted: Option<&str>) -> Option<NetworkId> {
     let mut networks = view.remaining_hosts().flat_map(|(_, host)| host.records.networks.iter());
     if let Some(wanted) = wanted {
@@ -176,7 +177,7 @@ pub(super) fn is_idle(edge: &Edge) -> bool {
     bytes_per_s(edge) < 100
 }
 
-/// The one number that describes an edge's traffic best.
+/// An edge's traffic volume: requests per second if HTTP data is available, or else bytes per second.
 pub(super) fn volume(edge: &Edge) -> String {
     let about = if edge.approximate { "~" } else { "" };
     match &edge.http {
@@ -185,7 +186,7 @@ pub(super) fn volume(edge: &Edge) -> String {
     }
 }
 
-/// How an edge fails, in a word or two, and what to do if the path works.
+/// For a failing edge, returns a short label for the failure, and advice to show if the network path itself works.
 pub(super) fn fault(edge: &Edge) -> Option<(String, String)> {
     let Edge { from, to, .. } = edge;
     let errors = edge.http.as_ref().and_then(|http| http.error_ratio).filter(|ratio| *ratio > 0.0);

@@ -1,4 +1,4 @@
-//! Evaluates facts about a host into findings. Pure.
+//! Turns facts about a host into findings. Pure.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::explain::PingResult;
 use crate::text::duration;
 
-/// The oldest kernel that works: it has SO_NETNS_COOKIE.
+/// The oldest supported kernel version: the first with SO_NETNS_COOKIE.
 const KERNEL_MIN: (u32, u32) = (5, 14);
 /// Warn when the state directory has fewer free bytes than this.
 const DISK_BYTES_MIN: u64 = 64 << 20;
@@ -85,7 +85,7 @@ pub fn kernel(release: &str) -> Finding {
     }
 }
 
-/// A kernel feature; `missing` is why it does not work.
+/// Checks a kernel feature. If the feature is unavailable, `missing` gives the reason.
 pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> Finding {
     match missing {
         None => finding(name, Health::Ok, "available"),
@@ -103,7 +103,7 @@ pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> Finding {
     }
 }
 
-/// `now` is in seconds since 1970.
+/// Checks the host's certificate. `now` is in seconds since 1970.
 pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> Finding {
     let (who, validity) = match identity {
         Ok(identity) => identity,
@@ -120,7 +120,7 @@ pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> Findi
     Finding { hint: problem.hint, ..finding("certificate", state, problem.message) }
 }
 
-/// This host's underlay address and its MTU.
+/// Checks this host's underlay address and its MTU.
 pub fn underlay(found: Result<(IpAddr, u32), Error>) -> Finding {
     match found {
         Ok((address, mtu)) if mtu < UNDERLAY_MTU_IPV6 => finding(
@@ -136,7 +136,7 @@ pub fn underlay(found: Result<(IpAddr, u32), Error>) -> Finding {
     }
 }
 
-/// The owner of the gossip port, which must be the agent if it runs.
+/// Checks that the gossip port belongs to the agent, or is free if no agent is running.
 pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> Finding {
     let who = list(owners.iter().map(ToString::to_string));
     let ours = owners
@@ -154,7 +154,7 @@ pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> Finding {
     }
 }
 
-/// The owner of the VXLAN port, which must be the kernel.
+/// Checks that the VXLAN port is free or belongs to the kernel.
 pub fn vxlan_port(port: u16, owners: &[PortOwner]) -> Finding {
     let process = owners.iter().find(|owner| matches!(owner, PortOwner::Process { .. }));
     match (process, owners.is_empty()) {
@@ -171,7 +171,7 @@ pub fn vxlan_port(port: u16, owners: &[PortOwner]) -> Finding {
     }
 }
 
-/// The free space of the state directory.
+/// Checks the free space in the state directory.
 pub fn disk(path: &str, free: Result<u64, &str>) -> Finding {
     match free {
         Ok(free) if free < DISK_BYTES_MIN => {
@@ -184,12 +184,12 @@ pub fn disk(path: &str, free: Result<u64, &str>) -> Finding {
     }
 }
 
-/// DNS forwarding is off.
+/// The finding for a host on which DNS forwarding is off.
 pub fn no_forwarding() -> Finding {
     finding("resolver", Health::Ok, "public names are not forwarded (dns.forward is off)")
 }
 
-/// Whether an upstream name server responds.
+/// Checks whether an upstream name server responds.
 pub fn resolver(upstreams: usize, answers: Option<Duration>) -> Finding {
     match (upstreams, answers) {
         (0, _) => finding("resolver", Health::Warning, "no upstream name server for public names")
@@ -206,7 +206,8 @@ pub fn resolver(upstreams: usize, answers: Option<Duration>) -> Finding {
     }
 }
 
-/// The configuration cannot be read. A running agent uses another one.
+/// Reports that the configuration cannot be loaded. If an agent is running, this is just a warning, because that agent
+/// must be using a different configuration.
 pub fn configuration(why: &str, agent: bool) -> Finding {
     let state = if agent { Health::Warning } else { Health::Failed };
     finding("configuration", state, why).hint(
@@ -238,7 +239,7 @@ pub fn agent(status: Result<&Status, (&str, Option<&str>)>) -> Vec<Finding> {
     status.problems.iter().map(problem).collect()
 }
 
-/// What the agent reported about this host and others.
+/// Turns the agent's diagnosis of this host and the other hosts into findings.
 pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
     let drift = match diagnosis.drift.as_slice() {
         [] => finding("drift", Health::Ok, "the kernel state is correct"),

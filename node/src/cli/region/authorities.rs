@@ -27,7 +27,7 @@ use crate::text::count;
 
 /// Time between two checks of the renewals.
 const POLL: Duration = Duration::from_millis(500);
-/// Time for the last new certificate to reach all hosts. They remove a host whose certificate they cannot verify.
+/// Time for the last new certificate to reach all hosts. Agents remove any host whose certificate they cannot verify.
 const SPREAD: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
@@ -163,7 +163,7 @@ fn complete(client: &Client, args: &RetireArgs) -> Result<Vec<HostId>, Error> {
     Ok(region.awaiting_renewal)
 }
 
-/// Writes the region's CAs to `ca.pem`. Once the successor is the only one, its key replaces `ca.key`.
+/// Writes the region's CAs to `ca.pem`. Once the new CA is the only CA left, its key replaces `ca.key`.
 fn update_files(dir: &Path, trust: &Trust) -> Result<(), Error> {
     certificates::save(&dir.join("ca.pem"), &trust.authorities().cas)?;
     let next = dir.join(NEXT_CA_KEY);

@@ -45,7 +45,7 @@ fn text(region: &RegionDetail) -> Vec<String> {
     lines
 }
 
-/// The day of a time in seconds since 1970, in UTC.
+/// Formats a time in seconds since 1970 as a UTC date.
 fn date(seconds: i64) -> String {
     let text = rfc3339(u64::try_from(seconds).unwrap_or(0) * 1000, UtcOffset::UTC);
     text.split('T').next().unwrap_or_default().to_owned()

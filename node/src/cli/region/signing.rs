@@ -1,4 +1,4 @@
-//! Signs statements about the region with the key of its CA or of an issuer, and gives them to the agent.
+//! Signs statements about the region with the key of its CA or of an issuer, and submits them to the agent.
 
 use std::path::{Path, PathBuf};
 
@@ -59,7 +59,7 @@ impl SigningArgs {
     }
 }
 
-/// Gives statements to the agent, which passes them on to the other hosts. Returns the region after the change.
+/// Submits statements to the agent, which passes them on to the other hosts. Returns the region after the change.
 pub fn publish(client: &Client, statements: &Statements) -> Result<RegionDetail, Error> {
     let batches = statements.revocations.chunks(BATCH).map(<[_]>::to_vec);
     let batches = batches.chain(statements.revocations.is_empty().then(Vec::new));

@@ -63,7 +63,7 @@ fn a_panic_anywhere_ends_the_process() {
     }
 }
 
-/// Returns only if the process still runs after 10 s.
+/// Returns only if the process is still running after 10 s.
 fn panic_in(case: &str) {
     tracing_subscriber::fmt().with_ansi(false).with_writer(|| Log).init();
     exit_on_panic();
@@ -112,7 +112,7 @@ async fn break_request() {
     let _ = stream.read(&mut [0; 1]).await;
 }
 
-/// The log of a case. Panics when a name server logs that it cannot accept connections: no query is involved then.
+/// A log writer that panics when a name server logs an accept error. This causes a panic outside query handling.
 struct Log;
 
 impl io::Write for Log {

@@ -10,7 +10,7 @@ use crate::config::{Config, FindAddress};
 use crate::error::{Error, ErrorKind};
 use crate::store::write_whole;
 
-/// The comment after each value that `warren up` has set, so that `warren down` removes these and no others.
+/// The comment after each value that `warren up` has set, so that `warren down` removes only those values.
 const MARK: &str = " # set by `warren up`";
 
 /// The configuration file.
@@ -39,7 +39,7 @@ impl ConfigDocument {
         Ok(ConfigDocument { path: path.to_owned(), document, saved })
     }
 
-    /// Whether it has a key, such as `gossip.seeds`, or a section.
+    /// Whether the file contains a key, such as `gossip.seeds`, or a section.
     pub fn has(&self, key: &str) -> bool {
         self.get(key).is_some()
     }
@@ -53,10 +53,10 @@ impl ConfigDocument {
         key.split('.').try_fold(self.document.as_item(), |item, part| item.get(part))
     }
 
-    /// Sets a key of a section, or of the top level.
+    /// Sets a top-level key or a key in a section.
     ///
     /// # Errors
-    /// An operator has set it to something else.
+    /// An operator has set the key to a different value.
     pub fn set(&mut self, key: &str, value: impl Into<Value>) -> Result<(), Error> {
         let mut value = value.into();
         if let Some(there) = self.get(key).filter(|item| !is_own(item)) {
@@ -75,7 +75,7 @@ impl ConfigDocument {
             return Ok(());
         };
         let section = self.document.entry(section).or_insert_with(table);
-        // A comment would end an inline table.
+        // Convert an inline table to a regular one: the marker comment would comment out its closing brace.
         if let Ok(table) = std::mem::take(section).into_table() {
             *section = Item::Table(table);
         }

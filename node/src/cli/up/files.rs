@@ -14,7 +14,7 @@ pub struct InstalledFiles {
 }
 
 impl InstalledFiles {
-    /// The list in a state directory.
+    /// Uses the list that is stored in `state_dir`.
     pub fn new(state_dir: &Path) -> InstalledFiles {
         InstalledFiles { list: state_dir.join("installed") }
     }
@@ -58,7 +58,7 @@ impl InstalledFiles {
         symlink(target, path)
     }
 
-    /// Lists a path before its file exists, so that it is removed even if this process ends in between.
+    /// Adds a path to the list before the file is created, so that a crash cannot leave an unlisted file behind.
     fn claim(&self, path: &Path) -> io::Result<()> {
         if !self.is_own(path) {
             let mut list = File::options().append(true).create(true).open(&self.list)?;

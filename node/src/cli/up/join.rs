@@ -25,7 +25,7 @@ use crate::store::forget_region;
 /// Reads a token, from standard input if the text is `-`.
 ///
 /// # Errors
-/// It is not a token, or was copied incompletely.
+/// The text is not a token, or was copied incompletely.
 pub fn read_token(text: &str) -> Result<Token, Error> {
     let mut input = String::new();
     if text == "-" {
@@ -36,8 +36,9 @@ pub fn read_token(text: &str) -> Result<Token, Error> {
     token.parse().map_err(|error: gossip::invitation::MalformedToken| Error::invalid(error.to_string()))
 }
 
-/// Gets a certificate for this host, unless it belongs to the token's region already. Leaves a region in which this
-/// host is alone: many people create one on each host first. Returns whether the certificate is new.
+/// Gets a certificate for this host, unless it belongs to the token's region already. If this host is the only host of
+/// another region, it leaves that region: many users first run `warren up` on every host. Returns whether the
+/// certificate is new.
 ///
 /// # Errors
 /// The token is refused, or this host's current region has other hosts or containers.
@@ -62,7 +63,7 @@ pub fn join(
         return Err(Error::conflict(message).hint("leave it with `warren down`, and run this again"));
     }
     certificate::create_directory(&config.state_dir)?;
-    // Stored first: a repeated request with the same key counts as one use of the token.
+    // Store the key before sending the request: a repeated request with the same key counts as one use of the token.
     let key = certificate::key_at(&config.tls.key)?;
     let admission = ask(token, config, &key, progress)?;
     settings.set("region", admission.region.as_str())?;

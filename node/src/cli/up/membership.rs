@@ -25,12 +25,12 @@ pub struct Membership {
     pub members: usize,
     /// Number of other hosts that are known.
     pub other_hosts: usize,
-    /// The running agent.
+    /// The agent's status, if it is running.
     agent: Option<Status>,
 }
 
 impl Membership {
-    /// Asks the agent, or reads the state that its last run stored.
+    /// Queries the running agent, or reads the state that its last run stored.
     ///
     /// # Errors
     /// The agent does not respond, or its files cannot be read.
@@ -98,9 +98,9 @@ impl Membership {
     }
 }
 
-/// Whether an agent uses the run directory.
+/// Whether an agent holds the lock on the run directory.
 pub fn is_agent_running(config: &Config) -> bool {
-    // A directory that is missing or free has no agent.
+    // If the directory is missing or unlocked, no agent is running.
     let locked = lock_directory(&config.run_dir, "run_dir");
     locked.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }

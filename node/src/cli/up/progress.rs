@@ -8,7 +8,7 @@ use crate::cli::output;
 
 const QUIET: Duration = Duration::from_secs(1);
 
-/// The steps of a command.
+/// Reports the progress of a command.
 pub struct Progress {
     since: Instant,
     shown: String,
@@ -20,7 +20,7 @@ impl Progress {
         Progress { since: Instant::now(), shown: String::new() }
     }
 
-    /// Prints what the command waits for, unless it has just started or the message is a repeat.
+    /// Prints what the command is waiting for, unless it has just started or the message is a repeat.
     pub fn waits_for(&mut self, what: &str) {
         if self.since.elapsed() > QUIET && self.shown != what {
             self.shown = what.to_owned();

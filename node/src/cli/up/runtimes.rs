@@ -1,5 +1,5 @@
 //! Registers this binary with container runtimes that run external programs: CNI plugins, netavark drivers and OCI
-//! hooks. Docker and Podman's API need nothing.
+//! hooks. Docker and Podman's API need no registration.
 
 use std::io;
 use std::path::Path;
@@ -12,13 +12,13 @@ const PLUGINS: [(&str, &str); 3] = [
     ("/usr/lib/cni", "/usr/lib/cni/warren"),
     (CONTAINERS, "/usr/local/lib/netavark/warren"),
 ];
-/// The configuration of Podman and CRI-O.
+/// The configuration directory of Podman and CRI-O.
 const CONTAINERS: &str = "/etc/containers";
-/// By default, Podman reads hooks only from this directory.
+/// Where the hook file is installed. By default, Podman reads hooks only from this directory.
 const HOOK_PATH: &str = "/usr/share/containers/oci/hooks.d/warren.json";
-/// For a read-only /usr. It needs `hooks_dir` in containers.conf.
+/// Where the hook file is installed if /usr is read-only. This location requires `hooks_dir` in containers.conf.
 const ETC_HOOK_PATH: &str = "/etc/containers/oci/hooks.d/warren.json";
-/// The file in `node/dist`, which packages install too.
+/// The hook definition in `node/dist`, which packages install too.
 const HOOK: &str = include_str!("../../../dist/hooks.d/warren.json");
 
 /// Installs links and hooks for the runtimes on this machine.

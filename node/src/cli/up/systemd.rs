@@ -1,4 +1,4 @@
-//! Installs and starts the systemd units that are part of this binary.
+//! Installs and starts the systemd units that are embedded in this binary.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ const UNITS: [(&str, &str); 4] = [
     ("warren-engine.service", include_str!("../../../dist/warren-engine.service")),
     ("warren-engine.socket", include_str!("../../../dist/warren-engine.socket")),
 ];
-/// Where an administrator's units are.
+/// The directory for units that an administrator installs.
 const OWN_UNITS: &str = "/etc/systemd/system";
 /// Where packages install units.
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
@@ -48,7 +48,7 @@ pub fn is_installed() -> bool {
 /// `make install` has installed units. Returns whether anything has changed.
 ///
 /// # Errors
-/// A file cannot be written, or another version of warren is in the copy's place.
+/// A file cannot be written, or another version of warren is already installed at the copy's destination.
 pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, Error> {
     if services().iter().any(|service| files.is_foreign(service)) {
         return Ok(false);
@@ -111,7 +111,7 @@ pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
     if is_running() && is_installed() && !is_active() { stop(progress) } else { Ok(()) }
 }
 
-/// Stops the agent. The engine and its socket stay.
+/// Stops the agent. The engine and its socket stay active.
 ///
 /// # Errors
 /// systemd does not stop it.

@@ -18,11 +18,11 @@ use crate::store::Store;
 /// The prefix of the interface's name in the container.
 const PREFIX: &str = "wg";
 
-/// How long a call waits for Docker's own API, which is not available while Docker starts.
+/// How long a call waits for Docker's own API, which is not available while Docker is starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The private network of a new Docker network. It must use the IPAM driver: other addresses would be unknown in the
-/// region.
+/// The private network of a new Docker network. The Docker network must use warren's IPAM driver: addresses from
+/// another driver would not be claimed in the region.
 fn requested_network(asked: &wire::CreateNetwork) -> Result<IdOrName<NetworkId>, Error> {
     let pools = asked.ipv4.iter().flatten();
     if !pools.clone().any(|pool| pool.address_space == ipam::ADDRESS_SPACE) {
@@ -56,7 +56,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(json!({}))
     }
 
-    /// Only remembers the address. The container is known in Join, which does not include the address.
+    /// Only stores the address for Join. The container cannot be identified until Join, whose request lacks the
+    /// address.
     pub(super) fn create_endpoint(&self, asked: wire::CreateEndpoint) -> Result<Value, Error> {
         let address = asked.interface.as_ref().and_then(wire::Interface::address).ok_or_else(|| {
             Error::invalid("the endpoint has no address").hint("create the network with --ipam-driver warren")
@@ -94,7 +95,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(joined)
     }
 
-    /// The member to create. While Docker starts, its container is not known yet; the watcher adds it later.
+    /// The member to create. While Docker is starting, the member's container cannot be identified; the watcher
+    /// identifies it later.
     async fn binding(&self, asked: &wire::JoinRequest) -> Result<EndpointBinding, Error> {
         let created = self.created.borrow().get(&asked.endpoint).copied();
         self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
@@ -115,8 +117,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(EndpointBinding { network, address, endpoint, sandbox, spec: naming })
     }
 
-    /// Asks Docker which container joins: the call does not include it. Inspecting the container would block, because
-    /// Docker holds its lock during the call, but listing endpoints and containers does not.
+    /// Asks Docker which container is joining, because the Join request does not say. Inspecting the container would
+    /// block, because Docker holds the container's lock during the call, but listing endpoints and containers does not.
     async fn endpoint_details(
         &self,
         asked: &wire::JoinRequest,

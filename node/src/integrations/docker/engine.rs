@@ -16,9 +16,10 @@ use serde_json::json;
 use crate::error::{Error, ErrorKind};
 use crate::http::{self, segment};
 
-/// The option of a Docker network with the private network's ID.
+/// The Docker network option that holds the private network's name or id.
 pub const NETWORK: &str = "network";
-/// How long a request may take. One that needs a lock which Docker holds during a plugin call would wait forever.
+/// How long a request may take. Without a timeout, a request would wait forever for a lock that Docker holds during a
+/// plugin call.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A Docker engine.
@@ -42,7 +43,7 @@ pub struct Network {
     labels: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM", default)]
     ipam: Option<Ipam>,
-    /// Its endpoints by container; in lists it is empty.
+    /// Its endpoints by container. Empty if the network comes from a listing.
     #[serde(default)]
     pub containers: BTreeMap<String, Endpoint>,
 }
@@ -110,7 +111,7 @@ impl Container {
         Some(end.names.as_deref().or(end.aliases.as_deref()).unwrap_or_default())
     }
 
-    /// Whether it has a health check that fails.
+    /// Whether its health check is failing.
     pub fn is_unhealthy(&self) -> bool {
         self.state.health["Status"] == "unhealthy"
     }
@@ -124,10 +125,10 @@ pub struct Container {
     pub id: String,
     /// Its name, with a leading slash.
     pub name: String,
-    /// Its image's id; empty where it has none.
+    /// Its image's id; empty if it has no image.
     #[serde(default)]
     pub image: String,
-    /// Whether it runs, and as which process.
+    /// Its process ID and health.
     pub state: ContainerState,
     /// How it was started.
     #[serde(default)]
@@ -148,11 +149,11 @@ pub struct ContainerConfig {
     pub labels: Option<BTreeMap<String, String>>,
 }
 
-/// Whether a container runs.
+/// A container's runtime state.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerState {
-    /// Its first process; 0 when it does not run.
+    /// The ID of its first process; 0 if the container is not running.
     pub pid: u32,
     #[serde(default)]
     health: serde_json::Value,
@@ -236,7 +237,7 @@ impl Engine {
             .map(|_| ())
     }
 
-    /// A container as it is listed. Listing works while Docker holds the container's lock.
+    /// Finds a container in Docker's container list. Listing works while Docker holds the container's lock.
     ///
     /// # Errors
     /// It does not exist, or the runtime does not respond.
@@ -292,7 +293,7 @@ impl Engine {
         Ok(without_image_labels(labels, &of_image))
     }
 
-    /// Whether a container uses a network, even a stopped one.
+    /// Whether any container, running or stopped, uses a network.
     ///
     /// # Errors
     /// The runtime does not respond.
@@ -318,7 +319,7 @@ impl Engine {
         Ok(rows.into_iter().map(|row| row.id).collect())
     }
 
-    /// The containers that start or change after `since`, in seconds since 1970.
+    /// Subscribes to events about containers that start or change after `since`, in seconds since 1970.
     ///
     /// # Errors
     /// The runtime does not respond.
@@ -327,7 +328,7 @@ impl Engine {
         let filters = json!({ "type": ["container", "network"], "event": events }).to_string();
         let path = format!("/events?since={since}&filters={}", segment(&filters));
         let asked = http::stream(&self.socket, Method::GET, &path, Bytes::new());
-        // No timeout: a runtime may respond only with its first event.
+        // No timeout: a runtime may not send the response headers until its first event.
         let response = asked.await.map_err(|error| self.absent(&error))?;
         if !response.status().is_success() {
             let detail = format!("Docker returned {} for its events", response.status());
@@ -380,7 +381,7 @@ impl Engine {
 /// The runtime's events about containers.
 pub struct ContainerEvents {
     body: Incoming,
-    /// The beginning of the next line.
+    /// Bytes that have been received but not parsed yet.
     read: Vec<u8>,
 }
 
@@ -392,7 +393,7 @@ impl ContainerEvents {
                 let line: Vec<u8> = self.read.drain(..=end).collect();
                 let event: serde_json::Value = serde_json::from_slice(&line).unwrap_or_default();
                 let actor = &event["Actor"];
-                // The attributes of a container's event are its labels.
+                // Only trust this attribute in network events: in container events, the attributes are labels.
                 let connected =
                     actor["Attributes"]["container"].as_str().filter(|_| event["Type"] == "network");
                 if let Some(id) = connected.or(actor["ID"].as_str()) {
@@ -412,7 +413,8 @@ fn message(body: &[u8]) -> String {
     text.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned())
 }
 
-/// Compose writes project and service into the images that it builds. They count if Compose has created the container.
+/// Removes the labels that a container inherits from its image. Keeps Compose's labels if Compose created the
+/// container, because Compose also writes the project and service labels into the images that it builds.
 fn without_image_labels(
     labels: &BTreeMap<String, String>,
     of_image: &BTreeMap<String, String>,

@@ -7,10 +7,10 @@ use gossip::record::Discovery;
 use crate::attach::{MemberSpec, app_of_container};
 use crate::error::Error;
 
-/// The label with Compose's number of a container in its service.
+/// The label with a container's replica number in its Compose service.
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
 
-/// The label with the service that Compose runs a container for.
+/// The label with a container's Compose service.
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
 /// The label with a container's Compose project.
@@ -19,7 +19,7 @@ const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// The label that is `True` for containers of `docker compose run`.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
-/// The names of a healthy container. Those that are not valid in DNS are left out.
+/// A container's aliases and Compose project, without names that are invalid in DNS. The result is marked healthy.
 pub(in crate::integrations) fn discovery(
     name: &str,
     aliases: &[String],
@@ -52,8 +52,8 @@ fn project_name(project: &str) -> Option<gossip::id::Name> {
     project.parse().or_else(|_| escaped(project).parse()).ok()
 }
 
-/// Reads the labels of the container `name`. The caller has removed those of the image. Without a label, the app has
-/// the name of the Compose service, or else that of the container.
+/// Reads the labels of the container `name`. The caller must remove the image's labels first. Without `warren.app`, the
+/// app is named after the Compose service, or else after the container.
 ///
 /// # Errors
 /// A label is invalid.

@@ -48,7 +48,7 @@ pub(super) struct Interface {
 }
 
 impl Interface {
-    /// Its address without the prefix.
+    /// Its address without the prefix length.
     pub(super) fn address(&self) -> Option<Ipv4Addr> {
         self.address.split('/').next()?.parse().ok()
     }
@@ -79,7 +79,7 @@ pub(super) struct JoinResponse {
     pub(super) interface: InterfaceName,
     #[serde(rename = "StaticRoutes")]
     pub(super) routes: Vec<StaticRoute>,
-    /// Whether the container is not connected to `docker_gwbridge`.
+    /// Tells Docker not to connect the container to `docker_gwbridge`.
     #[serde(rename = "DisableGatewayService")]
     pub(super) no_gateway: bool,
 }

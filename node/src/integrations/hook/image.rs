@@ -1,7 +1,6 @@
-//! Finds a container's name, and the annotations that come from its image.
-//! Podman copies them to the container; Docker, containerd and
-//! CRI-O do not. While a hook runs, Podman holds a lock on the container, so this module reads its storage instead
-//! (containers/storage, `docs/containers-storage.conf.5.md`).
+//! Finds a container's name, and the annotations that come from its image. Podman copies these annotations to the
+//! container; Docker, containerd and CRI-O do not. While a hook runs, Podman holds a lock on the container, so this
+//! module reads Podman's storage directly (containers/storage, `docs/containers-storage.conf.5.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -37,7 +36,7 @@ struct Manifest {
 /// Annotations, as key and value.
 pub(super) type Pairs = BTreeSet<(String, String)>;
 
-/// The annotations that a container has from its image.
+/// The annotations that a container inherits from its image.
 ///
 /// # Errors
 /// Podman's storage cannot be read.
@@ -48,7 +47,7 @@ pub(super) fn annotations(bundle: &Path, id: &str) -> Result<Pairs, Error> {
     })
 }
 
-/// The container's name, if it is Podman's.
+/// The container's name, if it is a Podman container.
 pub(super) fn container_name(bundle: &Path, id: &str) -> Option<String> {
     let containers = bundle.ancestors().nth(2)?;
     let lists = LISTS.iter().filter_map(|list| read::<Vec<StoredContainer>>(&containers.join(list)).ok());

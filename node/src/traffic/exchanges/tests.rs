@@ -37,7 +37,7 @@ impl Conversation {
         }
     }
 
-    /// The request that the segment ends, as `method path status µs`.
+    /// The exchange that the segment completes, as `method path status µs`.
     fn handle(&mut self, segment: CapturedSegment<'_>) -> String {
         let Some(Exchange { line, status, duration_us, .. }) = self.exchanges.handle(&segment) else {
             return String::new();

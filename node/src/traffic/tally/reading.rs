@@ -21,9 +21,9 @@ pub struct MemberReading {
     pub member: MemberId,
     /// None if the counters were missing and start again.
     pub flows: Result<Option<Flows>, String>,
-    /// None if the last summary is recent enough.
+    /// The member's TCP connections. None if the previous summary is recent enough to reuse.
     pub sockets: Option<SocketSummary>,
-    /// WireGuard's bytes from and to each peer.
+    /// Bytes received from and sent to each WireGuard peer.
     pub bytes: BTreeMap<PublicKey, (u64, u64)>,
 }
 
@@ -31,13 +31,14 @@ pub struct MemberReading {
 #[derive(Default)]
 pub struct SocketSummary {
     incoming: BTreeMap<IpAddr, EdgeState>,
-    /// Only connections with retransmissions: the server's host knows the rest.
+    /// Outgoing connections with retransmissions. The server's host reports all other connections.
     outgoing: BTreeMap<IpAddr, EdgeState>,
     pub problem: Option<String>,
 }
 
 impl SocketSummary {
-    /// `sockets` are those of the whole container, which may be in other networks too.
+    /// Summarizes a member's connections. `sockets` lists all sockets of the container, which may be in other networks
+    /// too.
     pub fn new(
         sockets: &[TcpSocket],
         flows: Option<&Flows>,
@@ -116,7 +117,7 @@ impl Tally {
                 self.edge(Some(&own), server, now).state.add(state.clone());
             }
         }
-        // There are no peers while the engine restarts.
+        // There are no peers while the engine is restarting.
         if !reading.bytes.is_empty() {
             reading.bytes.retain(|_, bytes| *bytes != (0, 0));
             self.add_bytes(member, &reading.bytes, now);
@@ -132,7 +133,7 @@ impl Tally {
         client: impl Fn(&SocketAddr) -> Option<&'a Party>,
         now: Instant,
     ) {
-        // Idle counters of clients that have left are of no interest.
+        // Skip the unchanged counters of clients that have left.
         let changes = |before: &FlowCounts, counts: &FlowCounts| -> Vec<_> {
             let all = counts.iter().map(|(flow, count)| {
                 (client(flow), flow.port(), increase(before.get(flow).copied().unwrap_or(0), *count))
@@ -175,7 +176,7 @@ impl Tally {
     }
 }
 
-/// A counter that has decreased has started again from 0.
+/// A counter's increase between two readings. A lower value means that the counter restarted from 0.
 fn increase(before: u64, now: u64) -> Saturating<u64> {
     Saturating(now.checked_sub(before).unwrap_or(now))
 }

@@ -1,11 +1,11 @@
-//! The tally as metrics. Pure.
+//! Exports the tally as metrics. Pure.
 
 use tokio::time::Instant;
 
 use super::Tally;
 use crate::metrics::Samples;
 
-/// In the order of `Totals::statuses`.
+/// The values of the `status` label, in the order of `Totals::statuses`.
 const STATUSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
 impl Tally {

@@ -82,7 +82,7 @@ async fn upstream(replies: fn(&[u8]) -> Vec<Vec<u8>>) -> SocketAddr {
     address
 }
 
-/// Starts an upstream that answers after `delay`. The counter holds the number of its queries.
+/// Starts an upstream that answers after `delay`. The counter holds the number of queries received.
 async fn slow_upstream(delay: Duration) -> (SocketAddr, Arc<AtomicUsize>) {
     let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
     let (address, asked) = (socket.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
@@ -252,7 +252,7 @@ async fn silent_upstreams_do_not_delay_other_queries() {
     let started = Instant::now();
     for _ in 0..IN_FLIGHT_MAX + 1 {
         client.send(&query_for_other_name()).await.unwrap();
-        // The kernel's queue is short.
+        // Let the server read the query, because its receive buffer is small.
         tokio::task::yield_now().await;
     }
     let mut reply = [0; 512];
@@ -291,7 +291,7 @@ async fn all_pipelined_queries_are_answered_after_the_client_has_shut_down_writi
             tcp::framed(&query)
         })
         .collect();
-    // Three pieces, split within a length and within a message.
+    // Three pieces, split within a length prefix and within a message.
     for piece in [&queries[..1], &queries[1..90], &queries[90..]] {
         stream.write_all(piece).await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -361,7 +361,7 @@ async fn close_waits_until_all_sockets_are_closed() {
     let mut stream = TcpStream::connect(server.tcp).await.unwrap();
     stream.write_all(&tcp::framed(&query_for_member())).await.unwrap();
     receive_framed(&mut stream).await.unwrap();
-    // On each transport a query waits for the upstream.
+    // Leave one query per transport waiting for the upstream.
     stream.write_all(&tcp::framed(&query_for_other_name())).await.unwrap();
     let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     client.send_to(&query_for_other_name(), server.udp).await.unwrap();

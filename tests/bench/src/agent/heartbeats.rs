@@ -1,7 +1,7 @@
 //! The gossip rounds of the stub hosts.
 //!
-//! A thousand hosts that gossip with each other need more than one machine. So the stubs do not know each other, and one
-//! task runs their rounds with the agent: it returns the agent's own digest with newer heartbeats. The agent sends and
+//! One machine cannot run a thousand hosts that gossip with each other, so the stubs gossip only with the agent. A
+//! single task runs all their rounds by returning the agent's own digest with newer heartbeats. The agent sends and
 //! receives as many digests, over as many QUIC connections, as in a real region.
 
 use std::collections::BTreeSet;
@@ -20,9 +20,9 @@ use gossip::{Counters, RequestError, Wire};
 use tokio::net::UdpSocket;
 use tokio::sync::{Notify, mpsc};
 
-/// chitchat's magic number, and the version with uncompressed digests.
+/// chitchat's magic number, and the protocol version that uses uncompressed digests.
 const HEADER: [u8; 3] = [0x53, 0xb0, 0];
-/// Stubs that send their records per round. More would overflow the agent's queue.
+/// Maximum number of stubs that send their records per round. More would overflow the agent's queue.
 const ANNOUNCED_MAX: usize = 16;
 
 /// The agent under test.
@@ -33,13 +33,14 @@ pub struct Subject {
     pub address: SocketAddr,
 }
 
-/// A stub's transport. Passes on only requests, so that the stub never learns of another host.
+/// A stub's transport. Delivers requests to the stub but withholds gossip, so that the stub never discovers another
+/// host.
 pub struct StubWire {
     pub quic: Quic,
     pub subject: Subject,
     /// Makes the stub send its records to the agent.
     pub announce: Notify,
-    /// Takes the rounds that the agent starts, with the stub's address.
+    /// Forwards the agent's gossip messages to the shared gossip task, together with this stub's address.
     pub rounds: mpsc::UnboundedSender<(SocketAddr, ChitchatEnvelope)>,
 }
 
@@ -92,7 +93,7 @@ impl Wire for StubWire {
     }
 }
 
-/// Answers each round of the agent. Within `interval`, a random stub then starts a round of its own.
+/// Answers each gossip round that the agent starts. Within `interval`, a random stub then starts a round of its own.
 pub async fn gossip(
     stubs: Vec<Arc<StubWire>>,
     mut rounds: mpsc::UnboundedReceiver<(SocketAddr, ChitchatEnvelope)>,
@@ -122,7 +123,8 @@ pub async fn gossip(
     Ok(())
 }
 
-/// Raises the heartbeats of all stubs in an encoded SYN. Returns the digest's hosts, and where it ends.
+/// Increases the heartbeats of all stubs in an encoded SYN. Returns the addresses in the digest, and the offset at
+/// which the digest ends.
 fn advance_heartbeats(syn: &mut [u8], subject: SocketAddr) -> Result<(BTreeSet<SocketAddr>, usize)> {
     let (mut known, mut at) = (BTreeSet::new(), 6);
     for _ in 0..u16::from_le_bytes([syn[4], syn[5]]) {
@@ -132,14 +134,15 @@ fn advance_heartbeats(syn: &mut [u8], subject: SocketAddr) -> Result<(BTreeSet<S
         let heartbeat =
             u64::deserialize(&mut rest)? + rand::random_range(1..4) * u64::from(address != subject);
         syn[at..at + 8].copy_from_slice(&heartbeat.to_le_bytes());
-        // The heartbeat and two versions.
+        // Skip the heartbeat and two version numbers, 8 bytes each.
         at += 24;
         known.insert(address);
     }
     Ok((known, at))
 }
 
-/// chitchat encodes and decodes messages only in its UDP socket.
+/// Encodes and decodes messages by sending them over loopback, because chitchat exposes its codec only through its UDP
+/// socket.
 struct LoopbackCodec {
     theirs: chitchat::transport::UdpSocket,
     ours: UdpSocket,
@@ -161,7 +164,7 @@ impl LoopbackCodec {
         Ok(bytes)
     }
 
-    /// Returns an envelope that is sent compressed, like those of an agent.
+    /// Decodes a message, and sets the protocol version so that it is sent compressed, like an agent's messages.
     async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope> {
         self.ours.send_to(bytes, self.theirs.local_addr()?).await?;
         Ok(ChitchatEnvelope { version: ProtocolVersion::V1, ..self.theirs.recv().await?.envelope })

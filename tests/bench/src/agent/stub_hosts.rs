@@ -26,7 +26,7 @@ use super::heartbeats::{self, StubWire, Subject};
 
 /// The VXLAN port.
 const TUNNEL_PORT: u16 = 4789;
-/// Hosts that share their networks. The agent is in the first such group.
+/// Number of hosts in each group that shares a set of networks. The agent is in the first group.
 const GROUP: usize = 100;
 /// VNI of the first network.
 const VNI: u32 = 5000;
@@ -34,11 +34,11 @@ const VNI: u32 = 5000;
 /// The size of a region.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
-    /// Its hosts, including the one under test.
+    /// Number of hosts, including the one under test.
     pub hosts: usize,
-    /// Members of each host in each of its networks.
+    /// Number of members per host and network.
     pub members: usize,
-    /// Networks of each host.
+    /// Number of networks per host.
     pub networks: usize,
     /// The gossip interval for a region of this size.
     pub interval: Duration,
@@ -50,19 +50,19 @@ pub struct StubHosts {
     _runtime: Runtime,
 }
 
-/// The region's networks by number.
+/// The id of the network with this number.
 pub fn network(number: usize) -> String {
     format!("pn-00000000-0000-4000-8000-{number:012x}")
 }
 
-/// The one app of a network.
+/// The id of the only app in the network with this number.
 pub fn app(number: usize) -> String {
     format!("ap-00000000-0000-4000-8000-{number:012x}")
 }
 
 impl StubHosts {
-    /// Starts all hosts of the region except `subject`, in the namespace of a host without an agent. The first one uses
-    /// that host's address and certificate.
+    /// Starts a stub for every host in the region except `subject`. The stubs run in the namespace of `place`, a host
+    /// without an agent. The first stub uses that host's address and certificate.
     pub fn start(lab: &Lab, place: &Host, subject: &Host, size: Size) -> io::Result<StubHosts> {
         let identities = identities(&lab.dir().join("region"), place, size.hosts - 1)?;
         let subject = Subject {
@@ -156,7 +156,8 @@ async fn answer_echoes(vtep: UdpSocket) -> io::Result<()> {
     loop {
         let (length, from) = vtep.recv_from(&mut packet).await?;
         if i32::from(packet[ip + 9]) == libc::IPPROTO_ICMP {
-            // Swaps the addresses, and changes the type from 8 to 0 (RFC 1624 for the checksum).
+            // Turn the request into a reply: swap the addresses, change the ICMP type from 8 to 0, and update the
+            // checksum (RFC 1624).
             packet[ethernet..][..12].rotate_left(6);
             packet[ip + 12..][..8].rotate_left(4);
             let (sum, carry) =
@@ -167,7 +168,7 @@ async fn answer_echoes(vtep: UdpSocket) -> io::Result<()> {
     }
 }
 
-/// Coordinates without an agent: grants whatever address is preferred, since only one agent asks.
+/// A stub coordinator. Always grants the preferred address, which is safe because there is only one requester.
 async fn coordinate(mut requests: mpsc::Receiver<NodeRequest>, numbers: Arc<AtomicU32>) {
     while let Some(request) = requests.recv().await {
         if let Some(answer) = answer(&request.body, &numbers) {

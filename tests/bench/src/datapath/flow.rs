@@ -13,7 +13,7 @@ use tests::wait::{clock, pause};
 
 use super::TestPath;
 
-/// After this long without a packet, none is still in flight.
+/// Receive timeout. After this long without a packet, the receiver assumes that no more are in flight.
 const QUIET: Duration = Duration::from_millis(500);
 
 /// The result of one round.
@@ -25,7 +25,7 @@ pub struct Flow {
     pub cpu_s: f64,
 }
 
-/// One TCP stream for this many seconds.
+/// Runs one TCP stream for the given number of seconds.
 pub fn stream(test_path: &TestPath, seconds: u64) -> io::Result<Flow> {
     let mut server = test_path.to.command("iperf3");
     server.args(["-s", "-1"]).stdout(Stdio::null()).stderr(Stdio::null());
@@ -77,7 +77,7 @@ fn cpu_s(test_path: &TestPath) -> io::Result<f64> {
     test_path.processes.iter().map(|pid| cost::cpu_s(*pid)).sum()
 }
 
-/// The mean round trip.
+/// The mean round-trip time, in milliseconds.
 pub fn ping_ms(from: &Netns, to: IpAddr) -> io::Result<f64> {
     let output = from.try_run(&format!("ping -n -q -c 100 -i 0.01 -W 2 {to}"));
     let report = String::from_utf8_lossy(&output.stdout);

@@ -18,7 +18,7 @@ use crate::report::Row;
 
 const INTERFACES: usize = 50;
 const PEERS: usize = 1000;
-/// This many interfaces are peers of each other: 32 × 31 sessions.
+/// Number of interfaces that peer with each other, which gives 32 × 31 sessions.
 const ACTIVE: usize = 32;
 const MEASURED: Duration = seconds(10);
 const TARGET_MB: f64 = 20.0;

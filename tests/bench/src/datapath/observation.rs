@@ -1,5 +1,5 @@
 //! Measures the overhead of observing traffic. The same two containers run without flow counters, with them, and with
-//! request capture. Each reported loss is the median over all rounds.
+//! request capture. Each reported throughput loss is the median over all rounds.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,8 +19,8 @@ enum Level {
     Requests,
 }
 
-/// The configurations, each with its target for a TCP stream, in percent. The second run without counters shows the
-/// noise.
+/// The configurations, each with its maximum acceptable loss of TCP throughput, in percent. The second run without
+/// counters shows the measurement noise.
 const TURNS: [(Level, &str, Option<f64>); 4] = [
     (Level::Off, "off", None),
     (Level::Counters, "flow counters", Some(1.0)),
@@ -88,7 +88,8 @@ pub fn measure(rounds: usize) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Agents restore deleted counters at the next reading, and no sooner.
+/// Switches to an observation level. Agents restore deleted flow counters only at the next reading, which `warren map`
+/// triggers.
 fn switch(level: Level, host: &Host, members: &[(Container, Attached); 2]) {
     host.warren(&[
         "network",
@@ -107,7 +108,7 @@ fn switch(level: Level, host: &Host, members: &[(Container, Attached); 2]) {
             want(sockets.is_empty() != (level == Level::Requests), sockets)
         });
     }
-    // Lets the kernel free what was deleted.
+    // Give the kernel time to free the deleted objects.
     pause(Duration::from_millis(200));
 }
 

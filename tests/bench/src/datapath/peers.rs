@@ -12,17 +12,17 @@ use tests::{Attached, Container, Host, Netns};
 
 use super::{TestPath, binding, test_path};
 
-/// From Debian unstable. The version in Debian 12 has no segmentation offloads.
+/// The Go implementation, installed from Debian unstable. The version in Debian 12 has no segmentation offloads.
 pub const GO: &str = "wireguard-go";
-/// From crates.io.
+/// Cloudflare's Rust implementation, installed from crates.io.
 pub const BORINGTUN: &str = "boringtun-cli";
 const BORINGTUN_VERSION: &str = "0.7.1";
-/// warren uses port 51820 in the same namespace.
+/// The daemons' listen port. warren already uses 51820 in the same namespace.
 const PORT: u16 = 51821;
 const MTU: u32 = 1390;
 const INSIDE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 200, 0, 1), Ipv4Addr::new(10, 200, 0, 2)];
 
-/// Installs both daemons below `target`, once.
+/// Installs both daemons under `target`, unless they are already installed.
 pub fn install(target: &Path) -> io::Result<()> {
     let mut extract = Command::new("mmdebstrap");
     // Snapshot mirrors serve an expired index. apt still verifies its signature.
@@ -80,8 +80,8 @@ impl Daemons {
             children.push(daemon(program, &binding, &device)?);
             let up = || binding.try_run(&format!("ip link show {device}")).status.success();
             eventually(seconds(10), "the daemon's device", || want(up(), program));
-            // wireguard-go misses MTU changes in other namespaces. It would pad packets beyond the path's MTU, and the
-            // kernel would reject its batches.
+            // Set the MTU before moving the device, because wireguard-go misses MTU changes in other namespaces. It
+            // would then pad packets beyond the path's MTU, and the kernel would reject its batches.
             binding.run(&format!("ip link set {device} mtu {MTU}"));
             pause(seconds(1));
             let inside = containers[n].netns();
@@ -108,7 +108,7 @@ impl Daemons {
 impl Drop for Daemons {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // It may have exited already.
+            // The daemon may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -11,7 +11,8 @@ use crate::report::Row;
 
 const THREADS: [u16; 2] = [1, 2];
 
-/// Alternates the settings in each round. Replaces the engines in between, since an interface keeps its thread.
+/// Measures both thread counts in each round. Restarts the engines in between, because an existing interface never
+/// moves to another thread.
 pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usize) -> io::Result<Vec<Row>> {
     let other = join(hosts, "other");
     let paths = [pair, &other].map(|pair| {
@@ -34,7 +35,7 @@ pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usi
     Ok(vec![Row::figure(metric, "Mbit/s", two).beside("1 thread", one)])
 }
 
-/// Gives the host an engine with this many threads.
+/// Restarts the host's engine with this many worker threads.
 fn set_threads(host: &Host, threads: u16) {
     host.unset();
     host.set("wireguard.threads", &threads.to_string());
@@ -45,7 +46,7 @@ fn set_threads(host: &Host, threads: u16) {
         let tasks =
             |pid| std::fs::read_dir(Path::new("/proc").join(format!("{pid}/task"))).map(Iterator::count);
         let pid = host.engine_pid().filter(|pid| *pid != old).ok_or("none")?;
-        // The main thread serves the agent.
+        // Expect one extra thread: the main thread, which handles the agent's requests.
         want(tasks(pid).is_ok_and(|tasks| tasks == usize::from(threads) + 1), pid)
     });
 }

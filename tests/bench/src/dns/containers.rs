@@ -1,4 +1,4 @@
-//! A thousand containers on one host: how long it takes to listen in all of them, and how much memory that uses.
+//! A thousand containers on one host: how long it takes to open a DNS listener in each, and how much memory that uses.
 //!
 //! A separate process opens the listeners one after another, as the agent does.
 
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use super::names::SUFFIX;
 use crate::report::{Row, ms};
 
-/// The name that selects the listener process after [`super::SERVE`].
+/// The argument after [`super::SERVE`] that selects the listener process.
 pub const NAME: &str = "containers";
 const CONTAINERS: u16 = 1000;
 const NETWORK: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
@@ -80,8 +80,8 @@ fn figure(lines: &mut BufReader<ChildStdout>) -> io::Result<f64> {
         .map_err(|_| io::Error::other(format!("unexpected output from the listener process: {line:?}")))
 }
 
-/// Listens in the numbered namespaces in this directory until stdin closes. Prints the time to open the listeners (ms)
-/// and the memory growth (MB). Prints the memory growth again after reading a line.
+/// Opens a DNS listener in each numbered namespace in the current directory. Prints the time taken (ms) and the memory
+/// growth (MB). After reading a line from stdin, prints the memory growth again and returns.
 pub fn serve(containers: u16) -> io::Result<()> {
     let places: Vec<NetnsRef> = (0..containers).map(place).collect::<io::Result<_>>()?;
     let runtime = tokio::runtime::Runtime::new()?;

@@ -1,4 +1,5 @@
-//! hickory-server with the names in a map: its built-in zone scans all names before it returns NXDOMAIN.
+//! A hickory-server handler that looks up names in a map, because hickory's built-in zone scans all names before it
+//! returns NXDOMAIN.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -124,7 +124,7 @@ impl Client {
         }
     }
 
-    /// Reads pending replies; `each` gets the ids.
+    /// Reads pending replies, and calls `each` with the id of every reply.
     fn receive(
         &mut self,
         kind: Kind,

@@ -18,10 +18,10 @@ const APPS: u32 = 1000;
 /// Containers per app.
 pub const MEMBERS: u32 = 20;
 const TTL_S: u32 = 30;
-/// An OPT record that offers 1232 bytes.
+/// An OPT record that advertises a UDP payload size of 1232 bytes.
 const OPT: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 
-/// Kinds of question.
+/// The kinds of query that are measured.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// One container: one A record.
@@ -45,7 +45,7 @@ impl Kind {
         }
     }
 
-    /// Response code and answers of a correct reply.
+    /// Response code and answer count of a correct reply.
     pub fn expected(self) -> (u8, u16) {
         match self {
             Kind::One => (0, 1),
@@ -113,7 +113,7 @@ pub fn zone() -> Zone {
         .unwrap_or_else(|error| panic!("invalid benchmark zone: {error}"))
 }
 
-/// The same zone as a master file (RFC 1035 §5), as Unbound's local data, and as a hosts file.
+/// Writes the zone as a master file (RFC 1035 §5), as Unbound's local data, and as a hosts file.
 pub fn write(zone: &Zone, dir: &Path) -> io::Result<()> {
     let mut master = io::BufWriter::new(fs::File::create(dir.join("zone"))?);
     let mut local = io::BufWriter::new(fs::File::create(dir.join("local-data"))?);

@@ -17,7 +17,7 @@ use super::names::{ORIGIN, SUFFIX, zone};
 
 /// The servers under test: ours first, then the baseline.
 pub const NAMES: [&str; 6] = ["warren", "NSD", "Knot", "Unbound", "dnsmasq", "hickory-server"];
-/// Debian packages of the programs.
+/// The third-party server programs that must be installed.
 pub const PROGRAMS: [&str; 4] = ["nsd", "knotd", "unbound", "dnsmasq"];
 
 /// The address of warren's second listener, which acts as the replacement for Docker's resolver.
@@ -56,7 +56,7 @@ impl Server {
         Ok(())
     }
 
-    /// CPU time so far of all its threads and children, in nanoseconds.
+    /// Total CPU time of the server's threads and child processes, in nanoseconds.
     pub fn cpu_ns(&self) -> u64 {
         let spent = |thread: u32| {
             let text = fs::read_to_string(format!("/proc/{thread}/schedstat")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Plots the distributions.
+//! Plots the distribution of the time to first byte.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use reporter::Reporter;
 use tests::stage;
 
-/// Set for the demo inside its own namespaces.
+/// Environment variable that is set when the demo re-executes itself inside its own namespaces.
 const INSIDE: &str = "WARREN_DEMO_INSIDE";
 
 fn main() -> ExitCode {

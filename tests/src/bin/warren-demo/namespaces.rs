@@ -16,11 +16,11 @@ use crate::reporter::{Members, Reporter};
 /// The number of steps.
 pub const STEPS: usize = 14;
 
-/// Sent through the network, and searched for on the wire.
+/// A marker that is sent through the private network and must not appear on the underlay.
 const CLEARTEXT: &[u8] = b"the-secret-that-must-never-be-seen-on-the-wire";
 const PORT: u16 = 3000;
 
-/// Hosts and containers. Fields are dropped in order: containers before hosts before the lab.
+/// The demo's hosts and containers. Fields are dropped in order: containers, then hosts, then the lab.
 struct Topology {
     web1: Container,
     web2: Container,
@@ -255,7 +255,7 @@ fn nothing_left(topology: &Topology) -> ((), String) {
     ((), "no link, namespace, route, rule, socket or member".into())
 }
 
-/// Hosts, networks and members as the agents know them.
+/// Draws the hosts, networks and members that the first agent reports.
 fn diagram(topology: &Topology) -> String {
     let members = topology.hosts[0].members();
     let text = |member: &serde_json::Value, key: &str| member[key].as_str().unwrap_or("?").to_owned();

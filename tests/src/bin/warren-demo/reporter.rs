@@ -62,7 +62,7 @@ impl Reporter {
         self.run(what, false, work)
     }
 
-    /// Like [`Reporter::step`], for a step in which the kernel's network is simulated.
+    /// Like [`Reporter::step`], for a step in which kernel networking is simulated.
     pub fn simulated<T>(&mut self, what: &str, work: impl FnOnce() -> (T, String)) -> Option<T> {
         self.simulated += 1;
         self.run(what, true, work)
@@ -132,7 +132,7 @@ impl Reporter {
     }
 }
 
-/// The first lines of a panic.
+/// The first three lines of a panic message.
 fn message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panicked");

@@ -1,6 +1,6 @@
-//! The fallback demo for machines that forbid network namespaces, such as unprivileged containers. Three agents run
-//! in this process, with real QUIC gossip and UDP name servers on loopback. Only kernel networking is simulated,
-//! using the simulation's model.
+//! The fallback demo for machines that forbid network namespaces, such as unprivileged containers. Three agents run in
+//! this process, with real QUIC gossip and UDP name servers on loopback. Only kernel networking is simulated, using the
+//! in-memory kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -76,7 +76,7 @@ struct Member {
     server: SocketAddrV4,
 }
 
-/// The name servers of a host's containers, by the cookie of the container's namespace. Each has a port on loopback.
+/// The loopback address and port of each container's name server, keyed by the container's namespace cookie.
 #[derive(Default)]
 struct Servers(Mutex<BTreeMap<u64, SocketAddrV4>>);
 
@@ -276,7 +276,7 @@ fn other_network(members: &Members<Member>) -> ((), String) {
 }
 
 fn host_dies(hosts: &mut Hosts, members: &Members<Member>) -> ((), String) {
-    // Dropping an agent ends it without notifying the others.
+    // Dropping an agent stops it without notifying the other hosts.
     hosts.hosts[1].agent = None;
     let ((), took) = timed(|| resolves(&members.worker, &name(&format!("web.{AP}"), PN), &[&members.web1]));
     ((), format!("removed from DNS after {:.1} s (gossip every 0.2 s)", took.as_secs_f32()))

@@ -1,6 +1,7 @@
-//! Prototype of the watches of `docs/design/large-regions.md`: how a host gets records and liveness from other cells.
+//! Prototype of the watches described in `docs/design/large-regions.md`, through which a host receives records and
+//! liveness from other cells.
 //!
-//! It runs beside an unchanged gossip instance, on a port of its own.
+//! The watcher runs alongside an unmodified gossip instance, on a separate port.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +25,7 @@ use super::gossip_cluster::GossipCluster;
 pub const INTERVAL: Duration = Duration::from_millis(500);
 const PORT: u16 = 7947;
 
-/// Where a host receives requests from other cells.
+/// The address at which a host receives requests from other cells.
 pub fn watch_address(host: usize) -> SocketAddr {
     SocketAddr::new(address_of(host as u16).ip(), PORT)
 }
@@ -32,7 +33,7 @@ pub fn watch_address(host: usize) -> SocketAddr {
 #[derive(Serialize, Deserialize)]
 enum CellRequest {
     Watch(WatchRequest),
-    /// The sender is in this cell, and shares a network with the receiver.
+    /// Announces that the sender is in the given cell and shares a network with the receiver.
     Announce(usize),
 }
 
@@ -40,7 +41,7 @@ enum CellRequest {
 #[derive(Serialize, Deserialize)]
 struct WatchRequest {
     networks: Vec<NetworkId>,
-    /// The sender's current generation, version and liveness for each host in the cell.
+    /// The generation, version and liveness that the sender last received for each host in the watched cell.
     known: BTreeMap<HostId, ((u64, u64), bool)>,
     /// The fingerprint of the sender's statements.
     fingerprint: Vec<u8>,
@@ -49,19 +50,20 @@ struct WatchRequest {
 #[derive(Default, Serialize, Deserialize)]
 struct WatchResponse {
     hosts: Vec<KnownHost>,
-    /// The relay's fingerprint and statements, if they differ.
+    /// The relay's fingerprint and statements, if they differ from the requester's.
     statements: Option<(Vec<u8>, Statements)>,
 }
 
 struct WatchedCell {
     hosts: BTreeMap<HostId, KnownHost>,
     relay: usize,
-    /// The watch lasts until this time even if the cell shares no network, because the relay may lack the records.
+    /// The earliest time at which the watch may end. Until then it continues even if the cell seems to share no
+    /// network, because the relay may not have received the records yet.
     until: Instant,
     task: AbortHandle,
 }
 
-/// One host's watches of other cells, and its answers as a relay.
+/// One host's watches of other cells. Also serves other cells' watches as a relay.
 pub struct Watcher {
     id: HostId,
     cell: usize,
@@ -95,12 +97,12 @@ impl Watcher {
         Ok(watcher)
     }
 
-    /// Ends all tasks.
+    /// Simulates a crash by aborting all tasks.
     pub fn crash(&self) {
         lock(&self.tasks).abort_all();
     }
 
-    /// Watches these cells for at least a stabilization period, with the networks that this host has now.
+    /// Watches these cells for this host's current networks, for at least one stabilization period.
     pub fn watch(self: &Arc<Self>, cells: impl IntoIterator<Item = usize>) {
         let until = Instant::now() + Timings::of(INTERVAL).stabilization;
         cells.into_iter().for_each(|cell| self.restart_watch(cell, until));
@@ -111,17 +113,17 @@ impl Watcher {
         lock(&self.watched).get(&cell)?.hosts.get(host).cloned()
     }
 
-    /// Number of hosts in other cells whose records this host has.
+    /// Number of hosts in other cells whose records this host stores.
     pub fn copies(&self) -> usize {
         lock(&self.watched).values().map(|cell| cell.hosts.len()).sum()
     }
 
-    /// The host through which this one watches a cell.
+    /// The relay through which this host watches a cell.
     pub fn relay(&self, cell: usize) -> Option<usize> {
         lock(&self.watched).get(&cell).map(|cell| cell.relay)
     }
 
-    /// Bytes that were sent to other cells.
+    /// Total bytes sent to other cells.
     pub fn sent_bytes(&self) -> u64 {
         sent_bytes(&self.wire.counters())
     }
@@ -146,7 +148,7 @@ impl Watcher {
         watched.insert(cell, WatchedCell { hosts, relay, until, task });
     }
 
-    /// Asks one cell per interval. That repairs lost announcements, and carries statements between all cells.
+    /// Polls one cell per interval, to recover from lost announcements and to spread statements between all cells.
     async fn sweep(self: Arc<Self>) {
         for cell in (0..self.cells).cycle().skip(rand::random_range(0..self.cells)) {
             sleep(INTERVAL).await;
@@ -156,7 +158,8 @@ impl Watcher {
         }
     }
 
-    /// Repeats the request until the cell has answered that it shares no network. Returns the ended watch.
+    /// Repeats the watch request until the cell reports that it shares no network with this host. Then removes and
+    /// returns the watch.
     async fn follow(self: Arc<Self>, cell: usize) -> Option<WatchedCell> {
         let mut fingerprint = self.trust.current().fingerprint().to_vec();
         let mut answered = Instant::now();
@@ -204,7 +207,7 @@ impl Watcher {
         self.request(to, &CellRequest::Announce(self.cell)).await;
     }
 
-    /// A failure always takes two intervals, so that a rejected host does not retry at once.
+    /// Sends a request. On failure, returns only after two intervals, so that a rejected host does not retry at once.
     async fn request(&self, to: SocketAddr, request: &CellRequest) -> Option<WatchResponse> {
         let deadline = Instant::now() + 2 * INTERVAL;
         if let Ok(Ok(body)) = timeout_at(deadline, self.wire.request(to, encode(request))).await {
@@ -232,7 +235,8 @@ impl Watcher {
         }
     }
 
-    /// Returns as soon as this host has something that the sender lacks, or after an interval.
+    /// Returns as soon as this host has records, liveness changes or statements that the sender lacks, or after an
+    /// interval.
     async fn wait_for_news(&self, request: &WatchRequest, sender: &HostId) -> WatchResponse {
         let deadline = Instant::now() + INTERVAL;
         let (mut views, mut trusts) = (self.views.clone(), self.trust.subscribe());
@@ -254,7 +258,8 @@ impl Watcher {
 }
 
 impl WatchRequest {
-    /// The hosts of a view that the sender needs and lacks. A relay that is behind the sender reports nothing.
+    /// The hosts in `view` that the sender needs but has no current copy of. Omits a host if the relay's copy is older
+    /// than the sender's.
     fn news(&self, view: &View, sender: &HostId) -> Vec<KnownHost> {
         let is_news = |id: &HostId, host: &Host| match self.known.get(id) {
             Some(&(known, is_up)) => {

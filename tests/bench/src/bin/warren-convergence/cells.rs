@@ -1,4 +1,5 @@
-//! Measures the prototype of `docs/design/large-regions.md`: each cell is a gossip cluster, and watches connect them.
+//! Measures the prototype described in `docs/design/large-regions.md`: each cell is a gossip cluster, and watches
+//! connect them.
 
 use std::collections::BTreeSet;
 use std::process;
@@ -21,26 +22,27 @@ use super::measure::start;
 use super::region::Metric;
 use super::statistics::ms;
 
-/// At the start, each host has one member in each of this many networks.
+/// Initial number of networks per host. A host starts with one member in each.
 const NETWORKS_PER_HOST: usize = 2;
-/// A network's hosts are chosen at random from the whole region, so they are usually all in different cells.
+/// Initial number of hosts per network. They are chosen at random from the whole region, so they are usually all in
+/// different cells.
 const HOSTS_PER_NETWORK: usize = 5;
 /// Number of changes of each kind.
 const CHANGES: usize = 20;
-/// How long a quiet region is measured.
+/// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(2);
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Two hosts of one network in different cells: the first needs the records of the second.
+/// A reader and an owner: two hosts in different cells that share a network. The reader needs the owner's records.
 type Pair = (usize, usize);
 
 struct CellRegion {
     cluster: GossipCluster,
     names: Vec<HostId>,
-    /// `None` for hosts that are down.
+    /// Each host's watcher, or `None` if the host is down.
     watchers: Vec<Option<Arc<Watcher>>>,
-    /// The hosts of each network. Watchers never see this.
+    /// The hosts in each network. Only the benchmark uses this; watchers must discover the hosts themselves.
     networks: Vec<BTreeSet<usize>>,
     members: usize,
 }
@@ -70,7 +72,8 @@ pub async fn measure(
 }
 
 impl CellRegion {
-    /// Starts as after a restart: each host knows which cells it watched, but has no records.
+    /// Starts the region as if all hosts had restarted: each remembers which cells it watched, but has no records from
+    /// them.
     async fn start(hosts: usize, cell_hosts: usize) -> anyhow::Result<CellRegion> {
         let settings = Settings { links: Link::default(), eager_push: true, interval: INTERVAL };
         let mut cluster = GossipCluster::new(hosts, settings)?;
@@ -117,7 +120,7 @@ impl CellRegion {
         ])
     }
 
-    /// Hosts attach members to networks that they are in.
+    /// Measures propagation when hosts attach members to networks that they have already joined.
     async fn new_members(&mut self) -> anyhow::Result<Metric> {
         let mut owners = BTreeSet::new();
         for _ in 0..CHANGES {
@@ -138,7 +141,8 @@ impl CellRegion {
         self.arrivals("first member of a host in a network", self.pairs(|pair| !before.contains(&pair))).await
     }
 
-    /// Hosts join an empty network at the same moment, so that no relay has their records when they first ask.
+    /// Several hosts join an empty network at once, so their first watch requests arrive before any relay has their
+    /// records.
     async fn new_network(&mut self) -> anyhow::Result<Metric> {
         let (before, network) = (self.pairs(|_| true), self.add_network());
         for _ in 0..HOSTS_PER_NETWORK {
@@ -184,7 +188,7 @@ impl CellRegion {
         Ok(metrics.into())
     }
 
-    /// Measures until each other host of the region has the statement, and no records of the revoked host.
+    /// Measures the time until every other host has received the revocation and removed the revoked host's records.
     async fn revocation(&self) -> anyhow::Result<Metric> {
         let mut running = self.cluster.running();
         let ((number, revoked), (_, by)) = running.next().zip(running.next()).context("too few hosts")?;
@@ -197,8 +201,8 @@ impl CellRegion {
         .await
     }
 
-    /// Checks that each host gossips only within its cell. Of other cells, it must know exactly the hosts in its
-    /// networks.
+    /// Checks that each host gossips only within its cell. From other cells, it must store the records of exactly those
+    /// hosts that share a network with it.
     async fn check(&self) -> anyhow::Result<()> {
         let size = self.cluster.cell_hosts;
         wait("views of one cell", self.cluster.running(), |(_, host)| host.view().hosts.len() == size)
@@ -217,7 +221,7 @@ impl CellRegion {
         Ok(())
     }
 
-    /// Returns whether it is the host's first member in the network.
+    /// Publishes a new member. Returns whether it is the host's first member in the network.
     async fn publish_member(&mut self, host: usize, network: usize) -> anyhow::Result<bool> {
         let id: NetworkId = format!("pn-00000000-0000-4000-8000-{network:012x}").parse()?;
         self.members += 1;
@@ -230,7 +234,8 @@ impl CellRegion {
         Ok(self.networks[network].insert(host))
     }
 
-    /// Measures until each reader sees the owner as up, and has its seal and everything that the seal covers.
+    /// Measures the time until each reader sees the owner as up, and has received the owner's seal and all records that
+    /// it covers.
     async fn arrivals(&self, name: &'static str, pairs: BTreeSet<Pair>) -> anyhow::Result<Metric> {
         wait(name, pairs, |pair| self.copy(pair).is_some_and(|copy| Some(copy) == self.original(pair))).await
     }
@@ -304,7 +309,7 @@ mod tests {
     async fn records_liveness_and_revocations_cross_cells() {
         let stabilization = ms(gossip::Timings::of(INTERVAL).stabilization);
         let check = |metric: &Metric| {
-            // A claim has to arrive before its coordinator forgets the grant.
+            // A claim has to arrive before its coordinator's grant expires.
             if metric.name.contains("member") {
                 ensure!(metric.values.last().is_some_and(|slowest| *slowest < stabilization), "{metric:?}");
             }

@@ -7,10 +7,10 @@ use gossip::{Change, View};
 
 use super::gossip_cluster::{GossipCluster, member, member_id, name, network, network_record};
 
-/// Number of the new member.
+/// Index of the new member whose propagation is measured.
 const TRACKED: usize = 63;
 
-/// A change of a quiet region. All hosts are in the network unless noted otherwise.
+/// A change made in an otherwise idle region. All hosts are in the network unless noted otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrackedChange {
     /// The first host attaches a member.
@@ -19,12 +19,13 @@ pub enum TrackedChange {
     UpdateEntry,
     /// The first host releases a member.
     DeleteEntry,
-    /// The last host, which is in the region, joins the network.
+    /// The last host, which is already in the region, joins the network.
     JoinNetwork,
     /// The last host joins the network and attaches a member immediately.
     WriteAfterJoin,
-    /// The last host joins the region and has to receive all records. In NetworkDB's test it is in the cluster already
-    /// and joins the network. Here hosts have the records of all networks, so that would need no time.
+    /// The last host joins the region and must receive all records. In NetworkDB's test, that host is already in the
+    /// cluster and only joins the network. In warren that would be instant, because every host stores the records of
+    /// all networks.
     JoinPopulatedNetwork,
     /// The last host releases its only member and leaves the network.
     LeaveNetwork,
@@ -35,7 +36,7 @@ pub enum TrackedChange {
 
 use TrackedChange::*;
 
-/// All changes in the order of NetworkDB's file.
+/// All changes, in the same order as in NetworkDB's results file.
 pub const ALL: [TrackedChange; 8] = [
     CreateEntry,
     UpdateEntry,
@@ -90,12 +91,12 @@ impl TrackedChange {
         }
     }
 
-    /// The number of NetworkDB's samples for each size.
+    /// The number of samples that NetworkDB's test takes per cluster size.
     pub fn repetitions(self) -> u64 {
         if self.is_churned() { 30 } else { 45 }
     }
 
-    /// Whether there are other changes at the same time. Then the last host is not measured.
+    /// Whether the change is made during background churn. If so, the last host is not measured.
     pub fn is_churned(self) -> bool {
         self == CreateEntryUnderChurn
     }
@@ -109,7 +110,7 @@ impl TrackedChange {
         }
     }
 
-    /// What views have to contain after the change.
+    /// The records that every view must contain after the change.
     pub fn expectation(self, hosts: usize) -> anyhow::Result<Expectation> {
         let last = hosts - 1;
         let (owner, records) = match self {
@@ -175,7 +176,7 @@ impl ExpectedRecords {
 }
 
 impl Expectation {
-    /// Checks a view. Returns how it got the owner's records, or `None` if they are missing.
+    /// Returns how the view received the owner's expected records, or `None` if they are missing.
     pub fn check(&self, view: &View) -> Option<RecordSource> {
         let owner = view.hosts.get(&self.owner)?;
         self.is_met(&owner.records).then_some(owner.source)
@@ -198,7 +199,7 @@ impl Expectation {
     }
 }
 
-/// Other changes at the same time, as in NetworkDB's test.
+/// Background changes made during a measurement, as in NetworkDB's test.
 pub struct Churn {
     steps: usize,
     written: usize,
@@ -208,16 +209,17 @@ pub struct Churn {
 const WRITES_PER_STEP: usize = 8;
 const WRITES_MAX: usize = 2000;
 const STEPS_PER_FLAP: usize = 5;
-/// Does not overlap with the initial members.
+/// Index of the first churn member, chosen to avoid the indexes of the initial members.
 const FIRST_NUMBER: usize = 1 << 16;
 
 impl Churn {
-    /// Creates the churn of a region whose last host is in the network.
+    /// Creates the churn generator. The region's last host must start in the network.
     pub fn new() -> Churn {
         Churn { steps: 0, written: 0, last_in_network: true }
     }
 
-    /// Attaches members on one of the other hosts. With every fifth step the last host leaves or joins the network.
+    /// Attaches members on a host other than the first and the last. On every fifth step, the last host leaves or joins
+    /// the network.
     ///
     /// # Errors
     /// A host is missing, or the last host cannot publish.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 /// How changes spread in the region.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The quality of all links.
+    /// The delay, loss and bandwidth of all links.
     pub links: Link,
     /// Whether changes are pushed immediately.
     pub eager_push: bool,
@@ -29,11 +29,12 @@ pub struct Settings {
 
 /// The hosts of a region.
 pub struct GossipCluster {
-    /// The network between them.
+    /// The simulated network between the hosts.
     pub network: MemoryNetwork,
     /// The gossip instances by host number. `None` for hosts that are down.
     pub instances: Vec<Option<GossipInstance>>,
-    /// Number of hosts per cell. A cell has consecutive hosts and its own seeds. By default, there is one cell.
+    /// Number of hosts per cell. A cell consists of consecutively numbered hosts and has its own seeds. By default,
+    /// there is one cell.
     pub cell_hosts: usize,
     region: Region,
     parsed: Interner,
@@ -48,7 +49,7 @@ pub struct GossipInstance {
     /// Its certificate, and the region's statements.
     pub identity: Arc<Identity>,
     gossip: Gossip,
-    /// Notifies of each new view.
+    /// Receives each new view.
     pub views: watch::Receiver<Arc<View>>,
 }
 
@@ -58,12 +59,12 @@ impl GossipInstance {
         self.views.borrow().clone()
     }
 
-    /// Bytes that were sent, without the overhead of QUIC.
+    /// Total bytes sent, excluding QUIC overhead.
     pub fn sent_bytes(&self) -> u64 {
         sent_bytes(&self.gossip.counters())
     }
 
-    /// Bytes of eager pushes that were sent.
+    /// Total bytes sent as eager pushes.
     pub fn pushed_bytes(&self) -> u64 {
         self.gossip.counters().get("gossip_bytes_total", &[("direction", "out"), ("kind", "frame")])
     }
@@ -97,7 +98,7 @@ impl GossipCluster {
         })
     }
 
-    /// Returns a future in which host `number` joins with these members.
+    /// Returns a future that joins host `number` to the region, with `members` initial members.
     pub fn join(
         &self,
         number: usize,
@@ -117,7 +118,8 @@ impl GossipCluster {
             generation_floor: 0,
             timings: Timings::of(self.settings.interval),
             eager_push: self.settings.eager_push,
-            // Saves time with many cells. Traffic is still counted as compressed.
+            // Skip digest compression if there are several cells, to save CPU time. Traffic is still counted as
+            // compressed.
             uncompressed_digests: self.cell_hosts < self.instances.len(),
             interner: self.parsed.clone(),
             now_ns: self.clock.clone(),
@@ -132,7 +134,7 @@ impl GossipCluster {
         })
     }
 
-    /// Revokes a host with the region's CA, through another one.
+    /// Signs a revocation of `host` with the region's CA, and publishes it from the host `by`.
     pub fn revoke(&self, by: &GossipInstance, host: &HostId) -> anyhow::Result<()> {
         let key = by.view().hosts.get(host).and_then(|host| host.records.seal.as_ref()?.key());
         let key = key.with_context(|| format!("{} does not know {host}", by.id))?;
@@ -166,7 +168,7 @@ pub fn network() -> NetworkId {
     "pn-00000000-0000-4000-8000-000000000001".parse().expect("a network's name")
 }
 
-/// The record of a host that is in the network.
+/// The network record that a host publishes while it is in the network.
 pub fn network_record() -> Record {
     let subnet = "10.240.0.0/22".parse().expect("a subnet");
     Record::Network(network(), NetworkRecord::new(1, 4711, subnet))
@@ -201,7 +203,7 @@ pub fn member(host: usize, number: usize, counter: u64, state: MemberState) -> R
     Record::Member(network(), member_id(host, number), record)
 }
 
-/// The initial records of a host. Without members it is not in the network.
+/// A host's initial records. A host without members publishes no network record.
 fn records(number: usize, members: usize) -> anyhow::Result<Vec<Record>> {
     let vtep = SocketAddr::new(address_of(number as u16).ip(), 4789);
     let host = HostRecord { counter: 1, ..HostRecord::new(name(number)?, vtep, 1500) };

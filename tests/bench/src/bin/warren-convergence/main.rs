@@ -1,10 +1,11 @@
 //! `warren-convergence`: measures how fast a change reaches all hosts, with the changes, region sizes and columns of
 //! NetworkDB's own test. `make bench ONLY=convergence` runs it.
 //!
-//! NetworkDB's test has links without delay and gossips every 200 ms. So the main model has links without delay too.
-//! Others have links of 0.3 to 1.5 ms, or no eager push, so that only gossip every 500 ms spreads a change.
+//! NetworkDB's test uses zero-delay links and gossips every 200 ms, so the main model also uses zero-delay links. The
+//! other models add link delays of 0.3 to 1.5 ms, disable eager push, or both. Without eager push, a change spreads
+//! only by gossip, every 500 ms.
 //!
-//! This is a separate program, because the simulation replaces the randomness of the whole process.
+//! This is a separate program, because the simulation replaces the random number source for the whole process.
 
 mod cell_watch;
 mod cells;
@@ -37,11 +38,12 @@ use sample::COLUMNS;
 use samples::SampleSet;
 use statistics::percentile;
 
-/// Simulated hosts allocate a lot. With libc's allocator that took a fifth of the time.
+/// Simulated hosts allocate heavily. With libc's allocator, allocation took a fifth of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Larger regions take up to an hour. `targets` measures them only with `--hosts`.
+/// Size of the largest region measured by default. Larger regions take up to an hour, so `targets` measures them only
+/// with `--hosts`.
 const REGION_HOSTS_MAX: usize = 100;
 
 #[derive(Parser)]
@@ -53,22 +55,22 @@ struct Arguments {
     /// Number of hosts; with a change, take a single sample
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
     hosts: Option<u16>,
-    /// Seed of a single sample or a region
+    /// Seed for a single sample or a region
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Take samples with all seeds from A to B
     #[arg(long, value_name = "A..B", value_parser = seeds::parse, conflicts_with = "seed")]
     seeds: Option<RangeInclusive<u64>>,
-    /// Delay of links, for a single sample
+    /// Link delay, for a single sample
     #[arg(long, value_enum, default_value_t = Links::Instant)]
     links: Links,
     /// Measure without eager push
     #[arg(long)]
     no_eager_push: bool,
-    /// Members of each host of a region
+    /// Members per host, for `region`
     #[arg(long, value_name = "M", default_value_t = 5)]
     members: usize,
-    /// Hosts of each cell, for `cells`
+    /// Hosts per cell, for `cells`
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(5..=1000))]
     cell_hosts: u16,
     /// Write the samples to FILE, with NetworkDB's columns

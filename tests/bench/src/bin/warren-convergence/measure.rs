@@ -1,4 +1,4 @@
-//! Takes one sample: makes a change in a quiet region and measures the time until all hosts have it.
+//! Takes one sample: makes a change in an idle region and measures the time until all hosts have it.
 
 use std::time::Duration;
 
@@ -16,16 +16,17 @@ use super::sample::Sample;
 const STEP: Duration = Duration::from_millis(1);
 /// Time limit for a sample.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Interval of checks while the region starts.
+/// Polling interval while the region is starting.
 const SETTLE_STEP: Duration = Duration::from_millis(10);
-/// Time limit for the start.
+/// Time limit for the views to converge after startup.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Gossip rounds after the start. For the first few, chitchat considers new hosts dead and gossips less with them.
+/// Number of gossip rounds to wait after startup. During the first few, chitchat considers new hosts dead and gossips
+/// with them less often.
 const SETTLED_ROUNDS: u32 = 10;
-/// Interval of other changes.
+/// Interval between steps of background churn.
 const CHURN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A sample with its traffic.
+/// A sample, and the traffic sent while it was taken.
 pub struct Measurement {
     /// The sample.
     pub sample: Sample,
@@ -69,7 +70,8 @@ pub async fn measure(change: TrackedChange, hosts: usize, settings: Settings) ->
     Ok(Measurement { sample, bytes_per_host })
 }
 
-/// Lets each host join at a random time within `within`, with this number of members. Hosts with `None` stay down.
+/// Joins each host at a random time during `within`. `members` gives each host's member count; hosts with `None` stay
+/// down.
 ///
 /// # Errors
 /// A host cannot join.
@@ -97,7 +99,7 @@ pub async fn start(
 /// Waits until all views are complete.
 ///
 /// # Errors
-/// That takes too long.
+/// The views do not converge in time.
 pub async fn settle(cluster: &GossipCluster, step: Duration) -> anyhow::Result<()> {
     let began = Instant::now();
     while !have_equal_views(cluster) {
@@ -134,9 +136,9 @@ pub fn have_equal_views(cluster: &GossipCluster) -> bool {
 
 /// Which hosts have the change, and how they received it.
 struct Deliveries {
-    /// How each measured host received the change. `None` until it has.
+    /// How each measured host received the change, or `None` if it has not received it yet.
     sources: Vec<Option<RecordSource>>,
-    /// Whether the host met the expectation before the change.
+    /// Whether each host already met the expectation before the change.
     before: Vec<bool>,
 }
 

@@ -7,7 +7,7 @@ use super::statistics::{ms, percentile, sorted};
 const QUIET: &str = include_str!("../../../peers/networkdb-quiet.csv");
 const CHURN: &str = include_str!("../../../peers/networkdb-churn.csv");
 
-/// The durations of all samples of a change, in milliseconds and sorted.
+/// The sorted durations of all samples of a change, in milliseconds.
 ///
 /// # Errors
 /// The file is invalid.

@@ -1,4 +1,4 @@
-//! The HTML report about convergence.
+//! The HTML convergence report.
 
 use serde_json::Value;
 use simulation::report::chart::{Axis, Chart, LineStyle, Scale, Series};

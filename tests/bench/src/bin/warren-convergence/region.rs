@@ -1,5 +1,5 @@
-//! Measures a large region with the links of a metropolitan area: cold start, changes, idle traffic, dead hosts, a
-//! new host and revocations. Also measures the CPU time and memory of the simulation.
+//! Measures a large region with metro-area link delays: cold start, changes, idle traffic, dead hosts, a new host and
+//! revocations. Also measures the CPU time and memory of the simulation.
 
 use std::process;
 use std::time::Duration;
@@ -20,20 +20,20 @@ use super::gossip_cluster::{GossipCluster, GossipInstance, Settings, member, mem
 use super::measure::{have_equal_views, start};
 use super::statistics::{ms, percentile, sorted};
 
-/// 1 Gbit/s.
+/// Link bandwidth in bytes per second (1 Gbit/s).
 const BANDWIDTH: u64 = 125_000_000;
-/// How long a quiet region is measured.
+/// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(20);
 const WRITES: usize = 20;
-/// How long many hosts change records at once.
+/// Duration of the churn phase, in which many hosts change their records at once.
 const CHURN: Duration = Duration::from_secs(2);
-/// Interval of their changes.
+/// Interval between batches of writes during churn.
 const CHURN_INTERVAL: Duration = Duration::from_millis(20);
-/// Changes in each interval.
+/// Number of writes in each batch.
 const CHURN_WRITES: usize = 8;
 /// Minimum time between two writes.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Interval of checks for a write.
+/// Polling interval while a write is propagating.
 const STEP: Duration = Duration::from_millis(1);
 /// How often all views are compared, which is slow in a large region.
 const COMPARE_STEP: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const CRASHES: usize = 3;
 /// Number of hosts that are revoked, one after another.
 const REVOCATIONS: usize = 3;
-/// Share of lost messages.
+/// Fraction of messages that a lossy link drops.
 const LOSS: f64 = 0.1;
 /// QUIC's probe timeout: round trip, variance, and 25 ms for a delayed acknowledgement (RFC 9002, section 6.2.1).
 const QUIC_REPEATS_AFTER: Duration = Duration::from_millis(30);
@@ -53,7 +53,7 @@ const QUIC_REPEATS_AFTER: Duration = Duration::from_millis(30);
 pub struct RegionMeasurement {
     /// Number of hosts at the start.
     pub hosts: usize,
-    /// Members of each host.
+    /// Number of members per host.
     pub members: usize,
     /// Whether changes are pushed immediately.
     pub eager_push: bool,
@@ -71,12 +71,12 @@ pub struct Metric {
 }
 
 impl Metric {
-    /// Sorts the values.
+    /// Creates a metric and sorts its values.
     pub fn new(name: &'static str, unit: &'static str, values: impl IntoIterator<Item = f64>) -> Metric {
         Metric { name, unit, values: sorted(values.into_iter()) }
     }
 
-    /// The resident memory of this process, with all hosts in it.
+    /// The resident memory of this process, which runs all hosts.
     fn memory(name: &'static str) -> anyhow::Result<Metric> {
         Ok(Metric::new(name, "MB", [resident_mb(process::id() as i32)?]))
     }
@@ -160,7 +160,7 @@ impl RegionMeasurement {
     }
 }
 
-/// All hosts start within a second and know only the seeds.
+/// Measures the time until the views converge when all hosts start within a second, with only the seeds' addresses.
 async fn cold_start(cluster: &mut GossipCluster, hosts: usize, members: usize) -> anyhow::Result<Metric> {
     let began = Instant::now();
     let members = (0..=hosts).map(|host| (host < hosts).then_some(members)).collect();
@@ -182,7 +182,7 @@ async fn wait_for_equal_views(cluster: &GossipCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Traffic of each host without changes, and the live hosts that are missing in DNS.
+/// Measures each host's traffic in an idle region, and counts live hosts that are missing from DNS.
 async fn idle(cluster: &GossipCluster) -> [Metric; 2] {
     let sent =
         || -> Vec<f64> { cluster.running().map(|(_, instance)| instance.sent_bytes() as f64).collect() };
@@ -195,7 +195,7 @@ async fn idle(cluster: &GossipCluster) -> [Metric; 2] {
     ]
 }
 
-/// Counts every second how many pairs of live hosts do not see each other as up.
+/// Once a second, counts the pairs of live hosts in which the first does not see the second as up.
 async fn missing_hosts(cluster: &GossipCluster) -> Metric {
     let mut counts = Vec::new();
     for _ in 0..IDLE.as_secs() {
@@ -212,7 +212,7 @@ async fn missing_hosts(cluster: &GossipCluster) -> Metric {
     Metric::new("live hosts missing in DNS, 10 % loss", "pairs", counts)
 }
 
-/// Attaches members on random hosts. Measures the time until each other host has them.
+/// Attaches members on random hosts. Measures the time that each member takes to reach every other host.
 async fn writes(cluster: &GossipCluster, name: &'static str, first: usize) -> anyhow::Result<Metric> {
     let mut times = Vec::new();
     for number in first..first + WRITES {
@@ -224,8 +224,8 @@ async fn writes(cluster: &GossipCluster, name: &'static str, first: usize) -> an
     Ok(Metric::new(name, "ms", times))
 }
 
-/// Attaches 8 members every 20 ms on random hosts. Measures for one of the 8 the time until each other host has it, and
-/// the traffic of eager push.
+/// Attaches 8 members every 20 ms on random hosts. Measures the eager push traffic, and the time that the last member
+/// of each batch takes to reach every other host.
 async fn churn(cluster: &GossipCluster, first: usize) -> anyhow::Result<[Metric; 2]> {
     let before = pushed_bytes(cluster);
     let began = Instant::now();
@@ -251,7 +251,7 @@ async fn churn(cluster: &GossipCluster, first: usize) -> anyhow::Result<[Metric;
     ])
 }
 
-/// Bytes of eager pushes that each host has sent.
+/// Bytes that each host has sent as eager pushes.
 fn pushed_bytes(cluster: &GossipCluster) -> Vec<f64> {
     cluster.running().map(|(_, instance)| instance.pushed_bytes() as f64).collect()
 }
@@ -312,7 +312,7 @@ async fn new_host(cluster: &mut GossipCluster, number: usize) -> anyhow::Result<
     Ok(Metric::new("join of a new host", "ms", [ms(began.elapsed())]))
 }
 
-/// Random hosts crash. Measures the time until each other host removes them from DNS.
+/// Crashes random hosts. Measures the time until each remaining host removes them from DNS.
 async fn crashes(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
     wait_for_equal_views(cluster).await?;
     let mut times = Vec::new();
@@ -339,7 +339,7 @@ async fn crashes(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
     Ok(Metric::new("dead host removed from DNS", "ms", times))
 }
 
-/// Random hosts are revoked while they run. Measures the time until they are out of each other host's view.
+/// Revokes random running hosts. Measures the time until each remaining host removes them from its view.
 async fn revocations(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
     let mut times = Vec::new();
     for _ in 0..REVOCATIONS.min(cluster.running().count() - 1) {

@@ -10,10 +10,10 @@ use anyhow::{Context as _, ensure};
 pub const COLUMNS: &str =
     "Perturbation,Nodes,Converged,VirtualConvergence(ns),Polls,GossipDeliveries,BulkSyncDeliveries";
 
-/// A sample.
+/// One convergence measurement, which is one row of a CSV file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sample {
-    /// The change, by NetworkDB's name.
+    /// The change's name in NetworkDB's test.
     pub perturbation: String,
     /// Number of hosts.
     pub nodes: usize,
@@ -23,9 +23,11 @@ pub struct Sample {
     pub elapsed: Duration,
     /// Number of checks, one per millisecond.
     pub polls: usize,
-    /// Number of other hosts that received the change by eager push. In NetworkDB's files: by gossip.
+    /// Number of other hosts that received the change by eager push. In NetworkDB's files, this column counts
+    /// deliveries by gossip.
     pub pushed: usize,
-    /// Number of other hosts that received it by gossip or a snapshot. In NetworkDB's files: by bulk sync.
+    /// Number of other hosts that received the change by gossip or in a snapshot. In NetworkDB's files, this column
+    /// counts deliveries by bulk sync.
     pub repaired: usize,
 }
 
@@ -61,10 +63,10 @@ impl FromStr for Sample {
     }
 }
 
-/// Parses a file.
+/// Parses a CSV file of samples.
 ///
 /// # Errors
-/// The columns or a line are invalid.
+/// The header or a row is invalid.
 pub fn parse(text: &str) -> anyhow::Result<Vec<Sample>> {
     let mut lines = text.lines();
     let columns = lines.next().unwrap_or_default();

@@ -55,7 +55,7 @@ impl SampleSet {
         self.taken.iter().any(|taken| taken.change == change)
     }
 
-    /// The durations of all samples with these conditions, in milliseconds and sorted.
+    /// The sorted durations of all samples with these conditions, in milliseconds.
     pub fn row(&self, change: TrackedChange, nodes: usize, model: Model) -> Vec<f64> {
         let of_row =
             |taken: &&TakenSample| (taken.change, taken.sample.nodes, taken.model) == (change, nodes, model);
@@ -73,8 +73,9 @@ impl SampleSet {
         bytes.iter().sum::<f64>() / bytes.len().max(1) as f64
     }
 
-    /// Writes the samples of the first model to `file` with NetworkDB's columns, those with link delays to `-metro`,
-    /// and all with further columns to `-all`. Returns the files.
+    /// Writes three CSV files and returns their paths. `file` contains the first model's samples, with NetworkDB's
+    /// columns. The file with the suffix `-metro` contains the samples with link delays, and the file with the suffix
+    /// `-all` contains all samples, with extra columns.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -114,7 +115,7 @@ fn arguments(change: TrackedChange, hosts: usize, model: Model, seed: u64) -> Ve
     arguments
 }
 
-/// Parses the sample and the bytes in a run's output.
+/// Parses the sample and the bytes sent per host from a run's output.
 fn read(arguments: &[String], output: Output) -> anyhow::Result<(Sample, u64)> {
     let text = String::from_utf8_lossy(&output.stdout);
     let line = text.lines().nth(1).filter(|_| output.status.success());

@@ -8,7 +8,8 @@ use super::networkdb::{self, is_faster};
 use super::samples::SampleSet;
 use super::statistics::percentile;
 
-/// Prints all rows next to NetworkDB's. Returns whether each is faster at p50, p90 and max, or both are 0.
+/// Prints all rows next to NetworkDB's. Returns whether warren is faster at p50, p90 and max in every row. A tie at 0
+/// counts as faster.
 ///
 /// # Errors
 /// NetworkDB's file is invalid, or `out` cannot be written.

@@ -13,7 +13,7 @@ use super::networkdb::{self, is_faster};
 use super::samples::SampleSet;
 use super::statistics::percentile;
 
-/// The measured regions: number of hosts, and whether with eager push.
+/// The measured regions: number of hosts, and whether eager push is enabled.
 const REGIONS: [(usize, bool); 5] = [(25, true), (100, true), (500, true), (1000, true), (1000, false)];
 
 /// The metrics of a region.
@@ -38,7 +38,7 @@ impl RegionResult {
 /// # Errors
 /// A run failed.
 pub fn regions(hosts_max: usize) -> anyhow::Result<Vec<RegionResult>> {
-    // Starts with the longest runs.
+    // Start the longest runs first.
     let regions: Vec<_> = REGIONS.into_iter().rev().filter(|(hosts, _)| *hosts <= hosts_max).collect();
     let runs: Vec<Vec<String>> =
         regions.iter().map(|&(hosts, eager_push)| arguments(hosts, eager_push)).collect();
