@@ -125,6 +125,11 @@ impl Background {
         let shown = format!("{command:?}");
         Background(spawn(command).unwrap_or_else(|e| panic!("cannot start {shown}: {e}")))
     }
+
+    /// Its process id.
+    pub fn pid(&self) -> i32 {
+        self.0.id() as i32
+    }
 }
 
 impl Drop for Background {

@@ -40,5 +40,5 @@ pub fn measure() -> io::Result<Vec<Row>> {
 }
 
 fn row(Line { metric, value, unit, peer, peer_value, target }: Line) -> Row {
-    Row { metric, value, unit, peer: peer.zip(peer_value), target: target.map(Target::AtMost) }
+    Row { metric, value, margin: None, unit, peer: peer.zip(peer_value), target: target.map(Target::AtMost) }
 }

@@ -1,6 +1,6 @@
 //! `make bench`: measures warren against its performance targets on this machine. Prints a table, and
 //! appends one JSON object per row to `target/bench.jsonl`:
-//! `{"bench","metric","value","unit","peer","peer_value","ratio","target","ok"}`.
+//! `{"bench","metric","value","margin","unit","peer","peer_value","ratio","target","ok"}`.
 //!
 //! Exits with 0 if everything was measured, even if targets were missed: see `ok` in each row. Exits with 1 if a
 //! measurement failed, and with 2 for an unknown benchmark.

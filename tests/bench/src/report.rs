@@ -13,6 +13,8 @@ pub struct Row {
     pub metric: String,
     /// The measured value.
     pub value: f64,
+    /// Half the width of its 95 % confidence interval. A target is met only if the whole interval meets it.
+    pub margin: Option<f64>,
     /// Its unit.
     pub unit: String,
     /// The baseline's name and value.
@@ -38,7 +40,7 @@ impl Row {
 
     /// A result without a target.
     pub fn figure(metric: impl Into<String>, unit: &str, value: f64) -> Row {
-        Row { metric: metric.into(), value, unit: unit.into(), peer: None, target: None }
+        Row { metric: metric.into(), value, margin: None, unit: unit.into(), peer: None, target: None }
     }
 
     /// Sets an upper bound.
@@ -66,8 +68,8 @@ impl Row {
 
     fn ok(&self) -> Option<bool> {
         self.target.map(|target| match target {
-            Target::AtMost(target) => self.value <= target,
-            Target::AtLeast(target) => self.value >= target,
+            Target::AtMost(target) => self.value + self.margin.unwrap_or(0.0) <= target,
+            Target::AtLeast(target) => self.value - self.margin.unwrap_or(0.0) >= target,
         })
     }
 }
@@ -111,7 +113,7 @@ pub fn machine(dir: &Path) {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = load.split(' ').take(3).collect::<Vec<_>>().join(" ");
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    println!("{cores} cores, load {load}, Linux {}, nothing pinned", kernel.trim());
+    println!("{cores} cores, load {load}, Linux {}", kernel.trim());
     println!("gossip every 500 ms, WireGuard in userspace, state_dir below {}", dir.display());
     let tmpfs = rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC);
     if tmpfs {
@@ -139,7 +141,7 @@ pub fn table(rows: &[Row]) {
             row.metric,
             row.value,
             row.unit,
-            peer.unwrap_or_default()
+            peer.or(row.margin.map(|margin| format!("± {margin:.2} (95 % confidence)"))).unwrap_or_default()
         );
     }
     let with_target: Vec<bool> = rows.iter().filter_map(Row::ok).collect();
@@ -157,6 +159,7 @@ pub fn append(file: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
             "bench": bench,
             "metric": row.metric,
             "value": row.value,
+            "margin": row.margin,
             "unit": row.unit,
             "peer": row.peer.as_ref().map(|(name, _)| name),
             "peer_value": row.peer.as_ref().map(|(_, value)| value),

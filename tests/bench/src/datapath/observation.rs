@@ -1,121 +1,105 @@
-//! Measures the overhead of observing traffic. The same two containers run without flow counters, with them, and with
-//! request capture. Each reported throughput loss is the median over all rounds.
+//! What observing the traffic costs.
+//!
+//! Throughput drifts by more than 10 % between runs, which would hide a loss of 1 %. So one load keeps running while
+//! observation is switched on and off. Each round measures every setting for a short slice, in random order, and only
+//! slices of the same round are compared. Load, engines and agents share one core: that removes the scheduler's noise,
+//! and all CPU time spent on observation is taken from the load.
 
-use std::process::Stdio;
+mod load;
+mod switch;
+
+use std::io;
 use std::time::Duration;
-use std::{fs, io};
 
-use tests::ids::PN;
-use tests::wait::pause;
-use tests::{Attached, Container, Host, Lab, eventually, lab, process, seconds, want};
+use rand::seq::SliceRandom as _;
+use tests::wait::{clock, pause};
+use tests::{Lab, lab, process};
 
-use super::{ENGINE, SMALL, SMALL_TIME, TestPath, flow, join, median, test_path};
-use crate::report::Row;
+use self::load::RunningLoad;
+use self::switch::{Level, Switch};
+use super::{ENGINE, join, test_path};
+use crate::report::{Row, Target};
 
-#[derive(Clone, Copy, PartialEq)]
-enum Level {
-    Off,
-    Counters,
-    Requests,
-}
+/// The slices of a round. The difference between the first two is the control: it should be 0.
+const LEVELS: [Level; 4] = [Level::Off, Level::Off, Level::Counters, Level::Requests];
+/// Consecutive rounds are not independent, so the confidence interval is computed from the means of this many batches.
+const BATCHES: usize = 20;
+/// Student's t for 95 % and 19 degrees of freedom.
+const STUDENT_T: f64 = 2.093;
 
-/// The configurations, each with its maximum acceptable loss of TCP throughput, in percent. The second run without
-/// counters shows the measurement noise.
-const TURNS: [(Level, &str, Option<f64>); 4] = [
-    (Level::Off, "off", None),
-    (Level::Counters, "flow counters", Some(1.0)),
-    (Level::Requests, "requests on", Some(3.0)),
-    (Level::Off, "off again (noise)", None),
-];
-const LOADS: [(&str, &str); 4] = [
-    ("TCP, 1 stream", "Mbit/s"),
-    ("UDP, small", "k/s"),
-    ("HTTP, keep-alive", "req/s"),
-    ("HTTP, new connections", "req/s"),
-];
-const LOAD_S: u64 = 2;
-const NGINX: &str = "daemon off; master_process off; pid nginx.pid; events {}
-    http { access_log off; keepalive_requests 1000000; server { listen 80; return 200 ok; } }";
+/// The rate in each slice.
+type RoundRates = [f64; LEVELS.len()];
 
-pub fn measure(rounds: usize) -> io::Result<Vec<Row>> {
+/// Takes 44 s times `scale`.
+pub fn measure(scale: usize) -> io::Result<Vec<Row>> {
     process::need(&["nginx", "ab"]);
     let lab = Lab::new("observation");
     let hosts = [lab.host("a"), lab.host("b")];
     lab::start(&hosts);
-    let ours = join(&hosts, "ours");
-    let path = test_path(
-        ENGINE,
-        ours.each_ref().map(|(container, _)| container.netns().clone()),
-        ours[1].1.address,
-        Vec::new(),
-    );
-    fs::write(lab.dir().join("nginx.conf"), NGINX)?;
-    let mut nginx = path.to.command("nginx");
-    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(lab.dir()).stdin(Stdio::null());
-    let mut nginx = process::spawn(nginx)?;
-    let mut figures = vec![[[0.0; LOADS.len()]; TURNS.len()]; rounds];
-    for (round, figures) in figures.iter_mut().enumerate() {
-        eprint!("\robservation: round {} of {rounds}  ", round + 1);
-        for turn in (0..TURNS.len()).map(|turn| (turn + round) % TURNS.len()) {
-            switch(TURNS[turn].0, &hosts[0], &ours);
-            figures[turn] = [
-                flow::stream(&path, LOAD_S)?.mbits,
-                flow::datagrams(&path, SMALL_TIME, SMALL)?,
-                requests_per_s(&path, "-qk")?,
-                requests_per_s(&path, "-q")?,
-            ];
-        }
+    let members = join(&hosts, "ours");
+    let ends = members.each_ref().map(|(container, _)| container.netns().clone());
+    let path = test_path(ENGINE, ends, members[1].1.address, Vec::new());
+    let mut switch = Switch::new(&hosts[1], &members)?;
+    for host in &hosts {
+        host.engine_pid().into_iter().chain([host.agent_pid() as i32]).try_for_each(load::pin)?;
     }
-    eprintln!();
-    nginx.kill()?;
-    nginx.wait()?;
-    let mut rows = Vec::new();
-    for (load, (what, unit)) in LOADS.into_iter().enumerate() {
-        rows.push(Row::figure(
-            format!("{what}, not observed"),
-            unit,
-            median(figures.iter().map(|round| round[0][load])),
-        ));
-        for (turn, (_, name, target)) in TURNS.into_iter().enumerate().skip(1) {
-            let loss = median(figures.iter().map(|round| 100.0 * (1.0 - round[turn][load] / round[0][load])));
-            let row = Row::figure(format!("{what}, loss with {name}"), "%", loss);
-            rows.push(match target {
-                Some(target) if load == 0 => row.at_most(target),
-                _ => row,
-            });
-        }
-    }
+    let mut run = |what: &str, load: RunningLoad, seconds: usize, targets| {
+        eprintln!("observation: {what}, {} s", seconds * scale);
+        let rounds = alternate(&load, &mut switch, Duration::from_secs((seconds * scale) as u64))?;
+        io::Result::Ok(rows(what, load.unit, &rounds, targets))
+    };
+    let mut rows = run("TCP, 1 stream", RunningLoad::stream(&path)?, 18, [Some(1.0), Some(3.0)])?;
+    rows.extend(run("UDP, small", RunningLoad::datagrams(&path)?, 4, [None; 2])?);
+    rows.extend(run("HTTP, keep-alive", RunningLoad::http(&path, lab.dir(), "-k")?, 12, [None; 2])?);
+    rows.extend(run("HTTP, new connections", RunningLoad::http(&path, lab.dir(), "")?, 10, [None; 2])?);
     Ok(rows)
 }
 
-/// Switches to an observation level. Agents restore deleted flow counters only at the next reading, which `warren map`
-/// triggers.
-fn switch(level: Level, host: &Host, members: &[(Container, Attached); 2]) {
-    host.warren(&[
-        "network",
-        "update",
-        PN,
-        "--requests",
-        if level == Level::Requests { "on" } else { "off" },
-    ])
-    .ok();
-    host.warren(&["map", PN]).ok();
-    for (container, attached) in members {
-        let action = if level == Level::Off { "delete" } else { "list" };
-        container.netns().run(&format!("nft {action} table inet warren-flows-{}", attached.member));
-        eventually(seconds(5), "the capture follows the setting", || {
-            let sockets = container.netns().run("ss -H --packet");
-            want(sockets.is_empty() != (level == Level::Requests), sockets)
-        });
+fn alternate(load: &RunningLoad, switch: &mut Switch<'_>, time: Duration) -> io::Result<Vec<RoundRates>> {
+    let slice = Duration::from_millis(if load.is_http() { 50 } else { 20 });
+    let (start, mut rounds) = (clock(), Vec::new());
+    while start.elapsed() < time || rounds.len() % BATCHES != 0 {
+        let (mut order, mut rates) = ([0, 1, 2, 3], RoundRates::default());
+        order.shuffle(&mut rand::rng());
+        for turn in order {
+            switch.set(LEVELS[turn], load.is_http())?;
+            let (before, since) = (load.progress()?, clock());
+            pause(slice);
+            rates[turn] = (load.progress()? - before) / since.elapsed().as_secs_f64();
+        }
+        rounds.push(rates);
     }
-    // Give the kernel time to free the deleted objects.
-    pause(Duration::from_millis(200));
+    switch.set(Level::Off, load.is_http())?;
+    if rounds.iter().rev().take(BATCHES).all(|rates| rates[0] == 0.0) {
+        return Err(io::Error::other("the load stopped before the end of the measurement"));
+    }
+    Ok(rounds)
 }
 
-fn requests_per_s(path: &TestPath, flags: &str) -> io::Result<f64> {
-    let output = path.from.run(&format!("ab {flags} -c 32 -t {LOAD_S} -n 1000000 http://{}/", path.address));
-    let rate = output
-        .lines()
-        .find_map(|line| line.strip_prefix("Requests per second:")?.split_whitespace().next()?.parse().ok());
-    rate.ok_or_else(|| io::Error::other(format!("ab measured nothing: {output}")))
+fn rows(what: &str, unit: &str, rounds: &[RoundRates], [counters, requests]: [Option<f64>; 2]) -> Vec<Row> {
+    let off = |rates: &RoundRates| rates[0].midpoint(rates[1]);
+    let baseline = mean(&rounds.iter().map(off).collect::<Vec<_>>());
+    let mut rows =
+        vec![Row::figure(format!("{what}, not observed, {} rounds", rounds.len()), unit, baseline)];
+    for (turn, name, target) in
+        [(1, "no change", None), (2, "flow counters", counters), (3, "requests on", requests)]
+    {
+        let lost = |rates: &RoundRates| (if turn == 1 { rates[0] } else { off(rates) }) - rates[turn];
+        let losses: Vec<f64> = rounds.iter().map(|rates| 100.0 * lost(rates) / baseline).collect();
+        let row = Row::figure(format!("{what}, loss with {name}"), "%", mean(&losses));
+        rows.push(Row { margin: Some(margin(&losses)), target: target.map(Target::AtMost), ..row });
+    }
+    rows
+}
+
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+/// Half the width of the 95 % confidence interval of the mean.
+fn margin(values: &[f64]) -> f64 {
+    let overall = mean(values);
+    let squares: f64 =
+        values.chunks(values.len() / BATCHES).map(|batch| (mean(batch) - overall).powi(2)).sum();
+    STUDENT_T * (squares / (BATCHES * (BATCHES - 1)) as f64).sqrt()
 }

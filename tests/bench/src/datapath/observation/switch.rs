@@ -1,0 +1,112 @@
+//! Switches the observation of two members on and off under load.
+
+use std::time::Duration;
+use std::{fs, io};
+
+use netplumb::traffic::Capture;
+use tests::ids::PN;
+use tests::map::wait_observed;
+use tests::wait::pause;
+use tests::{Attached, Container, Host, eventually, seconds, want};
+
+/// Lets the load recover from a switch.
+const SETTLE: Duration = Duration::from_millis(5);
+/// Lets a new capture of an agent find its sampling rate.
+const SETTLE_SAMPLING: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Level {
+    Off,
+    Counters,
+    Requests,
+}
+
+pub struct Switch<'a> {
+    host: &'a Host,
+    members: &'a [(Container, Attached); 2],
+    level: Level,
+    /// An nftables socket in each member. Running `nft` would take longer than a slice.
+    sockets: Vec<netlink_sys::Socket>,
+    captures: Vec<Capture>,
+}
+
+impl<'a> Switch<'a> {
+    pub fn new(host: &'a Host, members: &'a [(Container, Attached); 2]) -> io::Result<Switch<'a>> {
+        let mut switch =
+            Switch { host, members, level: Level::Counters, sockets: Vec::new(), captures: Vec::new() };
+        for (container, _) in members {
+            wait_observed(container.netns(), 1, 0);
+            let open = || netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER);
+            switch.sockets.push(container.netns().try_enter(open)??);
+        }
+        switch.set(Level::Off, false)?;
+        assert!(
+            members[1].0.netns().run("nft list ruleset").contains("dormant"),
+            "the counters are still on"
+        );
+        Ok(switch)
+    }
+
+    /// Only HTTP reaches the agents. For other loads, this process opens the same capture, which is much faster.
+    pub fn set(&mut self, level: Level, is_http: bool) -> io::Result<()> {
+        for ((_, attached), socket) in self.members.iter().zip(&self.sockets) {
+            set_dormant(socket, &format!("warren-flows-{}", attached.member), level == Level::Off)?;
+        }
+        let captures = level == Level::Requests;
+        match (captures != (self.level == Level::Requests), is_http) {
+            (false, _) => {}
+            (true, true) => self.update_network(captures),
+            (true, false) => {
+                let members = self.members.iter().filter(|_| captures);
+                let opened =
+                    members.map(|(container, _)| container.netns().try_enter(|| Capture::open("wg0"))?);
+                self.captures = opened.collect::<io::Result<_>>()?;
+            }
+        }
+        self.level = level;
+        pause(SETTLE);
+        Ok(())
+    }
+
+    fn update_network(&self, captures: bool) {
+        self.host.warren(&["network", "update", PN, "--requests", if captures { "on" } else { "off" }]).ok();
+        for (container, _) in self.members {
+            eventually(seconds(10), "the capture follows the setting", || {
+                let sockets = container.netns().enter(|| fs::read_to_string("/proc/thread-self/net/packet"));
+                want(sockets.is_ok_and(|sockets| sockets.lines().count() == 1 + usize::from(captures)), ())
+            });
+        }
+        pause(if captures { SETTLE_SAMPLING } else { 10 * SETTLE });
+    }
+}
+
+/// The chains of a dormant table are unregistered from their hooks, so it costs as much as no table.
+fn set_dormant(socket: &netlink_sys::Socket, table: &str, is_dormant: bool) -> io::Result<()> {
+    use libc::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFT_MSG_NEWTABLE, NLM_F_ACK};
+    use netlink_packet_core::{DefaultNla, Emitable as _};
+    const NFTA_TABLE_NAME: u16 = 1;
+    const NFTA_TABLE_FLAGS: u16 = 2;
+
+    let message = |kind: i32, flags: i32, attributes: &[DefaultNla]| {
+        let mut body = vec![0; attributes.buffer_len()];
+        attributes.emit(&mut body);
+        let length = (20 + body.len() as u32).to_ne_bytes();
+        let [kind, flags] = [kind, flags | libc::NLM_F_REQUEST].map(|field| (field as u16).to_ne_bytes());
+        let family = [libc::NFPROTO_INET as u8, 0, 0, NFNL_SUBSYS_NFTABLES as u8];
+        [&length[..], &kind, &flags, &[0; 8], &family, &body].concat()
+    };
+    let attributes = [
+        DefaultNla::new(NFTA_TABLE_NAME, format!("{table}\0").into_bytes()),
+        DefaultNla::new(NFTA_TABLE_FLAGS, u32::from(is_dormant).to_be_bytes().to_vec()),
+    ];
+    let update = message((NFNL_SUBSYS_NFTABLES << 8) | NFT_MSG_NEWTABLE, NLM_F_ACK, &attributes);
+    socket.send(
+        &[message(NFNL_MSG_BATCH_BEGIN, 0, &[]), update, message(NFNL_MSG_BATCH_END, 0, &[])].concat(),
+        0,
+    )?;
+    let (reply, _) = socket.recv_from_full()?;
+    match reply.get(16..).and_then(<[u8]>::first_chunk).map(|code| i32::from_ne_bytes(*code)) {
+        Some(0) => Ok(()),
+        code => Err(io::Error::other(format!("cannot switch the table {table}: error {code:?}"))),
+    }
+}
