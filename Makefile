@@ -62,7 +62,7 @@ clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dn
 map-check: ## compare the traffic map with nginx and ApacheBench in Docker containers
 	@.ci/deps test
 	$(BUILD) --bin warren
-	$(CARGO) test --workspace --test map_nginx -- --ignored --nocapture
+	$(CARGO) test --workspace --test map_nginx -- --ignored --test-threads=1 --nocapture
 
 # Leaves screenshots in target/browser. docs/images/map.png is a copy of one.
 monitoring: ## test the status page in Chromium, and autoscaling with Prometheus

@@ -10,6 +10,7 @@ mod log;
 mod map;
 mod observer;
 mod report;
+mod sampling;
 mod tally;
 mod tap;
 #[cfg(test)]

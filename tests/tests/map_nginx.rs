@@ -177,6 +177,49 @@ fn the_numbers_agree_with_nginx_and_ab_in_docker() {
 }
 
 #[test]
+#[ignore = "needs an idle machine for a minute: make map-check"]
+fn floods_are_estimated_from_a_sample_in_bounded_memory() {
+    let lab = Lab::new("flood");
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    create_networks(host);
+    let [web, api] = ["web", "api"].map(|app| host.container(app));
+    web.join("shop", "web", "web");
+    let address = api.join("shop", "api", "web").address;
+    wait_observed(api.netns(), 1, 1);
+    let config = NGINX.replace("proxy_pass http://unix:DIR/app.sock", "access_log off; return 200 ok");
+    fs::write(lab.dir().join("nginx.conf"), config).unwrap();
+    let arguments = format!("-e stderr -c nginx.conf -p {}", lab.dir().display());
+    let _nginx = process::Background::start(api.netns().command("nginx"), &arguments);
+    eventually(seconds(10), "nginx listens", || want(api.netns().run("ss -Hltn").contains(":80 "), ()));
+    let counted = |what| host.metric(&format!("warren_app_{what}_total"), &[]);
+    let send = |flags, count: f64| {
+        let before = counted("requests");
+        web.netns().run(&format!("ab {flags} -n {count} http://{address}/"));
+        // Longer than a reading is reused, and than sampling outlasts a flood.
+        pause(seconds(1));
+        let seen = counted("requests") - before;
+        eprintln!(
+            "ab {flags}: {count} requests, {seen} counted, {} connections in all",
+            counted("connections")
+        );
+        seen / count
+    };
+    let resident_kb = || -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", host.agent_pid())).unwrap();
+        status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1).unwrap().parse().unwrap()
+    };
+    let before_kb = resident_kb();
+    assert!((send("-c 32", 1e6) - 1.0).abs() < 0.05);
+    assert!((counted("connections") / 1e6 - 1.0).abs() < 0.001);
+    assert!((send("-k -c 32", 1e6) - 1.0).abs() < 0.05);
+    edge(host, "shop", ["web", "api"], |edge| edge.approximate);
+    assert_eq!(send("-k", 501.0), 1.0, "counts are exact again");
+    eprintln!("the agent had {before_kb} kB before the floods, and {} kB after them", resident_kb());
+    assert!(resident_kb() < before_kb + 16_000);
+}
+
+#[test]
 fn the_numbers_agree_with_nginx_and_ab_in_namespaces() {
     let lab = Lab::new("proof-ns");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));

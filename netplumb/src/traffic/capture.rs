@@ -7,8 +7,8 @@ use std::os::fd::{AsRawFd, RawFd};
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use libc::{
-    BPF_ABS, BPF_ADD, BPF_ALU, BPF_AND, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_JSET,
-    BPF_LD, BPF_LDX, BPF_MISC, BPF_MSH, BPF_RET, BPF_RSH, BPF_TAX, BPF_W, BPF_X,
+    BPF_ABS, BPF_ADD, BPF_ALU, BPF_AND, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JGE, BPF_JMP,
+    BPF_JSET, BPF_LD, BPF_LDX, BPF_MISC, BPF_MSH, BPF_MUL, BPF_RET, BPF_RSH, BPF_TAX, BPF_W, BPF_X,
 };
 use nix::sys::socket::{ControlMessageOwned, LinkAddr, MsgFlags, recvmsg, setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
@@ -22,6 +22,8 @@ const QUEUE_BYTES: usize = 2 << 20;
 /// The first four bytes of requests.
 const METHODS: [&[u8; 4]; 9] =
     [b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"PATC", b"OPTI", b"CONN", b"TRAC"];
+/// Multiplying by 2^32 divided by the golden ratio spreads sequence numbers evenly.
+const HASH_FACTOR: u32 = 0x9e37_79b1;
 
 /// The beginning of a TCP segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +46,12 @@ pub struct CapturedSegment<'a> {
     pub payload: &'a [u8],
 }
 
-/// A capture on one interface. It keeps the namespace alive, and dropping it blocks for a few milliseconds.
-pub struct Capture(Socket);
+/// A capture on one interface. It keeps the namespace alive, and dropping it blocks for some milliseconds.
+pub struct Capture {
+    socket: Socket,
+    /// Segments with a lower hash are not in the sample.
+    hash_min: u32,
+}
 
 impl Capture {
     /// Starts capturing on an interface of the calling thread's namespace.
@@ -55,7 +61,7 @@ impl Capture {
     pub fn open(ifname: &str) -> io::Result<Capture> {
         // Without a protocol, the socket receives nothing until it is bound.
         let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
-        socket.attach_filter(&filter())?;
+        socket.attach_filter(&filter(0))?;
         setsockopt(&socket, sockopt::ReceiveTimestamp, &true)?;
         if setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES).is_err() {
             socket.set_recv_buffer_size(QUEUE_BYTES)?;
@@ -72,7 +78,17 @@ impl Capture {
         let length = size_of_val(&address) as libc::socklen_t;
         // SAFETY: the call reads `length` bytes of `address`, which is that long.
         let result = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
-        if result == 0 { Ok(Capture(socket)) } else { Err(io::Error::last_os_error()) }
+        if result == 0 { Ok(Capture { socket, hash_min: 0 }) } else { Err(io::Error::last_os_error()) }
+    }
+
+    /// Captures only one in this many requests, each with its response. They are chosen by the server's sequence
+    /// number, which the request acknowledges and the response starts at.
+    ///
+    /// # Errors
+    /// The kernel has no memory for the filter.
+    pub fn sample(&mut self, one_in: u32) -> io::Result<()> {
+        self.hash_min = u32::MAX - u32::MAX / one_in.max(1);
+        self.socket.attach_filter(&filter(self.hash_min))
     }
 
     /// Passes at most `limit` waiting segments to `each`. Returns whether the queue is empty.
@@ -96,14 +112,18 @@ impl Capture {
             let is_outgoing = message.address.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
             let length = message.bytes;
             if let Some(segment) = parse(&packet[..length], is_outgoing, at.num_microseconds() as u64) {
-                each(segment);
+                // It may have been queued before the sample became smaller.
+                let position = if is_outgoing { segment.sequence } else { segment.acknowledged };
+                if position.wrapping_mul(HASH_FACTOR) >= self.hash_min {
+                    each(segment);
+                }
             }
         }
         Ok(false)
     }
 
-    /// Whether the queue has overflowed since the last call.
-    pub fn has_dropped(&self) -> bool {
+    /// How many segments have passed the filter since the last call, and whether the queue has dropped some of them.
+    pub fn statistics(&self) -> (u32, bool) {
         let mut counts = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
         let mut length = size_of_val(&counts) as libc::socklen_t;
         // SAFETY: the option writes at most `length` bytes to `counts`, which is that long.
@@ -116,13 +136,13 @@ impl Capture {
                 &raw mut length,
             )
         };
-        result != 0 || counts.tp_drops > 0
+        (counts.tp_packets, result != 0 || counts.tp_drops > 0)
     }
 }
 
 impl AsRawFd for Capture {
     fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+        self.socket.as_raw_fd()
     }
 }
 
@@ -148,10 +168,13 @@ fn parse(packet: &[u8], is_outgoing: bool, at_us: u64) -> Option<CapturedSegment
     })
 }
 
-/// The capture filter, a classic BPF program. An out-of-bounds load rejects the packet.
-fn filter() -> Vec<SockFilter> {
+/// A classic BPF program. A load beyond the end of a packet rejects it.
+fn filter(hash_min: u32) -> Vec<SockFilter> {
     const FIN: u32 = 0x01;
     const RST: u32 = 0x04;
+    // Offsets in the TCP header.
+    const SEQUENCE: u32 = 4;
+    const ACKNOWLEDGED: u32 = 8;
     let op = |code: u32, k: u32| SockFilter::new(code as u16, 0, 0, k);
     // Skips `yes` instructions if the test succeeds, and `no` instructions otherwise.
     let jump = |test: u32, k: u32, yes: usize, no: usize| {
@@ -159,9 +182,13 @@ fn filter() -> Vec<SockFilter> {
     };
     let ancillary = |field: i32| op(BPF_LD | BPF_H | BPF_ABS, (libc::SKF_AD_OFF + field) as u32);
     let (accept, reject) = (|| op(BPF_RET, SNAPSHOT_BYTES as u32), || op(BPF_RET, 0));
-    // Accepts a segment with one of the flags, or whose payload starts with one of the words.
-    let select = |flags: u32, words: &[&[u8; 4]]| {
+    // Accepts a sampled segment with one of the flags, or whose payload starts with one of the words.
+    let select = |position: u32, flags: u32, words: &[&[u8; 4]]| {
         let mut program = vec![
+            op(BPF_LD | BPF_W | BPF_IND, position),
+            op(BPF_ALU | BPF_MUL, HASH_FACTOR),
+            jump(BPF_JGE, hash_min, 1, 0),
+            reject(),
             op(BPF_LD | BPF_B | BPF_IND, 13),
             jump(BPF_JSET, flags, 0, 1),
             accept(),
@@ -178,7 +205,8 @@ fn filter() -> Vec<SockFilter> {
         );
         program
     };
-    let (mut outgoing, mut incoming) = (select(FIN | RST, &[b"HTTP"]), select(RST, &METHODS));
+    let (mut outgoing, mut incoming) =
+        (select(SEQUENCE, FIN | RST, &[b"HTTP"]), select(ACKNOWLEDGED, RST, &METHODS));
     // Loosely matches three digits and a space: a status code sent separately from the version.
     outgoing.extend([
         op(BPF_ALU | BPF_AND, 0xf8f0_f0ff),

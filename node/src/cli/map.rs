@@ -140,7 +140,7 @@ fn remarks(edge: &Edge) -> Vec<String> {
         remarks.push(format!("unanswered: {pair}: {}{hint}", count(edge.unanswered as usize, "connection")));
     }
     if edge.approximate {
-        remarks.push(format!("approximate: {pair}: some traffic of the last minute may not be counted"));
+        remarks.push(format!("approximate: {pair}: some traffic of the last minute was sampled or missed"));
     }
     remarks
 }

@@ -56,13 +56,15 @@ pub(super) struct Latencies {
 }
 
 impl Latencies {
-    pub fn record(&mut self, duration_us: Option<u64>, errors: Count) {
-        self.requests += 1;
-        self.errors += errors;
+    /// Adds the requests in `totals`, which all have this duration.
+    pub fn record(&mut self, duration_us: Option<u64>, totals: &Totals) {
+        let requests = totals.requests();
+        self.requests += requests;
+        self.errors += totals.errors();
         if let Some(us) = duration_us {
             let bucket = ((us.max(1) as f64).log2() * f64::from(STEPS)).ceil() as u16;
-            *self.buckets.entry(bucket.min(BUCKET_MAX)).or_default() += 1;
-            self.sum_us += us;
+            *self.buckets.entry(bucket.min(BUCKET_MAX)).or_default() += requests;
+            self.sum_us += Saturating(us) * requests;
         }
     }
 

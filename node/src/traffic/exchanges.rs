@@ -96,7 +96,13 @@ impl Exchanges {
         self.waiting.values_mut().for_each(|request| request.at_us = None);
     }
 
-    /// Returns the waiting requests as unanswered. Called when the capture ends, for example because the member left.
+    /// The sample has changed, so the responses to the waiting requests may not be captured.
+    pub fn forget_waiting(&mut self) {
+        self.waiting.clear();
+        self.is_approximate = true;
+    }
+
+    /// The member has left, so the waiting requests get no response.
     pub fn finish(self, at_us: u64) -> Vec<Exchange> {
         self.waiting.into_iter().filter_map(|(key, request)| request.unanswered(key, at_us)).collect()
     }

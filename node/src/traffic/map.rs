@@ -77,7 +77,7 @@ pub struct Edge {
     pub http: Option<EdgeRequests>,
     /// Whether connections are refused or unanswered, or at least 5 % of the recent requests failed.
     pub failing: bool,
-    /// Whether some traffic of the last minute may not be counted. The totals then stay too low.
+    /// Whether some traffic of the last minute was sampled or missed. The totals then stay inexact.
     pub approximate: bool,
 }
 

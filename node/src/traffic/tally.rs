@@ -150,11 +150,12 @@ impl Tally {
         }
     }
 
-    /// Counts and logs requests to a member, which may have left a moment ago.
+    /// Counts and logs requests to a member, which may have left a moment ago. Each stands for `weight` requests.
     pub fn add_requests(
         &mut self,
         server: &Arc<Party>,
         exchanges: Vec<Exchange>,
+        weight: u32,
         is_approximate: bool,
         now: Instant,
     ) {
@@ -173,10 +174,10 @@ impl Tally {
             .or_insert_with(|| RequestRing::new(rand::random()));
         for exchange in exchanges {
             let mut one = Totals::default();
-            one.statuses[usize::from(exchange.status.unwrap_or(0) / 100)] += 1;
+            one.statuses[usize::from(exchange.status.unwrap_or(0) / 100)] += u64::from(weight);
             let (totals, latencies) = by_client.entry(exchange.client).or_default();
             totals.add(&one);
-            latencies.record(exchange.duration_us, one.errors());
+            latencies.record(exchange.duration_us, &one);
             let client = self.directory.find(exchange.client).cloned();
             log.push(exchange, client, server.clone());
         }

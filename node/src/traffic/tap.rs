@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 
 use super::directory::Party;
 use super::exchanges::Exchanges;
+use super::sampling::{Sampling, WINDOW};
 use super::tally::Tally;
 use crate::state::AgentState;
 
-/// The pause between two batches. The kernel timestamps the segments, so waiting does not change durations.
-const PAUSE: Duration = Duration::from_millis(10);
-/// Maximum number of segments per batch. With the pause, this limits a member to fewer than 25,000 counted requests per
-/// second.
+/// The pause between two batches. The kernel stamps the segments, so waiting does not change durations.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Segments in a batch.
 const BATCH_SEGMENTS: usize = 512;
 const RETRY: Duration = Duration::from_secs(1);
 /// If the wall clock shifts by more than this relative to the monotonic clock, the shift counts as a clock jump.
@@ -58,7 +58,7 @@ impl Tap {
             }
         }
         let unanswered = exchanges.finish(wall_clock_us());
-        self.tally.lock().await.add_requests(&self.server, unanswered, false, Instant::now());
+        self.tally.lock().await.add_requests(&self.server, unanswered, 1, false, Instant::now());
     }
 
     async fn capture(
@@ -76,8 +76,13 @@ impl Tap {
         self.tally.lock().await.set_capture_problem(&self.server.member, None);
         let started = Instant::now();
         let mut offset = clock_offset_us(started);
+        let mut sampling = Sampling::new(started);
         loop {
-            let mut ready = socket.ready(Interest::READABLE | Interest::ERROR).await?;
+            let ready = tokio::select! {
+                ready = socket.ready(Interest::READABLE | Interest::ERROR) => Some(ready?),
+                // After a flood, a small sample may stay empty.
+                () = sleep(WINDOW), if sampling.one_in > 1 => None,
+            };
             let turn = self.turn.lock().await;
             let mut tally = self.tally.lock().await;
             let mut ended = Vec::new();
@@ -90,16 +95,22 @@ impl Tap {
             if is_empty {
                 // The socket is drained, so no segment from before a clock jump remains. Reset the baseline.
                 offset = clock_offset_us(started);
-                ready.clear_ready();
+                ready.into_iter().for_each(|mut ready| ready.clear_ready());
             }
-            let is_approximate = socket.get_ref().has_dropped() | mem::take(&mut exchanges.is_approximate);
+            let (segments, has_dropped) = socket.get_ref().statistics();
+            let is_approximate =
+                mem::take(&mut exchanges.is_approximate) || has_dropped || sampling.one_in > 1;
             if is_approximate || !ended.is_empty() {
                 let view = self.state.borrow().view.clone();
                 tally.set_view(&view);
-                tally.add_requests(&self.server, ended, is_approximate, Instant::now());
+                tally.add_requests(&self.server, ended, sampling.one_in, is_approximate, Instant::now());
             }
             drop(tally);
             received?;
+            if sampling.update(segments, Instant::now()) {
+                socket.get_mut().sample(sampling.one_in)?;
+                exchanges.forget_waiting();
+            }
             // Lets the agent's other tasks run before the next tap.
             yield_now().await;
             drop(turn);

@@ -12,7 +12,7 @@ use netplumb::nft::flows::Flows;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::counts::Latencies;
+use super::counts::{Latencies, Totals};
 use super::directory::Party;
 use super::exchanges::Exchange;
 use super::tally::{MemberReading, Tally};
@@ -74,7 +74,7 @@ impl Counting {
         let line = Some(("GET".into(), "/private".into()));
         let one =
             Exchange { at_us: 0, client: CLIENT.into(), line, status: Some(status), duration_us: Some(1000) };
-        self.tally.add_requests(&self.api, vec![one; requests], false, self.now);
+        self.tally.add_requests(&self.api, vec![one; requests], 1, false, self.now);
     }
 
     fn page(&self, after: Option<LogPosition>) -> LogPage {
@@ -120,9 +120,10 @@ fn errors_and_marks_expire_and_totals_stay() {
 
 #[test]
 fn percentiles_are_within_three_percent() {
+    let one = Totals { statuses: [0, 0, 1, 0, 0, 0].map(Saturating), ..Totals::default() };
     for scale in [1, 37, 10_000] {
         let mut latencies = Latencies::default();
-        (1..=1000).for_each(|n| latencies.record(Some(n * scale), Saturating(0)));
+        (1..=1000).for_each(|n| latencies.record(Some(n * scale), &one));
         for percent in [50, 99] {
             let exact = u64::from(percent) * 10 * scale;
             assert!(latencies.percentile_us(percent).unwrap().abs_diff(exact) * 100 <= 3 * exact);

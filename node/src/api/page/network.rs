@@ -86,7 +86,7 @@ fn traffic(scene: &Scene) -> String {
         edges
             .iter()
             .any(|edge| edge.approximate || scene.has_gap(edge))
-            .then(|| "Numbers with ~ may be too low.".to_owned()),
+            .then(|| "Numbers with ~ are approximate.".to_owned()),
         (!scene.map.requests)
             .then(|| format!("To see HTTP requests: `warren network update {network} --requests on`")),
     ];

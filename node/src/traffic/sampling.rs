@@ -1,0 +1,61 @@
+//! Decides which share of a member's requests is captured, so that a flood costs no more than moderate load. Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The longest time between two decisions.
+pub(super) const WINDOW: Duration = Duration::from_millis(250);
+/// Up to this many segments per second, all are captured. A request has two, and the end of a connection one.
+const EXACT_PER_S: f64 = 10_000.0;
+/// The size of the sample at higher rates, at most.
+const SAMPLED_PER_S: f64 = 2000.0;
+const ONE_IN_MAX: u32 = 1024;
+
+/// The sampling rate of one capture.
+pub(super) struct Sampling {
+    /// One in this many requests is captured. A power of two, so that it rarely changes under steady load.
+    pub one_in: u32,
+    since: Instant,
+    segments: f64,
+}
+
+impl Sampling {
+    pub fn new(now: Instant) -> Sampling {
+        Sampling { one_in: 1, since: now, segments: 0.0 }
+    }
+
+    /// Counts segments that have passed the filter. Returns whether the sampling rate has changed.
+    pub fn update(&mut self, segments: u32, now: Instant) -> bool {
+        self.segments += f64::from(segments);
+        let elapsed = now - self.since;
+        if elapsed < WINDOW && self.segments <= EXACT_PER_S * WINDOW.as_secs_f64() {
+            return false;
+        }
+        let per_s = self.segments * f64::from(self.one_in) / elapsed.as_secs_f64();
+        let needed = if per_s <= EXACT_PER_S { 1 } else { (per_s / SAMPLED_PER_S).ceil() as u32 };
+        let before = self.one_in;
+        *self = Sampling { one_in: needed.min(ONE_IN_MAX).next_power_of_two(), ..Sampling::new(now) };
+        self.one_in != before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sampling_rate_follows_the_load() {
+        let mut now = Instant::now();
+        let mut sampling = Sampling::new(now);
+        for (per_s, one_in) in
+            [(10_000, 1), (12_000, 8), (200_000, 128), (u32::MAX, 1024), (50_000, 32), (0, 1)]
+        {
+            for _ in 0..20 {
+                now += Duration::from_millis(50);
+                sampling.update(per_s / 20 / sampling.one_in, now);
+            }
+            assert_eq!(sampling.one_in, one_in, "at {per_s} segments per second");
+        }
+    }
+}
