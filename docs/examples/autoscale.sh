@@ -15,9 +15,13 @@ query() {
   curl -fsS --max-time 10 "$PROMETHEUS/api/v1/query" --data-urlencode "query=$1" | jq -er '.data.result[0].value[1]'
 }
 
-requests="sum(rate(warren_app_requests_total{network='$network',app='$service',type='web'}[$WINDOW]))"
-# Missing metrics look like lower load, so they must not trigger a scale-down.
-gaps="count(up{job='warren'} == 0 or warren_traffic_approximate{network='$network'} == 1) or vector(0)"
+app="network='$network',app='$service',type='web'"
+rate="sum(rate(warren_app_requests_total{$app}[$WINDOW]))"
+# Traffic without any requests is not plain HTTP/1.x, so its rate is unknown.
+requests="($rate unless ($rate == 0 and sum(rate(warren_edge_bytes_total{$app}[$WINDOW])) > 1000))"
+# Missing numbers look like less load. So keep one more container for each with approximate numbers, and keep all of
+# them while an agent is down.
+reserve="$MAX * count(up{job='warren'} == 0) or sum(warren_app_members_approximate{$app})"
 
 needed_at=$SECONDS peak=0
 while sleep "$INTERVAL"; do
@@ -29,16 +33,18 @@ while sleep "$INTERVAL"; do
     needed_at=$SECONDS
     continue
   fi
-  # Scale up at once. Scale down after DELAY seconds, to the highest count needed during that time.
-  peak=$((wanted > peak ? wanted : peak))
-  if ((wanted <= current)); then
-    if ((wanted == current)) || [ "$(query "$gaps")" != 0 ]; then
-      ((wanted == current)) || echo "$service: not scaling down, because an agent is down or may be undercounting"
-      needed_at=$SECONDS peak=0
-      continue
-    fi
-    ((SECONDS - needed_at >= DELAY)) || continue
+  if ((wanted < current)); then
+    extra=$(query "$reserve") || extra=$MAX
+    wanted=$((wanted + extra < current ? wanted + extra : current))
+    ((wanted < current)) || echo "$service: not scaling down, because an agent is down or its numbers are approximate"
   fi
+  if ((wanted == current)); then
+    needed_at=$SECONDS peak=0
+    continue
+  fi
+  # Scale up at once. Scale down after DELAY seconds, to the most that was needed in that time.
+  peak=$((wanted > peak ? wanted : peak))
+  ((wanted > current || SECONDS - needed_at >= DELAY)) || continue
   echo "$service: scaling from $current to $peak"
   scale "$peak"
   needed_at=$SECONDS peak=0

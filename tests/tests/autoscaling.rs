@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -108,10 +110,12 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     let members = |count: u32| holds(b, &format!("sum(warren_app_members{{app='api'}}) == {count}"));
     let rate = "sum(rate(warren_app_requests_total{app='api'}[10s]))";
 
+    holds(b, &format!("{rate} == 0"));
     let _base = load(a, &web, 5, "http://api/");
     holds(b, &format!("{rate} > 4.5 < 5.5"));
     members(1);
     holds(b, "absent(ALERTS)");
+    let first = (web.addresses("api").into_iter().next().unwrap(), 80);
     let peak = load(a, &web, 50, "http://api/");
     members(3);
     holds(b, &format!("{rate} > 52 < 58"));
@@ -125,8 +129,13 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     drop(peak);
     holds(b, &format!("max_over_time({rate}[12s:1s]) < 20"));
     members(3);
+    let mut pipelined = web.netns().enter(|| TcpStream::connect(first)).unwrap();
+    pipelined.write_all(&b"GET / HTTP/1.1\r\n\r\n".repeat(2)).unwrap();
+    holds(b, "ALERTS{alertname='WarrenTrafficApproximate',app='api'}");
     a.start_agent();
     a.wait_ready();
+    // Pipelining makes the numbers of one container approximate for a minute. That keeps only one more container.
+    members(2);
     members(1);
 
     let _faults =
@@ -148,6 +157,12 @@ fn the_examples_use_metrics_that_exist(host: &Host) {
         assert!(reference.contains(name.trim_end_matches("_bucket")), "no metric {name}");
     }
     let dashboard: Value = serde_json::from_str(&example("dashboard.json")).unwrap();
+    for variable in &dashboard["templating"]["list"].as_array().unwrap()[1..] {
+        let arguments = variable["query"].as_str().unwrap().strip_prefix("label_values(").unwrap();
+        let (series, label) = arguments.trim_end_matches(')').split_once(", ").unwrap();
+        let labelled = format!("count by ({label}) ({series}) unless vector(0)");
+        holds(host, &labelled.replace("$network", "shop"));
+    }
     let panels = dashboard["panels"].as_array().unwrap();
     for target in panels.iter().flat_map(|panel| panel["targets"].as_array().unwrap()) {
         let query = target["expr"].as_str().unwrap().replace("$__rate_interval", "1m");

@@ -194,7 +194,7 @@ fn floods_and_scans_are_bounded_and_marked() {
     host.signal_agent(Signal::CONT);
     edge(host, "shop", WEB_TO_API, |edge| edge.approximate);
     requests(host, "api", 1000);
-    assert_eq!(host.metric("warren_traffic_approximate", &[]), 1.0);
+    assert_eq!(host.metric("warren_app_members_approximate", &["app=\"api\""]), 1.0);
 
     let scanner = shop.api.netns().enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let web = connection.0[0].local_addr().unwrap().ip();
@@ -211,10 +211,18 @@ fn observation_survives_restarts_and_ends_with_the_container() {
     let hosts = lab.region(&["a"]);
     let (host, shop) = (&hosts[0], Shop::new(&hosts));
     observe(host, "on");
+    assert_eq!(host.metric("warren_app_members", &[]), 1.0, "a server has metrics before its first client");
     shop.connect(shop.server.address);
     host.kill_agent();
     host.restart_agent();
     wait_observed(shop.api.netns(), 1, 1);
+    let idle = host.get("/metrics").unwrap().body;
+    let series = idle.lines().filter(|line| line.starts_with("warren_app_requests_total"));
+    assert_eq!(
+        series.map(|line| line.contains("app=\"api\"") && line.ends_with(" 0.0")).collect::<Vec<_>>(),
+        [true; 6],
+        "{idle}"
+    );
     shop.connect(shop.server.address).get("/restarted");
     edge(host, "shop", WEB_TO_API, |edge| edge.connections == 1 && !edge.approximate);
 

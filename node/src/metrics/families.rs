@@ -46,7 +46,18 @@ pub(crate) const FAMILIES: &[Family] = &[
         APP,
         "TCP connections that an app's members on this host accepted",
     ),
-    family("app_members", Gauge, APP, "Ready members on this host, of an app that has had clients"),
+    family(
+        "app_members",
+        Gauge,
+        APP,
+        "Ready members on this host, of an app that listens or has had clients",
+    ),
+    family(
+        "app_members_approximate",
+        Gauge,
+        APP,
+        "Members whose traffic of the last minute was sampled or partly missed",
+    ),
     family(
         "app_request_duration_seconds",
         Histogram,
@@ -159,12 +170,6 @@ pub(crate) const FAMILIES: &[Family] = &[
         "Malformed records of other hosts that were skipped",
     ),
     family("records_unpublished", Gauge, &[], "Records of this host that could not be published"),
-    family(
-        "traffic_approximate",
-        Gauge,
-        &["network"],
-        "1 if some traffic of the last minute may not be counted",
-    ),
     family(
         "wireguard_handshake_age_seconds",
         Gauge,

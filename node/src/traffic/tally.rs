@@ -57,6 +57,7 @@ struct CountedMember {
     sockets: SocketSummary,
     counter_problem: Option<String>,
     capture_problem: Option<String>,
+    loss_at: Option<Instant>,
 }
 
 /// The totals of a server workload. They outlast its edges and members, so they never decrease.
@@ -123,6 +124,7 @@ impl Tally {
             sockets: SocketSummary::default(),
             counter_problem: None,
             capture_problem: None,
+            loss_at: None,
         };
         self.members.insert(member.party.member.clone(), member);
     }
@@ -188,6 +190,7 @@ impl Tally {
         }
         if is_approximate {
             self.server(&server).loss_at = Some(now);
+            self.members.entry(server.member.clone()).and_modify(|member| member.loss_at = Some(now));
         }
     }
 
@@ -220,18 +223,18 @@ impl Tally {
     }
 
     fn problem(&self) -> Option<String> {
-        self.members.values().find_map(|member| {
-            let capture = member.capture_problem.as_ref().filter(|_| self.logs.is_some());
-            let problem = member.counter_problem.as_ref().or(member.sockets.problem.as_ref()).or(capture)?;
-            Some(format!("{}: {problem}", member.party.name))
-        })
+        self.members
+            .values()
+            .find_map(|member| Some(format!("{}: {}", member.party.name, self.problem_of(member)?)))
+    }
+
+    fn problem_of<'a>(&self, member: &'a CountedMember) -> Option<&'a String> {
+        let capture = member.capture_problem.as_ref().filter(|_| self.logs.is_some());
+        member.counter_problem.as_ref().or(member.sockets.problem.as_ref()).or(capture)
     }
 
     fn is_approximate(&self, workload: &Workload, now: Instant) -> bool {
-        self.servers
-            .get(workload)
-            .and_then(|server| server.loss_at)
-            .is_some_and(|at| now < at + APPROXIMATE_FOR)
+        self.servers.get(workload).is_some_and(|server| is_recent(server.loss_at, now))
     }
 
     /// Begins a new period if it is due, and then expires edges.
@@ -283,4 +286,8 @@ impl Tally {
         }
         edge
     }
+}
+
+fn is_recent(loss_at: Option<Instant>, now: Instant) -> bool {
+    loss_at.is_some_and(|at| now < at + APPROXIMATE_FOR)
 }

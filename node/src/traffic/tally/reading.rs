@@ -33,6 +33,8 @@ pub struct SocketSummary {
     incoming: BTreeMap<IpAddr, EdgeState>,
     /// Outgoing connections with retransmissions. The server's host reports all other connections.
     outgoing: BTreeMap<IpAddr, EdgeState>,
+    /// Whether the member listens on an address that its network reaches.
+    listens: bool,
     pub problem: Option<String>,
 }
 
@@ -45,12 +47,14 @@ impl SocketSummary {
         member: &MemberId,
         directory: &Directory,
     ) -> SocketSummary {
-        let listening = sockets.iter().filter(|socket| socket.state == SocketState::Listening);
+        let mut listening = sockets.iter().filter(|socket| socket.state == SocketState::Listening);
         let accepted = flows.into_iter().flat_map(|flows| flows.accepted.keys()).map(SocketAddr::port);
         let server_ports: BTreeSet<u16> =
-            listening.map(|socket| socket.local.port()).chain(accepted).collect();
+            listening.clone().map(|socket| socket.local.port()).chain(accepted).collect();
         let is_own = |address: IpAddr| directory.find(address).map(|party| party.member == *member);
-        let mut summary = SocketSummary::default();
+        let listens = listening
+            .any(|socket| socket.local.ip().is_unspecified() || is_own(socket.local.ip()) == Some(true));
+        let mut summary = SocketSummary { listens, ..SocketSummary::default() };
         for socket in sockets {
             if (is_own(socket.local.ip()), is_own(socket.peer.ip())) != (Some(true), Some(false)) {
                 continue;
@@ -95,6 +99,7 @@ impl Tally {
         if let Ok(flows) = reading.flows {
             if flows.as_ref().is_none_or(|flows| flows.is_full) {
                 self.server(&own).loss_at = Some(now);
+                member.loss_at = Some(now);
             }
             let before = mem::replace(&mut member.flows, flows.unwrap_or_default());
             // If a peer has sent nothing, the counters are those of an earlier holder of its address.
@@ -107,6 +112,10 @@ impl Tally {
         }
         if let Some(sockets) = reading.sockets {
             member.sockets = sockets;
+        }
+        // An autoscaler must be able to tell an idle server from one that cannot be observed.
+        if member.sockets.listens || self.problem_of(member).is_some() {
+            self.server(&own);
         }
         for (peer, state) in &member.sockets.incoming {
             let client = directory.find(*peer).map(|party| &**party);

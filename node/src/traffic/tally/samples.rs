@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::Tally;
+use super::{Tally, is_recent};
 use crate::metrics::Samples;
 
 /// The values of the `status` label, in the order of `Totals::statuses`.
@@ -12,18 +12,19 @@ impl Tally {
     pub fn sample(&self, samples: &mut Samples, now: Instant) {
         let network = self.directory.network.to_string();
         let network = ("network", network.as_str());
-        let has_loss = self.servers.keys().any(|workload| self.is_approximate(workload, now));
-        samples.add("traffic_approximate", &[network], f64::from(has_loss || self.problem().is_some()));
         for (workload, server) in &self.servers {
             let labels = [network, ("app", &workload.app), ("type", &workload.process)];
             let edges = self.edges.iter().filter(|((_, to), _)| to == workload);
             let active: u64 = edges.map(|(_, edge)| edge.state.active.0).sum();
             let members = self.members.values().filter(|member| member.party.workload == *workload);
-            samples.add("app_members", &labels, members.count() as f64);
+            samples.add("app_members", &labels, members.clone().count() as f64);
+            let inexact =
+                members.filter(|member| is_recent(member.loss_at, now) || self.problem_of(member).is_some());
+            samples.add("app_members_approximate", &labels, inexact.count() as f64);
             samples.add("app_connections_active", &labels, active as f64);
             samples.add("app_connections_total", &labels, server.totals.connections.0 as f64);
             samples.add("app_connections_refused_total", &labels, server.totals.refused.0 as f64);
-            if self.logs.is_some() && server.totals.requests().0 > 0 {
+            if self.logs.is_some() {
                 for (status, count) in STATUSES.into_iter().zip(server.totals.statuses) {
                     samples.add(
                         "app_requests_total",
@@ -31,6 +32,8 @@ impl Tally {
                         count.0 as f64,
                     );
                 }
+            }
+            if self.logs.is_some() && server.totals.requests().0 > 0 {
                 let sum_s = server.latencies.sum_us.0 as f64 / 1e6;
                 samples.add_histogram(
                     "app_request_duration_seconds",
