@@ -200,8 +200,12 @@ impl Store for DirStore {
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
         let draining = self.dir.join(DRAINING).try_exists()?;
         let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
-        // Do not report a damaged events file: that would start a search for lost members.
-        let events = Arc::new(read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default());
+        // Not reported as damaged, which would start a search for lost members.
+        let events: Vec<serde_json::Value> =
+            read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default();
+        // After a downgrade, some events may be of an unknown kind.
+        let events =
+            Arc::new(events.into_iter().filter_map(|event| serde_json::from_value(event).ok()).collect());
         Ok(StoredState {
             generation,
             starts,

@@ -31,6 +31,16 @@ async fn a_docker_network_is_found_by_its_id_and_no_id_names_another_file() {
     assert_eq!(again.docker_network(id).unwrap(), None);
 }
 
+#[test]
+fn an_event_of_an_unknown_kind_does_not_discard_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let events = [(1, "host-dead"), (2, "newer"), (3, "host-alive")]
+        .map(|(number, kind)| serde_json::json!({ "number": number, "at": "", "at_ms": 0, "kind": kind, "detail": "" }));
+    fs::write(dir.path().join("events.json"), serde_json::to_vec(&events).unwrap()).unwrap();
+    let loaded = DirStore::open(dir.path()).unwrap().load().unwrap().events;
+    assert_eq!(loaded.iter().map(|event| event.number).collect::<Vec<_>>(), [1, 3]);
+}
+
 fn entry(id: &str) -> Entry {
     let ports = vec!["tcp/3000:http".parse().unwrap()];
     Entry { member: id.parse().unwrap(), ports, ..fixtures::entry(1, MemberState::Ready) }
