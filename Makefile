@@ -67,7 +67,8 @@ map-check: ## compare the traffic map with nginx and ApacheBench in Docker conta
 # Leaves screenshots in target/browser. docs/images/map.png is a copy of one.
 monitoring: ## test the status page in Chromium, and autoscaling with Prometheus
 	@.ci/deps monitoring
-	npm install --silent --ignore-scripts --prefix target/browser axe-core@4 puppeteer-core@24
+	npm install --silent --ignore-scripts --prefix target/browser axe-core@4 puppeteer-core@24 @grafana/schema@13 typescript@5
+	cd target/browser && NODE_PATH=node_modules node ../../tests/tests/autoscaling/dashboard.cjs ../../docs/examples/dashboard.json
 	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test page --test autoscaling -- --ignored --test-threads=1 --nocapture
 

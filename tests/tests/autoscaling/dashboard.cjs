@@ -1,0 +1,34 @@
+// Checks a dashboard against the types of Grafana's package @grafana/schema: node dashboard.cjs FILE
+const assert = require('node:assert/strict');
+const fs = require('node:fs');
+const ts = require('typescript');
+
+const TYPES = `
+import type { Dashboard, GraphFieldConfig } from '@grafana/schema';
+import type { Options as Stat } from '@grafana/schema/dist/esm/raw/composable/stat/panelcfg/x/StatPanelCfg_types.gen';
+import type { Options as Series } from '@grafana/schema/dist/esm/raw/composable/timeseries/panelcfg/x/TimeSeriesPanelCfg_types.gen';
+// JSON has the values of enums, not their members.
+type Json<T> = T extends string ? \`\${T}\` : T extends object ? { [K in keyof T]: Json<T[K]> } : T;
+// Grafana has defaults for the options of panels.
+type Optional<T> = { [K in keyof T]?: Optional<T[K]> };
+type Options = { stat: Stat; timeseries: Series };
+`;
+
+function errors(text) {
+  const dashboard = JSON.parse(text);
+  const checks = dashboard.panels.flatMap(({ type, options, fieldConfig }) => [
+    [options, `Optional<Options['${type}']>`],
+    [fieldConfig.defaults.custom ?? {}, 'GraphFieldConfig'],
+  ]);
+  const lines = [[dashboard, 'Dashboard'], ...checks].map(([json, type]) => `(${JSON.stringify(json)}) satisfies Json<${type}>;`);
+  fs.writeFileSync('dashboard.ts', TYPES + lines.join('\n'));
+  const options = { strict: true, skipLibCheck: true, types: [], module: ts.ModuleKind.Preserve };
+  const found = ts.getPreEmitDiagnostics(ts.createProgram(['dashboard.ts'], options));
+  return found.map(({ messageText }) => ts.flattenDiagnosticMessageText(messageText, '\n'));
+}
+
+const text = fs.readFileSync(process.argv[2], 'utf8');
+assert.deepEqual(errors(text), []);
+for (const word of ['gridPos', 'absolute', 'graphMode', 'never']) {
+  assert.notDeepEqual(errors(text.replace(word, 'typo')), [], `a typo in ${word} goes unnoticed`);
+}
