@@ -38,6 +38,7 @@ fn the_page_explains_only_edges_of_the_map_and_not_for_other_sites() {
         assert!(response.contains(expected), "{header} {edge}: {response}");
     }
     let page = hosts[0].get("/?network=%3Cevil%3E&app=%3Cevil%3E").unwrap();
+    assert_eq!(page.status, 404);
     assert!(page.body.contains("No network found") && !page.body.contains("evil"), "{page:?}");
     assert!(page.head.iter().any(|line| line.contains("frame-ancestors 'none'")), "{:?}", page.head);
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::Html;
 use gossip::id::NetworkId;
 use netplumb::Kernel;
@@ -155,9 +155,11 @@ pub(super) async fn page<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Extension(limits): Extension<PageLimits>,
     Query(query): Query<PageQuery>,
-) -> Result<([(HeaderName, String); 2], Html<String>), Error> {
+) -> Result<(StatusCode, [(HeaderName, String); 2], Html<String>), Error> {
     let _visitor = limits.admit()?;
     let network = scene::find_network(&api.state.borrow().view, query.network.as_deref());
+    let status =
+        if network.is_none() && query.network.is_some() { StatusCode::NOT_FOUND } else { StatusCode::OK };
     let map = match network {
         Some(network) => Some(map_of(&api, &limits, network).await?),
         None => None,
@@ -175,7 +177,7 @@ pub(super) async fn page<K: Kernel, S: Store + Clone>(
         let scene = map.as_deref().map(|map| Scene::new(&state.view, map, query.app.as_deref()));
         document::render(&status_of(&api), &state, scene.as_ref(), &nonce)
     });
-    Ok((headers, Html(html.await.map_err(stopping)?)))
+    Ok((status, headers, Html(html.await.map_err(stopping)?)))
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

@@ -300,7 +300,13 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
                     operation("page", "Shows a live map of a network, and the state of the region.", &[])(
                         documented,
                     );
-                text(documented, StatusCode::OK, HTML, "The status page.")
+                let documented = text(documented, StatusCode::OK, HTML, "The status page.");
+                text(
+                    documented,
+                    StatusCode::NOT_FOUND,
+                    HTML,
+                    "The network does not exist. The page lists the others.",
+                )
             }),
         )
         .api_route(

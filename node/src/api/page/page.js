@@ -31,7 +31,7 @@ async function refresh() {
   let reason = 'does not respond';
   try {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(15000) });
-    if (!response.ok) throw (reason = 'is busy');
+    if (!response.ok && response.status !== 404) throw (reason = 'is busy');
     const page = new DOMParser().parseFromString(await response.text(), 'text/html');
     if (paused || dialog.open) return;
     const focused = document.activeElement.id;

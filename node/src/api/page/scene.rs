@@ -13,6 +13,9 @@ use crate::http::segment;
 use crate::text::{count, rate};
 use crate::traffic::{Edge, TrafficMap, Workload};
 
+/// How many failing edges of one client come first. A port scanner would otherwise fill the map.
+const FAILING_PER_CLIENT: usize = 3;
+
 pub(super) struct Scene<'a> {
     pub map: &'a TrafficMap,
     pub network: String,
@@ -47,6 +50,13 @@ impl<'a> Scene<'a> {
         let is_shown = |edge: &&Edge| selected.is_none_or(|app| edge.from == *app || edge.to == *app);
         let mut edges: Vec<&Edge> = map.edges.iter().filter(is_shown).collect();
         edges.sort_by_key(|edge| Reverse((edge.failing, magnitude(edge))));
+        let mut failures: BTreeMap<&Workload, usize> = BTreeMap::new();
+        let (mut edges, surplus): (Vec<&Edge>, Vec<&Edge>) = edges.into_iter().partition(|edge| {
+            let count = failures.entry(&edge.from).or_default();
+            *count += 1;
+            !edge.failing || *count <= FAILING_PER_CLIENT || selected.is_some()
+        });
+        edges.extend(surplus);
         let network = network_name(map.network, &map.network_name);
         let servers = |failing: bool| -> BTreeSet<&'a Workload> {
             map.edges.iter().filter(|edge| edge.failing == failing).map(|edge| &edge.to).collect()

@@ -65,6 +65,15 @@ fn a_large_network_shows_failing_and_busy_edges_and_counts_the_rest() {
     assert_eq!(Scene::new(&view, &map, Some("s50")).excerpt(20).1, [&map.edges[50]]);
 }
 
+#[test]
+fn a_scanner_does_not_displace_the_other_edges() {
+    let scans = (0..100).map(|n| Edge { failing: true, ..edge("scanner", &format!("s{n}")) });
+    let map = map(scans.chain([edge("web", "api"), Edge { failing: true, ..edge("web", "db") }]).collect());
+    let view = View::default();
+    let drawn = Scene::new(&view, &map, None).excerpt(7).1;
+    assert_eq!(drawn, [0, 1, 2, 100, 101].map(|n| &map.edges[n]));
+}
+
 #[tokio::test(start_paused = true)]
 async fn members_of_dead_hosts_are_not_ready() {
     let members = [1, 2].map(|n| entry(n, MemberState::Ready));
