@@ -26,9 +26,10 @@ use crate::schema;
 use crate::store::Store;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 
-/// Time limit for a host's traffic report, which may need two readings taken a second apart.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of maps collected concurrently.
+/// How long a host may take for two readings, a second apart. A reading covers every peer of every member, which can
+/// take seconds on an overloaded host, and that is when the map is needed.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(12);
+/// How many networks are mapped at a time.
 const NETWORKS_AT_ONCE: usize = 16;
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -207,7 +208,7 @@ async fn ask_host<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
         }
         _ => ask(api, host.clone(), request, REPORT_TIMEOUT)
             .await
-            .map_err(|why| format!("{why}; check that its agent runs and is up to date")),
+            .map_err(|why| format!("{why}; check that its agent runs, is up to date and is not overloaded")),
     };
     (host.clone(), response)
 }
