@@ -148,8 +148,6 @@ fn make_host(lab: &Lab, name: &str, state: &Path) -> Host {
     fs::create_dir_all(state).unwrap_or_else(|e| panic!("{}: {e}", state.display()));
     let host = lab.host(name);
     host.set("state_dir", &state.display().to_string()).set("gossip.interval_ms", INTERVAL_MS);
-    // Use the userspace backend to match the baseline, which creates a TUN device.
-    host.set("wireguard.backend", "userspace");
     host
 }
 

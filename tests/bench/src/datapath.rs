@@ -62,11 +62,14 @@ struct TestPath {
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "wireguard-go", "wg"]);
     let rounds = env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
-    let mut rows = observation::measure(rounds)?;
-    if is_observation_only() {
-        return Ok(rows);
+    let mut rows = Vec::new();
+    if !is_only("throughput") {
+        rows.extend(observation::measure(rounds)?);
+        if is_only("observation") {
+            return Ok(rows);
+        }
+        rows.extend(idle::measure()?);
     }
-    rows.extend(idle::measure()?);
     let lab = Lab::new("bench");
     let hosts = [lab.host("a"), lab.host("b")];
     lab::start(&hosts);
@@ -90,6 +93,9 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
 
     rows.extend(streams(&paths, rounds)?);
     rows.extend(small_datagrams(&paths, rounds)?);
+    if is_only("throughput") {
+        return Ok(rows);
+    }
     rows.extend(outage::measure(&hosts[1], &ours)?);
     rows.extend(threads::measure(&hosts, &ours, rounds)?);
     paths[0].processes = hosts.iter().filter_map(Host::engine_pid).collect();
@@ -98,10 +104,9 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Whether `PART=observation` is set. If so, only the overhead of observing traffic is measured, which needs no
-/// third-party WireGuard daemon.
-pub fn is_observation_only() -> bool {
-    env::var("PART").is_ok_and(|part| part == "observation")
+/// Whether `PART` selects only this part of the benchmark: `observation` or `throughput`.
+pub fn is_only(part: &str) -> bool {
+    env::var("PART").is_ok_and(|selected| selected == part)
 }
 
 /// Attaches a member on each host.

@@ -78,7 +78,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if wanted("datapath") && !datapath::is_observation_only() {
+    if wanted("datapath") && !datapath::is_only("observation") {
         // Install the tools before entering the namespaces, which have no network access.
         let installed = datapath::install(&target);
         if let Err(error) = installed {
