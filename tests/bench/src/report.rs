@@ -114,7 +114,7 @@ pub fn machine(dir: &Path) {
     let load = load.split(' ').take(3).collect::<Vec<_>>().join(" ");
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     println!("{cores} cores, load {load}, Linux {}", kernel.trim());
-    println!("gossip every 500 ms, WireGuard in userspace, state_dir below {}", dir.display());
+    println!("state_dir below {}", dir.display());
     let tmpfs = rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC);
     if tmpfs {
         println!("that is a tmpfs, where fsync is free: put `target` on a disk for realistic results");

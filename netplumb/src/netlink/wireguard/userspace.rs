@@ -35,10 +35,11 @@ pub(super) fn create(
     port: u16,
     config: &InterfaceConfig,
 ) -> Result<(), Error> {
-    // Docker takes its interfaces from the host's namespace, which is never destroyed.
+    // Docker takes its interfaces from the host's namespace. The engine must not get a TUN descriptor of that namespace,
+    // because it could attach the descriptor to other TUN devices there.
     let is_host = netns::cookie().is_ok_and(|host| host == interface.netns.cookie);
     let owner = if is_host { None } else { netns::owner::open(&interface.netns.path) };
-    let (origin, name) = if is_host || owner.is_some() {
+    let (origin, name) = if owner.is_some() {
         (container, interface.ifname.clone())
     } else {
         (binding, format!("wr{:08x}", interface_group(member)))
@@ -60,7 +61,10 @@ pub(super) fn create(
         rtnl.set_link(index, attributes, false)
     };
     let open = || {
-        let tun = open_tun(&name, Framing::VnetHeader).map_err(Error::NoTun)?;
+        let tun = open_tun(&name, Framing::VnetHeader).map_err(|error| match error.raw_os_error() {
+Some(libc::EBUSY) => Error::NameTaken { ifname: name.clone() },
+_ => Error::NoTun(error),
+})?;
         configure().map(|()| tun).map_err(|error| match error.raw_os_error() {
             Some(libc::EEXIST) => Error::NameTaken { ifname: interface.ifname.clone() },
             _ => refused("configure", interface, error),
