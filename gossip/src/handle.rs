@@ -146,7 +146,7 @@ impl Gossip {
     }
 
     async fn request_own_node(&self, body: Vec<u8>) -> Result<Vec<u8>, RequestError> {
-        let no_response = || RequestError::NoResponse("this host's node does not accept requests".into());
+        let no_response = || RequestError::NoResponse("the local agent is not accepting requests".into());
         let (reply, response) = oneshot::channel();
         let request = NodeRequest { from: self.membership.host.clone(), body, reply };
         self.membership.requests.send(request).await.map_err(|_| no_response())?;

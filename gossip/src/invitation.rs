@@ -47,7 +47,7 @@ pub struct Admission {
 /// Retrying is safe: repeats of the same request count as one use of the token.
 ///
 /// # Errors
-/// Why there is no certificate, and what to do.
+/// No host responds, or the request is refused. The error says why, and what to do next.
 pub async fn request_certificate(
     token: &Token,
     host: &HostId,

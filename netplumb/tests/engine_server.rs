@@ -128,11 +128,11 @@ fn peers_of_several_interfaces_can_be_set_in_one_request() {
     let set = clear_peers(&[a.id(), "nobody".to_owned(), b.id()]);
     assert!(
         matches!(&set[..], [Ok(()), Err(EngineError::NoInterface(id)), Ok(())] if id == "nobody"),
-        "each has its own answer: {set:?}"
+        "each interface gets its own result: {set:?}"
     );
     dir.kill_engine();
     let (ok, text) = pings(&a, &b, 20);
-    assert!(ok && text.contains(" 0% packet loss"), "the next engine knows them: {text}");
+    assert!(ok && text.contains(" 0% packet loss"), "the restarted engine has the peers: {text}");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn the_number_of_threads_is_kept_across_engine_restarts() {
     let (a, b) = pair(&agent);
     assert_eq!((agent.status().threads, threads()), (1, 1));
     agent.set_threads(2);
-    assert!(pings(&a, &b, 2).0, "the two stay where they are");
+    assert!(pings(&a, &b, 2).0, "existing interfaces still work after a thread is added");
     assert_eq!((agent.status().threads, threads()), (2, 2));
     dir.kill_engine();
     let (ok, text) = pings(&a, &b, 20);

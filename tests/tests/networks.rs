@@ -344,7 +344,7 @@ fn the_smallest_and_the_largest_subnet_work() {
     let containers: Vec<Container> = (0..6).map(|i| hosts[i % 2].container(&format!("c{i}"))).collect();
     let mut members: Vec<Attached> = containers.iter().map(|c| c.join(PN, AP, "web")).collect();
     let full = hosts[0].container("full").attach(PN, AP, &[]);
-    full.refused(6, &["full", "of 6 addresses of 10.9.8.0/29, 6 are held"]);
+    full.refused(6, &["full", "of the 6 addresses in 10.9.8.0/29, 6 are held"]);
     members.sort_by_key(|m| m.address);
     let given: Vec<Ipv4Addr> = members.iter().map(|m| m.address).collect();
     assert_eq!(given, (1..7).map(|i| Ipv4Addr::new(10, 9, 8, i)).collect::<Vec<_>>());

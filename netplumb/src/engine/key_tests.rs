@@ -93,7 +93,7 @@ fn the_former_key_is_valid_for_half_an_hour() {
         a.later(ms);
         a.act(|tunnels, cx| tunnels.tick(cx));
     }
-    assert!(!a.tunnels.has_live_peers(), "the session ends soon after the key");
+    assert!(!a.tunnels.has_live_peers(), "the session ends soon after the former key expires");
     let mut late = TestHost::new(2);
     late.add_peer(&TestHost::new(1), 1, true);
     late.messages().iter().for_each(|message| a.receives(endpoint(2), message));

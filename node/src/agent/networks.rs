@@ -42,7 +42,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
         let created = self.journal.created_networks();
         if created.len() >= CREATED_MAX && !created.contains_key(&network) {
-            let message = format!("{CREATED_MAX} networks were created on this host, which is the limit");
+            let message = format!("this host has reached the limit of {CREATED_MAX} created networks");
             return Err(Error::conflict(message)
                 .hint("remove unused ones with `warren network rm`, or create it on another host")
                 .into());

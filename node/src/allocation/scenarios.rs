@@ -199,7 +199,7 @@ async fn retained_claims_are_reused_only_when_no_address_is_free() {
     let (full, _) = world.allocate("a", &requirements());
     let full = full.unwrap_err();
     assert!(matches!(full, AllocationError::Full { .. }), "{full}");
-    assert!(full.to_string().contains("of 1022 addresses of 10.240.0.0/22, 1022 are held"), "{full}");
+    assert!(full.to_string().contains("of the 1022 addresses in 10.240.0.0/22, 1022 are held"), "{full}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -33,11 +33,11 @@ fn text(DrainResponse { draining, members, ttl_s }: &DrainResponse) -> String {
     match (draining, count) {
         (true, 0) => "draining: this host accepts no containers, and has no members".to_owned(),
         (true, _) => format!(
-            "draining: this host accepts no containers, and its {members} are not in DNS; clients may use cached \
+            "draining: this host accepts no containers, and DNS omits its {members}; clients may use cached \
              answers for {ttl_s} s"
         ),
         (false, _) => {
-            format!("not draining: this host accepts containers, and its {members} are in DNS")
+            format!("not draining: this host accepts containers, and DNS includes its {members}")
         }
     }
 }

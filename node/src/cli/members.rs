@@ -150,7 +150,7 @@ impl NetnsArgs {
             }
             Which { docker: Some(name), .. } => self.docker_host.netns(name),
             Which { podman: Some(name), .. } => podman_netns(name),
-            _ => Err(Error::invalid("pass one of --netns, --pid, --docker and --podman")),
+            _ => Err(Error::invalid("pass one of --netns, --pid, --docker or --podman")),
         }
     }
 }

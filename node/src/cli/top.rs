@@ -148,7 +148,7 @@ fn short<Id: Display>(written: &IdOrName<Id>) -> String {
     }
 }
 
-/// Escape sequences that replace the previous lines, cut to the size of the terminal.
+/// Crops `text` to the terminal, and adds escape sequences that overwrite the previous output.
 pub fn in_place(text: &[String], (lines, width): (usize, usize)) -> String {
     // The last line is for the cursor.
     let shown = text.iter().take(lines.saturating_sub(1));

@@ -368,7 +368,7 @@ impl DnsSection {
             forward: self.forward,
         };
         if !dns.listen.is_loopback() {
-            bail!("dns.listen is {}: expected an address of 127.0.0.0/8", dns.listen);
+            bail!("dns.listen is {}: expected an address in 127.0.0.0/8", dns.listen);
         }
         resolver::Scope::new(&dns.zone, dns.listen, resolver::ScopeZones::NotReady, dns.forward)
             .with_context(|| format!("dns.zone is {:?}", dns.zone))?;

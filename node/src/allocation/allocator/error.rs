@@ -34,7 +34,7 @@ pub enum AllocationError {
     },
     /// The network has no free address.
     #[error(
-        "network {network} is full: of {size} addresses of {subnet}, {} are held, {} cool down after a detach and {} \
+        "network {network} is full: of the {size} addresses in {subnet}, {} are held, {} are in cool-down and {} \
          are retained for vanished members; {timeouts} requests to coordinators timed out",
         counts.held, counts.released, counts.retained
     )]

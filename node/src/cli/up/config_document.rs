@@ -34,7 +34,7 @@ impl ConfigDocument {
         };
         let document = saved.as_deref().unwrap_or_default().parse::<DocumentMut>().map_err(|error| {
             Error::invalid(format!("{} is not valid TOML: {error}", path.display()))
-                .hint("correct the file, or move it away")
+                .hint("correct the file, or move it aside")
         })?;
         Ok(ConfigDocument { path: path.to_owned(), document, saved })
     }
