@@ -59,14 +59,14 @@ pub(crate) enum MalformedDelta {
     #[error("the host id is empty, not ASCII, or longer than {NODE_ID_BYTES_MAX} bytes")]
     Owner,
     #[error(
-        "generation {generation} is more than a year in the future: check the clocks of its host and of this one"
+        "generation {generation} is more than a year in the future: check the clocks on its host and on this host"
     )]
     Generation { generation: u64 },
-    #[error("a version is not below 2^48, or deletions are newer than all records")]
+    #[error("a version is 2^48 or higher, or deletions are newer than all records")]
     VersionRange,
-    #[error("its records cannot be read")]
+    #[error("the delta's records cannot be decoded")]
     Body,
-    #[error("it ends at version {to}, before it begins")]
+    #[error("the delta's end version {to} is not above its start version")]
     Empty { to: u64 },
     #[error("version {version} is out of range")]
     Version { version: u64 },
@@ -78,7 +78,7 @@ pub(crate) enum MalformedDelta {
     Key,
     #[error("a value is longer than {VALUE_BYTES_MAX} bytes")]
     Value,
-    #[error("its host would have more than {STATE_BYTES_MAX} bytes of records")]
+    #[error("the host would have more than {STATE_BYTES_MAX} bytes of records")]
     State,
     #[error("{0}")]
     Seal(#[from] InvalidSeal),

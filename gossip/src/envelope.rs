@@ -32,11 +32,11 @@ const HOSTS_MAX: usize = 4096;
 pub(crate) enum MalformedEnvelope {
     #[error("not a chitchat message with a digest")]
     Format,
-    #[error("it unpacks to more than {UNPACKED_BYTES_MAX} bytes")]
+    #[error("the message decompresses to more than {UNPACKED_BYTES_MAX} bytes")]
     Unpacked,
-    #[error("it names more than {HOSTS_MAX} hosts")]
+    #[error("the message lists more than {HOSTS_MAX} hosts")]
     Hosts,
-    #[error("versions of {node_id:?}: {error}")]
+    #[error("invalid versions for {node_id:?}: {error}")]
     Versions { node_id: String, error: MalformedDelta },
 }
 

@@ -24,7 +24,7 @@ pub enum JoinError {
     },
     /// The region's digest has no room for another host.
     #[error(
-        "the region is full: its digest has {bytes} bytes, and no host may join above {ADMISSION_BYTES_MAX}; remove \
+        "the region is full: its digest is {bytes} bytes, and the limit for joining is {ADMISSION_BYTES_MAX}; remove \
          hosts that are no longer used, or create another region"
     )]
     RegionFull {

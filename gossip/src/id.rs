@@ -129,7 +129,7 @@ macro_rules! uuid_id {
 
 text_id!(
     /// A machine with an agent; the name its certificate carries.
-    HostId, "host name", "1 to 63 characters of a-z, A-Z, 0-9, '.', '-' and '_'",
+    HostId, "host name", "1 to 63 characters from a-z, A-Z, 0-9, '.', '-' and '_'",
     |text| !text.is_empty()
         && text.len() <= 63
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))
@@ -137,7 +137,7 @@ text_id!(
 
 text_id!(
     /// One gossip cluster.
-    Region, "region", "1 to 63 characters of a-z, 0-9 and '-'",
+    Region, "region", "1 to 63 characters from a-z, 0-9 and '-'",
     |text| !text.is_empty()
         && text.len() <= 63
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -145,21 +145,21 @@ text_id!(
 
 text_id!(
     /// One container's attachment to one network: 16 hexadecimal digits, new at each attach.
-    MemberId, "member id", "16 hexadecimal digits, lower case",
+    MemberId, "member id", "16 lower-case hexadecimal digits",
     |text| text.len() == 16 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 );
 
 text_id!(
     /// The name of a network or an app. It stands for an id: see [`IdOrName`].
     Name, "name",
-    "1 to 63 characters of a-z, 0-9, '-' and '_', with a letter or digit at both ends; numbers and ids are not names",
+    "1 to 63 characters from a-z, 0-9, '-' and '_', with a letter or digit at both ends; numbers and ids are not names",
     name::is_valid
 );
 
 text_id!(
     /// A process type such as `web`: one DNS label.
     ProcessType, "process type",
-    "1 to 63 characters of a-z, 0-9 and '-', not starting or ending with '-', not only digits",
+    "1 to 63 characters from a-z, 0-9 and '-', not starting or ending with '-', not only digits",
     |text| !text.is_empty()
         && text.len() <= 63
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -206,10 +206,10 @@ mod tests {
     fn malformed_names_are_rejected() {
         fn check<T: FromStr>(good: &[&str], bad: &[&str]) {
             for text in good {
-                assert!(text.parse::<T>().is_ok(), "{text:?} is refused");
+                assert!(text.parse::<T>().is_ok(), "{text:?} was rejected");
             }
             for text in bad {
-                assert!(text.parse::<T>().is_err(), "{text:?} is accepted");
+                assert!(text.parse::<T>().is_err(), "{text:?} was accepted");
             }
         }
         check::<HostId>(&["a", "host-a.Example_1"], &["", "a b", "a/b", "h\u{e9}", &"x".repeat(64)]);

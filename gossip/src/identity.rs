@@ -44,7 +44,7 @@ pub struct OwnCertificate {
 pub enum IdentityError {
     /// A file is missing or unreadable, or has no PEM block of the kind needed.
     #[error(
-        "{path} cannot be read: {error}; it must hold a {expected} in PEM form, as `warren region issue` writes it"
+        "{path} cannot be read: {error}; it must hold a {expected} in PEM format, as written by `warren region issue`"
     )]
     Unreadable {
         /// The file.

@@ -424,12 +424,12 @@ impl MemoryWire {
         };
         let Some(answer) = answer else {
             time::sleep_until(at).await;
-            return Err(RequestError::NoResponse("it dropped the request".into()));
+            return Err(RequestError::NoResponse("the other host dropped the request".into()));
         };
         answering.counters.message("out", "response", bytes);
         time::sleep_until(at).await;
         if bytes > RESPONSE_BYTES_MAX {
-            return Err(RequestError::NoResponse(format!("its answer has {bytes} bytes")));
+            return Err(RequestError::NoResponse(format!("the response is too large: {bytes} bytes")));
         }
         self.agent.counters.message("in", "response", bytes);
         Ok(answer)

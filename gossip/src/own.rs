@@ -49,7 +49,7 @@ impl OwnRecords {
             if let Some(error) = refused.remove(&Key::Host) {
                 return Err(error);
             }
-            tracing::error!("not published: {}", PublishErrors(refused));
+            tracing::error!("cannot publish some records: {}", PublishErrors(refused));
         }
         own.host().ok_or(PublishError::NoHostRecord)?;
         Ok(own)

@@ -36,7 +36,7 @@ pub enum Protocol {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "port {0:?} is malformed: expected tcp/PORT or udp/PORT, followed by :NAME if the service has one \
-     (up to 15 of a-z, 0-9 and single '-', one letter at least)"
+     (up to 15 characters from a-z, 0-9 and '-', with at least one letter and no '--')"
 )]
 pub struct MalformedPort(String);
 

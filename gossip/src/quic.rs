@@ -68,7 +68,7 @@ pub struct Quic {
 pub enum QuicError {
     /// The address cannot be bound.
     #[error(
-        "cannot bind {address}/UDP for gossip: {error}; check that no other agent runs and that this machine has the address"
+        "cannot bind {address}/UDP for gossip: {error}; check that no other agent is running and that this machine has the address"
     )]
     Bind {
         /// The address.
@@ -81,7 +81,7 @@ pub enum QuicError {
     #[error("the identity cannot be used for TLS: {0}")]
     Tls(#[from] rustls::Error),
     /// The codec's sockets on loopback cannot be opened.
-    #[error("no UDP socket on 127.0.0.1: {0}; is the loopback interface up?")]
+    #[error("cannot open a UDP socket on 127.0.0.1: {0}; is the loopback interface up?")]
     Loopback(String),
 }
 

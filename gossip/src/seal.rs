@@ -50,13 +50,13 @@ pub(crate) struct SealedRecords<'a> {
 /// Why a host's records are rejected as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidSeal {
-    #[error("they have no seal or no certificate")]
+    #[error("the records lack a seal or a certificate")]
     Missing,
     #[error("{0}")]
     Untrusted(#[from] Untrusted),
-    #[error("their certificate belongs to {0}")]
+    #[error("the certificate in the records belongs to {0}")]
     OtherHost(HostId),
-    #[error("the seal does not match them")]
+    #[error("the seal does not match the records")]
     Signature,
 }
 

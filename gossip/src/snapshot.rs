@@ -133,7 +133,7 @@ async fn fetch_from(
         let Ok(Ok(answer)) = time::timeout(PAGE_BOUND, wire.request(peer, question)).await else {
             return Err(Vec::new());
         };
-        let Some(bytes) = page::unpacked(&answer) else { return malformed(&"not a page") };
+        let Some(bytes) = page::unpacked(&answer) else { return malformed(&"not a snapshot page") };
         let next = match Answer::decode(&bytes) {
             Some(Answer::Page(page)) => match page.check(generation_max) {
                 Ok(()) => page.next,
@@ -141,11 +141,11 @@ async fn fetch_from(
             },
             Some(Answer::Busy(others)) => return Err(others),
             Some(Answer::Incomplete) => return Err(Vec::new()),
-            None => return malformed(&"not a page"),
+            None => return malformed(&"not a snapshot page"),
         };
         length += bytes.len();
         if length > SNAPSHOT_BYTES_MAX || next.as_ref().is_some_and(|next| *next <= after) {
-            return malformed(&"too long, or not in order");
+            return malformed(&"the snapshot is too large, or its pages are out of order");
         }
         snapshot.pages.push(bytes);
         match next {

@@ -217,7 +217,7 @@ impl GossipTask {
                 reported = response(&mut self.generation_request) => self.note_generation(reported),
                 Some(pulled) = self.pulls.next() => self.apply_pulled(pulled).await,
                 result = &mut ended, if !self.ended => {
-                    tracing::error!(?result, "chitchat ended; restarting it");
+                    tracing::error!(?result, "chitchat stopped; restarting it");
                     self.ended = true;
                 }
             }

@@ -75,7 +75,7 @@ pub enum Untrusted {
     #[error("{} was revoked", .0.host)]
     Revoked(Revocation),
     /// It has expired, or is not valid yet.
-    #[error("the certificate is valid from {} to {}, and it is {now} (seconds since 1970)", .validity.from, .validity.to)]
+    #[error("the certificate is valid from {} to {}, but the time is {now} (seconds since 1970)", .validity.from, .validity.to)]
     Time {
         /// The validity period.
         validity: certificate::Validity,
@@ -233,7 +233,7 @@ impl Trust {
         for key in self.signed_revocations.keys().filter(|key| self.has_valid_revocation(key)) {
             hash.update(&key.0);
         }
-        *hash.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+        *hash.finish().as_ref().first_chunk().expect("a SHA-256 hash is 32 bytes")
     }
 
     /// Verifies a host's certificate. `presented` are issuers' certificates that came with it; `now` is in seconds

@@ -92,7 +92,7 @@ pub struct Request {
 #[serde(rename_all = "lowercase")]
 pub enum Rejection {
     /// The certificate is from another CA, unsigned, expired, or missing.
-    #[error("TLS: {0}; both hosts need certificates of the same region CA that are valid now")]
+    #[error("TLS: {0}; both hosts need currently valid certificates from the same region CA")]
     Tls(String),
     /// The other agent belongs to another region.
     #[error("region: {0}")]
@@ -111,7 +111,7 @@ pub enum Rejection {
         address: SocketAddr,
     },
     /// The key of the host or of its issuer was revoked.
-    #[error("revoked: the region does not trust the key of {} any more", .0.host)]
+    #[error("revoked: the region no longer trusts the key of {}", .0.host)]
     Revoked(Revocation),
     /// The other side does not speak this protocol.
     #[error("protocol: {0}")]
@@ -148,7 +148,7 @@ pub enum RequestError {
     #[error("connection rejected: {0}")]
     Rejected(#[from] Rejection),
     /// The request is longer than [`MESSAGE_BYTES_MAX`].
-    #[error("the request has {0} bytes; the limit is {MESSAGE_BYTES_MAX}")]
+    #[error("the request is {0} bytes; the limit is {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
 }
 

@@ -83,7 +83,7 @@ impl Region {
     async fn write(&self, host: usize, number: u32) -> Duration {
         let Record::Member(network, id, _) = member(number) else { unreachable!() };
         self.hosts[host].publish(vec![Change::Put(member(number))]).await.unwrap();
-        self.until("all have the member", |view| {
+        self.until("all hosts see the member", |view| {
             view.hosts
                 .get(&host_id(&name(host)))
                 .is_some_and(|host| host.records.members.contains_key(&(network, id.clone())))
@@ -118,7 +118,7 @@ async fn a_change_reaches_all_hosts_within_milliseconds() {
     assert!(region.frames("malformed") == 0 && region.frames("applied") > 2000);
     let view = region.hosts[3].view().borrow().clone();
     let by_frame = view.hosts.values().filter(|host| host.source == RecordSource::Push).count();
-    assert!(by_frame >= 20, "{by_frame} of 24 newest versions came by frame");
+    assert!(by_frame >= 20, "only {by_frame} of the 24 newest versions arrived by eager push");
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,7 +154,7 @@ async fn a_host_that_missed_frames_pulls_the_records() {
             view.hosts[&host_id("h1")].records.iter().any(|record| record.key() == member_key(number))
         }
     };
-    region.until("all have the members", has(59)).await;
+    region.until("all hosts see the members", has(59)).await;
     for other in (0..8).filter(|other| *other != 7) {
         region.network.cut(address(other), address(7));
     }
@@ -166,7 +166,7 @@ async fn a_host_that_missed_frames_pulls_the_records() {
     sleep(Duration::from_millis(2100)).await;
     region.network.heal();
     region.hosts[1].publish(vec![Change::Put(member(200))]).await.unwrap();
-    region.until("all have the last change", has(200)).await;
+    region.until("all hosts see the last change", has(200)).await;
     let gaps = region.hosts[7].counters().get("gossip_pushes_total", &[("outcome", "gap")]);
     assert!(gaps > 0, "the gap was detected");
     assert!(region.hosts[7].view().borrow().hosts[&host_id("h1")].records.members.len() == 81);
@@ -189,7 +189,7 @@ async fn one_hosts_records_are_pulled_without_a_digest() {
     let has = |view: &std::sync::Arc<View>| view.members().count() == 1;
     // A chitchat round would have to wait for its interval, and take three messages.
     let waited = timeout(Duration::from_millis(5), views.wait_for(has)).await;
-    assert!(waited.is_ok(), "an answer takes a round trip");
+    assert!(waited.is_ok(), "catch-up takes only one round trip");
     assert_eq!(count("request"), asked + 1);
 }
 
@@ -291,7 +291,7 @@ async fn a_joining_host_has_the_whole_region_at_once() {
     assert!(view.hosts.values().all(|host| host.source == RecordSource::Snapshot));
     let (host, _asks) = arrival.join(vec![host_record("h10")], |_| Ok(())).await.unwrap();
     region.hosts.push(host);
-    let took = region.until("all see it", |view| view.hosts.len() == 11).await;
+    let took = region.until("all hosts see the new host", |view| view.hosts.len() == 11).await;
     assert!(took <= Duration::from_millis(50), "{took:?}");
 }
 
@@ -299,7 +299,7 @@ async fn a_joining_host_has_the_whole_region_at_once() {
 async fn a_returning_host_sees_its_old_members_and_the_lost_ones_are_retained() {
     let mut region = Region::of(5, true).await;
     region.hosts[4].publish((0..3).map(|n| Change::Put(member(n))).collect()).await.unwrap();
-    region.until("all have the members", |view| view.members().count() == 3).await;
+    region.until("all hosts see the members", |view| view.members().count() == 3).await;
     let generation = region.hosts[4].generation();
     // A crash, and an empty state directory.
     drop(region.hosts.pop());
@@ -317,13 +317,13 @@ async fn a_returning_host_sees_its_old_members_and_the_lost_ones_are_retained() 
         ghosts.map(|ghost| (ghost.host.clone(), Key::Member(*ghost.network, ghost.member.clone()))).collect()
     };
     let expected = vec![(own.clone(), member_key(0)), (own.clone(), member_key(2))];
-    region.until("two members vanished", |view| vanished(view) == expected).await;
+    region.until("two members are listed as vanished", |view| vanished(view) == expected).await;
     // A joining host receives the retained claims and their age.
     sleep(Duration::from_secs(100)).await;
     let late = region.arrive(6, vec![host_record("h6")]).await.unwrap();
     assert_eq!(vanished(&late.view().borrow()), expected);
     region.hosts.push(late);
-    let took = region.until("they are forgotten", |view| view.vanished_members.is_empty()).await;
+    let took = region.until("the vanished members expire", |view| view.vanished_members.is_empty()).await;
     assert!(took < Duration::from_secs(21), "{took:?}");
     assert!(region.hosts[0].view().borrow().members().all(|(_, _, pn, _, _)| *pn == network));
 }

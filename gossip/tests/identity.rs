@@ -23,10 +23,10 @@ fn a_host_keeps_its_name_when_its_certificate_expires_and_uses_a_newer_one_at_on
     let renewed = authority.renew(&old, "host-a", validity);
     assert_eq!(identity.renew(&renewed.load()), Ok(true));
     assert_eq!(identity.renew(&renewed.load()), Ok(false));
-    assert_eq!(identity.renew(&old.load()), Ok(false), "the old one is older");
+    assert_eq!(identity.renew(&old.load()), Ok(false), "an older certificate is ignored");
     assert_eq!(identity.clone().certificate().validity, validity);
     let other = authority.issue("host-a", an_hour()).load();
-    assert!(identity.renew(&other).is_err(), "another key");
+    assert!(identity.renew(&other).is_err(), "a certificate for another key is rejected");
 }
 
 #[test]

@@ -21,7 +21,7 @@ async fn region(authority: &Authority, count: usize) -> Vec<Node> {
         let seeds: Vec<SocketAddr> = nodes.first().map(|first| first.address).into_iter().collect();
         nodes.push(Node::start(&authority.identity(name), &seeds).await);
     }
-    eventually("all are up with complete views", || {
+    eventually("all hosts are up with complete views", || {
         nodes.iter().all(|node| node.answering() == count && node.view().complete)
     })
     .await;
@@ -39,7 +39,7 @@ async fn published_records_reach_all_hosts() {
     nodes[1].gossip.publish((1..=5).map(|n| Change::Put(member(n))).collect()).await.unwrap();
     assert_eq!(members(&nodes[1].view()), 5, "the local view updates at once");
     let published = Instant::now();
-    eventually("all see the members", || nodes.iter().all(|node| members(&node.view()) == 5)).await;
+    eventually("all hosts see the members", || nodes.iter().all(|node| members(&node.view()) == 5)).await;
     assert!(published.elapsed() < Duration::from_secs(3));
 
     let many: Vec<Change> = (100..612).map(|n| Change::Put(member(n))).collect();
@@ -48,7 +48,7 @@ async fn published_records_reach_all_hosts() {
     assert_eq!(one_more.into_values().collect::<Vec<_>>(), [PublishError::TooManyMembers]);
     let Key::Member(network, id) = member(1).key() else { unreachable!() };
     nodes[1].gossip.publish(vec![Change::Delete(Key::Member(network, id))]).await.unwrap();
-    eventually("all see the host with many members", || {
+    eventually("all views include the host with many members", || {
         nodes.iter().all(|node| members(&node.view()) == 516)
     })
     .await;
@@ -98,7 +98,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
     watchers.block_on(async {
         let live =
             || nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Alive) && node.answering() == 3);
-        eventually("x answers", live).await;
+        eventually("x is up", live).await;
         // Wait out the initial period in which a new host counts as alive without heartbeats.
         sleep(14 * INTERVAL).await;
         assert!(live());
@@ -142,7 +142,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
     }));
     // The detection time, doubled for a busy machine.
     assert!(killed.elapsed() < 24 * INTERVAL, "{:?}", killed.elapsed());
-    assert!(nodes.iter().all(|node| node.view().hosts.contains_key(&x)), "its records are kept");
+    assert!(nodes.iter().all(|node| node.view().hosts.contains_key(&x)), "x's records are kept");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_host_that_was_suspended_does_not_suspect_the_others() {
     let (runtime, node) = killable(&authority, "x", anywhere(), &seeds);
     let seen = node.gossip.view();
     watchers.block_on(async {
-        eventually("x knows all", || node.answering() == 4).await;
+        eventually("x sees all hosts", || node.answering() == 4).await;
         sleep(14 * INTERVAL).await;
         // Stall the host's only thread, as if its machine were suspended.
         runtime.spawn(async { std::thread::park_timeout(30 * INTERVAL) });
@@ -190,7 +190,7 @@ async fn a_host_that_leaves_is_restarting_or_dead_at_once() {
         eventually(name, || nodes.iter().all(|node| node.liveness(name) == Some(expected))).await;
         assert!(
             announced.elapsed() < Duration::from_secs(1),
-            "announced, not detected: {:?}",
+            "the announcement arrives before failure detection triggers: {:?}",
             announced.elapsed()
         );
     }
@@ -202,12 +202,14 @@ async fn another_ca_is_rejected_by_both_sides() {
     let (authority, other) = (Authority::new(), Authority::new());
     let nodes = region(&authority, 2).await;
     let stranger = Node::start(&other.identity("x"), &[nodes[0].address]).await;
-    eventually("both count the rejection", || nodes[0].rejected("tls") > 0 && stranger.rejected("tls") > 0)
-        .await;
+    eventually("both hosts count the rejection", || {
+        nodes[0].rejected("tls") > 0 && stranger.rejected("tls") > 0
+    })
+    .await;
     // The other way round: the region connects to the foreign host.
     let before = stranger.rejected("tls");
     let caller = Node::start(&authority.identity("c"), &[stranger.address, nodes[0].address]).await;
-    eventually("both count the rejection", || {
+    eventually("both hosts count the rejection", || {
         caller.rejected("tls") > 0 && stranger.rejected("tls") > before
     })
     .await;
@@ -222,7 +224,7 @@ async fn an_agent_that_claims_another_region_is_rejected_by_both_sides() {
     let mut stranger = authority.issue("x", an_hour()).load();
     stranger.region = "elsewhere".parse().unwrap();
     let stranger = Node::start(&Arc::new(stranger), &[nodes[0].address]).await;
-    eventually("both count the rejection", || {
+    eventually("both hosts count the rejection", || {
         nodes[0].rejected("region") > 0 && stranger.rejected("region") > 0
     })
     .await;
@@ -236,8 +238,10 @@ async fn a_host_cannot_use_anothers_name() {
     let mut liar = authority.issue("c", an_hour()).load();
     liar.host = host_id("a");
     let liar = Node::join(&Arc::new(liar), anywhere(), &[nodes[1].address], Vec::new()).await.unwrap();
-    eventually("both count the rejection", || nodes[1].rejected("name") > 0 && liar.rejected("name") > 0)
-        .await;
+    eventually("both hosts count the rejection", || {
+        nodes[1].rejected("name") > 0 && liar.rejected("name") > 0
+    })
+    .await;
     assert_eq!(nodes[1].view().hosts[&host_id("a")].address, nodes[0].address);
 }
 
@@ -257,7 +261,7 @@ async fn a_duplicate_host_cannot_join_and_the_first_one_continues() {
         }
     }
     nodes[0].gossip.publish(vec![Change::Put(member(1))]).await.unwrap();
-    eventually("the first is unaffected", || nodes.iter().all(|node| members(&node.view()) == 1)).await;
+    eventually("the first agent is unaffected", || nodes.iter().all(|node| members(&node.view()) == 1)).await;
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none() && node.answering() == 3));
 }
 
@@ -270,7 +274,7 @@ fn a_crashed_host_returns_at_another_address() {
     let nodes = watchers.block_on(region(&authority, 3));
     let seeds: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     let (runtime, node) = killable(&authority, "x", anywhere(), &seeds);
-    watchers.block_on(eventually("all have x", || nodes.iter().all(|node| node.answering() == 4)));
+    watchers.block_on(eventually("all hosts see x", || nodes.iter().all(|node| node.answering() == 4)));
     runtime.shutdown_timeout(Duration::from_secs(1));
     let old = node.address;
     // Its port stays closed, so nothing resets the old connections.
@@ -288,7 +292,7 @@ fn a_crashed_host_returns_at_another_address() {
     });
     assert_ne!(back.address, old);
     let x = host_id("x");
-    watchers.block_on(eventually("all have x at its new address", || {
+    watchers.block_on(eventually("all hosts see x at its new address", || {
         let has = |view: &View| view.hosts[&x].address == back.address && view.hosts[&x].liveness.is_up();
         nodes.iter().all(|node| has(&node.view())) && back.answering() == 4
     }));
@@ -307,11 +311,11 @@ async fn a_seed_may_start_later() {
     let node = Node::start(&authority.identity("a"), &[later]).await;
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
     assert!(node.view().complete && node.answering() == 1, "a lone host has a complete view");
-    assert!(node.view().seeds_unreachable, "it has not reached its seed's region");
+    assert!(node.view().seeds_unreachable, "the host has not reached its seed's region");
     let seed = Node::join(&authority.identity("b"), later, &[], Vec::new()).await.unwrap();
     eventually("the hosts see each other", || node.answering() == 2 && seed.answering() == 2).await;
     eventually("both views are complete", || node.view().complete && seed.view().complete).await;
-    eventually("both have reached the region", || {
+    eventually("both hosts have reached the region", || {
         !node.view().seeds_unreachable && !seed.view().seeds_unreachable
     })
     .await;
@@ -323,7 +327,7 @@ async fn a_host_rejoins_through_known_hosts_if_the_seeds_are_gone() {
     let nodes = region(&authority, 3).await;
     nodes[2].gossip.publish(vec![Change::Put(member(1))]).await.unwrap();
     let [a, b, c]: [Node; 3] = nodes.try_into().ok().unwrap();
-    eventually("b has what it will persist", || members(&b.view()) == 1).await;
+    eventually("b sees the member", || members(&b.view()) == 1).await;
     let known_hosts = b.view().known_hosts(&host_id("b"), Instant::now());
     let (address, generation) = (b.address, b.gossip.generation());
     assert_eq!(known_hosts.len(), 2);
@@ -342,11 +346,11 @@ async fn a_host_rejoins_through_known_hosts_if_the_seeds_are_gone() {
     let arrival = JoinAttempt::probe(config, wire).await.unwrap();
     assert_eq!(members(&arrival.view()), 1, "the persisted view is available before joining");
     let (b, _asks) = arrival.join(vec![host_record("b")], |_| Ok(())).await.unwrap();
-    assert_eq!(b.generation(), floor, "above the clock");
+    assert_eq!(b.generation(), floor, "the generation floor applies when it is ahead of the clock");
     let view = b.view().borrow().clone();
     assert_eq!(members(&view), 1, "the persisted view is served at once");
     let x = host_id("b");
-    eventually("c sees it again", || {
+    eventually("c sees b again", || {
         c.view().hosts[&x].generation == floor && c.liveness("b") == Some(Liveness::Alive)
     })
     .await;
@@ -366,10 +370,10 @@ async fn a_new_generation_is_higher_than_all_previous_ones() {
     };
     let (first, _asks) = join(5_000).await.unwrap();
     assert_eq!(first.generation(), 5_000);
-    eventually("it is seen", || nodes[0].answering() == 2).await;
+    eventually("x is up", || nodes[0].answering() == 2).await;
     first.leave(None).await;
     // The host returns with an empty state directory, an earlier clock and a different address.
-    eventually("it is dead", || nodes[0].liveness("x") == Some(Liveness::Dead)).await;
+    eventually("x is dead", || nodes[0].liveness("x") == Some(Liveness::Dead)).await;
     let started = Instant::now();
     let (second, _asks) = loop {
         match join(17).await {

@@ -87,7 +87,7 @@ async fn a_revoked_host_is_out_of_all_views_within_milliseconds() {
     assert!(started.elapsed() < Duration::from_millis(20), "{:?}", started.elapsed());
     while revoked.identity.revocation().is_none() {
         sleep(Duration::from_millis(1)).await;
-        assert!(started.elapsed() < Duration::from_secs(1), "it gets the proof");
+        assert!(started.elapsed() < Duration::from_secs(1), "the revoked host receives its revocation");
     }
     // chitchat keeps the revoked host's records for a few minutes, and that host keeps sending heartbeats.
     for _ in 0..20 {
@@ -108,13 +108,13 @@ async fn a_host_that_was_cut_off_learns_of_a_revocation() {
     hosts[0].identity.trust.merge(&revocation(&hosts, 4)).unwrap();
     sleep(Duration::from_secs(30)).await;
     assert!(hosts[..3].iter().all(|host| !host.knows(4)));
-    assert!(hosts[3].knows(4), "it has not received the revocation");
+    assert!(hosts[3].knows(4), "h3 has not received the revocation");
     network.heal();
     let healed = Instant::now();
     hosts[3].until("the host is removed", |view| !view.hosts.contains_key(&host_id("h4"))).await;
     assert!(healed.elapsed() < Duration::from_secs(1), "{:?}", healed.elapsed());
     for host in &hosts[..4] {
-        host.until("they see each other", |view| view.hosts_up().count() == 4).await;
+        host.until("the remaining hosts see each other", |view| view.hosts_up().count() == 4).await;
     }
 }
 

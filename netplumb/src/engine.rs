@@ -136,13 +136,13 @@ pub enum EngineError {
     #[error("interface {0} has the maximum of 2^21 peers: remove some first")]
     Full(String),
     /// A thread ended, because of an epoll failure or a bug.
-    #[error("a thread of the engine has ended: restart the engine")]
+    #[error("an engine thread has exited: restart the engine")]
     Ended,
     /// The running engine speaks an incompatible protocol version.
     #[error(
         "the running engine (process {pid}) uses protocol version {theirs}, but this agent supports only \
          {OLDEST_VERSION} to {VERSION}: install an agent that matches the engine, or run `kill {pid}` and start the agent again \
-         (interrupts the traffic of this host's containers)"
+         (this interrupts container traffic on this host)"
     )]
     Version {
         /// Process id of the engine.
@@ -153,14 +153,14 @@ pub enum EngineError {
     /// The running engine cannot replace the key of an interface.
     #[error(
         "the running engine (process {pid}) is older than this agent and cannot change keys: run `kill {pid}` to \
-         replace it (interrupts the traffic of this host's containers for milliseconds)"
+         replace it (this interrupts container traffic on this host for a few milliseconds)"
     )]
     Outdated {
         /// Process id of the engine.
         pid: u32,
     },
     /// The engine's process cannot be started or reached.
-    #[error("the engine's process does not respond: {0}")]
+    #[error("the engine process is not responding: {0}")]
     Unreachable(io::Error),
     /// The interface's descriptors cannot be used.
     #[error("cannot use the interface's TUN device or UDP socket: {0}")]

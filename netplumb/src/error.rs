@@ -30,8 +30,8 @@ pub enum Error {
     NotNetns(PathBuf),
     /// EEXIST for a VXLAN device: a VNI can exist only once per port in the host's namespace.
     #[error(
-        "another program on this host (another agent, Docker Swarm, flannel) uses VNI {vni} on UDP port \
-         {port}: set `underlay.vxlan_port` to a free port on all hosts of the region"
+        "another program on this host (another agent, Docker Swarm, flannel) is using VNI {vni} on UDP port \
+         {port}: set `underlay.vxlan_port` to a free port on all hosts in the region"
     )]
     VniInUse {
         /// The network's VNI.
@@ -40,7 +40,7 @@ pub enum Error {
         port: u16,
     },
     /// EADDRINUSE: the VXLAN port of the underlay, or the WireGuard port in a binding namespace.
-    #[error("another program on this host uses UDP port {port}: stop it, or configure another port")]
+    #[error("another program on this host is using UDP port {port}: stop it, or configure another port")]
     PortInUse {
         /// The UDP port.
         port: u16,
@@ -69,7 +69,7 @@ pub enum Error {
         ifname: String,
     },
     /// No interface of the host has the underlay address.
-    #[error("no interface of this host has the address {0}")]
+    #[error("no interface on this host has the address {0}")]
     NoSuchAddress(IpAddr),
     /// IPv6 is disabled on the interface.
     #[error("IPv6 is disabled on {ifname}: the member gets no IPv6 address")]
@@ -78,7 +78,7 @@ pub enum Error {
         ifname: String,
     },
     /// An object that the operation depends on is missing. The next observation notices it.
-    #[error("{what} not found: the next reconciliation creates it again")]
+    #[error("{what} not found: the next reconciliation will recreate it")]
     Missing {
         /// The missing object.
         what: String,

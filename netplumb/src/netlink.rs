@@ -125,7 +125,7 @@ impl NetlinkKernel {
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(error) => Err(Error::kernel(
-                    "finish an operation while the agent shuts down",
+                    "finish an operation while the agent is shutting down",
                     io::Error::other(error),
                 )),
             },

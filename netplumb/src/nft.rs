@@ -46,7 +46,7 @@ pub enum NftError {
     )]
     Unsupported(io::Error),
     /// The kernel cannot store this member id or interface name.
-    #[error("invalid name {0:?}: a member id has 1 to 100 bytes, an interface name 1 to 15")]
+    #[error("invalid name {0:?}: a member id must be 1 to 100 bytes long, and an interface name 1 to 15")]
     Name(String),
     /// Any other kernel error.
     #[error("failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace")]

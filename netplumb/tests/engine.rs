@@ -83,7 +83,7 @@ fn a_lost_first_initiation_is_repeated_within_half_a_second() {
     udp.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
     udp.recv_from(&mut [0; 16]).unwrap();
     assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
-    assert!(b.state(&engine).counters.unknown_peers >= 1, "the first one was lost");
+    assert!(b.state(&engine).counters.unknown_peers >= 1, "the first handshake initiation was dropped");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn an_interface_can_be_added_only_once() {
     let (tun, udp) = (Arc::new(a.bind.run(|| open_tun("wg9", Framing::VnetHeader).unwrap())), Arc::new(udp));
     let again = Interface { tun, udp, config: a.config() };
     assert!(matches!(engine.add("m1", again, vec![]), Err(EngineError::Exists(_))));
-    assert!(a.pings("10.240.0.2", ""), "the first one still works");
+    assert!(a.pings("10.240.0.2", ""), "the existing interface still works");
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn an_interface_stays_on_its_thread() {
         member.serve(&mut engine, Framing::VnetHeader);
         born.push((member, thread));
         for (member, thread) in &born {
-            assert_eq!(engine.thread_of(&member.id), Some(*thread), "{} of {number}", member.id);
+            assert_eq!(engine.thread_of(&member.id), Some(*thread), "{} at step {number}", member.id);
             assert!(engine.observe(&member.id).is_some());
         }
     }
@@ -276,7 +276,7 @@ fn a_removed_namespace_does_not_stop_other_interfaces() {
     let Member { app, bind, .. } = c;
     drop(app);
     assert!(engine.observe(id).is_some());
-    eventually("the others still work", || a.pings("10.240.0.2", ""));
+    eventually("the other interfaces still work", || a.pings("10.240.0.2", ""));
     engine.set_peers(id, vec![b.as_peer(b.endpoint(), true)]).unwrap();
     engine.remove(id);
     drop(bind);
@@ -296,7 +296,7 @@ fn the_engine_interoperates_with_wireguard_go() {
         b.bind.try_sh(&format!("command -v wireguard-go wg && wireguard-go {name} >/dev/null 2>&1"));
     assert!(
         started.0,
-        "wireguard-go does not start (apt-get install wireguard-go wireguard-tools): {}",
+        "wireguard-go failed to start (apt-get install wireguard-go wireguard-tools): {}",
         started.1
     );
     let base64 = |key: [u8; 32]| {

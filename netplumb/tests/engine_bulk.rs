@@ -87,8 +87,8 @@ fn batched_datagrams_arrive_unchanged() {
         assert_eq!(sent, Ok(length), "{each}");
         for (number, expected) in bytes[..length].chunks(each.into()).enumerate() {
             let (datagram, tos) = receive(&receiver);
-            assert!(datagram == expected, "number {number} of {each} bytes each");
-            assert_eq!(tos, Some(TOS as u8), "number {number} of {each} bytes each");
+            assert!(datagram == expected, "datagram {number}, segment size {each}");
+            assert_eq!(tos, Some(TOS as u8), "datagram {number}, segment size {each}");
         }
     }
     for length in [0, 1, 15, 16, 17, 1361, 1362, 1363, 4000, 20_000] {
@@ -223,7 +223,7 @@ fn s03_segments_of_one_byte_do_not_slow_down_other_networks() {
         stop.store(true, Ordering::Relaxed);
         attacked
     });
-    eprintln!("round trip {quiet} ms, {attacked} ms while {sent:?} such packets were written");
-    assert!(attacked < 20.0, "{quiet} ms without, {attacked} ms with them");
-    assert!(attacker.state(&engine).counters.malformed > 10, "they reach the engine");
+    eprintln!("round trip: {quiet} ms when idle, {attacked} ms under attack (packets written: {sent:?})");
+    assert!(attacked < 20.0, "round trip: {quiet} ms when idle, {attacked} ms under attack");
+    assert!(attacker.state(&engine).counters.malformed > 10, "the attacker's packets reach the engine");
 }

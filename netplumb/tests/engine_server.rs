@@ -88,7 +88,7 @@ fn a_new_agent_can_change_and_remove_recovered_interfaces() {
     let changed = next.observe("m1").unwrap().unwrap();
     assert!(changed.peers.is_empty() && changed.public_key == a.key());
     next.retain(&["m1"].into());
-    assert!(!b.app.try_sh("ip link show wg0").0, "closed by both processes");
+    assert!(!b.app.try_sh("ip link show wg0").0, "both processes have closed the TUN device");
     assert!(next.observe("m2").unwrap().is_none());
 }
 
@@ -143,7 +143,7 @@ fn new_keys_are_kept_across_restarts_of_agent_and_engine() {
     assert!(pings(&a, &b, 2).0);
     let (key, former) = (PrivateKey([7; 32]), a.key());
     agent.set_key("m1", key.clone()).unwrap();
-    assert!(pings(&a, &b, 2).0, "the other one does not know the key");
+    assert!(pings(&a, &b, 2).0, "traffic flows before the peer learns the new key");
     let peer = PeerConfig { key: key.public(), ..a.as_peer() };
     agent.replace_peers("m2", vec![(former, peer)]).unwrap();
     for is_killed in [false, true] {
@@ -181,7 +181,7 @@ fn the_number_of_threads_is_kept_across_engine_restarts() {
     drop(agent);
     let agent = dir.agent();
     agent.set_threads(1);
-    assert_eq!((agent.status().threads, threads()), (1, 2), "a thread with interfaces stays");
+    assert_eq!((agent.status().threads, threads()), (1, 2), "a thread with interfaces keeps running");
     assert!(pings(&a, &b, 2).0);
     dir.kill_engine();
     assert!(pings(&a, &b, 20).0);
@@ -267,7 +267,7 @@ fn s02_an_unprivileged_process_cannot_kill_or_block_the_engine() {
         let is_refused = ["not permitted", "permission denied"].iter().any(|words| text.contains(words));
         assert!(!outcome.status.success() && is_refused, "{attack}: {outcome:?}");
     }
-    assert!(agent.observe("m1").unwrap().is_none(), "it answers");
+    assert!(agent.observe("m1").unwrap().is_none(), "the engine still responds");
     assert_eq!(agent.status().process.unwrap().0, pid);
 }
 

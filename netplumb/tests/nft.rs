@@ -88,7 +88,7 @@ fn a_copy_of_a_query_reaches_another_name_server_only_while_the_listener_is_clos
             [LISTENER, "127.0.0.9:53", "0.0.0.0:0"].map(|at| UdpSocket::bind(at).unwrap());
         let send = |id: &[u8], server: &str| client.send_to(id, (server, 53)).is_ok();
         assert!(send(b"01", "127.240.0.53") && !send(b"01", "127.0.0.9"));
-        assert!(send(b"02", "127.0.0.9"), "another query");
+        assert!(send(b"02", "127.0.0.9"), "a different query is not blocked");
         // Closing is not enough: a child process of another test may hold a copy of the socket.
         // A socket that is connected to another address refuses the client too.
         listener.connect("127.0.0.9:9").unwrap();
@@ -232,7 +232,7 @@ fn a_neighbour_can_neither_reach_the_private_address_nor_forge_its_subnet() {
     for (name, from, to) in [("IPv4", "172.31.9.2", "172.31.9.1"), ("IPv6", "fd99::2", "fd99::1")] {
         assert!(
             arrives(&neighbour, from, &container, to, ARRIVES),
-            "the other network stays reachable by {name}"
+            "the other network stays reachable over {name}"
         );
     }
 }

@@ -55,7 +55,7 @@ pub fn parse_subnet(text: &str) -> Result<Ipv4Net, String> {
     }
     if !SUBNET_RANGES.iter().any(|range| range.contains(&subnet)) {
         let ranges = SUBNET_RANGES.map(|range| range.to_string()).join(", ");
-        return Err(format!("{subnet} is not private: use a subnet of {ranges}"));
+        return Err(format!("{subnet} is not private: use a subnet within {ranges}"));
     }
     Ok(subnet)
 }

@@ -46,7 +46,7 @@ pub struct AttachOptions {
     #[serde(default)]
     #[schemars(with = "Option<schema::App>")]
     pub app: Option<IdOrName<AppId>>,
-    /// The process type. The name of the app alone resolves to its `web` processes.
+    /// The process type. The bare app name resolves to the app's `web` processes.
     #[serde(rename = "type", default = "web")]
     #[schemars(with = "schema::ProcessType")]
     pub process: ProcessType,
@@ -245,7 +245,7 @@ pub(crate) fn check_naming(container: &str, ordinal: Option<u32>, ports: &[Port]
     }
     if ports.len() > PORTS_MAX {
         let message =
-            format!("container {container} publishes {} ports, the limit is {PORTS_MAX}", ports.len());
+            format!("container {container} publishes {} ports; the limit is {PORTS_MAX}", ports.len());
         return Err(Error::invalid(message).hint(
             "publish only ports that clients look up as SRV records; unpublished ports are reachable too",
         ));
@@ -278,7 +278,7 @@ pub fn interface(
     match asked {
         Some(name) if is_taken(name) => {
             Err(Error::conflict(format!("the container already has an interface {name}"))
-                .hint("omit --ifname for the first free wgN"))
+                .hint("omit --ifname to use the first free wgN"))
         }
         Some(name) => Ok(name.to_owned()),
         None => Ok((0..).map(|n| format!("wg{n}")).find(|name| !is_taken(name)).unwrap_or_default()),

@@ -71,11 +71,11 @@ pub fn load(config: &Config) -> Result<Identity, Error> {
         .map_err(|e| Error::failed(e.to_string()).hint("issue a certificate with `warren region issue`"))?;
     if identity.region != *region {
         let message =
-            format!("the certificate is for region {}, the configuration for {region}", identity.region);
-        return Err(Error::failed(message).hint("use a certificate of this region"));
+            format!("the certificate is for region {}, but the configuration says {region}", identity.region);
+        return Err(Error::failed(message).hint("use a certificate for this region"));
     }
     if identity.host != *host {
-        let message = format!("the certificate is for host {}, this agent is host {host}", identity.host);
+        let message = format!("the certificate is for host {}, but this is host {host}", identity.host);
         return Err(Error::failed(message).hint("set `host`, or issue a certificate for this host"));
     }
     Ok(identity)
@@ -107,7 +107,7 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
         ));
     }
     if now < validity.from {
-        let message = format!("the certificate becomes valid only in {}", span(validity.from - now));
+        let message = format!("the certificate is not valid for another {}", span(validity.from - now));
         return Some(Error::failed(message).hint("set this machine's clock, ideally with NTP"));
     }
     validity.is_overdue(now).then(|| {
@@ -115,7 +115,7 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
             "the certificate expires in {} and has not been renewed",
             span(validity.to - now)
         ))
-        .hint("start the agent of a host that can issue certificates, or use `warren region issue`")
+        .hint("start the agent on a host that can issue certificates, or use `warren region issue`")
     })
 }
 

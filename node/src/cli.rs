@@ -65,9 +65,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum RootCommand {
-    /// Make this machine a host of a region
+    /// Set up this machine as a host in a region
     Up(up::UpArgs),
-    /// Leave the region and remove what `warren up` has created
+    /// Leave the region and remove what `warren up` created
     Down(down::DownArgs),
     /// Run this host's agent
     Agent(agent::AgentArgs),

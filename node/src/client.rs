@@ -126,5 +126,5 @@ pub fn member_path(network: &IdOrName<NetworkId>, id: &str) -> String {
 /// Runs `work` to completion on a new runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    Ok(runtime.map_err(|e| Error::failed(format!("cannot start a runtime: {e}")))?.block_on(work))
+    Ok(runtime.map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?.block_on(work))
 }

@@ -92,7 +92,7 @@ pub struct Thresholds {
     pub cool_down: Option<Duration>,
     /// Whether changes are pushed at once, instead of only with the next gossip round.
     pub eager: bool,
-    /// Whether gossip's digests are left uncompressed: see [`gossip::Config::plain_digests`].
+    /// Whether gossip's digests are left uncompressed: see [`gossip::Config::uncompressed_digests`].
     pub plain_digests: bool,
     /// Parsed records, shared by all agents in the process.
     pub parsed: gossip::Interner,
@@ -156,7 +156,7 @@ pub struct Underlay {
     /// The configuration key that sets the address. If there is none, the agent detects the address and tracks changes
     /// to it.
     pub address_key: Option<&'static str>,
-    /// The UDP port of VXLAN.
+    /// The UDP port for VXLAN.
     pub vxlan_port: u16,
 }
 
@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(config.http.to_string(), "127.0.0.1:9479");
         assert_eq!(config.socket(), Path::new("/run/warren/warren.sock"));
         assert_eq!(config.watch, [Path::new("/var/run/docker.sock"), Path::new("/run/podman/podman.sock")]);
-        assert!(config.tls.ca.is_absolute(), "relative paths start at the file");
+        assert!(config.tls.ca.is_absolute(), "relative paths are resolved against the file's directory");
         assert_eq!(config.tls.cert, Path::new("/etc/x/host.pem"));
     }
 
@@ -444,7 +444,7 @@ mod tests {
             ("192.0.2.1:7946", "nonsense", "invalid socket address"),
             ("[tls]", "seeds = [\"b\"]\n[tls]", "not `address:port`"),
             ("[tls]", "interval_ms = 1\n[tls]", "20 to 60000"),
-            ("[tls]", "advertise = \"[2001:db8::1]:1\"\n[tls]", "two address families"),
+            ("[tls]", "advertise = \"[2001:db8::1]:1\"\n[tls]", "different address families"),
             ("[tls]", "seeds = [\"[2001:db8::1]:1\"]\n[tls]", "expected an IPv4"),
             ("[tls]", "[underlay]\naddress = \"fe80::1\"\n[tls]", "underlay.address"),
             ("[tls]", "[dns]\nlisten = \"10.0.0.1\"\n[tls]", "127.0.0.0/8"),

@@ -167,7 +167,7 @@ impl DnsService {
     fn redirect(&mut self, entry: &Entry, netns: &NetnsRef, forward: bool) {
         if let Err(error) = self.try_redirect(netns, forward) {
             let (container, listen) = (&entry.container, self.dns.listen);
-            tracing::warn!(%container, "cannot answer for Docker's resolver: {error}; start the container with `--dns {listen}`");
+            tracing::warn!(%container, "cannot redirect Docker's resolver: {error}; start the container with `--dns {listen}`");
             self.redirects.remove(&netns.cookie).into_iter().for_each(Redirect::remove);
         }
     }

@@ -250,7 +250,7 @@ impl Samples {
 
     fn push(&mut self, name: &str, labels: &[(&str, &str)], value: SampleValue) {
         let family = families::by_name(name);
-        debug_assert!(labels.iter().map(|(label, _)| label).eq(family.labels), "{name} has other labels");
+        debug_assert!(labels.iter().map(|(label, _)| label).eq(family.labels), "wrong labels for {name}");
         let shown = |label: &str, value: &str| match self.networks.get(value) {
             Some(name) if label == "network" => name.clone(),
             _ => value.to_owned(),

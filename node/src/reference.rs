@@ -28,7 +28,7 @@ fn reference_pages_are_current() {
             outdated.push(format!("docs/reference/{name}"));
         }
     }
-    assert!(outdated.is_empty(), "{} differ from the code: run `make reference`", outdated.join(" and "));
+    assert!(outdated.is_empty(), "out of date: {}; run `make reference`", outdated.join(" and "));
 }
 
 /// Adds the final full stop that help texts omit.

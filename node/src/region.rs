@@ -49,7 +49,9 @@ pub fn revoke(
     let keys: BTreeSet<VerifyingKey> = issuer_keys(trust, host).chain([key]).collect();
     if keys.iter().any(|key| !trust.may_revoke(&authority.key().verifying_key(), key)) {
         let message = format!("host {host} issues certificates, so only the region's CA can revoke it");
-        return Err(Error::permission_denied(message).hint("use `--dir` with the directory that has ca.key"));
+        return Err(
+            Error::permission_denied(message).hint("use `--dir` with the directory containing ca.key")
+        );
     }
     // A revocation that is older than the CA would be obsolete. The clock here may be wrong.
     let at = trust.cas().iter().map(|ca| ca.validity.from).fold(now, i64::max);
@@ -100,7 +102,7 @@ pub fn retire_issuer(trust: &Trust, ca: &Authority, host: &HostId) -> Result<Sta
     check_not_rotating(trust)?;
     if issuer_keys(trust, host).next().is_none() {
         return Err(Error::not_found(format!("host {host} is not an issuer")).hint(
-            "`warren region show` lists the issuers. A host with ca.key issues until you move that file away",
+            "`warren region show` lists the issuers. A host with ca.key can issue until you move that file off it",
         ));
     }
     let mut list = trust.authorities().clone();
@@ -136,7 +138,7 @@ fn issuer_keys<'a>(trust: &'a Trust, host: &'a HostId) -> impl Iterator<Item = V
 
 fn check_not_rotating(trust: &Trust) -> Result<(), Error> {
     if trust.authorities().is_rotating() {
-        return Err(Error::conflict("cannot change the issuers while the region rotates its CA")
+        return Err(Error::conflict("cannot change the issuers while the region is rotating its CA")
             .hint("complete the rotation with `warren region rotate`"));
     }
     Ok(())

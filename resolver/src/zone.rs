@@ -53,7 +53,7 @@ pub struct ZoneMember {
 pub enum ZoneError {
     /// The name of the zone or the network is invalid.
     #[error(
-        "invalid domain name {0:?}: use labels of 1 to 63 letters, digits, '-' or '_', 200 bytes in total"
+        "invalid domain name {0:?}: use labels of 1 to 63 letters, digits, '-' or '_', and at most 200 bytes in total"
     )]
     Name(String),
     /// A member's app or process type is not a valid label.
@@ -65,7 +65,7 @@ pub enum ZoneError {
         label: String,
     },
     /// A member has the ordinal 0.
-    #[error("member {0}: invalid ordinal 0: ordinals start from 1")]
+    #[error("member {0}: invalid ordinal 0: ordinals start at 1")]
     Ordinal(Ipv4Addr),
     /// A member's name would be longer than 255 bytes (RFC 1035 §2.3.4).
     #[error("member {0}: its name is longer than 255 bytes: use a shorter process type or zone")]

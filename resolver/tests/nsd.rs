@@ -162,7 +162,7 @@ impl Nsd {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        let child = command.spawn().expect("`nsd` runs (apt-get install nsd)");
+        let child = command.spawn().expect("cannot run `nsd` (apt-get install nsd)");
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(SocketAddr::from(([127, 0, 0, 1], port))).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -177,7 +177,7 @@ impl Nsd {
             answered
         };
         let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
-        assert!((0..200).any(|_| answers()), "NSD does not answer: {}", log());
+        assert!((0..200).any(|_| answers()), "NSD did not answer: {}", log());
         nsd
     }
 
@@ -319,7 +319,7 @@ fn answers_equal_those_of_nsd() {
         let ask = Ask::random(&known, &mut rng);
         let query = ask.bytes();
         let outcome = answer(&query, &scope, Transport::Udp, &mut rng, &mut reply);
-        let theirs = summarize(&nsd.ask(&query).unwrap_or_else(|| panic!("NSD does not answer {ask:?}")));
+        let theirs = summarize(&nsd.ask(&query).unwrap_or_else(|| panic!("NSD did not answer {ask:?}")));
         if outcome == Outcome::Forward {
             assert_eq!(theirs.rcode, REFUSED, "{ask:?}");
             continue;

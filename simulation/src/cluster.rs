@@ -140,7 +140,7 @@ impl Cluster {
         let shard = self.shards.of(host);
         let network = self.conditions.network.shard(shard.number);
         let host = &mut self.hosts[host];
-        ensure!(host.agent.is_none(), "{} is running already", host.id);
+        ensure!(host.agent.is_none(), "{} is already running", host.id);
         let identity = memory::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
         let wire = Arc::new(wire);

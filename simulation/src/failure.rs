@@ -18,7 +18,7 @@ pub fn describe(seed: u64, error: &anyhow::Error, cluster: &Cluster, events_max:
     let mut text = events(&hosts, &cluster.trace.last(), events_max);
     let at = cluster.trace.elapsed().as_secs_f64();
     let _ = match sentence {
-        Some(sentence) => writeln!(text, "seed {seed}: after {at:.3} virtual s violated {sentence}"),
+        Some(sentence) => writeln!(text, "seed {seed}: after {at:.3} virtual s, violated {sentence}"),
         None => writeln!(text, "seed {seed}: failed after {at:.3} virtual s"),
     };
     for cause in causes {
@@ -71,7 +71,7 @@ mod tests {
         let text = describe(7, &error.context("during Settle"), &cluster, 60);
         let expected = "    0.000000 s  operation Crash(1)
     0.000000 s  host-1 crashes
-seed 7: after 0.000 virtual s violated invariant 10: A dead host leaves DNS within the detection time.
+seed 7: after 0.000 virtual s, violated invariant 10: A dead host leaves DNS within the detection time.
   during Settle
   host-0 still sees host-1 as up
   host-0 at that time: agent never started

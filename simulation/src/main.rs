@@ -26,22 +26,22 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 #[command(about = "Simulate a region of real agents and check its invariants")]
 struct Arguments {
-    /// Number of hosts [default: 5 to 50 by seed, or as the scenario defines]
+    /// Number of hosts [default: the scenario's own size, or 5 to 50 depending on the seed]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     hosts: Option<u16>,
-    /// Seed of the run
+    /// Random seed for the run
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Run all seeds from A to B on all cores
     #[arg(long, value_name = "A..B", value_parser = seeds::parse, conflicts_with = "seed")]
     seeds: Option<RangeInclusive<u64>>,
-    /// Run a named scenario instead of a random one; an unknown name lists them
+    /// Run a named scenario instead of a random one; pass an unknown name to list the scenarios
     #[arg(long, value_name = "NAME", value_parser = find_scenario)]
     scenario: Option<&'static Scenario>,
-    /// Members of each host in the scenario large-region
+    /// Members per host in the large-region scenario
     #[arg(long, value_name = "M", default_value_t = 5)]
     members: usize,
-    /// How long a random scenario causes faults, in virtual seconds
+    /// How long a random scenario injects faults, in virtual seconds
     #[arg(long, value_name = "T", default_value_t = 60)]
     virtual_seconds: u64,
     /// With --seeds: save results in FILE, and skip seeds that have passed with the same binary
@@ -148,7 +148,7 @@ fn page(runner: &Runner, arguments: &Arguments, error: Option<&anyhow::Error>) -
         headline(model.attached.to_string(), "successful attaches"),
         headline(
             format!("{:016x}", trace.hash()),
-            "hash of the trace, equal for the same seed, binary and arguments",
+            "trace hash, identical for the same seed, binary and arguments",
         ),
     ]);
     if let Some(run_log) = &runner.run_log {

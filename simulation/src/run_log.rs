@@ -67,10 +67,10 @@ impl RunLog {
     pub fn add_charts(&self, page: &mut Page) {
         page.section(
             "Over time",
-            "Members as the first running agent sees them. Released members are in cool-down. Retained claims belong to hosts \
+            "Members as seen by the first running agent. Released members are in cool-down. Retained claims belong to hosts \
              that vanished. Members with a conflict have lost their address or ordinal. If agents see fewer hosts as up than \
-             are running, the region is partitioned or a host is not detected as alive yet. If they see more, a dead host is \
-             not detected yet.",
+             are running, the region is partitioned or a live host has not been discovered yet. If they see more, a dead host has \
+             not been detected yet.",
         );
         let line = |name, style, value: fn(&Entry) -> f64| {
             Series::line(name, style, self.entries.iter().map(|entry| (entry.at_s, value(entry))).collect())
@@ -94,7 +94,7 @@ impl RunLog {
         page.charts([
             chart("Members", "members", count, members),
             chart("Hosts", "hosts", count, hosts),
-            chart("Traffic", "per second, without QUIC", human_bytes, bytes),
+            chart("Traffic", "per second, excluding QUIC overhead", human_bytes, bytes),
         ]);
     }
 }

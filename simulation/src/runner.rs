@@ -162,7 +162,7 @@ impl Runner {
         self.cluster.collect_results();
         let pending = self.cluster.model.pending_calls();
         if pending > 0 {
-            return Err(anyhow::anyhow!("{pending} calls are still pending").context(Invariant::CallsEnd));
+            return Err(anyhow::anyhow!("calls still pending: {pending}").context(Invariant::CallsEnd));
         }
         invariants::check_quiet(&mut self.cluster)
     }

@@ -47,12 +47,12 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "flapping-host", 5, scripts::flapping_host, "a host crashes and returns repeatedly";
     "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
     "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
-    "replaced-offline", 5, scripts::replaced_offline, "a new machine with an earlier clock replaces a lost one, and starts cut off";
+    "replaced-offline", 5, scripts::replaced_offline, "a new machine whose clock is behind replaces a lost one, and starts offline";
     "kernel-faults", 4, scripts::kernel_faults, "another program changes kernel objects, and kernel operations fail";
-    "key-rotation", 5, scripts::key_rotation, "members get new keys, unless a host of their network is down";
+    "key-rotation", 5, scripts::key_rotation, "members get new keys, unless a host in their network is down";
     "scale-out", 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";
-    "long-partition", 6, scripts::long_partition, "a partition outlasts all claims of the other side, without seeds";
-    "outdated-claims", 5, scripts::outdated_claims, "a host returns with old claims that other hosts now hold";
+    "long-partition", 6, scripts::long_partition, "the seeds are lost, and a partition lasts until each side expires the other's hosts";
+    "outdated-claims", 5, scripts::outdated_claims, "a host returns and still claims resources that other hosts now hold";
     "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere; the host returns and is later removed";
     "revoked-host", 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
     "suspended-vm", 5, scripts::suspended_vm, "a virtual machine is suspended for five minutes";

@@ -18,7 +18,7 @@ pub fn parse(text: &str) -> Result<RangeInclusive<u64>, String> {
     let numbers = text.split_once("..").and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
     match numbers {
         Some((first, last)) if first <= last => Ok(first..=last),
-        _ => Err("give two seeds in ascending order, such as 1..200".into()),
+        _ => Err("expected two seeds in ascending order, such as 1..200".into()),
     }
 }
 
@@ -50,7 +50,7 @@ pub fn run_all(
     let mut out = io::stdout().lock();
     writeln!(out, "commit {COMMIT}, binary {binary}")?;
     if runs.len() < seeds.clone().count() {
-        writeln!(out, "{} seeds passed before", seeds.count() - runs.len())?;
+        writeln!(out, "{} already passed", seeds.count() - runs.len())?;
     }
     report(&remaining, &outputs, &mut out)
 }
@@ -73,7 +73,7 @@ fn report(seeds: &[u64], outputs: &[Output], out: &mut impl io::Write) -> anyhow
         }
     }
     if failed.is_empty() {
-        writeln!(out, "{} seeds passed", seeds.len())?;
+        writeln!(out, "{} passed", seeds.len())?;
         return Ok(ExitCode::SUCCESS);
     }
     writeln!(out, "{} of {} seeds failed: {failed:?}", failed.len(), seeds.len())?;

@@ -57,7 +57,7 @@ fn parallel_seeds_are_reported_in_order_and_not_repeated_after_they_have_passed(
             .map(|line| line.split([':', ',']).next().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
-    assert_eq!(run()[1..], ["seed 7", "seed 8", "seed 9", "3 seeds passed"]);
-    assert_eq!(run()[1..], ["3 seeds passed before", "0 seeds passed"]);
+    assert_eq!(run()[1..], ["seed 7", "seed 8", "seed 9", "3 passed"]);
+    assert_eq!(run()[1..], ["3 already passed", "0 passed"]);
     std::fs::remove_file(file).unwrap();
 }

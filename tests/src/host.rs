@@ -135,13 +135,13 @@ impl Host {
     pub fn make_issuer(&self) {
         let (from, state) = (self.site.dir.join("region/ca.key"), self.dir.join("state"));
         let copied = fs::create_dir_all(&state).and_then(|()| fs::copy(from, state.join("ca.key")));
-        copied.unwrap_or_else(|e| panic!("no key for {}: {e}", self.name));
+        copied.unwrap_or_else(|e| panic!("cannot copy the CA key to {}: {e}", self.name));
     }
 
     /// Starts the agent without waiting for it to become ready.
     pub fn start_agent(&self) {
         let mut agent = lock(&self.agent);
-        assert!(agent.is_none(), "the agent of {} is already running", self.name);
+        assert!(agent.is_none(), "the agent on {} is already running", self.name);
         *agent = Some(self.spawn_agent(self.netns.command(&self.binary().display().to_string())));
     }
 
@@ -162,7 +162,7 @@ impl Host {
         let Some(status) = ended else {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("the agent of {} should not have started:\n{}", self.name, &self.log()[started..]);
+            panic!("the agent on {} should not have started:\n{}", self.name, &self.log()[started..]);
         };
         let stderr = self.log()[started..].to_owned();
         Outcome { command: "warren agent".into(), code: status, stdout: String::new(), stderr }
@@ -210,7 +210,7 @@ impl Host {
             command.arg("--set").arg(format!("{key}={value}"));
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        process::spawn(command).unwrap_or_else(|e| panic!("cannot start the agent of {}: {e}", self.name))
+        process::spawn(command).unwrap_or_else(|e| panic!("cannot start the agent on {}: {e}", self.name))
     }
 
     /// Kills the agent with SIGKILL. It cannot clean up, so its kernel objects remain.
@@ -232,7 +232,7 @@ impl Host {
     pub fn kill_engine(&self) -> i32 {
         let raw = self.engine_pid().unwrap_or_else(|| panic!("no engine on {}", self.name));
         let pid = Pid::from_raw(raw).expect("a process has a pid");
-        kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine of {}: {e}", self.name));
+        kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine on {}: {e}", self.name));
         eventually(seconds(10), "the engine has exited", || {
             // The engine may still be a zombie if its parent has not reaped it yet.
             let stat = fs::read_to_string(format!("/proc/{raw}/stat")).unwrap_or_default();
@@ -250,7 +250,7 @@ impl Host {
     /// Waits for the agent to exit and returns its exit code.
     pub fn wait_end(&self) -> i32 {
         let mut child = lock(&self.agent).take().unwrap_or_else(|| panic!("no agent on {}", self.name));
-        wait_for_exit(&mut child).unwrap_or_else(|| panic!("the agent of {} did not exit", self.name))
+        wait_for_exit(&mut child).unwrap_or_else(|| panic!("the agent on {} did not exit", self.name))
     }
 
     /// Sends the running agent a signal, such as SIGSTOP.
@@ -262,12 +262,12 @@ impl Host {
     /// Waits until the agent is ready.
     #[track_caller]
     pub fn wait_ready(&self) {
-        eventually(seconds(30), &format!("the agent of {} is ready", self.name), || {
+        eventually(seconds(30), &format!("the agent on {} is ready", self.name), || {
             if let Some(status) = self.agent_ended() {
                 let log = self.log();
                 // The log ends with the error. Put it first, because the demo shows only one line.
                 let error = log.lines().last().unwrap_or("the log is empty");
-                panic!("the agent of {} exited with {status}: {error}\n{log}", self.name);
+                panic!("the agent on {} exited with {status}: {error}\n{log}", self.name);
             }
             let answer = self.get("/readyz").map_err(|e| e.to_string())?;
             want(answer.status == 200, &answer.body)
@@ -277,7 +277,7 @@ impl Host {
     /// Waits until the agent passes its health check. It may not have joined yet.
     #[track_caller]
     pub fn wait_serving(&self) {
-        eventually(seconds(20), &format!("the agent of {} passes its health check", self.name), || {
+        eventually(seconds(20), &format!("the agent on {} passes its health check", self.name), || {
             self.get("/healthz").map_err(|e| e.to_string()).and_then(|a| want(a.status == 200, &a.body))
         });
     }

@@ -138,7 +138,7 @@ fn left_on_host(dir: &Path) -> Vec<String> {
         !matches!(*name, "lo" | "eth0" | "docker0" | "docker_gwbridge") && !name.starts_with("to-")
     };
     let links = if netns.exists() { link_names(&netns) } else { Vec::new() };
-    let links = links.iter().map(String::as_str).filter(ours).map(|name| format!("link {name} in the host"));
+    let links = links.iter().map(String::as_str).filter(ours).map(|name| format!("link {name} on the host"));
     namespaces.chain(members).chain(links).collect()
 }
 

@@ -71,12 +71,16 @@ impl Machine {
             .arg(upper.join("var/lib/warren"))
             .args(["c", "0", "0"])
             .status();
-        assert!(whiteout.is_ok_and(|status| status.success()), "mknod in {}; run as root", upper.display());
+        assert!(
+            whiteout.is_ok_and(|status| status.success()),
+            "mknod failed in {}; run as root",
+            upper.display()
+        );
         prepare(&upper);
         let options = format!("lowerdir=/,upperdir={},workdir={}", upper.display(), work.display());
         let options = std::ffi::CString::new(options).expect("paths contain no NUL");
         mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
-            .unwrap_or_else(|e| panic!("no overlay at {}: {e}", root.display()));
+            .unwrap_or_else(|e| panic!("cannot mount an overlay at {}: {e}", root.display()));
         // Killing systemd-nspawn would leave the machine running. Run both in a PID namespace, which is destroyed when
         // `unshare` is killed.
         let mut command = process::command("unshare", Place::Here);

@@ -23,7 +23,7 @@ pub fn edge(host: &Host, network: &str, [from, to]: [&str; 2], holds: impl Fn(&E
 /// Waits until an app's request log contains exactly `count` requests.
 #[track_caller]
 pub fn requests(host: &Host, app: &str, count: usize) -> Vec<LoggedRequest> {
-    eventually(seconds(10), &format!("{app} has {count} requests"), || {
+    eventually(seconds(10), &format!("the request count for {app} is {count}"), || {
         let lines = host.warren(&["requests", app, "-o", "json"]).ok().stdout.clone();
         want(lines.lines().count() == count, (lines.lines().count(), lines.lines().last()))?;
         lines.lines().map(|line| serde_json::from_str(line).map_err(|error| error.to_string())).collect()
@@ -33,7 +33,7 @@ pub fn requests(host: &Host, app: &str, count: usize) -> Vec<LoggedRequest> {
 /// Waits until a container has the given numbers of flow counter tables and running packet captures.
 #[track_caller]
 pub fn wait_observed(container: &Netns, tables: usize, captures: usize) {
-    eventually(seconds(10), "the container is observed as expected", || {
+    eventually(seconds(10), "the container has the expected flow counters and captures", || {
         let sockets =
             container.enter(|| std::fs::read_to_string("/proc/thread-self/net/packet")).unwrap_or_default();
         let running = sockets.lines().filter(|line| line.split_whitespace().nth(5) == Some("1"));

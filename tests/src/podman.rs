@@ -75,7 +75,7 @@ impl Podman {
             return Ok(());
         }
         let podman = self.run(&["--version"]).stdout;
-        Err(format!("{} has no network plugins: they need netavark 1.6 (Debian 13)", podman.trim()))
+        Err(format!("{} does not support network plugins: they need netavark 1.6 (Debian 13)", podman.trim()))
     }
 
     /// Podman's data directory.

@@ -85,7 +85,7 @@ pub fn warren() -> PathBuf {
 /// Reports a skipped test on stderr and in the summary of `make test`.
 pub fn left_out(test: &str, why: &str) {
     let line = format!("{test}: {why}\n");
-    eprint!("LEFT OUT {line}");
+    eprint!("SKIPPED {line}");
     let list = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/left-out");
     let list = std::fs::File::options().create(true).append(true).open(list);
     let written = list.and_then(|mut list| std::io::Write::write_all(&mut list, line.as_bytes()));
@@ -102,7 +102,7 @@ pub fn need(programs: &[&str]) {
         .filter(|program| !found(program))
         .map(|program| format!("`{program}` (apt-get install {})", packages(program)))
         .collect();
-    assert!(missing.is_empty(), "missing in PATH: {}", missing.join(", "));
+    assert!(missing.is_empty(), "not found in PATH: {}", missing.join(", "));
 }
 
 /// The Debian packages that provide a program.

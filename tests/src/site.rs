@@ -70,13 +70,13 @@ impl Drop for Site {
             for (host, log) in &logs {
                 let lines: Vec<&str> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(60)..].join("\n");
-                eprintln!("--- agent of {host}, last lines of its log:\n{tail}");
+                eprintln!("--- last lines of the agent log on {host}:\n{tail}");
             }
         }
         let _ = fs::remove_dir_all(&self.dir);
         if !std::thread::panicking() {
             for (host, log) in &logs {
-                assert!(!log.contains("panicked"), "the agent of {host} panicked:\n{log}");
+                assert!(!log.contains("panicked"), "the agent on {host} panicked:\n{log}");
             }
         }
     }

@@ -59,12 +59,12 @@ impl Description {
         let what = || format!("{}: {answer:?}", operation["operationId"]);
         let documented = operation["responses"].get(answer.status.to_string());
         let documented = self
-            .resolved(documented.ok_or_else(|| format!("{} is not described: {}", answer.status, what()))?);
+            .resolved(documented.ok_or_else(|| format!("{} is not documented: {}", answer.status, what()))?);
         let Some(content) = documented["content"].as_object() else {
             return if answer.body.is_empty() {
                 Ok(())
             } else {
-                Err(format!("no body is described: {}", what()))
+                Err(format!("undocumented body: {}", what()))
             };
         };
         let kind = |kind: &&String| answer.has_header(&format!("content-type: {}", kind.to_lowercase()));
@@ -197,7 +197,7 @@ fn problem(
         false => Err(format!("{method} {path} {shown}: {what}: {answer:?}")),
     };
     want(answer.status == *status, &format!("status is not {status}"))?;
-    want(answer.has_header("content-type: application/problem+json"), "not a problem")?;
+    want(answer.has_header("content-type: application/problem+json"), "wrong content type")?;
     let problem = answer.json();
     want(problem["status"] == *status, "the status in the body differs")?;
     for key in ["type", "title", "detail"] {

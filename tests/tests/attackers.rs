@@ -222,7 +222,7 @@ fn a_host_that_ignores_its_revocation_keeps_its_tables_but_is_cut_off() {
     });
     assert!(arrives(), "packets from a dead host still arrive");
     a.warren(&["region", "revoke", "revoked", "--dir", &lab.dir().join("region").display().to_string()]).ok();
-    eventually(seconds(5), "the attacker's packets are dropped", || want(!arrives(), "one arrived"));
+    eventually(seconds(5), "the attacker's packets are dropped", || want(!arrives(), "a packet arrived"));
     let table = revoked.inner(&format!("net-{PN}")).run("bridge fdb show");
     assert!(table.contains(&member.mac), "{table}");
 }

@@ -134,7 +134,7 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     holds(b, "ALERTS{alertname='WarrenTrafficApproximate',app='api'}");
     a.start_agent();
     a.wait_ready();
-    // Pipelining makes the numbers of one container approximate for a minute. That keeps only one more container.
+    // Pipelining makes one container's metrics approximate for a minute. The script keeps only one extra container.
     members(2);
     members(1);
 

@@ -50,7 +50,7 @@ fn the_third_host_joins_through_the_second_and_their_containers_talk() {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     hosts[0].make_issuer();
     tests::lab::start(&hosts);
-    eventually(seconds(15), "b names the host that can issue", || {
+    eventually(seconds(15), "b's error names the issuer", || {
         let refusal = hosts[1].warren(&["invite"]);
         want(refusal.code == 6 && refusal.stderr.contains("run `warren invite` on a"), refusal)
     });
@@ -147,7 +147,7 @@ fn an_expired_host_serves_its_containers_and_returns_without_a_restart() {
     hosts.iter().for_each(|host| host.wait_hosts(2));
     hosts.iter().for_each(Host::wait_ready);
     let (other, _) = hosts[0].web();
-    eventually(seconds(10), "the other host reaches the returned host's container", || {
+    eventually(seconds(10), "the other host reaches the rejoined host's container", || {
         let reached = other.ask_tcp(attached.address, PORT).map_err(|e| e.to_string())?;
         want(reached == two.name(), reached)
     });
@@ -245,7 +245,7 @@ fn a_rotation_waits_for_an_offline_host_unless_it_is_forced() {
 fn the_hosts_of_a_removed_issuer_stay_in_the_region() {
     let lab = Lab::new("issuer-removed");
     let [a, b, c] = region_with_two_issuers(&lab);
-    assert!(b.warren(&["region", "issuer", "add", "c"]).stderr.contains("does not have the CA key"));
+    assert!(b.warren(&["region", "issuer", "add", "c"]).stderr.contains("does not contain the CA key"));
     assert!(a.warren(&["region", "issuer", "rm", "c"]).stderr.contains("not an issuer"));
     a.warren(&["region", "issuer", "rm", "b"]).ok();
     b.warren(&["invite"]).refused(6, &["run `warren invite` on a"]);
@@ -263,7 +263,7 @@ fn revoking_an_issuer_expels_the_hosts_that_it_admitted() {
     let revoked = a.warren(&["region", "revoke", "b", "-o", "json"]).json();
     assert_eq!(revoked["hosts_to_rejoin"], serde_json::json!(["c"]));
     wait_for_status(&a, |text| text.contains("hosts      1 alive\n"));
-    wait_for_status(&c, |text| text.contains("revoked b, which had issued"));
+    wait_for_status(&c, |text| text.contains("revoked b, which issued"));
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn serve(netns: &Netns) -> Listener {
         counters: Arc::new(Counters::default()),
         limits: Limits::default(),
     };
-    Listener::serve(sockets, scope, service).expect("sockets can be served")
+    Listener::serve(sockets, scope, service).expect("the listener starts")
 }
 
 /// The nth address of a process type. Each entry of [`COUNTS`] has its own /16, starting at 10.240.0.0.
@@ -177,12 +177,12 @@ fn check_search_list(place: &Place, what: &str, program: &str) {
 fn addresses(line: &str, count: usize) -> BTreeSet<Ipv4Addr> {
     let listed: Vec<Ipv4Addr> = line
         .split_whitespace()
-        .map(|word| word.parse().unwrap_or_else(|_| panic!("no address: {line}")))
+        .map(|word| word.parse().unwrap_or_else(|_| panic!("invalid address: {line}")))
         .collect();
     let found: BTreeSet<Ipv4Addr> = listed.iter().copied().collect();
-    assert_eq!(found.len(), listed.len(), "twice: {line}");
+    assert_eq!(found.len(), listed.len(), "duplicate address: {line}");
     let range = address(count, 1)..=address(count, count as u32);
-    assert!(found.iter().all(|a| range.contains(a)), "foreign: {line}");
+    assert!(found.iter().all(|a| range.contains(a)), "unexpected address: {line}");
     found
 }
 

@@ -292,7 +292,7 @@ impl<'a> Ctr<'a> {
 
     #[track_caller]
     fn netns(&self) -> Netns {
-        let pid = eventually(seconds(30), &format!("{} runs", self.id), || {
+        let pid = eventually(seconds(30), &format!("{} is running", self.id), || {
             let list = self.ctr("task ls");
             let line = list.lines().find(|line| line.starts_with(self.id) && line.contains("RUNNING"));
             line.and_then(|line| line.split_whitespace().nth(1)).map(str::to_owned).ok_or(list.clone())

@@ -28,7 +28,7 @@ struct Member<'a> {
 fn resolves(from: &Container, name: &str, to: &[&Member]) {
     let mut expected: Vec<IpAddr> = to.iter().map(|m| m.attached.address.into()).collect();
     expected.sort();
-    eventually(seconds(5), &format!("{name} is {expected:?} for {}", from.name()), || {
+    eventually(seconds(5), &format!("{name} resolves to {expected:?} in {}", from.name()), || {
         let found = from.addresses(name);
         want(found == expected, &found)
     });
@@ -44,7 +44,7 @@ fn reaches(from: &Member, to: &Member) {
     assert_eq!(tcp, server, "TCP, {what}");
     for bytes in [64, mtu - HEADERS] {
         let udp = from.container.ask_udp(address, PORT, bytes);
-        assert_eq!(udp.unwrap_or_else(|e| panic!("{bytes} bytes by UDP, {what}: {e}")), server, "{what}");
+        assert_eq!(udp.unwrap_or_else(|e| panic!("{bytes} bytes over UDP, {what}: {e}")), server, "{what}");
     }
     // Packets to the container's own address use lo, which has a larger MTU.
     if from.attached.member != to.attached.member {
@@ -56,7 +56,7 @@ fn reaches(from: &Member, to: &Member) {
         let udp = from.container.ask_udp(address, PORT, mtu - HEADERS6);
         assert_eq!(udp.unwrap_or_else(|e| panic!("IPv6, {what} {address}: {e}")), server, "IPv6, {what}");
         let tcp = from.container.ask_tcp(address, PORT);
-        assert_eq!(tcp.unwrap_or_else(|e| panic!("TCP on IPv6, {what}: {e}")), server, "IPv6, {what}");
+        assert_eq!(tcp.unwrap_or_else(|e| panic!("TCP over IPv6, {what}: {e}")), server, "IPv6, {what}");
     }
 }
 
@@ -175,7 +175,7 @@ fn the_smallest_underlay_mtu_applies_to_the_whole_region() {
         .map(|container| Member { container, attached: container.join(PN, AP, "web") })
         .collect();
     for member in &members {
-        assert_eq!(member.attached.mtu, 1400 - 50 - 60, "VXLAN takes 50, WireGuard 60");
+        assert_eq!(member.attached.mtu, 1400 - 50 - 60, "VXLAN adds 50 bytes, and WireGuard adds 60");
     }
     reaches(&members[0], &members[1]);
     reaches(&members[1], &members[0]);
@@ -189,7 +189,7 @@ fn an_ipv6_network_has_aaaa_records_for_containers_that_allow_ipv6() {
     let _echoes = [off.echo(PORT), on.echo(PORT)];
     let (off_member, on_member) = (off.join(PN, AP, "web"), on.join(PN, AP, "web"));
     hosts[0].warren(&["network", "create", PN, "--ipv6"]).ok();
-    assert_eq!(off_member.address6, None, "the container has disabled IPv6");
+    assert_eq!(off_member.address6, None, "the container has IPv6 disabled");
     assert!(on_member.address6.is_some(), "the container has IPv6 enabled");
     for member in [&off_member, &on_member] {
         let expected: Vec<IpAddr> = member.address6.into_iter().map(IpAddr::from).collect();

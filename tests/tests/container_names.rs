@@ -33,7 +33,7 @@ fn region(lab: &Lab) -> ([Host; 2], Docker) {
 
 #[track_caller]
 fn wait_for_networks(docker: &Docker, names: &[&str]) {
-    eventually(seconds(20), &format!("Docker has {names:?}"), || {
+    eventually(seconds(20), &format!("Docker's networks are {names:?}"), || {
         let filter = format!("driver={}", docker.driver());
         let found = docker.run(&["network", "ls", "--format", "{{.Name}}", "--filter", &filter]).stdout;
         want(words(&found) == names, &found)
@@ -56,7 +56,7 @@ fn start_with_health_check(docker: &Docker, options: &str) {
 /// Waits until a name resolves to exactly these containers of `host`. Compose 1 writes `_` where Compose 2 writes `-`.
 #[track_caller]
 fn resolves(from: &Netns, name: &str, host: &Host, containers: &[&str]) {
-    eventually(seconds(30), &format!("{name} is {containers:?}"), || {
+    eventually(seconds(30), &format!("{name} resolves to {containers:?}"), || {
         let mut members = host.members();
         members.retain(|m| m["state"] == "ready");
         let wanted = members.iter().filter(|m| {
@@ -102,7 +102,7 @@ fn docker_networks_track_the_region_and_user_networks_are_kept() {
     a.stop_agent();
     fs::remove_dir_all(a.dir().join("state/networks")).unwrap();
     a.start_agent();
-    eventually(seconds(30), "the record is gone", || {
+    eventually(seconds(30), "the network's record is gone", || {
         want(!b.warren(&["networks"]).stdout.contains("lost"), "")
     });
     b.warren(&words("network create now")).ok();

@@ -29,11 +29,7 @@ fn the_demo_runs_with_and_without_privileges() {
     let plain = run(&[]);
     plain.ok();
     assert!(plain.stdout.contains("simulated: "), "simulated steps are marked: {}", plain.stdout);
-    assert!(
-        !plain.stdout.contains("packets cross"),
-        "the demo does not claim real traffic: {}",
-        plain.stdout
-    );
+    assert!(!plain.stdout.contains("cross hosts"), "the demo does not claim real traffic: {}", plain.stdout);
 
     let rights = ["--cap-add", "NET_ADMIN", "--cap-add", "SYS_ADMIN", "--device", "/dev/net/tun"];
     let whole = run(&rights);

@@ -64,7 +64,7 @@ impl Machine {
     fn resolves(&self, container: &str, name: &str, to: &[Ipv4Addr]) {
         let mut expected: Vec<String> = to.iter().map(Ipv4Addr::to_string).collect();
         expected.sort();
-        eventually(seconds(10), &format!("{name} is {expected:?} for {container}"), || {
+        eventually(seconds(10), &format!("{name} resolves to {expected:?} in {container}"), || {
             let found = self.resolve(container, name);
             want(found == expected, found)
         });

@@ -77,7 +77,7 @@ fn dig(netns: &Netns, query: &str) -> String {
 
 #[track_caller]
 fn wait_for_answer(netns: &Netns, query: &str, expected: &str) {
-    eventually(seconds(30), &format!("{query} is {expected:?}"), || {
+    eventually(seconds(30), &format!("{query} resolves to {expected:?}"), || {
         let found = dig(netns, &format!("+time=1 {query}"));
         want(found == expected, found)
     });
@@ -149,7 +149,7 @@ fn names_follow_the_networks_of_a_running_container() {
         ])
         .ok();
     assert_eq!(dig(&client, "web.shop.internal"), shop.web_address);
-    assert_eq!(dig(&client, "late"), dig(&client, "late.shop.internal"), "Docker does not know this name");
+    assert_eq!(dig(&client, "late"), dig(&client, "late.shop.internal"), "warren serves the short name");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn short_names_are_answered_while_the_upstream_is_silent_and_the_relay_is_full()
         public.send_to(&query(&format!("{:03}", number % 1000)), "127.0.0.11:53").unwrap();
         private.send_to(&query("web"), "127.0.0.11:53").unwrap();
         private.recv(&mut reply).unwrap();
-        assert_eq!((reply[3] & 0xf, reply[7]), (0, 1), "response code and answers of query {number}");
+        assert_eq!((reply[3] & 0xf, reply[7]), (0, 1), "response code and answer count for query {number}");
         assert!(started.elapsed() < seconds(20), "queries must not wait for Docker");
     }
 }

@@ -70,7 +70,7 @@ fn doctor_reports_what_is_wrong_with_a_host() {
 
     // After the other host's agent is killed, that host is still listed, but its clock cannot be checked.
     hosts[1].kill_agent();
-    finds(&hosts[0], &[], "clock", "unknown", "b does not respond");
+    finds(&hosts[0], &[], "clock", "unknown", "b is not responding");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn doctor_works_without_an_agent() {
         &["--set", "dns.forward=true", "--set", "dns.upstreams=192.0.2.77"],
         "resolver",
         "warning",
-        "none of 1",
+        "(1 tried)",
     );
     host.netns().run("ip link set eth0 mtu 1300");
     finds(&host, &[], "underlay", "warning", "MTU 1300");

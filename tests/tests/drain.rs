@@ -17,7 +17,7 @@ const PORT: u16 = 8080;
 fn finds(from: &Container, name: &str, expected: &[std::net::IpAddr]) {
     let mut expected = expected.to_vec();
     expected.sort();
-    eventually(seconds(10), &format!("{name} is {expected:?} for {}", from.name()), || {
+    eventually(seconds(10), &format!("{name} resolves to {expected:?} in {}", from.name()), || {
         let found = from.addresses(name);
         want(found == expected, found)
     });

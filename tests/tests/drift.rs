@@ -106,7 +106,7 @@ fn changes_with_a_kernel_notification_are_repaired_at_once() {
             })
         });
         eprintln!("`{change}` repaired after {} ms", took.as_millis());
-        assert!(host.log().contains(&format!("kind=\"{kind}\"")), "the log names the repair: {kind}");
+        assert!(host.log().contains(&format!("kind=\"{kind}\"")), "the repair is logged: {kind}");
     }
     eventually(seconds(20), "the other container is reachable", || {
         let reached = container.ask_tcp(b.address, 8080).map_err(|e| e.to_string())?;
@@ -133,7 +133,7 @@ fn changes_without_a_notification_are_repaired_by_the_audit() {
     bindings[1].run(&format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", b.address, a.mac));
     second.netns().run("nft flush table inet warren");
     assert_ne!(rules(second), original);
-    eventually(seconds(60), "neighbours and rules are back", || {
+    eventually(seconds(60), "neighbour entries and rules are restored", || {
         let neighbours = bindings.each_ref().map(|binding| binding.run("ip neigh show dev eth0"));
         let tables = container.netns().run("nft list tables");
         want(

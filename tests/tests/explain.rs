@@ -37,7 +37,7 @@ impl Fixture {
 
     #[track_caller]
     fn wait_until_healthy(&self) {
-        eventually(seconds(20), "nothing is broken", || {
+        eventually(seconds(20), "explain reports no failure", || {
             let explanation = self.explain();
             want(explanation["ok"] == true, first_failure(&explanation))
         });
@@ -167,7 +167,7 @@ fn explain_names_packets_dropped_by_the_underlay() {
     netns.run("nft add table inet wall");
     netns.run("nft add chain inet wall input { type filter hook input priority 0 ; }");
     netns.run("nft add rule inet wall input udp dport 4789 drop");
-    fixture.assert_fails_at("underlay", None, &["packets from b arrive at a, but not from a at b"]);
+    fixture.assert_fails_at("underlay", None, &["packets pass from b to a, but not from a to b"]);
     netns.run("nft delete table inet wall");
     fixture.wait_until_healthy();
 
@@ -178,7 +178,7 @@ fn explain_names_packets_dropped_by_the_underlay() {
     fixture.wait_until_healthy();
 
     fixture.hosts[1].signal_agent(Signal::STOP);
-    fixture.assert_fails_at("agent", Some("b"), &["does not respond"]);
+    fixture.assert_fails_at("agent", Some("b"), &["is not responding"]);
     fixture.hosts[1].signal_agent(Signal::CONT);
     fixture.wait_until_healthy();
 }

@@ -171,10 +171,10 @@ fn a_wrong_fdb_entry_never_delivers_to_a_wrong_container() {
         assert!(misdirected > 0, "messages for c2 reached the binding namespace of {who}");
     }
     for (who, inside) in ["far", "near"].into_iter().zip(inside.map(Sniffer::stop)) {
-        assert!(!has(&inside, FORGED), "on the interface of {who}: {inside:?}");
+        assert!(!has(&inside, FORGED), "misdirected packets reached {who}: {inside:?}");
     }
     // Restore the neighbour entry manually instead of waiting up to 30 s for the audit.
     let restore = format!("ip neigh replace {} lladdr {} dev eth0 nud permanent", two.address, two.mac);
     bind(&hosts[0], &one).run(&restore);
-    assert_reaches_c2("the entry is repaired");
+    assert_reaches_c2("the neighbour entry is restored");
 }

@@ -27,7 +27,7 @@ fn haproxy_finds_all_containers_of_a_large_app() {
     let mut command = proxy.netns().command("haproxy");
     command.args(["-q", "-n", "100", "-f"]).arg(file);
     let mut haproxy = process::spawn(command).unwrap();
-    eventually(seconds(20), "every container is a server", || {
+    eventually(seconds(20), "HAProxy lists every container as a server", || {
         let stats =
             proxy.netns().command("curl").args(["-s", "http://127.0.0.1/stats;csv"]).output().unwrap();
         let stats = String::from_utf8_lossy(&stats.stdout);

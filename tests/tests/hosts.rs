@@ -45,7 +45,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     old.attach(PN, AP, &by_name).ok();
     let _echoes = [old.echo(PORT), new.echo(PORT)];
     let serves = |who: &str| {
-        eventually(seconds(20), &format!("{who} is {name}"), || {
+        eventually(seconds(20), &format!("{name} resolves to the {who} container"), || {
             let found = client.addresses(&name);
             let answer =
                 client.ask_tcp(ADDRESS.parse::<IpAddr>().unwrap(), PORT).map_err(|e| e.to_string())?;
@@ -72,14 +72,14 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
 
     // The host returns and its container loses the conflict: it gets a new address and no ordinal.
     c.heal();
-    eventually(seconds(20), "the old member's loss of address and ordinal is reported", || {
+    eventually(seconds(20), "events report that the old member lost its address and ordinal", || {
         let (lost, moved) = (events(c, "ordinal-lost"), events(c, "address-changed"));
         want(lost.len() == 1 && lost[0].contains("lost ordinal 1 of db") && moved.len() == 1, (lost, moved))
     });
     serves("new");
     assert_eq!((events(b, "address-changed").len(), events(b, "ordinal-lost").len()), (0, 0));
     new.detach(PN).ok();
-    eventually(seconds(10), "the ordinal is free again", || {
+    eventually(seconds(10), "the old member gets its ordinal back", || {
         let restored = events(c, "ordinal-restored");
         want(restored.len() == 1, restored)
     });
@@ -91,7 +91,7 @@ fn a_replacement_takes_over_from_a_dead_host_and_the_region_forgets_it() {
     eventually(seconds(20), "b detects its isolation", || {
         want(events(b, "cut-off").len() == 1, events(b, "cut-off"))
     });
-    b.warren(&["hosts", "rm", "c"]).refused(6, &["no other host responds"]);
+    b.warren(&["hosts", "rm", "c"]).refused(6, &["no other host is responding"]);
     assert_eq!(a.warren(&["hosts", "rm", "c"]).ok().stdout, "removed c\n");
     a.warren(&["hosts", "rm", "c"]).ok();
     b.heal();

@@ -27,7 +27,7 @@ fn files(folder: &Path) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut left = vec![folder.to_owned()];
     while let Some(dir) = left.pop() {
-        for entry in fs::read_dir(&dir).expect("a readable folder").flatten() {
+        for entry in fs::read_dir(&dir).expect("a readable directory").flatten() {
             let path = entry.path();
             if path.is_dir() && !path.ends_with("target") {
                 left.push(path);
@@ -109,7 +109,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             for (path, text) in sources(name) {
                 let is_test = path.contains("tests") || path.contains("fixture");
                 let may = is_test || allowed.iter().any(|prefix| path.starts_with(prefix));
-                assert!(may || !text.contains(word), "{path} names {word}");
+                assert!(may || !text.contains(word), "{path} must not use {word}");
             }
         }
     }
@@ -124,7 +124,7 @@ fn pure_files_do_no_io() {
         header.flat_map(str::split_whitespace).any(|word| ["Pure.", "Pure:"].contains(&word))
     };
     let pure: Vec<_> = files.iter().flatten().filter(|(_, text)| is_pure(text)).collect();
-    assert!(pure.len() > 30, "{} pure files", pure.len());
+    assert!(pure.len() > 30, "too few pure files: {}", pure.len());
     for (path, text) in pure {
         let text = production(text);
         for word in [
@@ -162,7 +162,7 @@ fn crates() -> impl Iterator<Item = (&'static str, modules::Crate)> {
 fn sibling_modules_have_no_dependency_cycles() {
     let cycles: Vec<_> =
         crates().flat_map(|(name, read)| read.cycles().into_iter().map(move |cycle| (name, cycle))).collect();
-    assert!(cycles.is_empty(), "move what several modules need into a module of its own: {cycles:#?}");
+    assert!(cycles.is_empty(), "dependency cycles; move shared code into its own module: {cycles:#?}");
 }
 
 #[test]

@@ -53,11 +53,11 @@ fn containers_cannot_see_another_network() {
         format!("{d}.{c}.{b}.{a}.in-addr.arpa")
     };
     let named = stranger.lookup(&reverse(one.address), RecordType::PTR).unwrap().names;
-    assert!(named.is_empty(), "{} is {named:?}", one.address);
+    assert!(named.is_empty(), "{} resolves to {named:?}", one.address);
     for to in [one.address, two.address] {
         let (refused, took) = timed(|| stranger.ask_tcp(to, PORT));
         refused.unwrap_err();
-        assert!(took < seconds(1), "an address without a member is refused at once, not after {took:?}");
+        assert!(took < seconds(1), "connecting to an unused address should fail at once, but took {took:?}");
         stranger.ask_udp(to, PORT, 64).unwrap_err();
         assert!(!stranger.ping(to, 56));
     }
@@ -213,7 +213,7 @@ fn nothing_leaves_without_the_interface_and_the_agent_restores_it() {
     let (refused, took) = timed(|| c1.ask_tcp(two.address, PORT));
     let repaired = refused.is_ok();
     if !repaired {
-        assert!(took < seconds(1), "refused at once, not after {took:?}: {refused:?}");
+        assert!(took < seconds(1), "the connection should fail at once, but took {took:?}: {refused:?}");
     }
     let free = Ipv4Addr::new(10, 240, 3, 200);
     c1.ask_tcp(free, PORT).unwrap_err();

@@ -134,7 +134,7 @@ fn a_host_with_the_module_and_one_without_reach_each_other() {
         let kind = |i: usize| fixture.webs[i].0.netns().run("ip -d link show wg0").contains("wireguard");
         assert_eq!([kind(0), kind(1)], backends.map(|backend| backend == "kernel"));
         for (container, _) in &fixture.webs {
-            eventually(seconds(5), "both are in DNS", || {
+            eventually(seconds(5), "both members are in DNS", || {
                 let found = container.addresses(&name(AP, PN));
                 want(found.len() == 2, found)
             });
@@ -218,7 +218,7 @@ fn the_audit_repairs_changed_interfaces() {
     fixture.both_reach();
 
     let drift = |kind: &str| fixture.hosts[0].metric("warren_drift_total", &[&format!("kind=\"{kind}\"")]);
-    assert_eq!((drift("peers"), drift("remove-peers")), (1.0, 1.0), "counted");
+    assert_eq!((drift("peers"), drift("remove-peers")), (1.0, 1.0), "drift is counted");
     fixture.is_clean_after_detach();
 }
 

@@ -16,7 +16,7 @@ const PORT: u16 = 8080;
 /// Waits until `from` resolves the member's first DNS name to that member's address alone.
 #[track_caller]
 fn resolves(from: &Container, member: &Attached) {
-    eventually(seconds(5), &format!("{} resolves for {}", member.names[0], from.name()), || {
+    eventually(seconds(5), &format!("{} resolves in {}", member.names[0], from.name()), || {
         let found = from.addresses(&member.names[0]);
         want(found == [IpAddr::from(member.address)], found)
     });
@@ -26,7 +26,7 @@ fn resolves(from: &Container, member: &Attached) {
 #[track_caller]
 fn assert_removed(hosts: &[Host], gone: &Attached, witness: &Container) {
     let address = gone.address.to_string();
-    eventually(seconds(10), &format!("member {} is forgotten everywhere", gone.member), || {
+    eventually(seconds(10), &format!("member {} is removed on all hosts", gone.member), || {
         for host in hosts {
             let network = host.inner(&format!("net-{}", gone.network));
             // The namespace is removed with the host's last member, so enter it only if another member remains.
@@ -80,7 +80,7 @@ fn resetting_a_running_agent_detaches_its_members() {
 
     let back = containers[0].join(PN, AP, "web");
     let _echo = containers[0].echo(PORT);
-    assert_eq!(there.ask_tcp(back.address, PORT).ok().as_deref(), Some("c1"), "the agent still runs");
+    assert_eq!(there.ask_tcp(back.address, PORT).ok().as_deref(), Some("c1"), "the agent still works");
     containers[0].detach(PN).ok();
     there.detach(PN).ok();
     lab.assert_clean();
@@ -109,7 +109,7 @@ fn attach_is_idempotent_and_detach_removes_the_member() {
     assert_removed(&hosts, &first, &c2);
     let back = c1.join(PN, AP, "web");
     assert_ne!(back.member, first.member);
-    assert_ne!(back.address, first.address, "the address cools down");
+    assert_ne!(back.address, first.address, "the old address is in cool-down");
     assert_eq!(back.ordinal, first.ordinal, "the ordinal is reused");
     c1.detach(PN).ok();
     c2.detach(PN).ok();
@@ -318,7 +318,7 @@ fn twenty_containers_attach_at_once() {
     assert_eq!(distinct(&|m| m.address.to_string()), 20);
     assert_eq!(distinct(&|m| format!("{:?}", m.ordinal)), 20);
     assert_eq!(distinct(&|m| m.mac.clone()), 20);
-    eventually(seconds(5), "all are in DNS", || {
+    eventually(seconds(5), "all members are in DNS", || {
         let found = far.lookup(&name(AP, PN), hickory_proto::rr::RecordType::A).map_err(|e| e.to_string())?;
         // If the reply is truncated, dig retries over TCP.
         let dig = far.dig(&format!("+short {}", name(AP, PN)));
@@ -357,7 +357,7 @@ fn attach_works_soon_after_an_agents_start() {
         let addresses: BTreeSet<_> = members.iter().map(|m| m.address).collect();
         assert_eq!(addresses.len(), names.len(), "no address is allocated twice");
         for container in &containers {
-            eventually(seconds(5), "every name is known everywhere", || {
+            eventually(seconds(5), "all members resolve on every host", || {
                 let found = container.addresses(&name(AP, PN));
                 want(found.len() == names.len(), found)
             });

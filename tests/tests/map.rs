@@ -198,7 +198,7 @@ fn floods_and_scans_are_bounded_and_marked() {
 
     let scanner = shop.api.netns().enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let web = connection.0[0].local_addr().unwrap().ip();
-    eventually(seconds(10), "a UDP scan fills its set", || {
+    eventually(seconds(10), "a UDP scan fills the flow counter set", || {
         (1..2000).for_each(|_| _ = scanner.send_to(b"", (web, rand::random_range(1..10_000))));
         let found = edge(host, "shop", ["api", "web"], |_| true);
         want(found.approximate && found.ports.len() == 16, found)

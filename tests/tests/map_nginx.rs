@@ -58,7 +58,7 @@ fn start_nginx(dir: &Path, server: usize, netns: &Netns, exec: Exec<'_>) -> Chil
     let mut nginx = exec(server, "nginx");
     nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
     let nginx = process::spawn(nginx).unwrap();
-    eventually(seconds(10), "nginx listens", || want(netns.run("ss -Hltn").contains(":80 "), ()));
+    eventually(seconds(10), "nginx is listening", || want(netns.run("ss -Hltn").contains(":80 "), ()));
     nginx
 }
 
@@ -109,7 +109,7 @@ fn compare(hosts: &[Host], network: &str, dirs: &[PathBuf], reports: &[[u64; 2]]
     for (percent, ours) in [(50, http.p50_us), (99, http.p99_us)] {
         let (ours, theirs) =
             (ours.unwrap() as f64 / 1e6, logged[(logged.len() * percent).div_ceil(100) - 1].0);
-        eprintln!("{network}: {count} requests, {errors} errors, p{percent} {ours} s; nginx has {theirs} s");
+        eprintln!("{network}: {count} requests, {errors} errors, p{percent} {ours} s; nginx: {theirs} s");
         assert!((ours / theirs - 1.0).abs() <= 0.1);
     }
     let label = format!("network=\"{network}\"");
@@ -191,12 +191,12 @@ fn floods_are_estimated_from_a_sample_in_bounded_memory() {
     fs::write(lab.dir().join("nginx.conf"), config).unwrap();
     let arguments = format!("-e stderr -c nginx.conf -p {}", lab.dir().display());
     let _nginx = process::Background::start(api.netns().command("nginx"), &arguments);
-    eventually(seconds(10), "nginx listens", || want(api.netns().run("ss -Hltn").contains(":80 "), ()));
+    eventually(seconds(10), "nginx is listening", || want(api.netns().run("ss -Hltn").contains(":80 "), ()));
     let counted = |what| host.metric(&format!("warren_app_{what}_total"), &[]);
     let send = |flags, count: f64| {
         let before = counted("requests");
         web.netns().run(&format!("ab {flags} -n {count} http://{address}/"));
-        // Longer than a reading is reused, and than sampling outlasts a flood.
+        // Wait until the cached reading has expired and the agent has stopped sampling.
         pause(seconds(1));
         let seen = counted("requests") - before;
         eprintln!(
@@ -215,7 +215,7 @@ fn floods_are_estimated_from_a_sample_in_bounded_memory() {
     assert!((send("-k -c 32", 1e6) - 1.0).abs() < 0.05);
     edge(host, "shop", ["web", "api"], |edge| edge.approximate);
     assert_eq!(send("-k", 501.0), 1.0, "counts are exact again");
-    eprintln!("the agent had {before_kb} kB before the floods, and {} kB after them", resident_kb());
+    eprintln!("the agent used {before_kb} kB before the floods and {} kB after", resident_kb());
     assert!(resident_kb() < before_kb + 16_000);
 }
 

@@ -99,7 +99,7 @@ fn published_ports_have_srv_records_on_every_host() {
     c2.attach(PN, AP, &["--type", "web", "--publish", "tcp/3001:http"]).ok();
     client.join(PN, AP, "worker");
     let service = format!("_http._tcp.{}", name(AP, PN));
-    eventually(seconds(5), "both publish http", || {
+    eventually(seconds(5), "both members have SRV records for http", || {
         let found = client.dig(&format!("+short {service} SRV"));
         let mut lines: Vec<_> =
             found.lines().map(|line| line.split(".ap-").next().unwrap_or_default()).collect();
@@ -163,7 +163,7 @@ fn short_names_resolve_in_their_network_and_other_names_are_forwarded() {
     stranger.join("bank", AP, "web");
     // Disable EDNS, which the fake upstream does not support.
     let digs = |container: &Container, query: &str, expected: &str| {
-        eventually(seconds(5), &format!("{query} is {expected} for {}", container.name()), || {
+        eventually(seconds(5), &format!("{query} resolves to {expected} in {}", container.name()), || {
             let answer = container.dig(&format!("+short +noedns {query}"));
             want(answer.trim() == expected, answer)
         });

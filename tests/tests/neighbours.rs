@@ -52,7 +52,7 @@ fn s01_a_local_user_cannot_fill_the_agents_memory() {
         }
         loopback_sockets().len()
     });
-    assert!(reached >= 3, "the codec's two sockets and our own are listed, not {reached}");
+    assert!(reached >= 3, "expected the codec's two sockets and our own, found {reached}");
     let peaks = [peak(&hosts[0]), peak(&hosts[1])];
     assert!(peaks[0] < peaks[1] + 50, "{peaks:?} MB");
     hosts[0].wait_hosts(2);

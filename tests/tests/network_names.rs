@@ -32,7 +32,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
     );
     assert_eq!(member["short_names"][2], "api.shop.internal");
     attach(&worker, &["--network", &id, "--app", "api", "--type", "worker"]);
-    eventually(seconds(5), "both hosts show both by name", || {
+    eventually(seconds(5), "both hosts list both members by name", || {
         let shown = [a, b].map(|host| host.warren(&["ps", "--all", "--network", "shop"]).ok().stdout.clone());
         let has_both =
             |text: &String| text.contains(" shop/api.web.1 ") && text.contains(" shop/api.worker.1 ");

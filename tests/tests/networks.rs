@@ -23,7 +23,7 @@ fn create(host: &Host, network: &str, subnet: &str) {
 /// Waits until `name` resolves to this address for `from`.
 #[track_caller]
 fn finds(from: &Container, name: &str, address: Ipv4Addr) {
-    eventually(seconds(5), &format!("{name} is {address} for {}", from.name()), || {
+    eventually(seconds(5), &format!("{name} resolves to {address} in {}", from.name()), || {
         let found = from.addresses(name);
         want(found == [IpAddr::from(address)], found)
     });
@@ -145,7 +145,7 @@ fn leaving_one_network_keeps_the_other() {
     assert_eq!(network_state(&both), before);
 
     both.detach(PN).ok();
-    let after = eventually(seconds(5), "one network is gone", || {
+    let after = eventually(seconds(5), "the detached network's kernel objects are gone", || {
         let after = network_state(&both);
         want(!after.contains("wg0") && !after.contains("10.240."), &after).map(|()| after)
     });
@@ -294,7 +294,7 @@ fn networks_are_created_shown_and_removed() {
 
     create(&hosts[0], PN, "10.99.0.0/20");
     create(&hosts[0], PN, "10.99.0.0/20");
-    eventually(seconds(5), "the other host knows the network", || {
+    eventually(seconds(5), "the other host sees the network", || {
         want(subnets(&hosts[1]) == ["10.99.0.0/20"], subnets(&hosts[1]))
     });
     network(&hosts[1], &["create", PN, "--subnet", "10.98.0.0/20"])
@@ -311,7 +311,7 @@ fn networks_are_created_shown_and_removed() {
     let attached = container.join(PN, AP, "web");
     assert_eq!(attached.json["subnet"], "10.99.0.0/20");
     assert!(attached.address.octets().starts_with(&[10, 99]), "{attached:?}");
-    eventually(seconds(5), "the other host sees its member", || {
+    eventually(seconds(5), "host a sees the member on host b", || {
         let shown = network(&hosts[0], &["inspect", PN, "-o", "json"]).json();
         let held = shown["members_by_host"] == json!({ "b": 1 }) && shown["claims"]["free"] == 4093;
         want(held && shown["created_here"] == true && shown["forward"] == false, shown)
@@ -344,7 +344,7 @@ fn the_smallest_and_the_largest_subnet_work() {
     let containers: Vec<Container> = (0..6).map(|i| hosts[i % 2].container(&format!("c{i}"))).collect();
     let mut members: Vec<Attached> = containers.iter().map(|c| c.join(PN, AP, "web")).collect();
     let full = hosts[0].container("full").attach(PN, AP, &[]);
-    full.refused(6, &["full", "of the 6 addresses in 10.9.8.0/29, 6 are held"]);
+    full.refused(6, &["full", "10.9.8.0/29 has 6 addresses, with 6 held"]);
     members.sort_by_key(|m| m.address);
     let given: Vec<Ipv4Addr> = members.iter().map(|m| m.address).collect();
     assert_eq!(given, (1..7).map(|i| Ipv4Addr::new(10, 9, 8, i)).collect::<Vec<_>>());
@@ -390,7 +390,7 @@ fn an_agent_without_state_recovers_its_networks_subnet() {
     let (c1, c2) = (hosts[0].container("c1"), hosts[0].container("c2"));
     let [one, two] = [&c1, &c2].map(|container| container.join(PN, AP, "web"));
     let _echo = c2.echo(PORT);
-    eventually(seconds(5), "the other host knows the members", || {
+    eventually(seconds(5), "the other host sees the members", || {
         want(hosts[1].members().len() == 2, hosts[1].members())
     });
     hosts[0].cut();

@@ -69,7 +69,9 @@ fn make_install_and_uninstall_are_complete() {
 #[ignore = "needs a package: `make deb-check` builds it and runs this"]
 fn the_package_installs_upgrades_and_purges() {
     let packages = files(&root().join("target/debian"));
-    let [package] = &packages.iter().collect::<Vec<_>>()[..] else { panic!("one package, not {packages:?}") };
+    let [package] = &packages.iter().collect::<Vec<_>>()[..] else {
+        panic!("expected one package, found {packages:?}")
+    };
     let package = root().join("target/debian").join(package).canonicalize().unwrap();
     // Container images may have a policy that stops packages from starting services.
     let permit = |upper: &Path| {

@@ -29,7 +29,7 @@ fn the_page_explains_only_edges_of_the_map_and_not_for_other_sites() {
     let _client = repeat(&web, db.join(PN, "db", "web").address, 5432, 1);
     shows(&hosts[0], "/", "Explain web to db: failing, refused");
     for (header, edge, expected) in [
-        ("warren-page:1", "from=web&to=db", "db refuses connections on port 5432"),
+        ("warren-page:1", "from=web&to=db", "db is refusing connections on port 5432"),
         ("warren-page:1", "from=db&to=web", "no such edge"),
         ("origin:http://evil.example", "from=web&to=db", "warren-page is missing"),
     ] {
@@ -64,7 +64,7 @@ fn visit(host: &Host, name: &str) {
     let mut node = host.netns().command("node");
     node.env("NODE_PATH", dir.join("node_modules")).current_dir(dir);
     let status = node.arg(tests.join("tests/page/visit.cjs")).arg(name).status();
-    assert!(status.is_ok_and(|status| status.success()), "the browser's visit {name:?} failed");
+    assert!(status.is_ok_and(|status| status.success()), "the browser scenario {name:?} failed");
 }
 
 /// A network with its apps, and the servers and clients in them.
@@ -110,7 +110,9 @@ impl<'a> Apps<'a> {
             format!("daemon off; master_process off; pid {file}.pid; events {{}} http {{ {server} }}");
         fs::write(&file, config).unwrap();
         self.run(to, "nginx", &format!("-c {file}"));
-        eventually(seconds(20), "nginx listens", || want(fs::exists(format!("{file}.pid")).unwrap(), &file));
+        eventually(seconds(20), "nginx is listening", || {
+            want(fs::exists(format!("{file}.pid")).unwrap(), &file)
+        });
         self.run(from, "hey", &format!("-z 15m -c 2 -q {} http://{}:8080/", rate / 2, self.containers[to].1));
     }
 }
@@ -173,7 +175,9 @@ fn a_browser_shows_200_apps() {
             parts[1..6].iter().map(|to| ("api", *to)).chain(parts[6..].iter().map(|from| (*from, "api")));
         for (from, to) in calls {
             let [from, to] = [from, to].map(|part| &apps.containers[&format!("{team}-{part}")]);
-            eventually(seconds(30), "a connection", || from.0.ask_tcp(to.1, 80).map_err(|e| e.to_string()));
+            eventually(seconds(30), "the apps connect", || {
+                from.0.ask_tcp(to.1, 80).map_err(|e| e.to_string())
+            });
         }
     }
     for team in ["billing", "cart", "orders", "search"] {

@@ -74,7 +74,7 @@ fn containers_join_by_a_cdi_device() {
     tests::lab::start(&hosts);
     let podman = Podman::new(&hosts[0]);
     let file = hosts[0].dir().join("cdi/warren.json");
-    assert!(!file.exists(), "a file without devices is malformed");
+    assert!(!file.exists(), "no CDI file is written until there is a device");
     let peer = hosts[1].container("peer");
     peer.attach(PN, AP2, &["--type", "worker"]).ok();
     eventually(seconds(10), "the network has a CDI device", || {
@@ -98,7 +98,7 @@ fn containers_join_by_a_cdi_device() {
     assert!(refused.code != 0 && refused.stderr.contains("warren.app"), "{}", refused.stderr);
 
     peer.detach(PN).ok();
-    eventually(seconds(60), "the device is gone with its network", || want(!file.exists(), &file));
+    eventually(seconds(60), "the device is removed with its network", || want(!file.exists(), &file));
     lab.assert_clean();
 }
 

@@ -84,10 +84,7 @@ fn quick_start(name: &str, init: Init) {
         let mut lines = printed.lines().map(|line| line.split(" answers in ").next().unwrap());
         for expected in output {
             let expected = expected.split(" answers in ").next().unwrap();
-            assert!(
-                lines.any(|line| line == expected),
-                "`{command}` does not print {expected:?}:\n{printed}"
-            );
+            assert!(lines.any(|line| line == expected), "`{command}` did not print {expected:?}:\n{printed}");
         }
     }
     eprintln!("four commands: {:.1?}", started.elapsed());

@@ -185,7 +185,7 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
     let held = c1.attach(PN, AP, &["--ordinal", "7", "--address", "10.240.0.7"]).json();
     let member = held["member"].as_str().unwrap();
     let (there, here) = (hosts[1].container("there"), hosts[0].container("here"));
-    eventually(seconds(5), "the other host knows the member", || {
+    eventually(seconds(5), "the other host sees the member", || {
         let rows = hosts[1].members();
         want(rows.iter().any(|row| row["member"] == member), rows)
     });
@@ -226,7 +226,7 @@ fn a_vni_in_use_on_the_host_is_reported() {
     let lab = Lab::new("vni");
     let hosts = lab.region(&["a", "b"]);
     hosts[0].container("c1").join(PN, AP2, "web");
-    eventually(seconds(5), "the network is known", || {
+    eventually(seconds(5), "the other host sees the network", || {
         let rows = hosts[1].warren(&["networks", "-o", "json"]).rows();
         want(rows.len() == 1, rows)
     });

@@ -136,7 +136,7 @@ fn an_agent_without_privileges_reports_what_it_lacks() {
     assert!([1, 5].contains(&refused.code), "{refused:?}");
     refused.refused(refused.code, &["root"]);
     let sentences = refused.stderr.lines().filter(|line| line.starts_with("error")).count();
-    assert_eq!(sentences, 1, "one sentence: {}", refused.stderr);
+    assert_eq!(sentences, 1, "expected exactly one error line: {}", refused.stderr);
     host.start_agent();
     host.wait_ready();
     if mapped {
@@ -199,7 +199,7 @@ fn a_full_disk_refuses_only_new_members() {
         let found = asks.addresses(&name(AP, PN));
         want(found.len() == 2 && left.iter().all(|address| found.contains(address)), found)
     };
-    eventually(seconds(5), "all three are known", || {
+    eventually(seconds(5), "all three members are in DNS", || {
         let found = asks.addresses(&name(AP, PN));
         want(found.len() == 3, found)
     });
@@ -273,7 +273,7 @@ fn an_unreachable_seed_is_reported() {
     }
     let other = hosts[1].container("c2");
     other.join(PN, AP, "web");
-    eventually(seconds(5), "the names of both are known", || {
+    eventually(seconds(5), "both members are in DNS", || {
         let found = container.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
@@ -285,7 +285,7 @@ fn a_crash_looping_agent_does_not_disturb_the_region() {
     let hosts = lab.region(&["a", "b"]);
     let container = hosts[0].container("c1");
     let member = container.join(PN, AP, "web");
-    eventually(seconds(10), "the agent remembers the other host", || {
+    eventually(seconds(10), "the agent saves the other host's address", || {
         let view = fs::read_to_string(hosts[0].dir().join("state/view.json")).map_err(|e| e.to_string())?;
         want(view.contains("192.0.2.2:7946"), view)
     });
@@ -339,7 +339,7 @@ fn a_host_without_state_finds_its_running_containers_again() {
     fs::remove_dir_all(hosts[0].dir().join("state")).unwrap();
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "the others see the new generation", || want(generation() > before, before));
+    eventually(seconds(10), "the other host sees the new generation", || want(generation() > before, before));
     let new = hosts[0].container("new");
     let fresh = new.join(PN, AP, "web");
     assert_ne!(fresh.address, lost.address, "the address is not reused at once");

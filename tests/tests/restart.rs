@@ -21,7 +21,7 @@ fn webs(hosts: &[Host]) -> Vec<(Container, Attached)> {
     let webs: Vec<_> = hosts.iter().map(Host::web).collect();
     let all = name(AP, PN);
     for (container, _) in &webs {
-        eventually(seconds(5), "all are in DNS", || {
+        eventually(seconds(5), "all members are in DNS", || {
             let found = container.addresses(&all);
             want(found.len() == webs.len(), found)
         });
@@ -71,7 +71,7 @@ fn names_stay(restart: Restart) {
     tests::wait::pause(seconds(2));
     hosts[0].start_agent();
     hosts[0].wait_ready();
-    eventually(seconds(10), "the others have the new generation", || {
+    eventually(seconds(10), "the other hosts see the new generation", || {
         let now = self::generation(&hosts[1], "a");
         want(now > generation, (generation, now))
     });
@@ -237,7 +237,7 @@ fn a_healed_partition_leaves_one_region() {
     });
     eventually(seconds(10), "the host reports its isolation", || {
         let answer = hosts[0].get("/readyz").map_err(|e| e.to_string())?;
-        want(answer.status == 503 && answer.body.contains("no other host responds"), &answer)
+        want(answer.status == 503 && answer.body.contains("no other host is responding"), &answer)
     });
     eventually(seconds(2), "an isolated host keeps its DNS records", || {
         let found = webs[0].0.addresses(&name(AP, PN));

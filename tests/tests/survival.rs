@@ -29,7 +29,7 @@ impl Fixture {
         let hosts = lab.region(&["a", "b"]);
         let webs: Vec<_> = hosts.iter().map(Host::web).collect();
         for (container, _) in &webs {
-            eventually(seconds(5), "all are in DNS", || {
+            eventually(seconds(5), "all members are in DNS", || {
                 let found = container.addresses(&name(AP, PN));
                 want(found.len() == webs.len(), found)
             });
@@ -137,7 +137,7 @@ fn a_killed_engine_is_replaced_at_once() {
         // Packets encrypted for the old session are lost. The rest are queued.
         assert!(stats.gap < seconds(2) && stats.lost < stats.sent / 4, "{stats:?}");
     }
-    assert_eq!(fixture.link(), link, "the same interface, address and routes");
+    assert_eq!(fixture.link(), link, "the interface, address and routes are unchanged");
     assert_eq!(
         host.metric("warren_reconcile_ops_total", &["kind=\"interface\""]),
         1.0,
@@ -161,7 +161,7 @@ fn killing_agent_and_engine_fails_closed_and_recovers() {
     fixture.hosts[0].kill_agent();
     fixture.hosts[0].kill_engine();
     eventually(seconds(5), "wg0 disappears when its descriptors are closed", || {
-        want(!container.netns().try_run("ip link show wg0").status.success(), "wg0 is there")
+        want(!container.netns().try_run("ip link show wg0").status.success(), "wg0 still exists")
     });
     let error = container.ask_tcp(other, PORT).unwrap_err();
     assert_eq!(
@@ -190,8 +190,8 @@ fn agent_and_engine_release_a_container_that_died_unnoticed() {
     tests::wait::pause(Duration::from_millis(500));
     assert!(there(), "the engine keeps the DNS sockets, in case the container is still running");
     fixture.hosts[0].restart_agent();
-    eventually(seconds(10), "the namespace is gone, with its end of eth0", || {
-        want(!there(), "it still exists")
+    eventually(seconds(10), "the namespace and its veth pair are gone", || {
+        want(!there(), "the veth pair still exists")
     });
     let status = host.warren(&["status", "-o", "json"]).json();
     assert_eq!((&status["engine"]["interfaces"], &status["engine"]["listeners"]), (&0.into(), &0.into()));
@@ -243,7 +243,7 @@ fn wg_show_works_and_wg_set_is_refused() {
     fixture.reaches(0);
     fixture.webs[0].0.detach(PN).ok();
     eventually(seconds(5), "the member's WireGuard socket is removed", || {
-        want(!tests::host::wg_socket(&own.member).exists(), "it still exists")
+        want(!tests::host::wg_socket(&own.member).exists(), "the socket still exists")
     });
 }
 

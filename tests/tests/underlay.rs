@@ -31,7 +31,7 @@ fn all_reach_all(members: &[(Container, Attached)], mtu: usize) {
     for (from, here) in members {
         assert_eq!(here.mtu, mtu, "MTU of {}", from.name());
         for (to, there) in members.iter().filter(|(to, _)| to.name() != from.name()) {
-            eventually(seconds(5), "the member has a name", || {
+            eventually(seconds(5), "the member's name resolves", || {
                 let found = from.addresses(&there.names[0]);
                 want(found == [IpAddr::from(there.address)], found)
             });
@@ -82,7 +82,7 @@ fn a_jumbo_underlay_works() {
         tests::lab::start(&hosts);
         let members = join(&hosts);
         all_reach_all(&members, 9000 - overhead - 60);
-        assert!(members[0].0.ping(members[1].1.address, 8000), "8,000 bytes, never fragmented");
+        assert!(members[0].0.ping(members[1].1.address, 8000), "an 8,000-byte ping passes unfragmented");
     }
 }
 
@@ -186,7 +186,7 @@ fn a_running_agent_follows_changes_of_its_host() {
         let found = [mtu(c1, &one.ifname), mtu(c2, &two.ifname)];
         want(found == [1290; 2], found)
     });
-    assert!(pings(c1, two, 1300) && pings(c2, one, 1300), "longer packets are fragmented before the tunnel");
+    assert!(pings(c1, two, 1300) && pings(c2, one, 1300), "larger packets are fragmented before the tunnel");
     let uses = "using the certificate in";
     eventually(seconds(15), "the agent uses the new certificate", || {
         want(hosts[1].log().contains(uses), "not yet")
@@ -201,7 +201,11 @@ fn a_running_agent_follows_changes_of_its_host() {
     eventually(seconds(10), "the member is reachable again", || want(pings(c1, two, 1300), "no answer"));
     let events = hosts[1].warren(&["events", "-o", "json"]).rows();
     let changes: Vec<_> = events.iter().filter(|event| event["kind"] == "host-changed").collect();
-    assert_eq!(changes.len(), 3, "expected an MTU change, an address removal and its return: {changes:?}");
+    assert_eq!(
+        changes.len(),
+        3,
+        "expected events for the new MTU, and the lost and restored address: {changes:?}"
+    );
 }
 
 #[test]
@@ -217,7 +221,7 @@ fn a_restarted_host_may_change_its_address() {
         hosts[2].wait_ready();
         let moved = SocketAddr::new(hosts[2].address(), 4789).to_string();
         for host in &hosts[..2] {
-            eventually(seconds(20), "the other hosts know the new address", || {
+            eventually(seconds(20), "the other hosts see the new address", || {
                 let rows = host.warren(&["hosts", "-o", "json"]).rows();
                 want(rows.iter().any(|row| row["vtep"] == moved.as_str() && row["liveness"] == "alive"), rows)
             });

@@ -88,7 +88,7 @@ fn agent_and_engine_services_restart_independently() {
     assert_eq!(machine.status()["engine"]["pid"], engine);
 
     let missed = lost(&machine, &to, &format!("kill -9 {engine}"));
-    assert!(missed < 50, "{missed} pings of 200 lost, one every 10 ms");
+    assert!(missed < 50, "lost {missed} of 200 pings, sent 10 ms apart");
     eventually(seconds(10), "a new engine is running", || {
         let next = machine.main_pid("warren-engine");
         want(next != 0 && next != engine && machine.status()["engine"]["pid"] == next, next)

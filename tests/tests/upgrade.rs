@@ -99,7 +99,7 @@ fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
         let malformed =
             metrics.lines().filter(|line| line.starts_with("warren_gossip") && line.contains("malformed"));
         let counted: Vec<&str> = malformed.filter(|line| !line.ends_with(" 0")).collect();
-        assert!(counted.is_empty(), "{} cannot read what others send: {counted:?}", host.name());
+        assert!(counted.is_empty(), "{} cannot parse gossip from other hosts: {counted:?}", host.name());
     }
     let name = members[0].attached.names[2].clone();
     detach(hosts, members);

@@ -33,7 +33,7 @@ pub(crate) struct Frame<'a> {
 
 /// The bytes are not a frame of this format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a frame of format {FORMAT}")]
+#[error("not a frame in format {FORMAT}")]
 pub(crate) struct MalformedFrame;
 
 /// Encodes a delta.

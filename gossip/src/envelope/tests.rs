@@ -114,7 +114,11 @@ fn s19_only_verified_hosts_stay_in_a_digest() {
     let verified = (0..2000).map(|n| id(&format!("h{n}"), 1)).collect();
     let message = rewrite(&syn(&all), "own", &verified).unwrap().message;
     assert_eq!(Reader(&message[4..]).stream().unwrap(), all);
-    assert!(message.len() < all.len() / 2, "it is compressed to fit into a datagram: {}", message.len());
+    assert!(
+        message.len() < all.len() / 2,
+        "the message is compressed to fit in a datagram: {}",
+        message.len()
+    );
 }
 
 #[tokio::test]

@@ -165,7 +165,7 @@ mod tests {
         for (text, says) in [
             ("pn-1", "network id \"pn-1\" is malformed: expected pn-<uuid>"),
             (AP, "expected pn-<uuid>"),
-            ("Shop", "name \"Shop\" is malformed: expected 1 to 63 characters of a-z"),
+            ("Shop", "name \"Shop\" is malformed: expected 1 to 63 characters from a-z"),
             ("a.b", "name"),
             ("-a", "name"),
             ("a_", "name"),

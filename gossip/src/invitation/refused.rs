@@ -13,40 +13,40 @@ pub enum JoinRefused {
     /// The token has expired.
     #[error("the token has expired; run `warren invite` on {issuer} for a new one")]
     Expired {
-        /// The host that printed it.
+        /// The host that printed the token.
         issuer: HostId,
     },
     /// Other hosts have joined with the token.
     #[error("the token was used by {}; run `warren invite` on {issuer} for a new one", names(.by))]
     Used {
-        /// The host that printed it.
+        /// The host that printed the token.
         issuer: HostId,
         /// The hosts that have joined with it.
         by: Vec<HostId>,
     },
     /// The issuer has no such invitation.
-    #[error("{issuer} does not know the token; run `warren invite` there for a new one")]
+    #[error("{issuer} does not recognize the token; run `warren invite` there for a new one")]
     Unknown {
-        /// The host that printed it.
+        /// The host that printed the token.
         issuer: HostId,
     },
     /// The host at the token's address uses a different CA.
     #[error(
-        "the host at {address} is not in the token's region; run `warren invite` on a host of the region you want"
+        "the host at {address} is not in the token's region; run `warren invite` on a host in the region you want to join"
     )]
     OtherRegion {
         /// The host's address.
         address: SocketAddr,
     },
     /// No host answers.
-    #[error("no host answers at {}; check that an agent runs there, and allow its UDP port", list(.addresses))]
+    #[error("no host answers at {}; check that an agent is running there, and allow its UDP port", list(.addresses))]
     Unreachable {
         /// The addresses that were tried.
         addresses: Vec<SocketAddr>,
     },
     /// A host answers, but cannot reach the issuer.
     #[error(
-        "{issuer}, which printed the token, does not answer ({error}); start its agent, or run `warren invite` on another host"
+        "{issuer}, which printed the token, is not responding ({error}); start its agent, or run `warren invite` on another host"
     )]
     IssuerUnreachable {
         /// The host that printed the token.
@@ -64,7 +64,7 @@ pub enum JoinRefused {
     },
     /// The name belongs to another key.
     #[error(
-        "the name {host} belongs to another machine; choose another one, or run `warren region revoke {host}` on {issuer} if that machine is gone"
+        "the name {host} belongs to another machine; choose another name, or run `warren region revoke {host}` on {issuer} if that machine is gone"
     )]
     NameTaken {
         /// The name.
@@ -81,7 +81,7 @@ pub enum JoinRefused {
         host: HostId,
     },
     /// The clocks differ by more than certificates allow.
-    #[error("this machine's clock is {} {} {issuer}'s; set both by NTP, and try again", duration(*.ahead_s), if *.ahead_s > 0 { "ahead of" } else { "behind" })]
+    #[error("this machine's clock is {} {} {issuer}'s; synchronize both clocks with NTP, and try again", duration(*.ahead_s), if *.ahead_s > 0 { "ahead of" } else { "behind" })]
     Clock {
         /// The host that printed the token.
         issuer: HostId,

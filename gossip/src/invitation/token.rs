@@ -79,7 +79,7 @@ impl Token {
 fn hash<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     let mut hash = Blake2b512::new();
     parts.iter().for_each(|part| hash.update(part));
-    *hash.finalize().first_chunk().expect("the hash has 64 bytes")
+    *hash.finalize().first_chunk().expect("the hash is 64 bytes")
 }
 
 impl fmt::Debug for Token {

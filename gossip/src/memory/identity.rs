@@ -16,7 +16,7 @@ const VALIDITY: Validity = Validity { from: 0, to: 200 * 365 * 86_400 };
 
 fn key(name: &str) -> SigningKey {
     let hash = digest(&SHA256, name.as_bytes());
-    SigningKey::from_seed(hash.as_ref().try_into().expect("the hash has 32 bytes"))
+    SigningKey::from_seed(hash.as_ref().try_into().expect("the hash is 32 bytes"))
 }
 
 /// The CA of a simulated region.
@@ -29,7 +29,5 @@ pub fn identity(region: &Region, host: &HostId) -> Arc<Identity> {
     let (ca, key) = (authority(region), key(host.as_str()));
     let certificate = ca.issue(host, &key.verifying_key(), VALIDITY);
     let trust = Trust::new(vec![ca.certificate().clone()]).expect("the CA is valid");
-    Arc::new(
-        Identity::new(vec![certificate], key, TrustStore::new(trust)).expect("the CA has just issued it"),
-    )
+    Arc::new(Identity::new(vec![certificate], key, TrustStore::new(trust)).expect("the certificate is valid"))
 }

@@ -61,7 +61,7 @@ impl Meter {
             if socket.is_none() {
                 *socket = Some(ChannelTransport::default().open(HERE).await?);
             }
-            let socket = socket.as_mut().expect("it was just opened");
+            let socket = socket.as_mut().expect("the socket was just opened");
             socket.send(HERE, envelope).await?;
             socket.recv().await
         };

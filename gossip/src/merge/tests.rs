@@ -201,12 +201,12 @@ async fn stored_hosts_stay_in_the_view_until_gossip_replaces_them() {
 #[tokio::test(start_paused = true)]
 async fn a_view_is_complete_if_alone_or_after_a_live_host_has_sent_its_records() {
     let mut region = Region::of(&[]);
-    assert!(region.after(Duration::ZERO).complete, "alone");
+    assert!(region.after(Duration::ZERO).complete, "a lone host has a complete view");
     let mut newborn = seen("b", 5, 0, &[]);
     newborn.live = false;
     assert!(!region.read_state(newborn.clone()).complete, "another host is known");
     newborn.live = true;
-    assert!(!region.read_state(newborn).complete, "live, and its records are on their way");
+    assert!(!region.read_state(newborn).complete, "b is live, but its records have not arrived");
     assert!(region.read_state(seen("b", 5, 1, &[host("b")])).complete);
     assert!(region.read_state(seen("c", 5, 0, &[])).complete, "a complete view stays complete");
 }
@@ -296,7 +296,7 @@ async fn a_removed_host_has_no_members_until_it_returns() {
         assert_eq!(
             known.version == 0,
             expected.1,
-            "after a restart, its members are read again if it returns"
+            "after a restart, c's members are read again if c returns"
         );
     };
     check(1, None, (5, true), (1, false));

@@ -149,9 +149,13 @@ mod tests {
         let host = at("192.0.2.1", 7946);
         assert_eq!(admission.decide(host, true, false, now), AdmissionDecision::Ignore);
         let AdmissionDecision::Accept(ticket) = admission.decide(host, true, true, now) else {
-            panic!("it is known")
+            panic!("a known host must be accepted")
         };
-        assert_eq!(admission.decide(host, true, true, now), AdmissionDecision::Ignore, "its slot is taken");
+        assert_eq!(
+            admission.decide(host, true, true, now),
+            AdmissionDecision::Ignore,
+            "the host's slot is taken"
+        );
         admission.succeeded(ticket);
         assert!(accepted(admission.decide(host, true, true, now)));
     }

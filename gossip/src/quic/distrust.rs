@@ -21,7 +21,7 @@ const PROOF_BOUND: Duration = Duration::from_secs(1);
 pub(super) fn verify(connection: &Connection, trust: &Trust) -> Result<HostCertificate, Rejection> {
     let chain = presented(connection).unwrap_or_default();
     let (certificate, issuers) =
-        chain.split_first().ok_or_else(|| Rejection::Tls("there is no certificate".to_owned()))?;
+        chain.split_first().ok_or_else(|| Rejection::Tls("no certificate was presented".to_owned()))?;
     trust.verify(certificate, issuers, unix_s()).map_err(|error| match error {
         Untrusted::Revoked(revocation) => Rejection::Revoked(revocation),
         error => Rejection::Tls(error.to_string()),

@@ -63,7 +63,9 @@ impl Ended {
         match &error {
             ConnectionError::ApplicationClosed(close) if close.error_code == REFUSED => {
                 let refusal = serde_json::from_slice(&close.reason);
-                Ended::ByPeer(refusal.unwrap_or_else(|_| Rejection::Protocol("an unreadable refusal".into())))
+                Ended::ByPeer(refusal.unwrap_or_else(|_| {
+                    Rejection::Protocol("the reason for the rejection cannot be parsed".into())
+                }))
             }
             ConnectionError::TransportError(tls) if TLS_ALERTS.contains(&u64::from(tls.code)) => {
                 Ended::ByUs(Rejection::Tls(tls.reason.clone()))
@@ -108,7 +110,7 @@ pub(super) async fn exchange(connection: &Connection, own: &Hello) -> Result<Hel
     let mut stream = connection.accept_uni().await.map_err(Ended::from_connection)?;
     let words = stream.read_to_end(HELLO_BYTES_MAX).await?;
     serde_json::from_slice(&words)
-        .map_err(|error| Ended::ByUs(Rejection::Protocol(format!("its hello is malformed: {error}"))))
+        .map_err(|error| Ended::ByUs(Rejection::Protocol(format!("the hello message is malformed: {error}"))))
 }
 
 /// The certificates of the other side, as it presented them in the handshake.
@@ -120,7 +122,7 @@ pub(super) fn presented(connection: &Connection) -> Option<Vec<CertificateDer<'s
 pub(super) fn check(own: &Hello, peer: &Hello, (region, host): (Region, HostId)) -> Result<(), Rejection> {
     if region != own.region || peer.region != own.region {
         let text = format!(
-            "{host} has a certificate of region {region} and claims region {}, but {} is in region {}",
+            "{host} has a certificate for region {region} and claims region {}, but {} is in region {}",
             peer.region, own.host, own.region
         );
         return Err(Rejection::Region(text));

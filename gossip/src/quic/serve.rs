@@ -50,7 +50,7 @@ pub(super) async fn run_codec(shared: Arc<Shared>, mut codec: Codec) {
                     shared.peer(to).envelopes.push(bytes.into()).is_some()
                 }
                 Err(error) => {
-                    tracing::warn!(%to, %error, "envelope not encoded");
+                    tracing::warn!(%to, %error, "cannot encode a gossip envelope");
                     true
                 }
             },
@@ -60,7 +60,7 @@ pub(super) async fn run_codec(shared: Arc<Shared>, mut codec: Codec) {
                         shared.envelopes.push(ReceivedEnvelope { from, host, envelope, heartbeats }).is_some()
                     }
                     Err(error) => {
-                        tracing::debug!(%from, %error, "envelope not decoded");
+                        tracing::debug!(%from, %error, "cannot decode a gossip envelope");
                         true
                     }
                 }

@@ -162,7 +162,7 @@ async fn s05_a_flood_of_handshakes_keeps_no_host_out() {
     endpoint.set_default_client_config(tls::client(&stranger).unwrap());
     let connecting: Vec<_> =
         (0..100).map(|_| endpoint.connect(host.advertise(), SERVER_NAME).unwrap()).collect();
-    until("some are ignored", || counted("ignored") > 0).await;
+    until("some handshakes are ignored", || counted("ignored") > 0).await;
 
     let joining = Quic::bind(loopback(4), loopback(4), &identity(&ca, "b")).await.unwrap();
     let answering = async {
@@ -217,7 +217,7 @@ async fn s15_a_host_whose_heartbeat_is_forged_starts_a_new_generation() {
     let (gossip, address) = joined(host, &[]).await;
     let before = gossip.generation();
     forger.shared.peer(address).envelopes.push(forged_heartbeat("a", before, address, u64::MAX));
-    until("it starts a new generation", || gossip.generation() > before).await;
+    until("the host starts a new generation", || gossip.generation() > before).await;
     gossip.leave(None).await;
 }
 
@@ -229,7 +229,7 @@ async fn s38_forged_heartbeats_do_not_silence_a_host_however_often_they_come() {
     let (a, at) = joined(a, &[]).await;
     let (b, address) = joined(b, &[at]).await;
     let is_up = || a.view().borrow().hosts_up().any(|(host, _)| host.as_str() == "b");
-    until("they know each other", is_up).await;
+    until("the hosts see each other", is_up).await;
     // Ten times as long as failure detection takes.
     let (started, mut generations) = (Instant::now(), BTreeSet::new());
     while started.elapsed() < Duration::from_secs(12) {
@@ -250,7 +250,7 @@ async fn forged_heartbeats_keep_a_dead_host_alive() {
     let (a, at) = joined(a, &[]).await;
     let (b, address) = joined(b, &[at]).await;
     let is_up = || a.view().borrow().hosts_up().any(|(host, _)| host.as_str() == "b");
-    until("they know each other", is_up).await;
+    until("the hosts see each other", is_up).await;
     let generation = b.generation();
     drop(b);
     // Five times as long as failure detection takes.
@@ -342,7 +342,7 @@ async fn s21_a_host_cannot_receive_the_messages_to_another_one() {
     let received = async |host: &Quic| {
         time::timeout(Duration::from_secs(5), host.recv_frame()).await.unwrap().unwrap().frame
     };
-    assert_eq!(received(&a).await, "from c", "it is connected, and claims to be at the address of b");
+    assert_eq!(received(&a).await, "from c", "c is connected and claims b's address");
     a.push(b.advertise(), Bytes::from_static(b"for b"));
     assert_eq!(received(&b).await, "for b");
 }

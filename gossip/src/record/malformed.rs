@@ -17,7 +17,7 @@ pub enum MalformedRecord {
     #[error("key {0:?} is not one of host, net/<pn>, mem/<pn>/<member>")]
     Key(String),
     /// Longer than [`VALUE_BYTES_MAX`].
-    #[error("value of {key} has {bytes} bytes; the limit is {VALUE_BYTES_MAX}")]
+    #[error("value of {key} is {bytes} bytes; the limit is {VALUE_BYTES_MAX}")]
     Oversized {
         /// The record's key.
         key: Key,
@@ -33,7 +33,7 @@ pub enum MalformedRecord {
         error: String,
     },
     /// An unsupported format.
-    #[error("value of {key} has format {version}, this build reads {FORMAT}")]
+    #[error("value of {key} has format {version}, but this build reads format {FORMAT}")]
     Version {
         /// The record's key.
         key: Key,
@@ -41,7 +41,7 @@ pub enum MalformedRecord {
         version: u64,
     },
     /// The counter is [`COUNTER_MAX`] or more.
-    #[error("counter {counter} of {key} is not below 2^48")]
+    #[error("counter {counter} of {key} is 2^48 or higher")]
     Counter {
         /// The record's key.
         key: Key,
@@ -51,13 +51,13 @@ pub enum MalformedRecord {
     /// The VNI is 0 or longer than 24 bits (RFC 7348, section 5).
     #[error("VNI {0} is not in 1..2^24")]
     Vni(u32),
-    /// The subnet is larger or smaller than [`SUBNET_PREFIXES`] allow, outside of [`SUBNET_RANGES`], or has host bits
+    /// The subnet is larger or smaller than [`SUBNET_PREFIXES`] allow, outside [`SUBNET_RANGES`], or has host bits
     /// set.
-    #[error("subnet {0} is not a /16 to /29 of private addresses")]
+    #[error("subnet {0} must be private, with a prefix length of /16 to /29")]
     Subnet(Ipv4Net),
     /// The MTU is outside [`UNDERLAY_MTUS`].
     #[error(
-        "underlay MTU {0} is not from {min} to {max}; set it on the interface that has the host's address",
+        "underlay MTU {0} is not between {min} and {max}; set it on the interface that has the host's address",
         min = UNDERLAY_MTUS.start(),
         max = UNDERLAY_MTUS.end()
     )]
@@ -65,7 +65,7 @@ pub enum MalformedRecord {
     /// The tunnel endpoint's address cannot belong to a host.
     #[error("{0} is not a valid tunnel endpoint address")]
     Vtep(SocketAddr),
-    /// The member's address lies outside of [`SUBNET_RANGES`], or its IPv6 address is not unique local (RFC 4193).
+    /// The member's address lies outside [`SUBNET_RANGES`], or its IPv6 address is not unique local (RFC 4193).
     #[error("{0} is not a private address")]
     Address(IpAddr),
     /// A network or app name that does not match its id.
@@ -76,15 +76,15 @@ pub enum MalformedRecord {
         /// The id of the network or app.
         id: String,
     },
-    /// Its host has [`MEMBERS_MAX`] other members.
-    #[error("its host publishes more than {MEMBERS_MAX} members")]
+    /// The host already has [`MEMBERS_MAX`] other members.
+    #[error("the host publishes more than {MEMBERS_MAX} members")]
     TooManyMembers,
     /// A host record that names a host other than its owner.
     #[error("host record of {name} is published by {owner}")]
     Foreign {
         /// The owner's node id.
         owner: String,
-        /// The name in it.
+        /// The host name in the record.
         name: HostId,
     },
 }

@@ -105,14 +105,14 @@ fn golden_vectors() {
 #[test]
 fn a_name_must_match_its_id() {
     let region = "r".parse().unwrap();
-    let Record::Network(shop, record) = named() else { panic!("a network") };
+    let Record::Network(shop, record) = named() else { panic!("expected a network record") };
     assert_eq!(named().check_name(&region), Ok(()));
     assert!(named().check_name(&"other".parse().unwrap()).is_err());
     let other = Record::Network(NETWORK.parse().unwrap(), record);
     let error = other.check_name(&region).unwrap_err().to_string();
     assert_eq!(error, format!("shop is not the name of {NETWORK}"));
 
-    let Record::Member(_, id, record) = member(5) else { panic!("a member") };
+    let Record::Member(_, id, record) = member(5) else { panic!("expected a member record") };
     let api: Name = "api".parse().unwrap();
     let named = |app| {
         let record = MemberRecord { app, app_name: Some(api.clone()), ..record.clone() };
@@ -145,7 +145,7 @@ fn a_port_in_a_newer_format_is_preserved_but_ignored() {
 
 #[test]
 fn the_longest_member_fits() {
-    let Record::Member(network, id, mut record) = member(5) else { panic!("a member") };
+    let Record::Member(network, id, mut record) = member(5) else { panic!("expected a member record") };
     record.ports = vec!["udp/65535:abcdefghijklmno".into(); crate::port::PORTS_MAX];
     record.counter = COUNTER_MAX - 1;
     record.ordinal = Some(1_000_000);

@@ -61,7 +61,7 @@ fn a_seal_covers_every_record_and_the_owner() {
     let moved = ChitchatId::new(node_id, generation_id, ([192, 0, 2, 9], 7946).into());
     assert_eq!(verify(&mut seals, &newer, version, &records), forged, "another generation");
     assert_eq!(verify(&mut seals, &moved, version, &records), forged, "another address");
-    assert_eq!(verify(&mut seals, &owner(), version + 1, &records), forged, "an old state as a new one");
+    assert_eq!(verify(&mut seals, &owner(), version + 1, &records), forged, "old records replayed");
 }
 
 #[test]

@@ -94,7 +94,7 @@ impl GossipTask {
             previous,
             generation,
             ended = self.ended,
-            "restarting gossip with a new generation: other hosts ignore the current one, or chitchat has stopped"
+            "restarting gossip with a new generation: other hosts are ignoring the current one, or chitchat has stopped"
         );
         if let Err(error) = (self.context.persist)(generation) {
             tracing::error!(%error, "cannot store the new generation; retrying");

@@ -130,7 +130,7 @@ impl GossipTask {
 
     pub(super) fn gossip(&self, address: SocketAddr) {
         if address != self.context.config.advertise && self.chitchat.gossip(address).is_err() {
-            tracing::debug!(%address, "chitchat has ended; the next check restarts it");
+            tracing::debug!(%address, "chitchat has stopped; the next check will restart it");
         }
     }
 }

@@ -105,7 +105,7 @@ async fn a_region_recovers_from_a_partition_longer_than_chitchats_grace_period()
     let answers =
         |view: &Arc<View>, host: &HostId| view.hosts.get(host).is_some_and(|host| host.liveness.is_up());
     for view in &views {
-        until("all answer", view.clone(), |view| view.hosts_up().count() == 3 && view.complete).await;
+        until("all hosts are up", view.clone(), |view| view.hosts_up().count() == 3 && view.complete).await;
     }
     for other in [1, 2] {
         network.cut(address(3), address(other));
@@ -118,7 +118,8 @@ async fn a_region_recovers_from_a_partition_longer_than_chitchats_grace_period()
     assert_eq!((liveness, views[0].borrow().isolated), (Liveness::Expired, false));
     network.heal();
     for view in &views {
-        until("all answer again", view.clone(), |view| view.hosts_up().count() == 3 && !view.isolated).await;
+        until("all hosts are up again", view.clone(), |view| view.hosts_up().count() == 3 && !view.isolated)
+            .await;
     }
     until("a and b agree", views[0].clone(), |view| **view == **views[1].borrow()).await;
     let key = Key::Member(crate::fixtures::NETWORK.parse().unwrap(), format!("{:016x}", 3).parse().unwrap());

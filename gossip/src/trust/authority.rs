@@ -89,7 +89,8 @@ impl Authority {
     }
 
     fn sign(&self, params: &CertificateParams, key: &VerifyingKey) -> CertificateDer<'static> {
-        let issuer = Issuer::from_ca_cert_der(&self.certificate, &self.key).expect("it was read before");
+        let issuer =
+            Issuer::from_ca_cert_der(&self.certificate, &self.key).expect("the certificate is valid");
         params.signed_by(key, &issuer).expect("the parameters are valid").der().clone()
     }
 }

@@ -67,7 +67,7 @@ impl CertificateHash {
     /// The hash of a certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         let hash = Blake2b512::digest(certificate);
-        Self(*hash.first_chunk().expect("the hash has 64 bytes"))
+        Self(*hash.first_chunk().expect("the hash is 64 bytes"))
     }
 }
 
@@ -110,7 +110,7 @@ pub enum MalformedCertificate {
     #[error("it has no warren name (a URI `warren://<region>/<host>` and the DNS name {SERVER_NAME})")]
     Name,
     /// Not an authority's certificate.
-    #[error("it is not a CA certificate that warren has issued")]
+    #[error("it is not a CA certificate issued by warren")]
     Authority,
     /// The certificate and the key do not belong together.
     #[error("the key belongs to another certificate")]
@@ -222,6 +222,6 @@ mod tests {
         assert_eq!((validity.issued(), validity.renewal()), (now, now + 60 * day));
         assert!(!validity.is_overdue(now + 75 * day) && validity.is_overdue(now + 75 * day + 1));
         let short = Validity::after(now, 60);
-        assert_eq!(short.renewal(), now + 40, "the time before it was issued does not count");
+        assert_eq!(short.renewal(), now + 40, "backdating does not affect the renewal time");
     }
 }

@@ -175,7 +175,7 @@ impl SigningKey {
 
     /// The public key.
     pub fn verifying_key(&self) -> VerifyingKey {
-        VerifyingKey(self.pair.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
+        VerifyingKey(self.pair.public_key().as_ref().try_into().expect("a public key is 32 bytes"))
     }
 
     /// Signs a message for a purpose.
@@ -184,7 +184,7 @@ impl SigningKey {
     }
 
     fn sign_bytes(&self, bytes: &[u8]) -> [u8; 64] {
-        self.pair.sign(bytes).as_ref().try_into().expect("a signature has 64 bytes")
+        self.pair.sign(bytes).as_ref().try_into().expect("a signature is 64 bytes")
     }
 }
 

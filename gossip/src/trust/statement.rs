@@ -31,23 +31,23 @@ pub trait Statement: Serialize + DeserializeOwned {
 /// Why a statement is rejected. No honest host passes one on.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidStatement {
-    /// It cannot be read.
-    #[error("it cannot be read: {0}")]
+    /// The statement cannot be read.
+    #[error("the statement cannot be read: {0}")]
     Format(String),
-    /// It is about another region.
-    #[error("it is about region {0}")]
+    /// The statement is for another region.
+    #[error("the statement is for region {0}")]
     Region(Region),
-    /// It has certificates that cannot be used.
-    #[error("it has an unusable certificate: {0}")]
+    /// The statement contains certificates that cannot be used.
+    #[error("the statement contains an unusable certificate: {0}")]
     Certificate(#[from] MalformedCertificate),
     /// The signature does not match.
-    #[error("its signature does not match")]
+    #[error("the statement's signature does not match")]
     Signature,
     /// The signer is not authorized to make this statement.
-    #[error("the region does not allow its signer to make this statement")]
+    #[error("the signer is not authorized to make this statement")]
     Signer,
     /// The region has reached its limit of revoked keys.
-    #[error("the limit of {} revoked keys is reached", super::REVOCATIONS_MAX)]
+    #[error("the region has reached the limit of {} revoked keys", super::REVOCATIONS_MAX)]
     TooMany,
 }
 
@@ -132,7 +132,7 @@ impl Signed {
     /// Parses the statement without verifying its signature.
     pub(super) fn read<S: Statement>(&self) -> Result<S, InvalidStatement> {
         if self.text.len() > S::BYTES_MAX {
-            return Err(InvalidStatement::Format(format!("it has more than {} bytes", S::BYTES_MAX)));
+            return Err(InvalidStatement::Format(format!("it is longer than {} bytes", S::BYTES_MAX)));
         }
         serde_json::from_str(&self.text).map_err(|error| InvalidStatement::Format(error.to_string()))
     }

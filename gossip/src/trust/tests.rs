@@ -75,7 +75,7 @@ fn a_revoked_key_is_not_trusted_in_any_certificate() {
     let by_another_ca = revocation("a", &key, &other);
     assert_eq!(merge(&mut trust, &by_another_ca), Err(InvalidStatement::Signer));
     assert_eq!(merge(&mut trust, &revocation("a", &key, &ca)), Ok(true));
-    assert_eq!(merge(&mut trust, &revocation("a", &key, &ca)), Ok(false), "it is known");
+    assert_eq!(merge(&mut trust, &revocation("a", &key, &ca)), Ok(false), "the key is already revoked");
     let renewed = ca.issue(&host("a"), &key.verifying_key(), Validity::after(NOW, 2 * YEAR));
     assert!(matches!(trust.verify(&renewed, &[], NOW), Err(Untrusted::Revoked(_))));
     let mut elsewhere = self::trust(&ca);
@@ -142,7 +142,7 @@ fn issuers_issue_until_they_are_revoked() {
     assert_eq!(
         merge(&mut trust, &by_issuer[1]),
         Err(InvalidStatement::Signer),
-        "it can no longer revoke hosts"
+        "a revoked issuer can no longer revoke hosts"
     );
 }
 
@@ -156,7 +156,7 @@ fn a_revocation_outlives_its_issuer() {
     let mut outdated = trust.clone();
     merge(&mut trust, &authorities(2, &[&ca], &[], &ca)).unwrap();
     assert!(trust.revoked().contains_key(&key.verifying_key()));
-    assert_eq!(trust.statements().revocations, [], "others would not accept it");
+    assert_eq!(trust.statements().revocations, [], "other hosts would reject a former issuer's revocation");
     let restarted = self::trust(&ca).restored(&trust.stored_statements()).unwrap();
     assert_eq!(restarted.revoked(), trust.revoked());
 
@@ -205,9 +205,9 @@ fn only_a_ca_of_the_region_changes_the_cas() {
     let (old, new) = (ca("r"), ca("r"));
     let mut trust = trust(&old);
     let unknown = authorities(1, &[&new], &[], &new);
-    assert_eq!(merge(&mut trust, &unknown), Err(InvalidStatement::Signer), "it is not a CA yet");
+    assert_eq!(merge(&mut trust, &unknown), Err(InvalidStatement::Signer), "the signer is not a CA yet");
     assert_eq!(merge(&mut trust, &authorities(2, &[&old, &new], &[], &old)), Ok(true));
-    assert_eq!(merge(&mut trust, &authorities(1, &[&new], &[], &new)), Ok(false), "the number is lower");
+    assert_eq!(merge(&mut trust, &authorities(1, &[&new], &[], &new)), Ok(false), "the statement is older");
     assert_eq!(merge(&mut trust, &authorities(3, &[&new], &[], &new)), Ok(true));
     let certificate =
         old.issue(&host("a"), &SigningKey::generate().verifying_key(), Validity::after(NOW, 60));
@@ -260,5 +260,5 @@ fn the_number_of_revocations_is_bounded() {
     all.revocations.pop();
     assert_eq!(merge(&mut trust, &all), Ok(true));
     let bytes = serde_json::to_vec(&trust.statements()).unwrap().len();
-    assert!(bytes < crate::wire::RESPONSE_BYTES_MAX, "all fit into one response: {bytes}");
+    assert!(bytes < crate::wire::RESPONSE_BYTES_MAX, "all statements fit in one response: {bytes}");
 }

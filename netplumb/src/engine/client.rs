@@ -445,7 +445,7 @@ impl SharedClient {
         let mut state = self.lock();
         connection.restore(&state.inventory)?;
         let (pid, interfaces) = (connection.pid, state.inventory.interfaces.len());
-        tracing::warn!(pid, interfaces, "the WireGuard engine ended and was replaced");
+        tracing::warn!(pid, interfaces, "the WireGuard engine exited and was replaced");
         state.replaced += 1;
         state.connection = Some(connection);
         drop(state);

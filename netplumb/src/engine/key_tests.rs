@@ -32,14 +32,14 @@ fn sessions_survive_a_local_key_rotation() {
     a.change_key(7);
     a.sends(&udp(1, 2));
     b.sends(&udp(2, 1));
-    assert_eq!((a.sent_of(INITIATION), b.sent_of(INITIATION)), (0, 0), "both use the session");
+    assert_eq!((a.sent_of(INITIATION), b.sent_of(INITIATION)), (0, 0), "both peers keep the session");
     assert_eq!(a.tunnels.state(a.now).public_key, a.key());
 
     b.update_peer_key(&a, 1, &former);
     a.sends(&udp(1, 2));
     b.sends(&udp(2, 1));
     settle(&mut a, &mut b);
-    assert_eq!((a.sent.host.len(), b.sent.host.len()), (1, 2), "during the handshake too");
+    assert_eq!((a.sent.host.len(), b.sent.host.len()), (1, 2), "packets arrive during the handshake");
     let peers = b.tunnels.state(b.now).peers;
     assert_eq!(peers.keys().collect::<Vec<_>>(), [&a.key()]);
 }

@@ -250,7 +250,7 @@ pub(super) mod tests {
             ("later fragment", with(|p| p[7] = 1), false),
             ("udp over ipv6", packet6("fd00::9", 17, &[0; 8]), true),
             ("echo request over ipv6", packet6("fd00::9", ICMPV6, &[128, 0]), true),
-            ("error behind an option", packet6("fd00::9", 60, &[58, 0, 0, 0, 0, 0, 0, 0, 1, 0]), false),
+            ("error after an option", packet6("fd00::9", 60, &[58, 0, 0, 0, 0, 0, 0, 0, 1, 0]), false),
             ("multicast over ipv6", packet6("ff02::2", ICMPV6, &[133, 0]), false),
             ("not ip", vec![0; 64], false),
         ];
@@ -283,7 +283,7 @@ pub(super) mod tests {
         for (length, mtu, expected) in
             [(0, 1390, 0), (1, 1390, 16), (16, 1390, 16), (1385, 1390, 1390), (1400, 1390, 1400)]
         {
-            assert_eq!(padded(length, mtu), expected, "{length} of {mtu}");
+            assert_eq!(padded(length, mtu), expected, "length {length}, MTU {mtu}");
         }
     }
 

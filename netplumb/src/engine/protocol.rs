@@ -172,7 +172,7 @@ mod tests {
     /// An engine outlives the agent that started it, so later builds must understand these bytes.
     #[test]
     fn the_frames_of_versions_3_and_4_never_change() {
-        assert_eq!(VERSION, 4, "add test vectors for the new version, and keep these");
+        assert_eq!(VERSION, 4, "add test vectors for the new version, and keep the existing ones");
         let id = || "m".to_owned();
         let (address, address6) = ([10, 240, 0, 1].into(), Some("fd00::1".parse().unwrap()));
         let config = || InterfaceConfig { private_key: PrivateKey([7; 32]), mtu: 1390, address, address6 };

@@ -227,7 +227,7 @@ impl AgentConnection {
     fn log_disconnect(error: &io::Error) {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
-                tracing::info!("agent disconnected, its containers stay connected");
+                tracing::info!("agent disconnected; its containers stay connected");
             }
             _ => tracing::warn!(%error, "invalid request from an agent, connection closed"),
         }
@@ -263,7 +263,7 @@ impl ServerState {
         self.optional.retain(|id, fds| {
             let has_ended = fds.netns_owner.as_ref().is_some_and(netns::owner::is_gone);
             if has_ended {
-                tracing::info!(member = id, "container has ended: removing its interface");
+                tracing::info!(member = id, "container has exited: removing its interface");
                 self.engine.remove(id);
             }
             !has_ended
@@ -375,7 +375,7 @@ mod tests {
         assert!(state.stored_fds.is_empty());
         assert!(
             process.should_run(&mut state, Duration::ZERO, false).unwrap(),
-            "it waits for its first agent"
+            "the engine waits for its first agent"
         );
     }
 }

@@ -149,7 +149,7 @@ fn packets_without_a_peer_are_rejected_with_rate_limited_icmp_errors() {
     let lost = PeerConfig { initiate_handshake: true, ..config(b.key(), nowhere, [address(2).into()]) };
     a.act(|tunnels, cx| tunnels.set_peer(&lost, cx));
     a.sends(&udp(1, 2));
-    assert_eq!((a.sent.host.len(), a.sent.network.len()), (2, 0), "a peer without endpoint");
+    assert_eq!((a.sent.host.len(), a.sent.network.len()), (2, 0), "a peer without an endpoint");
     for _ in 0..1000 {
         a.sends(&udp(1, 9));
     }

@@ -57,7 +57,7 @@ impl Drop for EngineThread {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("a thread of the WireGuard engine panicked");
+            tracing::error!("a WireGuard engine thread panicked");
         }
     }
 }

@@ -235,7 +235,7 @@ mod tests {
 
         set_no_checksums(&socket, 0);
         assert_eq!(socket.send(&batch, &bytes, now + GSO_RETRY), 0);
-        assert_eq!(socket.gso_disabled_until.get(), None, "it is tried again");
+        assert_eq!(socket.gso_disabled_until.get(), None, "GSO is enabled again");
     }
 
     fn set_no_checksums(socket: &WireguardSocket, value: libc::c_int) {

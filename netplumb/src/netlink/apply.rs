@@ -155,7 +155,7 @@ impl Host {
             let is_orphan =
                 !owned_names.contains(&name) || self.namespaces.open(&name).is_ok_and(|n| n.is_none());
             if is_orphan {
-                tracing::warn!(name, "removing a network namespace of a previous run");
+                tracing::warn!(name, "removing a network namespace left by a previous run");
                 self.remove_namespace(&name)?;
             }
         }
@@ -212,7 +212,7 @@ impl Host {
             self.with_socket(fabric, "set the MTU of a bridge port", |rtnl| {
                 rtnl.set_link(outer.index, vec![LinkAttribute::Mtu(mtu)], false)
             })?;
-            return self.with_socket(binding, "set MAC and MTU of eth0", |rtnl| {
+            return self.with_socket(binding, "set the MAC address and MTU of eth0", |rtnl| {
                 let mut attributes = vec![LinkAttribute::Mtu(mtu)];
                 // Setting a MAC flushes the neighbours, even if it is the same one.
                 if inner.mac != Some(mac) {

@@ -338,7 +338,7 @@ fn change_error(change: &ContainerChange, interface: &InterfaceRef, error: io::E
 
 /// Removes our routes and the nft table from the calling thread's namespace.
 pub(crate) fn remove_leftovers() -> Result<(), Error> {
-    let failed = |error| Error::kernel("remove objects of a former member", error);
+    let failed = |error| Error::kernel("remove a former member's kernel objects", error);
     let mut rtnl = Rtnl::open().map_err(failed)?;
     for seen in rtnl.routes(RouteFilter::Owned).map_err(failed)? {
         let removed = match seen.index {

@@ -112,7 +112,7 @@ mod tests {
         for bytes in [28, 29, 1450] {
             let message = request(0x1234, bytes);
             assert_eq!(message.len(), bytes - IP_HEADER);
-            assert_eq!(checksum(&message), 0, "the sum of a good message is zero");
+            assert_eq!(checksum(&message), 0, "the checksum over a valid message is zero");
             let mut packet = vec![0x45; IP_HEADER];
             packet.extend(&message);
             assert!(!answers(&packet, 0x1234), "a request is not a reply");

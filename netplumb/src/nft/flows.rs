@@ -254,7 +254,11 @@ impl FlowSet {
             let elements = NlasIterator::new(list.unwrap_or_default()).map_while(Result::ok);
             counts.extend(elements.filter_map(|element| parse_element(element.value())));
         })?;
-        if is_complete { Ok(counts) } else { Err(io::Error::other("another program has replaced them")) }
+        if is_complete {
+            Ok(counts)
+        } else {
+            Err(io::Error::other("another program has replaced warren's nftables sets"))
+        }
     }
 
     /// Whether the set may be full. Leaves a margin for expired elements, which take up space but are not listed.

@@ -463,9 +463,9 @@ mod tests {
         type Edit = fn(&mut Vec<Rule>, &mut Vec<Rule>);
         let cases: [(&str, Edit); 9] = [
             ("flushed", |guard, _| guard.clear()),
-            ("one rule less", |guard, _| drop(guard.remove(1))),
-            ("one rule more", |guard, _| guard.push(guard[0].clone())),
-            ("without its verdict", |guard, _| drop(guard[0].pop())),
+            ("a missing rule", |guard, _| drop(guard.remove(1))),
+            ("an extra rule", |guard, _| guard.push(guard[0].clone())),
+            ("a rule without its verdict", |guard, _| drop(guard[0].pop())),
             ("another interface in one rule", |guard, _| guard[1][3] = guard[1][1].clone()),
             ("another verdict", |guard, _| {
                 let accept = VerdictAttribute::Code(Verdict::Other(NF_ACCEPT));

@@ -174,6 +174,6 @@ fn an_interface_that_a_runtime_moves_away_is_not_created_again() {
             let network = state.networks.get_mut(NETWORKS[0]).unwrap();
             network.members.get_mut(&member_id(0)).unwrap().container.as_mut().unwrap().interface = None;
         });
-        assert_eq!(plan(&kernel, &desired, Prune::All).await.ops, [], "the runtime has moved it");
+        assert_eq!(plan(&kernel, &desired, Prune::All).await.ops, [], "the runtime moved the interface");
     });
 }

@@ -130,7 +130,7 @@ fn a_peer_that_becomes_ready_gets_exactly_one_handshake() {
     assert_eq!(member.reconcile(Remote::Initiate), [true]);
     assert_eq!(member.reconcile(Remote::Initiate), []);
     assert_eq!(member.audit(Remote::Initiate), []);
-    assert_eq!(member.reconcile(Remote::Quiet), [], "no longer recent");
+    assert_eq!(member.reconcile(Remote::Quiet), [], "clearing the handshake flag does not update the peer");
 }
 
 #[test]

@@ -236,7 +236,7 @@ async fn detaching_restores_the_previous_state() {
     let before = container.run(state);
     let links = world.hosts[0].space.run("ip -o link");
     world.attach().await;
-    assert_eq!(world.hosts[0].space.run("ip -o link"), links, "nothing of ours in the host's namespace");
+    assert_eq!(world.hosts[0].space.run("ip -o link"), links, "warren adds no links to the host's namespace");
     let journal = owned_objects(&world.desired(0));
     let report = world.reconcilers[0].reconcile(&Desired::default(), &journal, Prune::LocalOnly).await;
     assert_clean(&report);
@@ -325,7 +325,7 @@ async fn objects_of_a_vanished_member_are_removed_without_affecting_others() {
         assert!(peers.into_iter().all(|peers| peers.len() == 1 && !peers.contains_key(&gone.public())));
         assert_settled(&world.hosts[i].kernel, &world.desired(i), &owned_objects(&world.desired(i))).await;
     }
-    assert!(world.ping(56), "the others are unaffected");
+    assert!(world.ping(56), "the other members are unaffected");
 }
 
 #[tokio::test]
@@ -447,7 +447,7 @@ pub async fn build_members(mut world: World) -> String {
     built.sort();
     floor.sort();
     let median = usize::from(ROUNDS / 2);
-    format!("built {:?}, removed {removed:?}, a TUN move {:?}", built[median], floor[median])
+    format!("built in {:?}, removed in {removed:?}, TUN device moved in {:?}", built[median], floor[median])
 }
 
 /// Time to move a TUN device between namespaces.

@@ -341,7 +341,7 @@ async fn interfaces_can_be_found_without_a_journal<T: Twin>() {
         found.iter().map(|f| (f.member.as_str(), f.netns.cookie, f.ifname.as_str(), &f.private_key));
     assert_eq!(expected.collect::<Vec<_>>(), [("a", netns.cookie, "wg0", &private_key)]);
     let other = BTreeMap::from([("a".to_owned(), netplumb::state::PrivateKey([9; 32]).public())]);
-    assert_eq!(kernel.find_interfaces(&other).await, [], "another key is another member");
+    assert_eq!(kernel.find_interfaces(&other).await, [], "an interface with another key does not match");
     twin.stop_container(&netns);
     assert_eq!(kernel.find_interfaces(&wanted).await, []);
 }
@@ -370,7 +370,11 @@ async fn drift_is_reported_and_repaired<T: Twin>() {
     assert!(reconciler.reconcile(&desired, &journal, Prune::All).await.is_clean());
     assert!(reconciler.audit(&desired, &journal, Prune::All).await.drift.is_empty());
     twin.forge_fdb_entry(identities[1].mac());
-    assert_eq!(reconciler.reconcile(&desired, &journal, Prune::All).await.applied(), 0, "not observed");
+    assert_eq!(
+        reconciler.reconcile(&desired, &journal, Prune::All).await.applied(),
+        0,
+        "only an audit detects the drift"
+    );
     let report = reconciler.audit(&desired, &journal, Prune::LocalOnly).await;
     assert_eq!(report.drift.iter().map(|op| op.kind()).collect::<Vec<_>>(), ["fdb"]);
     assert!(report.is_clean());
@@ -454,5 +458,5 @@ async fn s12_many_routes_in_a_container_do_not_slow_down_observation() {
     let started = tokio::time::Instant::now();
     assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
     let took = started.elapsed();
-    assert!(took < std::time::Duration::from_millis(200), "100,000 routes that are not ours: {took:?}");
+    assert!(took < std::time::Duration::from_millis(200), "took {took:?} with 100,000 unrelated routes");
 }

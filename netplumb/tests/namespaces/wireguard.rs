@@ -65,7 +65,7 @@ async fn a_thousand_peers_can_be_set_read_and_removed() {
     let started = Instant::now();
     assert_settled(&host.kernel, &all, &journal).await;
     let looked = started.elapsed();
-    assert_eq!(host.kernel.traffic(&journal).await.len(), 1021, "each is counted once");
+    assert_eq!(host.kernel.traffic(&journal).await.len(), 1021, "each peer is counted once");
 
     // Add, remove and change one peer each. The others stay untouched.
     let mut changed = with_peers(&here, &container, 2..=MANY);
@@ -90,7 +90,7 @@ async fn a_thousand_peers_can_be_set_read_and_removed() {
     let dropped = started.elapsed();
     assert_eq!(container.run("wg show wg0 peers"), "");
     println!(
-        "1,021 peers: set {set:?}, looked at {looked:?}, three changed {differed:?}, removed {dropped:?}"
+        "1,021 peers: set in {set:?}, read in {looked:?}, three changed in {differed:?}, removed in {dropped:?}"
     );
 }
 
@@ -160,7 +160,7 @@ async fn an_interface_is_recreated_with_its_binding_namespace() {
 async fn the_backend_can_change_while_containers_are_attached() {
     let mut world = World::of([Host::with(Backend::Userspace), Host::with(Backend::Kernel)]);
     world.attach().await;
-    assert!(world.ping(56), "one of each");
+    assert!(world.ping(56), "the userspace and kernel backends interoperate");
     for backend in [Backend::Kernel, Backend::Userspace] {
         world.hosts[0].restart_with(backend);
         world.reconcilers[0] = Reconciler::new(world.hosts[0].kernel.clone());

@@ -152,10 +152,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     pub(super) fn check_host_is_unique(&self) -> Result<(), Error> {
         let Some(other) = self.region.view.duplicate_host else { return Ok(()) };
         let message = format!(
-            "another machine at {other} also runs as host {}: this one makes no changes",
+            "another machine at {other} also runs as host {}: this agent makes no changes",
             self.here.host
         );
-        Err(Error::conflict(message).hint("give one of the two a name and certificate of its own"))
+        Err(Error::conflict(message).hint("give each machine its own name and certificate"))
     }
 
     /// Why this host cannot allocate anything yet.
@@ -171,7 +171,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let live = self.journal.live().count();
         let released = MEMBERS_MAX - live;
         let message = format!(
-            "this host has {live} members and {released} released ones in cool-down; its limit is {MEMBERS_MAX}"
+            "this host has reached the limit of {MEMBERS_MAX} members ({live} live, {released} in cool-down)"
         );
         Err(Error::conflict(message).hint("attach again when the cool-downs are over, or use another host"))
     }

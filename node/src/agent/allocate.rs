@@ -201,9 +201,9 @@ impl From<AllocationError> for Error {
             AllocationError::OutsideSubnet(..) => {
                 (ErrorKind::Conflict, "choose an address inside the subnet, or omit --address")
             }
-            AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address for a free address"),
+            AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address to get a free one"),
             AllocationError::OrdinalHeld { .. } => {
-                (ErrorKind::Conflict, "omit --ordinal for the next free ordinal")
+                (ErrorKind::Conflict, "omit --ordinal to get the next free one")
             }
             AllocationError::Full { .. } => (
                 ErrorKind::Conflict,

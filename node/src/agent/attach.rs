@@ -144,7 +144,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
                     return Err(Error::timeout(
                         "an earlier member is still being removed from the container",
                     )
-                    .hint("see the agent's log for the operation that hangs"));
+                    .hint("see the agent's log for the operation that is stuck"));
                 }
                 AddOutcome::Leaving(until) => tokio::time::sleep_until(until).await,
                 AddOutcome::NameTaken(entry) => self.release_name(*entry, name_deadline).await?,

@@ -1,4 +1,4 @@
-//! Checks whether the containers of this host's members are still running, and finishes attaches that a restart
+//! Checks whether the containers on this host's members are still running, and finishes attaches that a restart
 //! interrupted.
 
 use netplumb::kernel::Kernel;
@@ -59,10 +59,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                         }
                     }
                     Action::Detach => {
-                        tracing::info!(member = %entry.member, container = %entry.container, "container has ended: detaching");
+                        tracing::info!(member = %entry.member, container = %entry.container, "container has exited: detaching");
                         // Does not wait for the disk, which may be full while more containers end.
                         if let Err(error) = handle.clone().remove_member(entry.member.clone()).await {
-                            tracing::warn!("failed to detach an ended container: {error}");
+                            tracing::warn!("failed to detach an exited container: {error}");
                         }
                     }
                     Action::Nothing => {}

@@ -159,7 +159,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         };
         error.map_or(Ok(()), |error| {
             Err(Error::failed(format!("the journal cannot be written: {error}"))
-                .hint("free space on state_dir, or make it writable"))
+                .hint("free up space in state_dir, or make it writable"))
         })
     }
 
@@ -185,7 +185,7 @@ fn stopping() -> Error {
 
 pub(super) fn kernel_timeout() -> Error {
     Error::timeout("the kernel was not ready in time")
-        .hint("see the agent's log for the operation that hangs")
+        .hint("see the agent's log for the operation that is stuck")
 }
 
 /// The error for a change that took effect but could not be saved.

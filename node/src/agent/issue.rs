@@ -80,7 +80,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
             let names: Vec<&str> = issuers.iter().map(HostId::as_str).collect();
             let hint = match names.is_empty() {
                 true => {
-                    "add an issuer with `warren region issuer add HOST --dir DIR`, where DIR has ca.key, or issue a certificate with `warren region issue`"
+                    "add an issuer with `warren region issuer add HOST --dir DIR`, where DIR contains ca.key, or issue a certificate with `warren region issue`"
                         .to_owned()
                 }
                 false => format!("run `warren invite` on {}", names.join(" or ")),

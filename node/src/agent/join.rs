@@ -172,7 +172,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         for entry in taken {
             let (network, Entry { container, address, .. }) = (entry.network(), &entry);
             let what =
-                format!("{container} in {network}: another host took {address} while this one was away");
+                format!("{container} in {network}: another host took {address} while this host was offline");
             tracing::warn!("{what}");
             self.events.add(EventKind::AddressLost, what);
             let counter = self.resources.ledger.next_counter();

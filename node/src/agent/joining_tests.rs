@@ -207,7 +207,10 @@ async fn tokens_expire_and_clocks_must_agree() {
     let request = JoinRequest::sign(&token, &SigningKey::generate(), &wanted);
     let asked = first.agent.handle.request_certificate(id("a"), CertificateRequest::Join(request)).await;
     let refusal = asked.unwrap().unwrap_err().to_string();
-    assert_eq!(refusal, "this machine's clock is 24 hours behind a's; set both by NTP, and try again");
+    assert_eq!(
+        refusal,
+        "this machine's clock is 24 hours behind a's; synchronize both clocks with NTP, and try again"
+    );
 }
 
 #[tokio::test]
@@ -320,7 +323,7 @@ async fn certificates_are_renewed_over_open_connections_and_survive_in_their_fil
     let ends = unix_s() + 15;
     while unix_s() < ends {
         for host in [&first, &second] {
-            assert!(expiry(host) >= unix_s(), "renewed in time");
+            assert!(expiry(host) >= unix_s(), "the certificate is renewed in time");
             assert_eq!(host.agent.state.borrow().view.hosts_up().count(), 2, "all hosts stay up");
         }
         sleep(Duration::from_millis(200)).await;

@@ -44,7 +44,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if created.len() >= CREATED_MAX && !created.contains_key(&network) {
             let message = format!("this host has reached the limit of {CREATED_MAX} created networks");
             return Err(Error::conflict(message)
-                .hint("remove unused ones with `warren network rm`, or create it on another host")
+                .hint("remove unused ones with `warren network rm`, or create this one on another host")
                 .into());
         }
         let requirements = Requirements {
@@ -125,7 +125,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let network = written.id(&self.here.region);
         let own = self.journal.live().find(|e| e.network == network).map(|e| &e.claim);
         let record = own.or(self.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
-            Error::not_found(format!("{written} has no member on this host")).hint(
+            Error::not_found(format!("{written} has no members on this host")).hint(
                 "run the command on a host with a member of this network (see `warren ps --all`), or on the host that created it",
             )
         })?;

@@ -112,11 +112,11 @@ mod tests {
         let (all, network) = (PendingAttaches::default(), NetworkId::random());
         let [first, second, other] = ["c1", "c1", "c2"].map(|container| all.begin(network, container));
         let mut detach = std::pin::pin!(all.cancel(network, "c1"));
-        assert!(detach.as_mut().now_or_never().is_none(), "two are in progress");
+        assert!(detach.as_mut().now_or_never().is_none(), "two attaches are in progress");
         assert_eq!(first.check().unwrap_err().kind, ErrorKind::Unavailable);
         assert!(second.check().is_err() && other.check().is_ok());
         drop(first);
-        assert!(detach.as_mut().now_or_never().is_none(), "one is in progress");
+        assert!(detach.as_mut().now_or_never().is_none(), "one attach is in progress");
         drop(second);
         detach.await;
         assert!(all.begin(network, "c1").check().is_ok(), "the next attach is not cancelled");

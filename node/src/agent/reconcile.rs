@@ -137,7 +137,7 @@ fn report_repairs(report: &Report, flushed: &mut BTreeMap<MemberId, Instant>, no
     }
     flushed.retain(|_, restored| now - *restored < FLUSHED_REPORT);
     for member in report.flushed_guards().filter_map(|id| id.parse::<MemberId>().ok()) {
-        tracing::warn!(%member, "restored the firewall rules in its container that another program had flushed");
+        tracing::warn!(%member, "restored the container's firewall rules, which another program had flushed");
         flushed.insert(member, now);
     }
 }

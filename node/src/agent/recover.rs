@@ -47,7 +47,7 @@ pub(super) async fn release_dead_entries<K: Kernel>(
             continue;
         }
         let Entry { member, container, .. } = &*entry;
-        tracing::info!(%member, %container, is_alive, "releasing a member of the previous run");
+        tracing::info!(%member, %container, is_alive, "releasing a member from the previous run");
         entry.state = MemberState::Released;
     }
     entries

@@ -128,7 +128,7 @@ impl Region {
             self.isolation_warned = Some(now);
             let seeds = self.seeds.join(", ");
             tracing::warn!(
-                "no other host responds; containers on this host keep running, will retry the seeds ({seeds})"
+                "no other host is responding, will retry the seeds ({seeds}); containers on this host keep running"
             );
         }
     }

@@ -30,8 +30,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         };
         let conflict = |message: String, hint: &str| Err(Error::conflict(message).hint(hint));
         if view.isolated {
-            let message = format!("no other host responds, so this host cannot tell whether {host} is dead");
-            return conflict(message, "run it on a host that reaches the others");
+            let message = format!("no other host is responding, so it is unknown whether {host} is dead");
+            return conflict(message, "run the command on a host that can reach the others");
         }
         match known.liveness {
             Liveness::Dead | Liveness::Expired => {}
@@ -48,14 +48,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             }
         }
         if self.journal.removed_hosts().len() >= REMOVED_HOSTS_MAX {
-            let message =
-                format!("{REMOVED_HOSTS_MAX} hosts were removed through this one, which is the limit");
-            return conflict(message, "run it on another host");
+            let message = format!("this host has reached the limit of {REMOVED_HOSTS_MAX} host removals");
+            return conflict(message, "run the command on another host");
         }
         let (generation, members) = (known.generation, known.records.members.len());
         tracing::warn!(%host, members, "removing a dead host");
         self.journal_mut().remove_host(host.node_id(), generation);
-        self.events.add(EventKind::HostRemoved, format!("host {host} removed, with its members: {members}"));
+        self.events.add(EventKind::HostRemoved, format!("host {host} removed; members released: {members}"));
         Ok(())
     }
 

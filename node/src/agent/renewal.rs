@@ -50,7 +50,7 @@ async fn renew<K: Kernel, S: Store>(certificates: &Certificates, agent: &Handle<
     }
     let mut issuers = agent.send(Command::ListIssuers).await.map_err(|error| error.message)?;
     issuers.shuffle(&mut rand::rng());
-    let mut why = "no host that can issue certificates responds".to_owned();
+    let mut why = "no host that can issue certificates is responding".to_owned();
     for issuer in issuers {
         let request = CertificateRequest::Renew(identity.certificate().chain.clone());
         let issued = agent.request_certificate(issuer.clone(), request).await;

@@ -99,7 +99,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
         let entry = self.journal.live().find(|e| e.member == *member && e.state == MemberState::Ready);
         let entry =
-            entry.ok_or_else(|| Error::conflict(format!("member {member} is not ready, or has ended")))?;
+            entry.ok_or_else(|| Error::conflict(format!("member {member} is not ready, or was detached")))?;
         if self.key_rotation.revisions.contains_key(member) {
             return Err(Error::conflict(format!("member {member} is already getting a new key")));
         }
@@ -127,7 +127,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let is_current = self.journal.get(member).is_some_and(|entry| entry.public_key == current);
         if !is_current {
             return Err(Error::conflict(format!(
-                "member {member} has ended, or its key changed in the meantime"
+                "member {member} was detached, or its key changed in the meantime"
             )));
         }
         let now_ms = self.events.now_ms();
@@ -190,7 +190,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
 fn unconfirmed(host: &HostId) -> Error {
     Error::unavailable(format!(
-        "host {host} has members of the network and does not confirm the current key, so it might miss the new one"
+        "host {host} has members in the network and has not confirmed the current key, so it might miss the new one"
     ))
     .hint(format!("try again when {host} responds, or once it has been dead for 15 minutes"))
 }

@@ -266,7 +266,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         attempt: Box<Attempt>,
     ) -> Round<Entry> {
         let entry = self.journal.live().find(|e| e.member == *member).cloned();
-        let entry = entry.ok_or_else(|| Error::not_found("the member has ended"))?;
+        let entry = entry.ok_or_else(|| Error::not_found("the member was detached"))?;
         let entry = if entry.app == spec.app.id(entry.network) {
             Entry { container: spec.container, discovery: spec.discovery, ..entry }
         } else {

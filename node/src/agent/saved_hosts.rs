@@ -83,7 +83,7 @@ impl<S: Store + Clone> SavedHosts<S> {
         let (store, own) = (self.store.clone(), region.own().clone());
         self.task = Some(tasks.spawn(async move {
             if let Err(error) = store.set_known_hosts(&own, view).await {
-                tracing::warn!("failed to save the other hosts, will retry: {error}");
+                tracing::warn!("failed to save the other hosts' records, will retry: {error}");
             }
         }));
     }

@@ -220,11 +220,11 @@ async fn restore<K: Kernel, S: Store + Clone>(
     // An empty journal is indistinguishable from a lost one.
     let is_journal_complete = damaged.is_empty() && !entries.is_empty();
     for path in damaged {
-        tracing::error!(path = %path.display(), "moved a damaged file of the store aside");
+        tracing::error!(path = %path.display(), "moved a damaged state file aside");
     }
     let join_delay = start_delay((clock)() / 1_000_000_000, &mut starts);
     if let Err(error) = store.set_starts(&starts) {
-        tracing::error!("failed to save the time of this start: {error}");
+        tracing::error!("failed to save the agent's start time: {error}");
     }
     let entries = release_dead_entries(entries, boot_id, kernel).await;
     if is_journal_complete {

@@ -80,7 +80,7 @@ async fn a_record_that_cannot_be_published_blocks_no_other() {
     let shown = shows(&host, |snapshot| !snapshot.unpublished.is_empty()).await;
     let (key, why) = shown.unpublished.first_key_value().unwrap();
     assert!(key.to_string().ends_with(malformed.member.as_str()) && why.contains("1024"), "{key}: {why}");
-    assert!(shown.not_joined.is_none() && shown.generation > 0, "it joins with its other records");
+    assert!(shown.not_joined.is_none() && shown.generation > 0, "the host joins with its other records");
 
     let (member, _) = host.handle.clone().attach(call(&kernels[0], NetworkId::random(), "c")).await.unwrap();
     let ready = |snapshot: &AgentState| {
@@ -202,7 +202,7 @@ async fn a_detach_ends_an_attach_that_waits_for_other_hosts() {
     shows(&host, |state| state.journal.live().count() == 1).await;
     network.cut(address(2), address(1));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(!attach.is_finished(), "it waits for the other host's confirmation");
+    assert!(!attach.is_finished(), "the attach waits for the other host's confirmation");
     let started = Instant::now();
     host.handle.pending_attaches.cancel(private, "c1").await;
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
@@ -259,7 +259,7 @@ async fn a_network_and_an_app_are_the_same_by_name_and_by_id() {
     (request.network, request.options.app) = (shop, None);
     let (front, _) = hosts[0].handle.clone().attach(request.clone()).await.unwrap();
     let named = |entry: &Entry| (entry.network, entry.network().to_string(), entry.app().to_string());
-    assert_eq!(named(&front), (id, "shop".into(), "front-1".into()), "the container's name is the app's");
+    assert_eq!(named(&front), (id, "shop".into(), "front-1".into()), "the app is named after the container");
 
     // Another host has the name too, although its caller has used the id.
     let mut by_id = call(&kernels[1], id, "c2");

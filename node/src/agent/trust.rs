@@ -59,14 +59,14 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let Some(revocation) = self.trust.revocation() else { return false };
         let since = rfc3339(u64::try_from(revocation.at).unwrap_or(0) * 1000, UtcOffset::UTC);
         let what = if revocation.host == self.here.host {
-            format!("the region has revoked this host, on {since}")
+            format!("the region revoked this host on {since}")
         } else {
             format!(
-                "the region has revoked {}, which had issued this host's certificate, on {since}",
+                "the region revoked {}, which issued this host's certificate, on {since}",
                 revocation.host
             )
         };
-        tracing::error!("{what}: containers here reach only each other");
+        tracing::error!("{what}: containers here can reach only each other");
         self.region.gossip = None;
         self.region.not_joined = Some(format!("{what}; {RETURN}"));
         // Mark the view as complete, so that all members of other hosts are removed.

@@ -114,10 +114,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             let (kind, what) = match change {
                 TunnelChange::Down(host) => (
                     EventKind::TunnelDown,
-                    format!("no packets pass between this host and {host}, although its agent responds"),
+                    format!("no packets are passing between this host and {host}, although its agent is up"),
                 ),
                 TunnelChange::Up(host) => {
-                    (EventKind::TunnelUp, format!("packets pass between this host and {host} again"))
+                    (EventKind::TunnelUp, format!("packets are passing between this host and {host} again"))
                 }
             };
             tracing::warn!("{what}");

@@ -180,14 +180,16 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             (false, true) => {
                 self.events.add(
                     EventKind::CutOff,
-                    "no other host responds: DNS keeps the last known members".into(),
+                    "no other host is responding: DNS keeps the last known members".into(),
                 );
             }
-            (true, false) => self.events.add(EventKind::Reconnected, "other hosts respond again".into()),
+            (true, false) => {
+                self.events.add(EventKind::Reconnected, "other hosts are reachable again".into())
+            }
             _ => {}
         }
         if let (None, Some(other)) = (old.duplicate_host, new.duplicate_host) {
-            let what = format!("another machine at {other} uses this host's name");
+            let what = format!("another machine at {other} is using this host's name");
             self.events.add(EventKind::DuplicateHost, what);
         }
         for host in new.forgers.difference(&old.forgers) {

@@ -136,7 +136,7 @@ impl Coordinators {
     pub fn check_ready(&self, now: Instant) -> Result<(), NotReady> {
         let not_ready = |until, reason: &str| Err(NotReady { until, reason: reason.to_owned() });
         if let Some(address) = self.duplicate {
-            return not_ready(None, &format!("another machine at {address} uses this host's name"));
+            return not_ready(None, &format!("another machine at {address} is using this host's name"));
         }
         let Some(published) = self.published else {
             return not_ready(None, "this host has not joined the region");
@@ -149,7 +149,7 @@ impl Coordinators {
         match self.suspended.filter(|until| *until > stable).unwrap_or(stable) {
             until if until <= now => Ok(()),
             until if until == stable => not_ready(Some(until), "this host has just joined the region"),
-            until => not_ready(Some(until), "a partition has just healed, or this host had stalled"),
+            until => not_ready(Some(until), "a partition has just healed, or this host stalled"),
         }
     }
 

@@ -93,7 +93,7 @@ async fn a_new_host_coordinates_only_after_the_stabilization_period() {
     assert!(matches!(early, Some(AllocationResponse::RetryAfter(_))), "{early:?}");
     world.advance(STABILIZATION_PERIOD);
     let late = world.request(&host("new"), &host("b"), &address_request(address, true));
-    assert_eq!(late, Some(AllocationResponse::Address(address)), "by now, a claimed the address or gave up");
+    assert_eq!(late, Some(AllocationResponse::Address(address)), "the earlier grant to host a has expired");
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +199,7 @@ async fn retained_claims_are_reused_only_when_no_address_is_free() {
     let (full, _) = world.allocate("a", &requirements());
     let full = full.unwrap_err();
     assert!(matches!(full, AllocationError::Full { .. }), "{full}");
-    assert!(full.to_string().contains("of the 1022 addresses in 10.240.0.0/22, 1022 are held"), "{full}");
+    assert!(full.to_string().contains("10.240.0.0/22 has 1022 addresses, with 1022 held"), "{full}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,7 +239,7 @@ async fn a_network_fills_to_its_last_address() {
     let addresses_only = Requirements { ordinal: None, ..requirements() };
     for (i, name) in names.iter().cycle().take(1022).enumerate() {
         if let Err(error) = world.attach(name, &addresses_only, &mut region) {
-            panic!("{i} are held: {error}");
+            panic!("attach {i} failed: {error}");
         }
         if i % 7 == 0 {
             world.update_all(&region);
@@ -261,7 +261,7 @@ async fn an_attach_gives_up_after_five_silent_rounds() {
     world.silent = BTreeSet::from([host("b"), host("c")]);
     for _ in 0..20 {
         let (allocation, took) = world.allocate("a", &requirements());
-        assert!(allocation.unwrap().ordinal.is_some(), "this host picks the lowest free ordinal of its view");
+        assert!(allocation.unwrap().ordinal.is_some(), "this host picks the lowest free ordinal in its view");
         assert!(took <= Duration::from_millis(1500), "{took:?}");
     }
     let address = address_coordinated_by(&names, "b");
@@ -287,7 +287,7 @@ async fn when_all_hosts_start_at_once_attaches_wait_for_one_stabilization_period
         for name in names {
             let (allocation, took) = world.allocate(name, &requirements());
             assert!(allocation.is_ok(), "{allocation:?}");
-            assert!(took < STABILIZATION_PERIOD + Duration::from_millis(1500), "{took:?} of {hosts} hosts");
+            assert!(took < STABILIZATION_PERIOD + Duration::from_millis(1500), "{took:?} for {hosts} hosts");
         }
         assert!(world.now - began >= STABILIZATION_PERIOD);
     }
@@ -332,7 +332,7 @@ async fn a_healed_partition_suspends_a_coordinator_at_most_once_a_minute() {
     world.advance(STABILIZATION_PERIOD);
     assert!(is_ready(&mut world));
     partition(&mut world, 1, STABILIZATION_PERIOD);
-    assert!(is_ready(&mut world), "not again within a minute");
+    assert!(is_ready(&mut world), "no second suspension within a minute");
     world.advance(Duration::from_secs(60));
     partition(&mut world, 2, STABILIZATION_PERIOD);
     assert!(is_ready(&mut world), "a restarted host has granted nothing");

@@ -115,7 +115,7 @@ mod tests {
         let asked = tokio::time::timeout(Duration::from_secs(5), ask(address)).await;
         assert!(asked.unwrap().ends_with("here"));
         let mut first = held.remove(0);
-        assert!(!matches!(first.read(&mut [0; 1]).await, Ok(1..)), "the oldest has ended");
+        assert!(!matches!(first.read(&mut [0; 1]).await, Ok(1..)), "the oldest connection is closed");
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,7 +37,7 @@ const PACKET_BYTES_MIN: u32 = 28;
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ExplainQuery {
-    /// The container that connects: a member, a container of this host, an address or a private name.
+    /// The container that connects: a member, a container on this host, an address or a private name.
     from: String,
     /// The container to reach.
     to: String,
@@ -175,10 +175,10 @@ pub(super) async fn ask<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PingQuery {
-    /// The container to ping from: a member or container of this host. Default: any that shares a network with the
+    /// The container to ping from: a member or container on this host. Default: any that shares a network with the
     /// target.
     from: Option<String>,
-    /// The container to ping: a member, a container of this host, an address or a private name.
+    /// The container to ping: a member, a container on this host, an address or a private name.
     to: String,
     /// The length of the packet in bytes, including the IP header. Default: 84.
     bytes: Option<u32>,
@@ -189,7 +189,7 @@ pub(super) struct PingQuery {
 /// The result of a ping.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PingReply {
-    /// The container that was pinged from.
+    /// The container that sent the ping.
     pub from: PathEnd,
     /// The container that was pinged.
     pub to: PathEnd,
@@ -211,7 +211,7 @@ pub(super) async fn ping<K: Kernel, S: Store + Clone>(
     let state = api.state.borrow().clone();
     let on_other_host = || {
         Error::not_found(format!("member {} is on host {}", from.member, from.host))
-            .hint(format!("ping from a container of this host, or run this on {}", from.host))
+            .hint(format!("ping from a container on this host, or run this on {}", from.host))
     };
     let entry = state.journal.get(&from.member).ok_or_else(on_other_host)?;
     let timeout = Duration::from_millis(query.wait_ms.unwrap_or(1_000).min(10_000));
@@ -232,7 +232,7 @@ fn endpoints<K, S: Clone>(api: &ApiState<K, S>, query: &PingQuery) -> Result<(Pa
     let to = find::find_any(&state, zone, &query.to)?.into_iter();
     let mut pairs = to.filter_map(|to| Some((local_member(&to)?, to)));
     pairs.next().ok_or_else(|| {
-        Error::not_found(format!("no container of this host shares a network with {}", query.to))
+        Error::not_found(format!("no container on this host shares a network with {}", query.to))
             .hint("name the container to ping from: `warren ping FROM TO`")
     })
 }

@@ -87,7 +87,7 @@ pub fn find_any(state: &AgentState, zone: &str, text: &str) -> Result<Vec<PathEn
     let ends = find(state, zone, text);
     if ends.is_empty() {
         let detail =
-            format!("{text:?} is not a member, a container of this host, an address or a private name");
+            format!("{text:?} is not a member, a container on this host, an address or a private name");
         return Err(Error::not_found(detail).hint("`warren ps -a` lists all members"));
     }
     Ok(ends)

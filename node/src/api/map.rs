@@ -169,9 +169,9 @@ fn observed_network<K, S>(
     if !record.observes_requests() {
         let written = IdOrName::new(network, record.name);
         return Err(Error::conflict(format!(
-            "requests in {written} are not observed, because paths can be private"
+            "requests in {written} are not observed, because paths can be sensitive"
         ))
-        .hint(format!("allow it with `warren network update {written} --requests on`")));
+        .hint(format!("enable observation with `warren network update {written} --requests on`")));
     }
     Ok(network)
 }
@@ -208,7 +208,7 @@ async fn ask_host<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
         }
         _ => ask(api, host.clone(), request, REPORT_TIMEOUT)
             .await
-            .map_err(|why| format!("{why}; check that its agent runs, is up to date and is not overloaded")),
+            .map_err(|why| format!("{why}; check that its agent is running, up to date and not overloaded")),
     };
     (host.clone(), response)
 }

@@ -68,7 +68,7 @@ pub struct MemberRow {
     pub state: MemberState,
     /// Whether its address or ordinal belongs to another member.
     pub conflict: bool,
-    /// Whether the container's health check fails.
+    /// Whether the container's health check is failing.
     #[serde(default)]
     pub unhealthy: bool,
     /// Its other names in DNS: the container's name, and its network aliases.

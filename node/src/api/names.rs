@@ -59,7 +59,7 @@ pub(super) async fn list<K, S: Clone>(
 pub(super) struct LookupQuery {
     /// The name to resolve.
     name: String,
-    /// The member or container of this host that sends the query. Default: a container in all networks with members on
+    /// The member or container on this host that sends the query. Default: a container in all networks with members on
     /// this host.
     #[serde(rename = "as")]
     client: Option<String>,

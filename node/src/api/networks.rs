@@ -58,7 +58,7 @@ pub struct NetworkDetail {
     /// The network's IPv6 prefix (ULA).
     #[schemars(with = "schema::Ipv6Net")]
     pub ula: Ipv6Net,
-    /// Whether the network was created on this host. If so, it remains without members until it is removed here.
+    /// Whether the network was created on this host. If so, it exists until it is removed here, even if empty.
     pub created_here: bool,
     /// Number of live members by host.
     #[schemars(with = "BTreeMap<String, usize>")]
@@ -78,7 +78,7 @@ pub struct NetworkRequest {
     /// Whether the network's containers can resolve public names. Default: unchanged, or true for a new network.
     #[serde(default)]
     pub forward: Option<bool>,
-    /// Give the network's names AAAA records too. A network that has them keeps them.
+    /// Give the network's names AAAA records too. Once enabled, they cannot be disabled.
     #[serde(default)]
     pub ipv6: bool,
 }

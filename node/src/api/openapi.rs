@@ -165,10 +165,13 @@ mod tests {
         let mut ids = BTreeSet::new();
         for (path, method, operation) in api.operations() {
             let id = operation.operation_id.clone().unwrap_or_default();
-            assert!(!id.is_empty() && ids.insert(id.clone()), "{method} {path}: its name {id:?}");
+            assert!(
+                !id.is_empty() && ids.insert(id.clone()),
+                "{method} {path}: empty or duplicate id {id:?}"
+            );
             assert!(
                 operation.description.as_ref().is_some_and(|what| !what.is_empty()),
-                "{id}: what it does"
+                "{id} has no description"
             );
             let responses = &operation.responses.as_ref().expect("responses").responses;
             let good =

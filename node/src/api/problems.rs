@@ -25,7 +25,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     let known = problems.clone();
     problems.extend(state.host.problems().filter(|problem| !known.contains(problem)));
     if api.metrics.engine().is_some_and(|engine| engine.process.is_none()) {
-        problems.push("the engine does not respond: see `journalctl -u warren -u warren-engine`".to_owned());
+        problems.push("the engine is not responding: see `journalctl -u warren -u warren-engine`".to_owned());
     }
 
     // Signs that another host may be compromised.
@@ -39,7 +39,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     problems.extend(overlapping_networks(state));
     problems.extend(
         state.unpublished.iter().map(|(key, error)| {
-            format!("cannot publish record {key}, so other hosts do not know it: {error}")
+            format!("cannot publish record {key}, so other hosts cannot see it: {error}")
         }),
     );
 
@@ -83,7 +83,7 @@ pub(super) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
     }
     if let Some(address) = state.view.duplicate_host {
         return Some(format!(
-            "duplicate host: the agent at {address} uses this host's name; give one of them another name"
+            "duplicate host: the agent at {address} is using this host's name; rename one of the hosts"
         ));
     }
     if let Some(why) = seeds_unreachable(state, config) {
@@ -91,11 +91,11 @@ pub(super) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
     }
     if !state.view.complete {
         return Some(
-            "the region's records are incomplete: no known host responds; check that their agents run".into(),
+            "the region's records are incomplete: no known host is responding; check their agents".into(),
         );
     }
     if state.view.isolated {
-        return Some("no other host responds, so DNS keeps the last known members: check this host's network and firewall".into());
+        return Some("no other host is responding, so DNS keeps the last known members: check this host's network and firewall".into());
     }
     state.host.missing_underlay()
 }
@@ -106,7 +106,7 @@ pub(super) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<S
     let seeds = config.other_seeds().join(", ");
     state.view.seeds_unreachable.then(|| {
         format!(
-            "no other host has responded since this agent started, so containers here reach only each other (seeds: \
+            "no other host has responded since this agent started, so containers here can reach only each other (seeds: \
              {seeds}). Start the agents on the seeds, allow UDP {} in both directions, and check this agent's log for \
              rejected connections. Remove seeds that no longer exist from gossip.seeds",
             config.gossip.advertise.port()
@@ -136,7 +136,7 @@ fn unreachable_hosts(
         (members > 0).then(|| {
             format!(
                 "host {id} has been dead for {}, with {} in networks that this host uses: start its agent, or release \
-                 their addresses and ordinals with `warren hosts rm {id}`",
+                 its addresses and ordinals with `warren hosts rm {id}`",
                 duration(now - since),
                 count(members, "member")
             )
@@ -144,7 +144,7 @@ fn unreachable_hosts(
     });
     let broken = broken_tunnels.iter().map(|(host, since)| {
         format!(
-            "no packets have passed between this host and {host} for {}, although its agent responds: allow UDP \
+            "no packets have passed between this host and {host} for {}, although its agent is up: allow UDP \
              {vxlan_port} in both directions; for details, run `warren doctor` or `warren explain`",
             duration(now - *since)
         )
@@ -165,7 +165,7 @@ fn kernel_errors(status: &KernelStatus) -> impl Iterator<Item = String> {
     status
         .errors
         .iter()
-        .map(|error| format!("{error}. The agent retries; if this persists, run `warren doctor`"))
+        .map(|error| format!("{error}. The agent will retry; if this persists, run `warren doctor`"))
 }
 
 /// Firewall rules that another program removed.
@@ -184,7 +184,7 @@ fn flushed_rules(state: &AgentState, status: &KernelStatus) -> Vec<String> {
 fn journal(status: &JournalStatus) -> Option<String> {
     let (_, error) = status.failed.first_key_value()?;
     Some(format!(
-        "cannot write the journal ({error}): a restart of the agent loses {}. Free space in state_dir, or make it \
+        "cannot write the journal ({error}): restarting the agent would lose {}. Free up space in state_dir, or make it \
          writable",
         count(status.failed.len(), "change")
     ))
@@ -220,7 +220,7 @@ fn overlapping_networks(state: &AgentState) -> Vec<String> {
         let (entry, by) = (state.journal.get(member)?, state.journal.get(by)?);
         let (network, other) = (entry.network(), by.network());
         Some(format!(
-            "container {} is in {other} ({}) and {network} ({}), which have overlapped since a partition healed, so it does not \
+            "container {} is in {other} ({}) and {network} ({}), which have overlapped since a partition healed, so it cannot \
              reach {network}: detach it from one of them, and attach it to a network with another subnet",
             entry.container, by.claim.subnet, entry.claim.subnet
         ))

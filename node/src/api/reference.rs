@@ -22,7 +22,7 @@ curl --unix-socket /run/warren/warren.sock http://warren/v1/status
 
 Errors are problem details (RFC 9457, see [`Problem`](#problem)) that say what failed and what to do.
 
-[openapi.json](openapi.json) describes the API for programs, in OpenAPI 3.1. A running agent serves its own description at
+[openapi.json](openapi.json) is the machine-readable description, in OpenAPI 3.1. A running agent serves its own description at
 `/v1/openapi.json`.
 ";
 

@@ -251,6 +251,6 @@ pub(super) async fn add_statements<K, S: Clone>(
     let merged = tokio::task::spawn_blocking(move || trust.merge(&statements)).await;
     merged
         .map_err(|error| Error::failed(error.to_string()))?
-        .map_err(|error| Error::permission_denied(format!("the region does not accept this: {error}")))?;
+        .map_err(|error| Error::permission_denied(format!("the statements were rejected: {error}")))?;
     Ok(Json(detail(&api)))
 }

@@ -17,7 +17,7 @@ use crate::store::Store;
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// The name of the host to reset. The agent of another host rejects the request.
+    /// The name of the host to reset. The agent rejects any name other than its own host's.
     #[schemars(with = "schema::HostId")]
     pub host: HostId,
     /// Whether the host also leaves the region when its agent stops: other hosts then forget it. False by default.
@@ -39,7 +39,7 @@ pub(super) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
     let here = &api.config.host;
     if request.host != *here {
         let detail = format!("this is host {here}, not {}", request.host);
-        return Err(Error::conflict(detail).hint("use the name of the host whose members to detach"));
+        return Err(Error::conflict(detail).hint("pass this host's name to confirm the reset"));
     }
     let members: Vec<Entry> = api.state.borrow().journal.live().cloned().collect();
     let reset = ResetResponse { members: members.len() };

@@ -171,7 +171,7 @@ fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
             "/v1/lookup",
             get_with(
                 names::look_up::<K, S>,
-                operation("lookup", "Resolves a name as a container of this host would.", &[NotFound, Failed]),
+                operation("lookup", "Resolves a name as a container on this host would.", &[NotFound, Failed]),
             ),
         )
         .api_route(
@@ -189,7 +189,7 @@ fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
             "/v1/ping",
             get_with(
                 diagnose::ping::<K, S>,
-                operation("ping", "Pings a container from a container of this host, once.", &[NotFound]),
+                operation("ping", "Pings a container from a container on this host, once.", &[NotFound]),
             ),
         )
 }
@@ -199,7 +199,7 @@ fn traffic_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         operation("map", "Returns which apps talk to each other in each network, on all hosts.", &[NotFound]);
     let requests = operation(
         "listRequests",
-        "Lists the latest HTTP requests to an app, on all hosts. Its network must allow that.",
+        "Lists the latest HTTP requests to an app, on all hosts. Requires request observation in its network.",
         &[NotFound, Conflict],
     );
     ApiRouter::new()
@@ -248,7 +248,7 @@ fn host_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         .api_route(
             "/v1/rotate-keys",
             post_with(rotate_keys::rotate_keys::<K, S>, |documented| {
-                let about = "Gives members of this host new WireGuard keys. Their connections continue.";
+                let about = "Gives members of this host new WireGuard keys. Their connections stay open.";
                 optional_body(operation("rotateKeys", about, &[NotFound, Failed])(documented))
             }),
         )
@@ -274,7 +274,7 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
             get_with(health::<K, S>, |documented| {
                 let documented =
                     operation("health", "Liveness probe for the agent's event loop.", &[])(documented);
-                let documented = text(documented, StatusCode::OK, PLAIN, "The event loop responds.");
+                let documented = text(documented, StatusCode::OK, PLAIN, "The event loop is responding.");
                 text(documented, StatusCode::SERVICE_UNAVAILABLE, PLAIN, "The event loop is stuck.")
             }),
         )
@@ -282,7 +282,7 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
             "/readyz",
             get_with(ready::<K, S>, |documented| {
                 let about =
-                    "Readiness probe: whether the agent has joined its region and reaches other hosts.";
+                    "Readiness probe: whether the agent has joined its region and can reach other hosts.";
                 let documented = operation("ready", about, &[])(documented);
                 let documented = text(documented, StatusCode::OK, PLAIN, "The agent is ready.");
                 text(

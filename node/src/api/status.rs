@@ -69,7 +69,7 @@ pub struct Status {
 pub struct EngineProcess {
     /// The process ID; null while the engine restarts.
     pub pid: Option<u32>,
-    /// Seconds since its start.
+    /// The engine's uptime, in seconds.
     pub uptime_s: u64,
     /// How many times the engine has restarted since the agent started.
     pub restarts: u64,
@@ -94,7 +94,7 @@ impl From<EngineStatus> for EngineProcess {
     }
 }
 
-/// Number of claims of one network by state.
+/// The claim counts for one network, by state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkClaims {
     /// The network.

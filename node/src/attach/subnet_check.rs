@@ -75,7 +75,7 @@ impl SubnetCheck<'_> {
         };
         if self.networks.get(id).is_none() {
             return format!(
-                "give it another subnet before its first container: warren network create {network} --subnet {free}"
+                "create the network with another subnet first: warren network create {network} --subnet {free}"
             );
         }
         format!(
@@ -159,15 +159,15 @@ mod tests {
         let none = Networks::default();
         let shop = subnet("shop", &none, &[]);
         assert!(shop != DEFAULT_SUBNET && RANGE.contains(&shop) && shop.prefix_len() == 22, "{shop}");
-        assert_eq!(subnet("shop", &none, &[]), shop, "on every host");
+        assert_eq!(subnet("shop", &none, &[]), shop, "every host chooses the same subnet");
         assert_ne!(subnet("test", &none, &[]), shop);
         assert_ne!(subnet("shop", &none, &[&shop.to_string()]), shop);
-        assert_eq!(subnet("shop", &none, &["10.240.0.0/12"]), DEFAULT_SUBNET, "none is free");
+        assert_eq!(subnet("shop", &none, &["10.240.0.0/12"]), DEFAULT_SUBNET, "no subnet is free");
         assert_eq!(subnet(&NetworkId::random().to_string(), &none, &[]), DEFAULT_SUBNET);
         let mut view = fixtures::TestRegion::of(&["a"]);
         let record = NetworkRecord { subnet: shop, ..fixtures::network_record(1, 10) };
         view.put_network("a", fixtures::PN, record);
-        assert_ne!(subnet("shop", &Ledger::from_view(&view.view).networks, &[]), shop, "another network's");
+        assert_ne!(subnet("shop", &Ledger::from_view(&view.view).networks, &[]), shop, "subnet in use");
     }
 
     #[test]

@@ -180,7 +180,7 @@ async fn serve(
         // until the restart. The region is not notified, because nothing can be sent from the old address.
         new = address::changed(&config, agent.state.clone()) => {
             let message = format!("this host's address changed from {} to {new}", config.underlay.address);
-            bail!(Error::failed(message).hint("start the agent again to use it, unless a service manager does"));
+            bail!(Error::failed(message).hint("restart the agent to use the new address (automatic under systemd)"));
         }
     }
     tracing::info!("stopping");

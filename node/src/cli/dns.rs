@@ -15,7 +15,7 @@ use crate::http::segment;
 pub enum DnsCommand {
     /// List the names that resolve in networks with members on this host
     Ls(DnsLsArgs),
-    /// Resolve a name as a container of this host would
+    /// Resolve a name as a container on this host would
     Lookup {
         /// The name
         name: String,

@@ -17,9 +17,9 @@ use crate::text::count;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Leave the region and remove what `warren up` has created: the host's certificate and its settings, the \
+    long_about = "Leave the region and remove what `warren up` created: the host's certificate and its settings, the \
                   services, and the private networks of this host's containers. The containers keep running. An \
-                  operator's own settings and certificates stay."
+                  operator's own settings and certificates are kept."
 )]
 pub struct DownArgs {
     /// Do not ask for confirmation
@@ -90,7 +90,7 @@ fn confirm(losses: &[String]) -> Result<(), Error> {
             return Ok(());
         }
     }
-    Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to accept that"))
+    Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to confirm"))
 }
 
 /// Removes certificates, keys and the agent's state. Keeps a custom state directory, which may contain unrelated files.

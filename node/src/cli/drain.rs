@@ -31,7 +31,7 @@ fn text(DrainResponse { draining, members, ttl_s }: &DrainResponse) -> String {
     let count = *members;
     let members = count_of(count, "member");
     match (draining, count) {
-        (true, 0) => "draining: this host accepts no containers, and has no members".to_owned(),
+        (true, 0) => "draining: this host accepts no containers and has no members".to_owned(),
         (true, _) => format!(
             "draining: this host accepts no containers, and DNS omits its {members}; clients may use cached \
              answers for {ttl_s} s"

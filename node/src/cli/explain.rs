@@ -10,8 +10,8 @@ use crate::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "FROM and TO are members, containers of this host, addresses or private names. Exits with 7 if a step \
-                  fails. Fix the first failed step first: it may cause the others."
+    after_help = "FROM and TO are members, containers on this host, addresses or private names. Exits with 7 if a step \
+                  fails. Start with the first failed step: it may be the cause of the other failures."
 )]
 pub struct ExplainArgs {
     /// The container that connects
@@ -47,7 +47,7 @@ fn text(explanation: &Explanation) -> Vec<Line> {
     lines.push(String::new().into());
     let sum = match failed_step {
         None => "all steps are ok".to_owned(),
-        Some(kind) => format!("failed at {}: fix this first, it may cause later failures", kind.as_str()),
+        Some(kind) => format!("failed at {}: fix this first; it may explain later failures", kind.as_str()),
     };
     lines.push(sum.into());
     lines

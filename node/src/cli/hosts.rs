@@ -24,7 +24,7 @@ enum HostsCommand {
     /// Remove a dead host from the region and release the addresses and ordinals of its members
     #[command(
         long_about = "Remove a dead host from the region and release the addresses and ordinals of its members now, \
-                      instead of after 24 hours. Hosts that are unreachable now apply this when they reconnect.\n\nA \
+                      instead of after 24 hours. Hosts that are unreachable now apply the removal when they reconnect.\n\nA \
                       live host cannot be removed. If a removed host returns, it joins the region again, and its \
                       containers get new addresses if theirs are taken.\n\nYou do not need this command to replace a \
                       container: start the new one on another host with the same --ordinal or --address, and it takes \

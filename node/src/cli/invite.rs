@@ -13,7 +13,7 @@ pub struct InviteArgs {
     /// How long the token is valid: a number with s, m, h or d, up to 30d
     #[arg(long, default_value = "1h", value_parser = seconds)]
     ttl: u64,
-    /// How many hosts may join with it
+    /// How many hosts may join with the token
     #[arg(long, default_value_t = 1)]
     uses: usize,
 }

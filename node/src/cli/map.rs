@@ -24,7 +24,7 @@ const PORTS_SHOWN: usize = 3;
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Show which apps talk to each other, on all hosts.\n\nIN is what the servers receive. RETRANS counts the \
-                  retransmissions of the active connections. ERRORS, P50 and P99 cover the HTTP requests of the last 30 \
+                  retransmissions of the active connections. ERRORS, P50 and P99 cover the HTTP requests from the last 30 \
                   to 60 seconds, in networks with `--requests on`."
 )]
 pub struct MapArgs {
@@ -38,7 +38,7 @@ pub struct MapArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Show the latest HTTP requests to an app, on all hosts: time, client, server, method, path, status and time \
-                  to first byte.\n\nThe network must allow it: `warren network update NETWORK --requests on`. Only HTTP/1.x \
+                  to first byte.\n\nEnable observation first: `warren network update NETWORK --requests on`. Only HTTP/1.x \
                   without TLS is observed. With `-o json`, each request is one line."
 )]
 pub struct RequestsArgs {
@@ -140,7 +140,7 @@ fn remarks(edge: &Edge) -> Vec<String> {
         remarks.push(format!("unanswered: {pair}: {}{hint}", count(edge.unanswered as usize, "connection")));
     }
     if edge.approximate {
-        remarks.push(format!("approximate: {pair}: some traffic of the last minute was sampled or missed"));
+        remarks.push(format!("approximate: {pair}: some traffic in the last minute was sampled or missed"));
     }
     remarks
 }

@@ -52,10 +52,10 @@ pub struct What {
     /// Port to publish as an SRV record, for example tcp/3000 or udp/53:dns; can be repeated
     #[arg(long = "publish", value_name = "PROTOCOL/PORT[:NAME]")]
     pub ports: Vec<Port>,
-    /// Whether all containers of the network can resolve public names [default: unchanged, or on for a new network]
+    /// Whether all containers in the network can resolve public names [default: unchanged, or on for a new network]
     #[arg(long)]
     pub forward: Option<Switch>,
-    /// How long to wait until the other hosts know the member, in milliseconds
+    /// How long to wait for the other hosts to confirm the member, in milliseconds
     #[arg(long, default_value_t = 250, value_name = "MS")]
     pub wait: u64,
 }

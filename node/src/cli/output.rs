@@ -14,7 +14,7 @@ use crate::text::printable;
 pub enum Format {
     /// Columns with a header
     Table,
-    /// The same with more columns, such as the ids behind names
+    /// A table with extra columns, such as ids
     Wide,
     /// JSON
     Json,

@@ -14,11 +14,11 @@ use crate::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "FROM and TO are members, containers of this host, addresses or private names. Exits with 1 if no reply \
+    after_help = "FROM and TO are members, containers on this host, addresses or private names. Exits with 1 if no reply \
                   arrives, with 7 if some are missing."
 )]
 pub struct PingArgs {
-    /// The containers to ping from and to. Default for FROM: a container of this host in the network of TO
+    /// The containers to ping from and to. Default for FROM: a container on this host in the network of TO
     #[arg(required = true, num_args = 1..=2, value_names = ["FROM", "TO"])]
     ends: Vec<String>,
     /// Number of pings
@@ -130,6 +130,6 @@ fn millis(micros: u64) -> String {
 fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.0..=10.0).contains(&seconds) => Ok(seconds),
-        _ => Err("0 to 10 seconds".to_owned()),
+        _ => Err("expected 0 to 10 seconds".to_owned()),
     }
 }

@@ -97,11 +97,8 @@ fn init(args: &Init) -> Result<Written, Error> {
 
 fn issue(args: &Issue) -> Result<Written, Error> {
     if matches!(args.host.as_str(), "ca" | "ca-next") {
-        return Err(Error::invalid(format!(
-            "a host named {} would overwrite the files of the CA",
-            args.host
-        ))
-        .hint("use another name"));
+        return Err(Error::invalid(format!("a host named {} would overwrite the CA's files", args.host))
+            .hint("use another name"));
     }
     let ca = certificate::open_ca(&args.dir)?;
     let [path, key_path] = ["pem", "key"].map(|end| args.dir.join(format!("{}.{end}", args.host)));

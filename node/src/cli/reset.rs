@@ -23,7 +23,7 @@ use crate::store::{self, DirStore, Store as _};
     long_about = "Remove everything the agent created on this host: interfaces, routes, firewall rules and sockets in \
                   containers, its namespaces, its members, and the engine.\n\nStop the agent first. The region keeps the \
                   members' addresses reserved until the agent starts again, or for 24 hours. To release them at once, \
-                  detach the members before you stop the agent, one by one or with `POST /v1/reset` of the API."
+                  detach the members before you stop the agent, one by one or with the API call `POST /v1/reset`."
 )]
 pub struct ResetArgs {
     #[command(flatten)]

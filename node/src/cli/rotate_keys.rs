@@ -12,8 +12,8 @@ use crate::error::{Error, ErrorKind};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Give this host's members new WireGuard keys. Their connections continue.\n\nA member keeps its key while \
-                  another host of its network does not respond, because that host could not learn the new one. The \
+    long_about = "Give this host's members new WireGuard keys. Their connections stay open.\n\nA member keeps its key while \
+                  another host in its network is not responding, because that host would miss the new one. The \
                   command then exits with 7.\n\nTo replace keys regularly, set `wireguard.rotate_keys_h` in the \
                   configuration."
 )]

@@ -101,6 +101,6 @@ mod tests {
         assert!(inherited.listener(&dir.path().join("c.sock")).is_none());
         let second = inherited.listener(&paths[1]).unwrap();
         assert_eq!(second.local_addr().unwrap().as_pathname(), Some(paths[1].as_path()));
-        assert!(inherited.listener(&paths[1]).is_none(), "it can be taken only once");
+        assert!(inherited.listener(&paths[1]).is_none(), "a listener can be taken only once");
     }
 }

@@ -166,7 +166,7 @@ pub fn size() -> (usize, usize) {
 fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(seconds),
-        _ => Err("0.1 to 3600 seconds".to_owned()),
+        _ => Err("expected 0.1 to 3600 seconds".to_owned()),
     }
 }
 

@@ -41,7 +41,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Make this machine a host of a region: create the region, its certificates and the network \
+    long_about = "Set up this machine as a host in a region: create the region, its certificates and the network \
                   `private`, write \
                   /etc/warren/agent.toml, install the systemd services and start them. Without systemd, the agent runs \
                   in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
@@ -49,7 +49,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 )]
 pub struct UpArgs {
     /// A token from `warren invite`, to join its region; `-` reads it from standard input, where other users of this
-    /// machine do not see it [default: start a new region]
+    /// machine cannot see it [default: start a new region]
     token: Option<String>,
     /// Name of the new region [default: a random one, such as blue-otter]
     #[arg(long, conflicts_with = "token")]
@@ -301,7 +301,7 @@ fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<Status, 
         };
         if progress.elapsed() > READY_TIMEOUT {
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
-            return Err(Error::unavailable(message).hint("it keeps trying; `warren status` shows the state"));
+            return Err(Error::unavailable(message).hint("the agent will keep trying; see `warren status`"));
         }
         // Every agent reports problems while it joins. They matter only if they persist.
         let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };

@@ -122,7 +122,7 @@ struct UnderlaySection {
     /// `gossip.advertise` or `gossip.listen`. If neither is set, the source address of the default route, which the
     /// agent follows when it changes.
     address: Option<IpAddr>,
-    /// UDP port of VXLAN, the same on all hosts.
+    /// UDP port for VXLAN, the same on all hosts.
     vxlan_port: u16,
 }
 
@@ -137,7 +137,7 @@ impl Default for UnderlaySection {
 struct DnsSection {
     /// Domain of all private names.
     zone: String,
-    /// How long clients may cache an address, in seconds. It is 5 s for a minute after a network has changed.
+    /// How long clients may cache an address, in seconds. Capped at 5 s for one minute after a network changes.
     ttl_s: u32,
     /// Address of the name server in every container, in 127.0.0.0/8.
     listen: Ipv4Addr,
@@ -216,13 +216,13 @@ impl Default for HttpSection {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct WireguardSection {
-    /// `kernel`, `userspace`, or `auto`: the kernel's WireGuard if it has the module. Hosts of a region may differ.
+    /// `kernel`, `userspace`, or `auto`: kernel WireGuard if the module is available. A region may mix backends.
     #[schemars(with = "String")]
     backend: WireguardBackend,
-    /// Threads of the userspace WireGuard, 1 to 64. A new value applies to new interfaces, and to all of them when the
+    /// Threads for userspace WireGuard, 1 to 64. A new value applies to new interfaces, and to all of them when the
     /// engine restarts.
     threads: u16,
-    /// Hours after which a container gets a new key, 1 to 87600. Connections continue. By default, a container keeps
+    /// Hours after which a container gets a new key, 1 to 87600. Connections stay open. By default, a container keeps
     /// its key until it is detached.
     rotate_keys_h: Option<u32>,
 }
@@ -385,7 +385,7 @@ fn check_family(key: &str, address: IpAddr, advertise: IpAddr) -> anyhow::Result
     if !any && address.is_ipv6() != advertise.is_ipv6() {
         let family = if advertise.is_ipv6() { "IPv6" } else { "IPv4" };
         bail!(
-            "{key}: {address} and gossip.advertise ({advertise}) are from two address families: expected an {family} \
+            "{key}: {address} and gossip.advertise ({advertise}) are in different address families: expected an {family} \
              address"
         );
     }

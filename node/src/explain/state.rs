@@ -168,7 +168,7 @@ impl Towards<'_> {
                 (StepKind::Fdb, "br0 has no FDB entry for the host's member")
             }
             BindingChange::Neighbours(rows) if address.is_some_and(|a| rows.contains_key(&a)) => {
-                (StepKind::Neighbour, "the neighbour entry of the other member is missing or wrong")
+                (StepKind::Neighbour, "the neighbour entry for the other member is missing or wrong")
             }
             BindingChange::RemoveNeighbours(rows) if has(rows) => {
                 (StepKind::Neighbour, "there is a neighbour entry that should not exist")
@@ -205,7 +205,7 @@ impl Towards<'_> {
                 (StepKind::Peer, "WireGuard's peer for the other member is missing or wrong")
             }
             ContainerChange::ReplacePeers(peers) if peers.values().any(|(key, _)| *key == self.key) => {
-                (StepKind::Peer, "WireGuard has a former key of the other member")
+                (StepKind::Peer, "WireGuard still has the other member's former key")
             }
             ContainerChange::RemovePeers(peers) if peers.contains(&self.key) => {
                 (StepKind::Peer, "WireGuard has a peer for the other member that should not exist")

@@ -74,7 +74,11 @@ impl PathCheck<'_> {
         let detail = match addresses.as_slice() {
             [] => format!("{name} does not resolve"),
             _ => {
-                format!("{name} resolves to {} other addresses, not to {}", addresses.len(), self.to.address)
+                format!(
+                    "{name} does not resolve to {} (other addresses: {})",
+                    self.to.address,
+                    addresses.len()
+                )
             }
         };
         let hint = "DNS returns only members that are ready and whose host is alive: see the next steps";
@@ -85,7 +89,7 @@ impl PathCheck<'_> {
         let Some(probes) = &self.near.probes else {
             return unknown(StepKind::Underlay, None, "no packet could be sent");
         };
-        let through = if self.from.host == self.to.host { "the bridge of the host" } else { "VXLAN" };
+        let through = if self.from.host == self.to.host { "the host's bridge" } else { "VXLAN" };
         match &probes.fabric {
             PingResult::Reply(us) => {
                 ok(StepKind::Underlay, None, format!("ping through {through} takes {}", millis(*us)))
@@ -105,12 +109,12 @@ impl PathCheck<'_> {
             return format!("{a} cannot send VXLAN packets to {b}: {why}");
         }
         match (arrived(self.far), arrived(self.near)) {
-            (Some(true), Some(true)) => format!("requests from {a} and {b} arrive, replies do not"),
-            (Some(true), _) => format!("VXLAN packets from {a} arrive at {b}, but not from {b} at {a}"),
+            (Some(true), Some(true)) => format!("requests from {a} and {b} arrive, but replies do not"),
+            (Some(true), _) => format!("VXLAN packets pass from {a} to {b}, but not from {b} to {a}"),
             (Some(false), Some(true)) => {
-                format!("VXLAN packets from {b} arrive at {a}, but not from {a} at {b}")
+                format!("VXLAN packets pass from {b} to {a}, but not from {a} to {b}")
             }
-            (Some(false), _) => format!("no VXLAN packets arrive between {a} and {b}, in either direction"),
+            (Some(false), _) => format!("no VXLAN packets pass between {a} and {b}, in either direction"),
             (None, _) => format!("no VXLAN reply from {b} arrives at {a}"),
         }
     }
@@ -157,7 +161,7 @@ impl PathCheck<'_> {
         let host = Some(&self.from.host);
         let session = match kernel.handshake_s {
             Some(age) => format!("the latest handshake was {age} s ago"),
-            None => "WireGuard never had a session".to_owned(),
+            None => "WireGuard has never had a session".to_owned(),
         };
         match (kernel.handshake_s, self.near.probes.as_ref().map(|probes| probes.inside.arrived())) {
             (Some(age), _) if age <= SESSION_S => ok(StepKind::Handshake, host, session),
@@ -185,15 +189,15 @@ impl PathCheck<'_> {
                 return ok(StepKind::Ping, None, detail);
             }
             (PingResult::Reply(_), _) => (
-                "short packets pass, long ones do not".to_owned(),
+                "small packets pass, but large ones do not".to_owned(),
                 "an interface or route in one of the containers has a lower MTU: compare `ip link` in both",
             ),
             (PingResult::Failed(why), _) => {
                 (format!("ping failed: {why}"), "see the previous steps, and `ip route` in the container")
             }
             (PingResult::Timeout, _) => (
-                "the other container does not respond".to_owned(),
-                "if all previous steps are ok, the container drops pings (its own firewall, or icmp_echo_ignore_all): try \
+                "the other container is not responding".to_owned(),
+                "if all previous steps are ok, the container is dropping pings (its firewall, or icmp_echo_ignore_all): try \
                  the port of its service",
             ),
         };
@@ -239,7 +243,7 @@ fn claim(here: &PathEnd, there: &PathEnd, side: &HostSide) -> Step {
         StepKind::Claim,
         host,
         format!("the address of {} belongs to another member", conflicts.join(" and of ")),
-        "its host changes the address within seconds: see `warren events` there, then try again",
+        "the member's host will assign a new address within seconds: see `warren events` there, then try again",
     )
 }
 
@@ -251,7 +255,7 @@ fn agent(here: &PathEnd, there: &PathEnd, side: &HostSide) -> Step {
             return failed(
                 StepKind::Agent,
                 host,
-                format!("the agent does not respond: {why}"),
+                format!("the agent is not responding: {why}"),
                 format!(
                     "start the agent on {}, and allow UDP 7946; running containers keep their networks",
                     here.host
@@ -271,9 +275,9 @@ fn agent(here: &PathEnd, there: &PathEnd, side: &HostSide) -> Step {
         Some(liveness @ ("dead" | "expired")) => failed(
             StepKind::Agent,
             host,
-            format!("for this agent, host {} is {liveness}", there.host),
+            format!("this agent considers host {} {liveness}", there.host),
             format!(
-                "run `warren hosts` on both, and allow UDP 7946 between {} and {}",
+                "run `warren hosts` on both hosts, and allow UDP 7946 between {} and {}",
                 here.host, there.host
             ),
         ),

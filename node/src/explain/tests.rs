@@ -115,10 +115,10 @@ fn each_fault_is_found_at_its_step() {
         (StepKind::Claim, Some("a"), "another member", |near, _| {
             state(near).own.as_mut().unwrap().owns_address = false
         }),
-        (StepKind::Agent, Some("b"), "does not respond: timeout", |_, far| {
+        (StepKind::Agent, Some("b"), "is not responding: timeout", |_, far| {
             *far = HostSide { state: Err("timeout".into()), probes: None, echoes_received: None };
         }),
-        (StepKind::Agent, Some("b"), "host a is dead", |_, far| {
+        (StepKind::Agent, Some("b"), "considers host a dead", |_, far| {
             state(far).other.as_mut().unwrap().liveness = "dead".into();
         }),
         (StepKind::Agent, Some("b"), "does not know member", |_, far| state(far).own = None),
@@ -133,16 +133,16 @@ fn each_fault_is_found_at_its_step() {
             kernel(far).fdb.actual = Some("192.0.2.9:4789".into());
         }),
         (StepKind::Neighbour, Some("a"), "gone", |near, _| wrong(near, StepKind::Neighbour)),
-        (StepKind::Underlay, None, "no VXLAN packets arrive", |near, far| {
+        (StepKind::Underlay, None, "no VXLAN packets pass", |near, far| {
             silent(near);
             silent(far);
         }),
-        (StepKind::Underlay, None, "packets from b arrive at a, but not from a", |near, far| {
+        (StepKind::Underlay, None, "packets pass from b to a, but not from a", |near, far| {
             silent(near);
             silent(far);
             near.echoes_received = Some(4);
         }),
-        (StepKind::Underlay, None, "packets from a arrive at b, but not from b", |near, far| {
+        (StepKind::Underlay, None, "packets pass from a to b, but not from b", |near, far| {
             silent(near);
             silent(far);
             far.echoes_received = Some(5);
@@ -155,11 +155,11 @@ fn each_fault_is_found_at_its_step() {
             kernel(near).handshake_s = None;
             probes(near).inside = PingResult::Timeout;
         }),
-        (StepKind::Ping, None, "does not respond", |near, _| probes(near).inside = PingResult::Timeout),
-        (StepKind::Ping, None, "long ones do not", |near, _| probes(near).inside_full = PingResult::Timeout),
+        (StepKind::Ping, None, "is not responding", |near, _| probes(near).inside = PingResult::Timeout),
+        (StepKind::Ping, None, "large ones do not", |near, _| probes(near).inside_full = PingResult::Timeout),
     ];
     for (kind, host, words, fault) in cases {
-        let step = first(fault).unwrap_or_else(|| panic!("{kind:?} is found"));
+        let step = first(fault).unwrap_or_else(|| panic!("the {kind:?} fault was not detected"));
         assert_eq!((step.step, step.host.as_ref().map(HostId::as_str)), (kind, host), "{step:?}");
         assert!(step.detail.contains(words) && step.hint.is_some(), "{step:?}");
     }

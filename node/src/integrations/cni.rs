@@ -291,7 +291,7 @@ impl Invocation {
         let valid = self.config.valid.as_deref().ok_or_else(|| {
             CniError::new(
                 BAD_CONFIG,
-                "the configuration has no \"cni.dev/valid-attachments\": nothing is detached",
+                "the configuration has no \"cni.dev/valid-attachments\": nothing was detached",
             )
         })?;
         let ours = self.prefix()?;

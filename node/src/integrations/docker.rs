@@ -98,7 +98,7 @@ impl Plugin {
 
     fn bind(socket: &Path) -> anyhow::Result<tokio::net::UnixListener> {
         if UnixStream::connect(socket).is_ok() {
-            bail!("another agent uses {}: set docker.plugin to another path", socket.display());
+            bail!("another agent is using {}: set docker.plugin to another path", socket.display());
         }
         if let Some(directory) = socket.parent() {
             std::fs::create_dir_all(directory)

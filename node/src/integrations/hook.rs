@@ -147,9 +147,9 @@ mod tests {
         let annotations = annotations.map(owned).into_iter().collect();
         let image = [("warren.network", "pn"), ("warren.ordinal", "2")].map(owned).into_iter().collect();
         let own = OwnAnnotations { annotations: &annotations, image };
-        assert_eq!(own.get::<String>("network").unwrap(), None, "the image's");
-        assert_eq!(own.get::<u32>("ordinal").unwrap(), Some(3), "the user's, over the image's");
-        assert_eq!(own.get::<String>("type").unwrap().as_deref(), Some("web"), "the user's");
+        assert_eq!(own.get::<String>("network").unwrap(), None, "the image's annotation is ignored");
+        assert_eq!(own.get::<u32>("ordinal").unwrap(), Some(3), "the user's value overrides the image's");
+        assert_eq!(own.get::<String>("type").unwrap().as_deref(), Some("web"), "the user's value is used");
         assert!(own.app(None).is_err());
     }
 }

@@ -101,7 +101,7 @@ fn answer(client: &Client, arguments: &[&str], text: &str) -> Result<Option<Valu
         ["info"] | [] => {
             Ok(Some(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": API_VERSION })))
         }
-        _ => Err(Error::invalid("netavark calls create, setup NETNS, teardown NETNS or info")),
+        _ => Err(Error::invalid("expected a netavark command: create, setup NETNS, teardown NETNS or info")),
     }
 }
 
@@ -264,9 +264,9 @@ mod tests {
             (vec!["create"], json!([{ "network": pn }]), "invalid netavark request"),
             (vec!["setup", "/run/netns/x"], json!({}), "invalid netavark request"),
             (vec!["setup", "/run/netns/x"], exec(json!({ "app": "a.b" })), "option app"),
-            (vec!["setup"], json!({}), "netavark calls"),
+            (vec!["setup"], json!({}), "expected a netavark command"),
             (vec!["teardown", "/run/netns/x"], exec(json!({ "network": "pn-1" })), "option network"),
-            (vec!["jump"], json!({}), "netavark calls"),
+            (vec!["jump"], json!({}), "expected a netavark command"),
         ] {
             let error = answer(&client, &arguments, &input.to_string()).unwrap_err();
             assert!(error.message.contains(says), "{arguments:?} {input}: {}", error.message);

@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn containers_without_labels_are_ignored_and_invalid_labels_are_errors() {
         assert!(of("bridge", 7, &[("warren.app", AP)]).unwrap().is_none(), "no network label");
-        assert!(of("bridge", 0, &[(NETWORK, PN), ("warren.app", AP)]).unwrap().is_none(), "it has stopped");
+        assert!(of("bridge", 0, &[(NETWORK, PN), ("warren.app", AP)]).unwrap().is_none(), "not running");
         for (mode, labels, says) in [
             ("host", vec![(NETWORK, PN), ("warren.app", AP)], "host's network"),
             ("bridge", vec![(NETWORK, "Shop"), ("warren.app", AP)], "warren.network of container front"),

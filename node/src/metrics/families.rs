@@ -27,7 +27,7 @@ const EDGE: &[&str] = &["network", "from_app", "from_type", "app", "type"];
 
 /// All metrics, sorted by name.
 pub(crate) const FAMILIES: &[Family] = &[
-    family("addresses", Gauge, &["network", "state"], "Addresses of a network by state"),
+    family("addresses", Gauge, &["network", "state"], "Addresses in a network by state"),
     family(
         "app_connections_active",
         Gauge,
@@ -50,13 +50,13 @@ pub(crate) const FAMILIES: &[Family] = &[
         "app_members",
         Gauge,
         APP,
-        "Ready members on this host, of an app that listens or has had clients",
+        "Ready members on this host, for apps that are listening or have had clients",
     ),
     family(
         "app_members_approximate",
         Gauge,
         APP,
-        "Members whose traffic of the last minute was sampled or partly missed",
+        "Members whose traffic in the last minute was sampled or partly missed",
     ),
     family(
         "app_request_duration_seconds",
@@ -120,7 +120,7 @@ pub(crate) const FAMILIES: &[Family] = &[
     family("edge_requests_total", Counter, EDGE, "HTTP requests, by client and server"),
     family("engine_objects", Gauge, &["kind"], "Interfaces and DNS listeners that the engine holds"),
     family("engine_restarts_total", Counter, &[], "Restarts of the engine"),
-    family("engine_up", Gauge, &[], "1 while the engine answers"),
+    family("engine_up", Gauge, &[], "1 while the engine is responding"),
     family("engine_uptime_seconds", Gauge, &[], "How long the engine has been running, in seconds"),
     family("gossip_bytes_total", Counter, &["direction", "kind"], "Bytes of gossip messages"),
     family(
@@ -151,9 +151,9 @@ pub(crate) const FAMILIES: &[Family] = &[
         "Received records with an invalid seal, by kind of message",
     ),
     family("gossip_snapshots_total", Counter, &["outcome"], "Snapshots requested or served, by outcome"),
-    family("hosts", Gauge, &["liveness"], "Hosts of the region by liveness"),
+    family("hosts", Gauge, &["liveness"], "Hosts in the region by liveness"),
     family("journal_unsaved_changes", Gauge, &[], "Journal changes that are not saved to disk"),
-    family("key_rotations_total", Counter, &[], "WireGuard keys of members that were replaced"),
+    family("key_rotations_total", Counter, &[], "Rotations of members' WireGuard keys"),
     family("members", Gauge, &["network"], "Ready members on this host"),
     family("networks", Gauge, &[], "Networks in the region"),
     family(
@@ -167,7 +167,7 @@ pub(crate) const FAMILIES: &[Family] = &[
         "records_rejected_total",
         Counter,
         &["reason"],
-        "Malformed records of other hosts that were skipped",
+        "Malformed records from other hosts that were skipped",
     ),
     family("records_unpublished", Gauge, &[], "Records of this host that could not be published"),
     family(

@@ -149,7 +149,7 @@ mod tests {
         redeem(&mut invitations, &request(1, "b", 2), NOW).unwrap();
         let thief = request(1, "b", 3);
         assert!(matches!(redeem(&mut invitations, &thief, NOW), Err(JoinRefused::NameTaken { .. })));
-        // The key was revoked, so that the name has no owner.
+        // The key was revoked, so the name has no owner.
         invitations.redeem(&thief, &"a".parse().unwrap(), None, NOW).unwrap();
         assert_eq!(invitations.owner(&thief.wanted.host), Some(&thief.key));
     }

@@ -426,7 +426,7 @@ mod tests {
         journal.release(&entries[1].member, 9, Instant::now());
         assert_eq!(active(&journal), [1, 3, 5]);
         let beside: BTreeSet<NetworkId> = entries[..4].iter().map(|e| e.network).collect();
-        assert_eq!(journal.take_changed(), beside, "the members that it shadowed change too");
+        assert_eq!(journal.take_changed(), beside, "the container's other networks change too");
     }
 
     #[test]

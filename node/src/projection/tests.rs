@@ -38,7 +38,7 @@ fn every_member_is_a_peer_and_remote_ones_have_an_fdb_entry() {
     assert_eq!(network.fabric.fdb.len(), 1, "one remote live member");
     assert_eq!(network.members.len(), 2);
     for member in network.members.values() {
-        assert_eq!(network.peers_of(member).count(), 2, "the other local one and the remote one");
+        assert_eq!(network.peers_of(member).count(), 2, "one local peer and one remote peer");
         assert_eq!(member.mtu, 1390);
     }
 }

@@ -32,7 +32,7 @@ pub enum EventKind {
     OrdinalChanged,
     /// A network lost its VNI in a conflict and got a new one.
     VniChanged,
-    /// A network had two subnets after a partition, and this host's members take the other one.
+    /// A network had two subnets after a partition, and this host's members moved to the winning one.
     SubnetChanged,
     /// Forwarding of public DNS names was turned on or off for a network.
     ForwardingChanged,
@@ -50,15 +50,15 @@ pub enum EventKind {
     OrdinalLost,
     /// A member regained the ordinal that its caller chose.
     OrdinalRestored,
-    /// Another host took a member's address while this host was away.
+    /// Another host took a member's address while this host was offline.
     AddressLost,
     /// A member whose journal entry was lost was recovered from the region's records.
     MemberRecovered,
     /// A member has a new WireGuard key.
     KeyRotated,
-    /// No other host responds.
+    /// No other host is responding.
     CutOff,
-    /// Other hosts respond again.
+    /// Other hosts are reachable again.
     Reconnected,
     /// Another machine uses this host's name.
     DuplicateHost,
@@ -74,7 +74,7 @@ pub enum EventKind {
     HostAlive,
     /// No packets pass between this host and another one whose agent responds.
     TunnelDown,
-    /// Packets pass again.
+    /// A tunnel that was down is carrying packets again.
     TunnelUp,
 }
 

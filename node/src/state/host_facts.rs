@@ -29,7 +29,7 @@ impl HostFacts {
     pub fn missing_underlay(&self) -> Option<String> {
         let next = match self.address_key {
             Some(key) => format!("restore the address, or change `{key}` and restart the agent"),
-            None => "under systemd, the agent restarts as soon as it finds a new address; `warren doctor` shows why it finds none"
+            None => "under systemd, the agent restarts as soon as it finds a new address; `warren doctor` shows why none was found"
                 .into(),
         };
         self.mtu.is_none().then(|| {

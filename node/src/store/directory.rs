@@ -112,7 +112,7 @@ pub fn lock_directory(dir: &Path, setting: &str) -> io::Result<File> {
     let lock = File::options().create(true).truncate(false).write(true).mode(0o600).open(dir.join("lock"))?;
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(|_| {
         let text =
-            format!("{} is in use by another agent; set another `{setting}` for this one", dir.display());
+            format!("{} is in use by another agent; give this agent its own `{setting}`", dir.display());
         io::Error::new(io::ErrorKind::AddrInUse, text)
     })?;
     Ok(lock)

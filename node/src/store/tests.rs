@@ -202,7 +202,7 @@ async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() 
     let shows = async |agent: &Agent<_, _>, condition: &dyn Fn(&View) -> bool| {
         let mut state = agent.state.clone();
         let shown = state.wait_for(|state| state.generation > 0 && condition(&state.view));
-        tokio::time::timeout(Duration::from_secs(120), shown).await.expect("the view shows it").unwrap();
+        tokio::time::timeout(Duration::from_secs(120), shown).await.expect("the view matches").unwrap();
     };
     let liveness = |view: &View| view.hosts.get(&dead).map(|host| host.liveness);
 

@@ -41,7 +41,7 @@ impl Party {
     }
 }
 
-/// The members of a network, including those whose addresses cool down.
+/// The members of a network, including those whose addresses are in cool-down.
 #[derive(Debug)]
 pub struct Directory {
     pub(super) network: NetworkId,

@@ -55,7 +55,7 @@ pub struct Edge {
     pub refused_ports: Vec<u16>,
     /// TCP connections that were accepted, in total.
     pub connections: u64,
-    /// TCP connections that were refused because nothing listened, in total.
+    /// TCP connections that were refused because nothing was listening, in total.
     pub refused: u64,
     /// Accepted connections per second.
     pub connections_per_s: f64,
@@ -77,7 +77,7 @@ pub struct Edge {
     pub http: Option<EdgeRequests>,
     /// Whether connections are refused or unanswered, or at least 5 % of the recent requests failed.
     pub failing: bool,
-    /// Whether some traffic of the last minute was sampled or missed. The totals then stay inexact.
+    /// Whether some traffic in the last minute was sampled or missed. The totals then stay inexact.
     pub approximate: bool,
 }
 
@@ -94,7 +94,7 @@ pub struct EdgeRequests {
     pub error_ratio: Option<f64>,
     /// Median time to first byte of the recent requests, in microseconds.
     pub p50_us: Option<u64>,
-    /// Its 99th percentile, in microseconds.
+    /// The 99th percentile of the time to first byte, in microseconds.
     pub p99_us: Option<u64>,
 }
 

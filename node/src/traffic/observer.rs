@@ -189,7 +189,7 @@ async fn read_members(
         let readings = entries.into_iter().map(|entry| {
             let unreachable = |_| {
                 (
-                    Err("cannot enter the container; it may have ended".to_owned()),
+                    Err("cannot enter the container; it may have exited".to_owned()),
                     Some(SocketSummary::default()),
                 )
             };
@@ -222,7 +222,7 @@ fn read_sockets(entry: &Entry, flows: Option<&Flows>, directory: &Directory) -> 
         Ok((sockets, true)) => (sockets, None),
         Ok((sockets, false)) => (sockets, Some("too many active connections to count them all".to_owned())),
         Err(error) => {
-            (Vec::new(), Some(format!("cannot list connections: {error}; load the module tcp_diag")))
+            (Vec::new(), Some(format!("cannot list connections: {error}; load the tcp_diag module")))
         }
     };
     let mut summary = SocketSummary::new(&sockets, flows, &entry.member, directory);

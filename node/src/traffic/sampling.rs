@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub(super) const WINDOW: Duration = Duration::from_millis(250);
 /// Up to this many segments per second, all are captured. A request has two, and the end of a connection one.
 const EXACT_PER_S: f64 = 10_000.0;
-/// The size of the sample at higher rates, at most.
+/// The maximum number of segments captured per second while sampling.
 const SAMPLED_PER_S: f64 = 2000.0;
 const ONE_IN_MAX: u32 = 1024;
 

@@ -199,7 +199,7 @@ impl Tally {
         let mut members = self.members.values().filter(|member| member.party.app == query.app);
         let problem = members.find_map(|member| {
             let is_approximate = self.is_approximate(&member.party.workload, now);
-            let loss = "some requests of the last minute may be missing, because of overload or pipelining";
+            let loss = "some requests from the last minute may be missing, because of overload or pipelining";
             member.capture_problem.clone().or(is_approximate.then(|| loss.to_owned()))
         });
         LogPage { problem, ..logs.get(&query.app).map(|log| log.page(query.after)).unwrap_or_default() }

@@ -83,7 +83,7 @@ fn a_name_is_removed_with_its_last_member() {
     assert_eq!(ask(zones, "api", rtype::A), FORWARDED);
     assert_eq!(ask(zones, "api.shop.internal", rtype::A), MISSING);
     zones[0].insert(named("api", "worker", 1)).unwrap();
-    assert_eq!(ask(zones, "api", rtype::A), SECOND, "members that were attached by id have the name too");
+    assert_eq!(ask(zones, "api", rtype::A), SECOND, "the name also resolves to members attached by id");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_short_name_belongs_to_the_first_network_in_the_alphabet() {
     ];
     assert_eq!(ask(zones, "db", rtype::A), SECOND);
     assert_eq!(ask(zones, "db.shop.internal", rtype::A), FIRST);
-    assert_eq!(ask(zones, "api", rtype::A), FIRST, "the network needs no name");
+    assert_eq!(ask(zones, "api", rtype::A), FIRST, "short names also work in an unnamed network");
 }
 
 #[test]

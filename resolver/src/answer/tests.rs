@@ -367,10 +367,10 @@ fn unusual_queries_get_the_right_error() {
         ("two questions", change(&plain, &[(5, 2)], b"\0\0\x01\0\x01"), 1, 0, false),
         ("no question, with OPT", change(&plain[..12], &[(5, 0), (11, 1)], opt), 1, 0, true),
         ("compressed question", change(&plain[..12], &[], b"\xc0\x0c\0\x01\0\x01"), 1, 0, false),
-        ("cut question", plain[..plain.len() - 1].to_vec(), 1, 0, false),
+        ("truncated question", plain[..plain.len() - 1].to_vec(), 1, 0, false),
         ("OPT is missing", change(&plain, &[(11, 1)], &[]), 1, 1, false),
-        ("OPT is cut", with_edns[..with_edns.len() - 1].to_vec(), 1, 1, false),
-        ("two OPT", change(&with_edns, &[(11, 2)], opt), 1, 1, false),
+        ("truncated OPT", with_edns[..with_edns.len() - 1].to_vec(), 1, 1, false),
+        ("two OPT records", change(&with_edns, &[(11, 2)], opt), 1, 1, false),
         ("longer than any query", change(&plain, &[], &[0; 4096]), 1, 1, false),
         ("NOTIFY", change(&with_edns, &[(2, 4 << 3)], &[]), 5, 1, true),
         ("UPDATE", change(&plain, &[(2, 5 << 3)], &[]), 5, 1, false),
@@ -378,7 +378,7 @@ fn unusual_queries_get_the_right_error() {
         ("STATUS", change(&with_edns, &[(2, 2 << 3)], &[]), 4, 1, true),
         ("opcode 15", change(&plain, &[(2, 15 << 3)], &[]), 4, 1, false),
         ("an answer in a query", change(&plain, &[(7, 1)], a_record), 0, 1, false),
-        ("OPT is not alone", change(&with_edns, &[(11, 2)], a_record), 0, 1, true),
+        ("OPT and another record", change(&with_edns, &[(11, 2)], a_record), 0, 1, true),
     ];
     for (what, query, code, questions, has_opt) in cases {
         let mut out = Vec::new();

@@ -167,17 +167,18 @@ fn check(reply: &Message, label: &str, count: usize, streamed: bool, current: Ra
         Some([.., third, _]) => {
             assert!(
                 addresses.iter().all(|address| address[2] == *third),
-                "addresses of several versions: {addresses:?}"
+                "the reply mixes addresses from several zone versions: {addresses:?}"
             );
             current.clone().find(|version| *version == u32::from(*third))
         }
     };
-    let found = found.unwrap_or_else(|| panic!("{label}: from none of {current:?}: {addresses:?} {soa:?}"));
+    let found =
+        found.unwrap_or_else(|| panic!("{label}: no version in {current:?} matches {addresses:?} {soa:?}"));
     let exists = label != "clock" || found.is_multiple_of(2);
     let code = if exists { ResponseCode::NoError } else { ResponseCode::NXDomain };
-    assert_eq!(reply.metadata.response_code, code, "{label} in {found}");
+    assert_eq!(reply.metadata.response_code, code, "{label} in version {found}");
     let fits = if streamed { count } else { count.min(23) };
-    assert_eq!(addresses.len(), if exists { fits } else { 0 }, "{label} in {found}");
-    assert_eq!(reply.metadata.truncation, fits < count, "{label} in {found}");
+    assert_eq!(addresses.len(), if exists { fits } else { 0 }, "{label} in version {found}");
+    assert_eq!(reply.metadata.truncation, fits < count, "{label} in version {found}");
     found
 }

@@ -110,7 +110,7 @@ const PROBES: &[(&str, &str, &str)] = &[
         "NOERROR qr aa ra, 250+0, EDNS 0",
     ),
     ("no such name", "+nocookie +noad +norec A gone.APP.ZONE", "NXDOMAIN qr aa ra, 0+1, EDNS 0"),
-    ("names below it", "+nocookie +noad +norec A ZONE", NODATA_EDNS),
+    ("zone apex without an address", "+nocookie +noad +norec A ZONE", NODATA_EDNS),
     ("other class", "+nocookie +noad +norec version.bind CH TXT", "REFUSED qr ra, 0+0, EDNS 0"),
     // Other servers reply REFUSED. With NXDOMAIN, clients continue with their search list.
     ("outside our zones", "+nocookie +noad +rec A example.org", "NXDOMAIN qr rd ra, 0+0, EDNS 0"),
@@ -133,7 +133,7 @@ impl Dig {
             .args(["-r", "+tries=1", &format!("@{}", self.0.ip()), "-p", &self.0.port().to_string()])
             .args(options.split(' '))
             .output()
-            .expect("`dig` runs (apt-get install bind9-dnsutils)");
+            .expect("cannot run `dig` (apt-get install bind9-dnsutils)");
         let text = String::from_utf8(output.stdout).unwrap();
         let bad = ["malformed", "extra bytes", "WARNING: Message", "connection timed out", "mismatch"];
         assert!(!bad.iter().any(|word| text.contains(word)), "{options}: {text}");

@@ -15,7 +15,7 @@ use crate::operation::StolenResource;
 pub(super) fn initial(view: &View) -> anyhow::Result<Vec<Record>> {
     let networks: BTreeMap<_, _> =
         view.hosts.values().flat_map(|host| host.records.networks.clone()).collect();
-    let (_, _, network, _, other) = view.members().next().context("the region has no member")?;
+    let (_, _, network, _, other) = view.members().next().context("the region has no members")?;
     let own = member(*network, MemberRecord { app: AppId::random(), ..harmless(view, other)? })?;
     Ok(networks.into_iter().map(|(network, record)| Record::Network(network, record)).chain([own]).collect())
 }

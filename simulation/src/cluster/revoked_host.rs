@@ -33,7 +33,7 @@ impl Cluster {
         let statements = node::region::revoke(&trust.current(), &authority, id, key, now)?;
         self.trace.add(format_args!("{id} is revoked"));
         // This notifies the agent's gossip task, which may run on another thread.
-        self.shards.of(by).within(async { trust.merge(&statements) }).await.context("a valid statement")?;
+        self.shards.of(by).within(async { trust.merge(&statements) }).await.context("invalid statement")?;
         Ok(())
     }
 }

@@ -44,8 +44,8 @@ impl Invariant {
             Invariant::CallsEnd => "Every attach and detach ends within its time limit.",
             Invariant::LiveHostsInDns => "A live host that can be reached stays in DNS.",
             Invariant::DeadHostsLeaveDns => "A dead host leaves DNS within the detection time.",
-            Invariant::ZonesFollowView => "An agent serves exactly the names that follow from its view.",
-            Invariant::PathsStay => "A member that has reached another one keeps reaching it.",
+            Invariant::ZonesFollowView => "An agent serves exactly the names derived from its view.",
+            Invariant::PathsStay => "Connectivity between two members is never lost.",
             Invariant::AllHostsKnown => {
                 "In a quiet region, every agent has joined and knows which hosts are up."
             }

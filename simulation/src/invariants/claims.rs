@@ -104,7 +104,7 @@ pub fn check_conflicts(cluster: &Cluster) -> anyhow::Result<()> {
     }
     cluster.model.each_conflict(|network, address, conflict| {
         let (left, claimants) = (&conflict.left, &conflict.claimants);
-        ensure!(left.len() < claimants.len(), "none of {claimants:?} has kept {address} in {network}");
+        ensure!(left.len() < claimants.len(), "none of {claimants:?} kept {address} in {network}");
         Ok(())
     })
 }
@@ -150,7 +150,7 @@ fn check_networks(view: &View) -> anyhow::Result<()> {
             let (first, expected) = records.entry(*network).or_insert((id, record));
             ensure!(*expected == record, "{network} is {record:?} for {id}, but {expected:?} for {first}");
             let holder = *vnis.entry(record.vni).or_insert(*network);
-            ensure!(holder == *network, "{network} and {holder} have VNI {}", record.vni);
+            ensure!(holder == *network, "{network} and {holder} share VNI {}", record.vni);
         }
     }
     Ok(())
@@ -193,7 +193,7 @@ pub fn check_equal_views(cluster: &Cluster) -> anyhow::Result<()> {
             );
         }
         let additional = found.keys().find(|id| !expected.contains_key(*id));
-        ensure!(additional.is_none(), "{host} has records of {additional:?}, {first} has none");
+        ensure!(additional.is_none(), "{host} has records of {additional:?}, but {first} has none");
     }
     Ok(())
 }
@@ -216,7 +216,7 @@ pub fn check_holders_live(cluster: &Cluster) -> anyhow::Result<()> {
             // A host that is down cannot remove its records.
             let is_down = !liveness.is_up() || liveness == Liveness::Restarting;
             let (state, address) = (record.state, record.address);
-            ensure!(is_live || is_down, "{} still has {id} of {owner}: {state:?}, {address}", host.label());
+            ensure!(is_live || is_down, "{} still has {id} on {owner}: {state:?}, {address}", host.label());
         }
     }
     Ok(())

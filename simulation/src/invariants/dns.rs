@@ -17,7 +17,7 @@ pub fn check_observed_zones(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.model.take_wrong_zone().map_or(Ok(()), |(host, error)| Err(error.context(host)))
 }
 
-/// Agents serve exactly the names that follow from their views. Skips agents whose view and zones have not changed.
+/// Agents serve exactly the names derived from their views. Skips agents whose view and zones have not changed.
 pub fn check_served_names(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |(), number, _, now| {
         let is_same =
@@ -67,7 +67,7 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
         for (network, zone) in &*state.zones {
             let (served, none) = (served_names(zone), Names::new());
             let expected = expected.get(network).unwrap_or(&none);
-            ensure!(served == *expected, "it serves {served:#?}\nbut its members require {expected:#?}");
+            ensure!(served == *expected, "the zone contains {served:#?}\nexpected {expected:#?}");
         }
         Ok(())
     })

@@ -14,7 +14,7 @@ pub fn check_views(cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(blamed.is_none(), "{label} names {blamed:?} as a forger");
         for (id, seen) in state.view.hosts.iter().filter(|(id, _)| *id != attacker) {
             let owner = cluster.hosts.iter().find(|owner| owner.id == *id);
-            let owner = owner.with_context(|| format!("{label} knows {id}, which does not exist"))?;
+            let owner = owner.with_context(|| format!("{label} lists {id}, which does not exist"))?;
             // An agent that loads a stolen claim from disk rejects both the thief's and the victim's claims until it
             // receives current records.
             if state.view.stale && state.rejected_claims.contains_key(id) {

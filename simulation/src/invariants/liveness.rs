@@ -64,7 +64,7 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
             }
             let liveness = state.view.hosts.get(&other.id).map(|seen| seen.liveness);
             let is_up = liveness.is_some_and(|liveness| liveness.is_up());
-            ensure!(is_up, "{} sees {} as {liveness:?}, but its agent runs", host.label(), other.label());
+            ensure!(is_up, "{} sees {} as {liveness:?}, but it is running", host.label(), other.label());
         }
     }
     Ok(())
@@ -152,13 +152,13 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         let is_up = |other: &Host| view.hosts.get(&other.id).is_some_and(|seen| seen.liveness.is_up());
         ensure!(state.not_joined.is_none(), "{label} has not joined: {:?}", state.not_joined);
         let mut revoked = cluster.hosts.iter().filter(|other| other.revoked_at.is_some());
-        ensure!(!revoked.any(|other| view.hosts.contains_key(&other.id)), "{label} knows a revoked host");
-        ensure!(view.complete, "{label} has no complete view");
+        ensure!(!revoked.any(|other| view.hosts.contains_key(&other.id)), "{label} lists a revoked host");
+        ensure!(view.complete, "{label} has an incomplete view");
         // The records of a dead host may exist only on this agent's disk.
         let knows_dead_host = view.hosts.values().any(|other| !other.liveness.is_up());
         let from_disk = view.hosts.iter().find(|(_, other)| other.source == RecordSource::Disk);
         let from_disk = from_disk.map(|(id, other)| (id.as_str(), other.generation, other.version));
-        ensure!(!view.stale || knows_dead_host, "{label} knows a host only from its disk: {from_disk:?}");
+        ensure!(!view.stale || knows_dead_host, "{label} has stale records from disk: {from_disk:?}");
         ensure!(view.duplicate_host.is_none(), "{label} has detected a duplicate of itself");
         let is_alone = agents.len() == 1;
         ensure!(!view.isolated || is_alone, "{label} is isolated");
@@ -170,7 +170,7 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
             let is_dead = has_crashed && !agents.iter().any(|(_, running, _)| running.id == other.id);
             ensure!(
                 !is_dead || !is_up(other) || is_alone,
-                "{label} sees {} as up, which is dead",
+                "{label} sees the dead host {} as up",
                 other.label()
             );
         }

@@ -96,7 +96,7 @@ fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::
             holders.get(&(entry.network, entry.address)).is_none_or(|holder| holder.id != *id)
         });
         if !lost_address && !may_be_faulty {
-            return Err(missing.context(format!("member {id} with {}", member.entry.address)));
+            return Err(missing.context(format!("member {id} at {}", member.entry.address)));
         }
     }
     Ok(())
@@ -141,7 +141,7 @@ fn check_kernel(
     let keys = [Some(member.entry.public_key), member.former_key].into_iter().flatten();
     let mut keys = keys.map(|key| Some(PublicKey(key.0)));
     let has_key = keys.any(|key| key == interface.public_key || key == former_key);
-    ensure!(has_key, "the interface has another key");
+    ensure!(has_key, "the interface has the wrong key");
     Ok(())
 }
 
@@ -155,7 +155,7 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
         let is_released = |item: &Item| matches!(item, Item::Member(e) if e.state == MemberState::Released);
         changed.retain(|item| !is_released(item) || stored.contains_key(&item.id()));
         let is_written = changed.is_empty() && removed.is_empty();
-        ensure!(is_written, "{} has not written {changed:?} and not removed {removed:?}", host.label());
+        ensure!(is_written, "{} has yet to write {changed:?} and remove {removed:?}", host.label());
         let unpublished = &state.unpublished;
         ensure!(unpublished.is_empty(), "{} has not published {unpublished:?}", host.label());
     }
@@ -177,7 +177,7 @@ pub fn check_records(cluster: &Cluster) -> anyhow::Result<()> {
                 continue;
             }
             let (host, owner) = (host.label(), owner.label());
-            let records = records.with_context(|| format!("{host} does not know {owner}"))?;
+            let records = records.with_context(|| format!("{host} has no records from {owner}"))?;
             let record = records.records.members.get(&(member.entry.network, id.clone()));
             let Some(record) = record else { bail!("{host} has no record of {id} on {owner}") };
             let entry = &member.entry;

@@ -20,7 +20,7 @@ pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
             let is_known = state.view.hosts.contains_key(&revoked.id);
             ensure!(
                 !is_due || !is_known,
-                "{} still knows {}, which was revoked",
+                "{} still lists {}, which was revoked",
                 host.label(),
                 revoked.label()
             );
@@ -35,7 +35,12 @@ pub fn check_expelled_host(cluster: &Cluster) -> anyhow::Result<()> {
         return Ok(());
     };
     for (_, host, state) in cluster.agents() {
-        ensure!(!state.view.hosts.contains_key(expelled.id()), "{} knows {}", host.label(), expelled.id());
+        ensure!(
+            !state.view.hosts.contains_key(expelled.id()),
+            "{} still lists {}",
+            host.label(),
+            expelled.id()
+        );
     }
     Ok(())
 }

@@ -66,7 +66,7 @@ fn other_id() -> MemberId {
 #[tokio::test(start_paused = true)]
 async fn a_dead_host_that_stays_in_dns_is_detected() {
     let crash = |cluster: &mut Cluster| {
-        let HostState::Running(long_ago) = cluster.hosts[1].state else { panic!("the agent is running") };
+        let HostState::Running(long_ago) = cluster.hosts[1].state else { panic!("the agent is down") };
         cluster.hosts[1].state = HostState::Crashed(long_ago);
     };
     assert_violation(crash, Invariant::DeadHostsLeaveDns).await;

@@ -68,13 +68,13 @@ pub fn served_names(zone: &Zone) -> Names {
     zone.names().into_iter().map(|named| (named.name, named.addresses.into_iter().collect())).collect()
 }
 
-/// Checks that an agent serves exactly the names that follow from its view.
+/// Checks that an agent serves exactly the names derived from its view.
 pub fn check_zones(state: &AgentState, served: &ServedNames) -> anyhow::Result<()> {
     let expected = names_of_view(&state.view, |network| state.zones.contains_key(network));
     for (network, served) in &served.0 {
         let none = Names::new();
         let (served, expected) = (&served.names, expected.get(network).unwrap_or(&none));
-        ensure!(served == expected, "it serves {served:#?}\nbut its view requires {expected:#?}");
+        ensure!(served == expected, "the agent serves {served:#?}\nbut its view implies {expected:#?}");
     }
     Ok(())
 }

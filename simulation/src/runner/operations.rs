@@ -138,19 +138,19 @@ impl Runner {
             Operation::ExpectMembers(network, expected) => {
                 let network = self.networks[*network];
                 let found = members().filter(|member| member.entry.network == network).count();
-                ensure!(found == *expected, "{network} has {found} members");
+                ensure!(found == *expected, "members in {network}: {found}");
             }
             Operation::ExpectFailedAttaches(expected) => {
                 let failed = self.cluster.model.failed_attaches.len();
-                ensure!(expected.contains(&failed), "{failed} attaches have failed");
+                ensure!(expected.contains(&failed), "failed attaches: {failed}");
             }
-            Operation::ExpectNoMoves => ensure!(moves() == 0, "members moved {} times", moves()),
+            Operation::ExpectNoMoves => ensure!(moves() == 0, "member moves: {}", moves()),
             Operation::ExpectKeyChanges(expected) => {
                 let changes = members().map(|member| member.key_changes).sum::<usize>();
-                ensure!(changes == *expected, "members got new keys {changes} times");
+                ensure!(changes == *expected, "key changes: {changes}");
             }
             Operation::ExpectMoves(expected) => {
-                ensure!(moves() == *expected, "members moved {} times", moves());
+                ensure!(moves() == *expected, "member moves: {}", moves());
             }
             _ => {}
         }
@@ -185,7 +185,7 @@ impl Runner {
     fn member(&self, host: usize, index: usize) -> anyhow::Result<MemberId> {
         let of_host = self.cluster.model.members.iter().filter(|(_, m)| m.host == host && !m.leaving);
         let members: Vec<&MemberId> = of_host.map(|(id, _)| id).collect();
-        ensure!(!members.is_empty(), "host {host} has no member");
+        ensure!(!members.is_empty(), "host {host} has no members");
         Ok(members[index % members.len()].clone())
     }
 

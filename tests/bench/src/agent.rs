@@ -118,8 +118,8 @@ fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), alone: f6
         Row::figure("memory without local members", "MB", alone),
     ];
     if let Some(engine) = engine {
-        rows.push(Row::figure("its engine: memory", "MB", resident_mb(engine)?));
-        rows.push(Row::figure("its engine: CPU", "%", engine_spent / watched * 100.0));
+        rows.push(Row::figure("engine: memory", "MB", resident_mb(engine)?));
+        rows.push(Row::figure("engine: CPU", "%", engine_spent / watched * 100.0));
     }
     Ok(rows)
 }

@@ -53,7 +53,10 @@ pub fn measure() -> io::Result<Vec<Row>> {
     coordinators.apply(&first, Instant::now());
     ledger.track(changed, &views[0]);
     rows.push(row("first view", began.elapsed()));
-    rows.push(row("new ledger of all networks", time(|_| drop(black_box(Ledger::from_view(&views[0]))))));
+    rows.push(row(
+        "rebuilding the ledger for all networks",
+        time(|_| drop(black_box(Ledger::from_view(&views[0])))),
+    ));
     let compared = time(|i| drop(black_box(ViewChanges::between(&views[i], &views[i + 1]))));
     let applied = time(|i| {
         let changes = ViewChanges::between(&views[i], &views[i + 1]);
@@ -61,16 +64,18 @@ pub fn measure() -> io::Result<Vec<Row>> {
         coordinators.apply(&changes, Instant::now());
     });
     rows.push(row("comparing two views", compared));
-    rows.push(row("applying their difference", applied.saturating_sub(compared)).at_most(TARGET_US));
+    rows.push(
+        row("applying the changes between two views", applied.saturating_sub(compared)).at_most(TARGET_US),
+    );
     rows.extend(measure_projection(&views[0], &ledger, changed));
     coordinators.set_published(Instant::now());
-    rows.push(row("one round of an attempt", measure_attempt(&ledger, &coordinators, changed)));
+    rows.push(row("one allocation round", measure_attempt(&ledger, &coordinators, changed)));
     Ok(rows)
 }
 
 fn measure_projection(view: &View, ledger: &Ledger, network: NetworkId) -> [Row; 2] {
     let here = LocalHost {
-        region: "r".parse().expect("a region's name"),
+        region: "r".parse().expect("a region name"),
         host: host(0),
         vtep: Vtep { address: Ipv4Addr::new(192, 0, 2, 1).into(), port: 4789 },
         underlay_mtu: 1500,
@@ -126,7 +131,7 @@ fn region(networks: &[NetworkId]) -> View {
         let (mut own_networks, mut members) = (BTreeMap::new(), BTreeMap::new());
         for member in number * MEMBERS..(number + 1) * MEMBERS {
             let network = networks[(member % NETWORKS) as usize];
-            let id: MemberId = format!("{member:016x}").parse().expect("a member's id");
+            let id: MemberId = format!("{member:016x}").parse().expect("a member id");
             members.insert((network, id), member_record(member, app));
             let vni = 10 + (member % NETWORKS) as u32;
             own_networks.insert(network, NetworkRecord::new(1, vni, DEFAULT_SUBNET));

@@ -76,7 +76,7 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
         Row::millis("baseline, p99", own.p99()),
         Row::millis("not in the baseline: neighbour entries of earlier members, p50", others.p50()),
         Row::millis("not in the baseline: the journal's two fsynced writes, p50", journal),
-        Row::millis("attach, 1st of a network, one host", first),
+        Row::millis("attach, first in a network, one host", first),
         Row::millis("reconciler time per attach, mean", reconciled / (MEMBERS - 1) as f64),
         Row::millis("attach, one host, 2nd to 50th, p99", calls.p99()).beside("baseline", own.p99()),
         Row::millis("attach, one host, 2nd to 50th, p50", calls.p50())
@@ -126,8 +126,8 @@ fn region(dir: &Path, baseline: f64) -> Vec<Row> {
     detach_all(a, &batch);
 
     let echoed = echoes(a, &residents[0].1);
-    rows.push(Row::millis("attach returned to first echo over TCP, p50", echoed.p50()).at_most(40.0));
-    rows.push(Row::millis("attach returned to first echo over TCP, p99", echoed.p99()).at_most(250.0));
+    rows.push(Row::millis("end of attach to first TCP echo, p50", echoed.p50()).at_most(40.0));
+    rows.push(Row::millis("end of attach to first TCP echo, p99", echoed.p99()).at_most(250.0));
 
     rows.push(Row::millis("detach, p50", detached.p50()).at_most(10.0));
     rows.push(Row::millis("detach, p99", detached.p99()));
@@ -192,7 +192,7 @@ fn attach_concurrently(host: &Host, batch: &[Container]) -> f64 {
             })
             .collect();
         start.wait();
-        let took = calls.into_iter().map(|call| call.join().expect("an attach that succeeds"));
+        let took = calls.into_iter().map(|call| call.join().expect("the attach succeeds"));
         ms(took.max().unwrap_or_default())
     })
 }

@@ -29,7 +29,7 @@ struct Line {
 /// `warren-convergence` is missing or failed.
 pub fn measure() -> io::Result<Vec<Row>> {
     let hosts = env::var("HOSTS").unwrap_or_else(|_| HOSTS.into());
-    eprintln!("regions of up to {hosts} hosts; HOSTS=1000 measures the largest too and takes an hour");
+    eprintln!("regions of up to {hosts} hosts; HOSTS=1000 adds the largest regions and takes an hour");
     let targets = start("warren-convergence", &["targets", "--hosts", &hosts], Stdio::piped())?;
     let output = targets.wait_with_output()?;
     if !output.status.success() {

@@ -121,7 +121,7 @@ fn join(hosts: &[Host; 2], name: &str) -> [(Container, Attached); 2] {
 /// The binding namespace of a member.
 fn binding(hosts: &[Host; 2], container: &Container, attached: &Attached) -> Netns {
     let host = hosts.iter().find(|host| container.name().ends_with(host.name()));
-    let host = host.unwrap_or_else(|| panic!("{} is on a host", container.name()));
+    let host = host.unwrap_or_else(|| panic!("no host found for {}", container.name()));
     host.inner(&format!("bind-{}", attached.member))
 }
 

@@ -83,7 +83,7 @@ fn wait_for(server: &Server) {
         let mut client = Client::of(server.address).map_err(|error| error.to_string())?;
         match client.pace(Kind::One, &questions, 100, Duration::from_millis(50)) {
             Ok(ReplyStats { answered, wrong: 0, .. }) if answered > 0 => Ok(()),
-            Ok(stats) => Err(format!("{} right, {} wrong", stats.answered, stats.wrong)),
+            Ok(stats) => Err(format!("{} correct, {} wrong", stats.answered, stats.wrong)),
             Err(error) => Err(error.to_string()),
         }
     });

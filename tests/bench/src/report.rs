@@ -117,7 +117,7 @@ pub fn machine(dir: &Path) {
     println!("state_dir below {}", dir.display());
     let tmpfs = rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC);
     if tmpfs {
-        println!("that is a tmpfs, where fsync is free: put `target` on a disk for realistic results");
+        println!("state_dir is on tmpfs, where fsync is free: put `target` on disk for realistic results");
     }
 }
 
@@ -183,7 +183,7 @@ pub fn check_comparisons(rows: &[Row]) -> io::Result<()> {
             && !(1.0 / RATIO_MAX..=RATIO_MAX).contains(&(value / other))
         {
             let figures = format!("{metric}: {value:.1} {unit}, but {other:.1} for {name}");
-            return Err(io::Error::other(format!("{figures}. One of them did not work: check its setup")));
+            return Err(io::Error::other(format!("{figures}. The ratio is implausible: check both setups")));
         }
     }
     Ok(())

@@ -54,9 +54,9 @@ pub fn measure(picture: &Path) -> io::Result<Vec<Row>> {
     let ([ours, swarm], [ours_run, swarm_run]) = (reached.map(Samples::new), returned.map(Samples::new));
     let beside = "Swarm overlay, not encrypted";
     Ok(vec![
-        Row::millis("`docker run` to its first byte by name on another host, p50", ours.p50())
+        Row::millis("`docker run` to first byte by name on another host, p50", ours.p50())
             .beside(beside, swarm.p50()),
-        Row::millis("`docker run` to its first byte by name on another host, p99 of 30", ours.p99())
+        Row::millis("`docker run` to first byte by name on another host, p99 of 30", ours.p99())
             .beside(beside, swarm.p99()),
         Row::millis("until `docker run -d` returns, p50", ours_run.p50()).beside(beside, swarm_run.p50()),
     ])

@@ -30,7 +30,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     let hosts: usize = asked.transpose()?.unwrap_or(HOSTS);
     eprintln!("a region of {hosts} hosts; the targets apply to HOSTS=1000, which takes hours");
     let (wall, _) = run(&["--hosts", &SEEDS_HOSTS.to_string(), "--seeds", SEEDS])?;
-    let seeds = format!("seeds {SEEDS} of {SEEDS_HOSTS} hosts under chaos");
+    let seeds = format!("seeds {SEEDS}, {SEEDS_HOSTS} hosts, random faults");
     let mut rows = vec![Row::figure(seeds, "s", wall.as_secs_f64()).at_most(SEEDS_S)];
     for (members, target_s, target_mb) in REGIONS {
         let (hosts_arg, members_arg) = (hosts.to_string(), members.to_string());

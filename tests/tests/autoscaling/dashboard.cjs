@@ -7,9 +7,9 @@ const TYPES = `
 import type { Dashboard, GraphFieldConfig } from '@grafana/schema';
 import type { Options as Stat } from '@grafana/schema/dist/esm/raw/composable/stat/panelcfg/x/StatPanelCfg_types.gen';
 import type { Options as Series } from '@grafana/schema/dist/esm/raw/composable/timeseries/panelcfg/x/TimeSeriesPanelCfg_types.gen';
-// JSON has the values of enums, not their members.
+// JSON contains enum values, not enum members.
 type Json<T> = T extends string ? \`\${T}\` : T extends object ? { [K in keyof T]: Json<T[K]> } : T;
-// Grafana has defaults for the options of panels.
+// Grafana has defaults for panel options.
 type Optional<T> = { [K in keyof T]?: Optional<T[K]> };
 type Options = { stat: Stat; timeseries: Series };
 `;

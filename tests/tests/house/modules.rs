@@ -33,7 +33,7 @@ impl Crate {
     /// Reads a crate from its root file, `src/lib.rs` or `src/main.rs`.
     pub fn read(root: &Path) -> Self {
         let mut read = Self::default();
-        let dir = root.parent().expect("a file has a folder").to_owned();
+        let dir = root.parent().expect("a file has a parent directory").to_owned();
         read.file(root, dir, Vec::new());
         read
     }

@@ -37,7 +37,7 @@ const visits = {
     assert.equal((await page.$$('.wide .node')).length, 3);
     await audit(page, 'small');
     await page.setOfflineMode(true);
-    await shows(page, '#stale', 'does not respond');
+    await shows(page, '#stale', 'is not responding');
     await page.setOfflineMode(false);
     await page.waitForSelector('#stale:empty');
   },
@@ -59,7 +59,7 @@ const visits = {
     const before = await page.$eval('#traffic', (table) => table.innerText);
     await page.waitForFunction((text) => document.querySelector('#traffic').innerText !== text, {}, before);
     await page.keyboard.press('Enter');
-    await shows(page, '#steps', 'mailer refuses connections on port 25');
+    await shows(page, '#steps', 'mailer is refusing connections on port 25');
     await page.keyboard.press('Escape');
     assert.equal(await focused(page), 'wide/worker/mailer');
   },

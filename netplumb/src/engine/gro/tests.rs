@@ -48,9 +48,9 @@ fn sizes(packets: &[Inner]) -> Vec<usize> {
 fn only_consecutive_packets_are_merged() {
     let ack = 0x10;
     let cases: [(&str, Vec<Inner>, &[usize]); 12] = [
-        ("in a row", vec![tcp(0, ack, 100), tcp(100, ack, 100), tcp(200, ack, 100)], &[3]),
-        ("the last is shorter", vec![tcp(0, ack, 100), tcp(100, ack, 40), tcp(140, ack, 100)], &[2, 1]),
-        ("a longer one", vec![tcp(0, ack, 40), tcp(40, ack, 100)], &[1, 1]),
+        ("consecutive segments", vec![tcp(0, ack, 100), tcp(100, ack, 100), tcp(200, ack, 100)], &[3]),
+        ("a shorter segment", vec![tcp(0, ack, 100), tcp(100, ack, 40), tcp(140, ack, 100)], &[2, 1]),
+        ("a longer segment", vec![tcp(0, ack, 40), tcp(40, ack, 100)], &[1, 1]),
         ("a gap", vec![tcp(0, ack, 100), tcp(200, ack, 100), tcp(300, ack, 100)], &[1, 2]),
         ("a duplicate", vec![tcp(0, ack, 100), tcp(0, ack, 100)], &[1, 1]),
         ("sequence number wraps", vec![tcp(u32::MAX - 49, ack, 100), tcp(50, ack, 100)], &[2]),
@@ -62,7 +62,7 @@ fn only_consecutive_packets_are_merged() {
         ("ECE flag appears", vec![tcp(0, ack, 9), tcp(9, 0x50, 9), tcp(18, 0x50, 9)], &[1, 2]),
         ("the end of a stream", vec![tcp(0, ack, 9), tcp(9, 0x11, 9)], &[1, 1]),
         ("bare acknowledgements", vec![tcp(0, ack, 0), tcp(0, ack, 0)], &[1, 1]),
-        ("one between", vec![tcp(0, ack, 9), tcp(9, ack, 0), tcp(9, ack, 9)], &[1, 1, 1]),
+        ("a bare ACK between segments", vec![tcp(0, ack, 9), tcp(9, ack, 0), tcp(9, ack, 9)], &[1, 1, 1]),
         ("datagrams", vec![udp(9), udp(9), udp(0), udp(9), udp(7), udp(9)], &[2, 1, 2, 1]),
     ];
     for (name, packets, expected) in cases {
@@ -80,7 +80,7 @@ fn packets_with_different_headers_are_not_merged() {
         ("hop limit", 7, 1, false),
         ("another source", 23, 1, true),
         ("another port", 41, 1, true),
-        ("acknowledges more", 51, 1, true),
+        ("another acknowledgement number", 51, 1, true),
         ("another window", 55, 1, true),
         ("urgent", 59, 1, true),
         ("an option", 63, 1, true),
@@ -126,9 +126,9 @@ fn ipv4_ids_must_be_consecutive_unless_the_packets_are_atomic() {
         packet
     };
     let cases = [
-        ("one by one", [with(0xffff, 0), with(0, 0)], 1),
-        ("all the same, not to be fragmented", [with(0, 0x40), with(0, 0x40)], 1),
-        ("all the same, to be fragmented", [with(5, 0), with(5, 0)], 2),
+        ("consecutive ids", [with(0xffff, 0), with(0, 0)], 1),
+        ("equal ids with DF", [with(0, 0x40), with(0, 0x40)], 1),
+        ("equal ids without DF", [with(5, 0), with(5, 0)], 2),
         ("fragments", [with(5, 0x20), with(6, 0x20)], 2),
     ];
     for (name, packets, writes) in cases {

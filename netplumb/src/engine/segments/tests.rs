@@ -86,7 +86,7 @@ fn a_large_packet_is_split_as_tcp_would_have_sent_it() {
             };
             let expected = expected.packet();
             assert!(segment[..expected.len()] == expected, "segment {number}");
-            assert!(segment[expected.len()..].iter().all(|byte| *byte == 0), "padding of {number}");
+            assert!(segment[expected.len()..].iter().all(|byte| *byte == 0), "padding of segment {number}");
         }
     }
 }
@@ -131,18 +131,20 @@ fn headers_that_do_not_match_the_packet_are_rejected() {
         id: 7,
     };
     let (header, packet) = large(&inner, 1000);
-    let (Some(partial), Some(is)) = (header.partial, header.gso) else { panic!("both are there") };
+    let (Some(partial), Some(is)) = (header.partial, header.gso) else {
+        panic!("expected a partial checksum and GSO")
+    };
     let with = |partial, large| VnetHeader { partial, gso: large };
     let cases = [
         ("no partial checksum", with(None, Some(is))),
         ("empty segments", with(Some(partial), Some(Gso { segment_bytes: 0, ..is }))),
         ("IPv6", with(Some(partial), Some(Gso { kind: GsoKind::Tcp6, ..is }))),
         ("UDP", with(Some(partial), Some(Gso { kind: GsoKind::Udp, ..is }))),
-        ("in the IP header", with(Some(PartialChecksum { start: 4, ..partial }), Some(is))),
-        ("at the end", with(Some(PartialChecksum { start: packet.len(), ..partial }), Some(is))),
-        ("past the end", with(Some(PartialChecksum { start: 65_535, offset: 65_535 }), None)),
+        ("checksum in the IP header", with(Some(PartialChecksum { start: 4, ..partial }), Some(is))),
+        ("checksum at the end", with(Some(PartialChecksum { start: packet.len(), ..partial }), Some(is))),
+        ("checksum past the end", with(Some(PartialChecksum { start: 65_535, offset: 65_535 }), None)),
         (
-            "a checksum across the end",
+            "checksum partly past the end",
             with(Some(PartialChecksum { start: packet.len() - 1, offset: 0 }), None),
         ),
     ];
@@ -150,7 +152,7 @@ fn headers_that_do_not_match_the_packet_are_rejected() {
         assert!(cut(&header, &packet, 1390).is_none(), "{name}");
     }
     assert!(cut(&header, &packet[..40], 1390).is_none(), "no payload");
-    assert!(cut(&header, &[], 1390).is_none(), "nothing");
+    assert!(cut(&header, &[], 1390).is_none(), "empty packet");
 }
 
 fn transports() -> impl Strategy<Value = Transport> {

@@ -172,7 +172,7 @@ fn without_keys(error: io::Error) -> io::Error {
         Some(errno) => io::Error::from_raw_os_error(errno),
         None => io::Error::new(
             error.kind(),
-            "invalid reply from the kernel (details omitted, they may contain keys)",
+            "invalid reply from the kernel (details omitted because they may contain keys)",
         ),
     }
 }

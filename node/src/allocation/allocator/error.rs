@@ -12,7 +12,7 @@ use crate::allocation::ledger::AddressCounts;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AllocationError {
     /// The chosen address is outside the subnet, or is the subnet's network or broadcast address.
-    #[error("{0} is not a member address of {1}")]
+    #[error("{0} is not a member address in {1}")]
     OutsideSubnet(Ipv4Addr, Ipv4Net),
     /// The chosen address has a holder.
     #[error("{address} is held by {holder}")]
@@ -34,8 +34,8 @@ pub enum AllocationError {
     },
     /// The network has no free address.
     #[error(
-        "network {network} is full: of the {size} addresses in {subnet}, {} are held, {} are in cool-down and {} \
-         are retained for vanished members; {timeouts} requests to coordinators timed out",
+        "network {network} is full: {subnet} has {size} addresses, with {} held, {} in cool-down and {} \
+         retained for vanished members (coordinator timeouts: {timeouts})",
         counts.held, counts.released, counts.retained
     )]
     Full {
@@ -60,8 +60,8 @@ pub enum AllocationError {
     },
     /// The coordinator did not respond.
     #[error(
-        "cannot allocate {resource}: coordinator {coordinator} did not grant it in {rounds} rounds, and {timeouts} \
-         requests timed out"
+        "cannot allocate {resource}: coordinator {coordinator} did not grant it (rounds: {rounds}, \
+         timeouts: {timeouts})"
     )]
     Unreachable {
         /// A description of the resource.

@@ -150,7 +150,7 @@ impl Allocator<'_> {
         let (app, chosen) = (*app, *chosen);
         if !attempt.ordinal_timed_out {
             let request = AllocationRequest::Ordinal { network, app, process: process.clone(), chosen };
-            return self.to_coordinator(request, attempt, || format!("an ordinal of {process}")).map(Some);
+            return self.to_coordinator(request, attempt, || format!("an ordinal for {process}")).map(Some);
         }
         // The coordinator timed out, so this host picks the ordinal. If another host takes the same ordinal, one of the
         // two members gets a new ordinal later.
@@ -238,7 +238,7 @@ impl Allocator<'_> {
         let coordinator =
             free.map_or(self.coordinators.local(), |free| self.coordinators.coordinator_of(&free));
         let network = self.ledger.networks.written(network);
-        self.not_granted(format!("an address of network {network}"), coordinator, attempt)
+        self.not_granted(format!("an address in network {network}"), coordinator, attempt)
     }
 
     /// Pairs a request with the coordinator of its resource. Fails if the attempt has run out of time.

@@ -61,7 +61,7 @@ async fn claims_of_an_expired_host_are_retained_and_reused_after_released_addres
     let ledger = Ledger::from_view(&region.view);
     let claims = ledger.claims(pn());
     assert!(claims.address_holder(address(1)).is_none());
-    assert!(claims.address_claims(address(2)).is_empty(), "its cool-down ended with the host");
+    assert!(claims.address_claims(address(2)).is_empty(), "the cool-down ends when the host expires");
     let spent: Vec<Ipv4Addr> = claims.reusable(crate::allocation::DEFAULT_SUBNET);
     assert_eq!(spent, [address(4), address(3), address(1)]);
     assert_eq!(
@@ -83,7 +83,7 @@ fn the_record_with_the_lowest_counter_wins_for_a_network() {
     assert_eq!(
         (moved.vni, moved.counter),
         (vni_candidate(other, 0), 9),
-        "the younger network takes another VNI"
+        "the newer network takes another VNI"
     );
     assert_eq!(ledger.networks.vni_holder(moved.vni), Some(other));
     // The VNI does not change again once the network's host publishes it.
@@ -112,7 +112,7 @@ fn the_latest_forwarding_setting_of_any_host_applies() {
     assert_eq!(
         ledger.networks.get(pn()),
         Some(NetworkRecord { forwarding: setting(7, true), ..network_record(1, 10) }),
-        "from another host than the winning record"
+        "the setting and the winning record come from different hosts"
     );
     assert_eq!(ledger.next_counter(), 8, "the next setting is newer");
     let mut follow = |region: &TestRegion, before: &View| {
@@ -127,7 +127,7 @@ fn the_latest_forwarding_setting_of_any_host_applies() {
     assert!(follow(&region, &before).1, "the setting of an expired host still applies");
     let before = region.view.clone();
     region.put_network("a", PN, NetworkRecord { forwarding: setting(8, true), ..network_record(1, 10) });
-    assert_eq!(follow(&region, &before), (true, false), "of two settings at once, \"disabled\" wins");
+    assert_eq!(follow(&region, &before), (true, false), "\"disabled\" wins if the counters are equal");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn the_ledger_has_claims_of_tracked_networks_only() {
     let before = region.view.clone();
     region.put("a", 1, record(1, 1, None, MemberState::Ready));
     let touched = ledger.apply(&ViewChanges::between(&before, &region.view)).networks;
-    assert!(touched.get(&pn()).is_some(), "changes of untracked networks are reported too");
+    assert!(touched.get(&pn()).is_some(), "changes to untracked networks are reported too");
     assert!(ledger.claims(pn()).address_holder(address(1)).is_none());
     assert!(ledger.track(pn(), &region.view).address_holder(address(1)).is_some());
     ledger.untrack_others(&BTreeSet::new());

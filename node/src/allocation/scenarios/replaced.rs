@@ -16,7 +16,7 @@ async fn a_replacement_keeps_its_address_when_the_dead_host_returns() {
     let held = |error: Result<_, AllocationError>| {
         matches!(error, Err(AllocationError::AddressHeld { .. } | AllocationError::OrdinalHeld { .. }))
     };
-    assert!(held(world.allocate("a", &by_name(5, 1)).0), "its host is live");
+    assert!(held(world.allocate("a", &by_name(5, 1)).0), "the holder's host is live");
     let mut last = host("d");
     for next in ["a", "b"] {
         region.set_liveness(last.as_str(), Liveness::Dead, world.now);
@@ -26,7 +26,7 @@ async fn a_replacement_keeps_its_address_when_the_dead_host_returns() {
         assert_eq!((allocation.address, allocation.ordinal), (Some(address(5)), Some(1)));
         last = host(next);
         world.update_all(&region);
-        assert!(held(world.allocate("c", &by_name(5, 1)).0), "{next} has it now");
+        assert!(held(world.allocate("c", &by_name(5, 1)).0), "{next} now holds the address");
     }
     let lowest = world.allocate("c", &requirements()).0.unwrap();
     assert_eq!(lowest.ordinal, Some(2));

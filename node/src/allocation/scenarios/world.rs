@@ -154,7 +154,7 @@ impl World {
                 }
             }
         }
-        panic!("{name} does not finish its allocation")
+        panic!("{name} did not finish its allocation")
     }
 
     /// Allocates on a host, and adds the new member to the region.

@@ -51,7 +51,7 @@ fn map(scene: &Scene) -> String {
         0 => String::new(),
         all => format!(
             "<p class='note warn'>{} {}</p>",
-            Tone::Warn.mark(format_args!("The numbers of {} are incomplete.", count(all, "host"))),
+            Tone::Warn.mark(format_args!("Traffic data from {} is incomplete.", count(all, "host"))),
             prose(&gaps.collect::<Vec<_>>().join("; "))
         ),
     };
@@ -82,7 +82,7 @@ fn traffic(scene: &Scene) -> String {
     let rows: String = edges.iter().map(|edge| row(scene, edge, &columns)).collect();
     let (all, network) = (scene.edges.len(), &scene.network);
     let notes = [
-        (all > max).then(|| format!("{max} of {all} edges; `warren map {network}` lists all.")),
+        (all > max).then(|| format!("{max} of {all} edges; `warren map {network}` lists them all.")),
         edges
             .iter()
             .any(|edge| edge.approximate || scene.has_gap(edge))

@@ -28,7 +28,7 @@ function adapt(page) {
 
 async function refresh() {
   let notice = '';
-  let reason = 'does not respond';
+  let reason = 'is not responding';
   try {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(15000) });
     if (!response.ok && response.status !== 404) throw (reason = 'is busy');
@@ -56,7 +56,7 @@ async function explain({ query, title }) {
     if (response.ok) $('#steps').innerHTML = await response.text();
     else $('#steps').textContent = await response.json().then(({ detail, hint }) => `${detail}: ${hint}`);
   } catch {
-    if (!signal.aborted) $('#steps').textContent = 'The agent does not respond. Check that it is running, and try again.';
+    if (!signal.aborted) $('#steps').textContent = 'The agent is not responding. Check that it is running and try again.';
   }
 }
 

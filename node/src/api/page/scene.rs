@@ -203,16 +203,16 @@ pub(super) fn fault(edge: &Edge) -> Option<(String, String)> {
     edge.failing.then(|| match errors {
         _ if edge.unanswered > 0 => (
             "no answer".to_owned(),
-            format!("{to} does not answer connection attempts: check its load and its own firewall"),
+            format!("{to} is not answering connection attempts: check its load and its own firewall"),
         ),
         Some(ratio) if edge.refused_ports.is_empty() => (
             format!("{:.0} % errors", ratio * 100.0),
-            format!("{to} responds with server errors: see its log, or `warren requests`"),
+            format!("{to} is returning server errors: see its log, or `warren requests`"),
         ),
         _ => {
             let port = edge.refused_ports.first().map(|port| format!(" on port {port}")).unwrap_or_default();
-            let next = format!("check that it runs and listens on all addresses, and which port {from} uses");
-            ("refused".to_owned(), format!("{to} refuses connections{port}: {next}"))
+            let next = format!("check that it is listening on all addresses, and which port {from} uses");
+            ("refused".to_owned(), format!("{to} is refusing connections{port}: {next}"))
         }
     })
 }

@@ -129,7 +129,7 @@ pub fn underlay(found: Result<(IpAddr, u32), Error>) -> Finding {
             format!("{address}, MTU {mtu}: too small for IPv6 in containers"),
         )
         .hint(format!(
-            "raise it to {UNDERLAY_MTU_IPV6} or more: the region uses the smallest MTU of its hosts"
+            "raise the MTU to {UNDERLAY_MTU_IPV6} or more: the region uses the smallest MTU of its hosts"
         )),
         Ok((address, mtu)) => finding("underlay", Health::Ok, format!("{address}, MTU {mtu}")),
         Err(error) => Finding { hint: error.hint, ..finding("underlay", Health::Failed, error.message) },
@@ -147,7 +147,7 @@ pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> Finding {
         (false, true, _) => finding("gossip port", Health::Ok, format!("UDP {port} is used by {who}")),
         (true, ..) => {
             finding("gossip port", Health::Failed, format!("no process is listening on UDP {port}"))
-                .hint("the agent does not use the configured port: restart it")
+                .hint("the agent is not using the configured port: restart it")
         }
         (false, ..) => finding("gossip port", Health::Failed, format!("UDP {port} is used by {who}"))
             .hint("stop that process, or set gossip.listen to another port"),
@@ -176,7 +176,7 @@ pub fn disk(path: &str, free: Result<u64, &str>) -> Finding {
     match free {
         Ok(free) if free < DISK_BYTES_MIN => {
             finding("disk", Health::Warning, format!("{} MB free in {path}", free >> 20))
-                .hint("free some space: without it, attaching containers fails")
+                .hint("free some space: containers cannot be attached once the disk is full")
         }
         Ok(free) => finding("disk", Health::Ok, format!("{} MB free in {path}", free >> 20)),
         Err(why) => finding("disk", Health::Failed, format!("{path}: {why}"))
@@ -200,7 +200,7 @@ pub fn resolver(upstreams: usize, answers: Option<Duration>) -> Finding {
             format!("upstream name servers respond in {} ms", after.as_millis()),
         ),
         (n, None) => {
-            finding("resolver", Health::Warning, format!("none of {n} upstream name servers responds"))
+            finding("resolver", Health::Warning, format!("no upstream name server responded ({n} tried)"))
                 .hint("set dns.upstreams to reachable name servers; private names work without them")
         }
     }
@@ -244,7 +244,7 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
     let drift = match diagnosis.drift.as_slice() {
         [] => finding("drift", Health::Ok, "the kernel state is correct"),
         wrong => finding("drift", Health::Warning, list(wrong.iter().cloned())).hint(
-            "the agent repairs it within 30 s; if it comes back, another program is changing these objects",
+            "the agent repairs drift within 30 s; if it recurs, another program is changing these objects",
         ),
     };
     let others = diagnosis.hosts.iter().flat_map(|host| [clock(host), vxlan(host, vxlan_port)]);
@@ -254,7 +254,7 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
 fn clock(other: &RemoteHost) -> Finding {
     let host = &other.host;
     match other.clock_ahead_ms {
-        None => finding("clock", Health::Unknown, format!("{host} does not respond"))
+        None => finding("clock", Health::Unknown, format!("{host} is not responding"))
             .hint("see `warren hosts`, and allow UDP 7946 between the hosts"),
         Some(ms) if ms.abs() > CLOCK_MS_MAX => finding(
             "clock",
@@ -283,7 +283,7 @@ fn vxlan(other: &RemoteHost, port: u16) -> Finding {
                 _ => "no reply",
             };
             finding("vxlan", Health::Failed, format!("to {host}: {why}")).hint(format!(
-                "allow UDP {port} between both hosts in both directions; `warren explain` shows which direction is blocked"
+                "allow UDP {port} between the two hosts in both directions; `warren explain` shows which direction is blocked"
             ))
         }
     }

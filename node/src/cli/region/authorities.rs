@@ -51,7 +51,7 @@ pub enum IssuerCommand {
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Replace the region's CA. Adds a new CA, waits until every host has a certificate from it, and \
-                        then drops the old one. Connections between containers continue. If some hosts are offline, \
+                        then drops the old one. Connections between containers stay open. If some hosts are offline, \
                         both CAs stay valid: run the command again when the hosts are back."
 )]
 pub struct RotateArgs {
@@ -147,14 +147,14 @@ fn complete(client: &Client, args: &RetireArgs) -> Result<Vec<HostId>, Error> {
         Error::timeout(format!("not finished: no new certificate yet on {}", waiting.join(", ")));
     if region.awaiting_renewal.contains(&region.host) {
         return Err(unfinished.hint(
-            "start the agent of an issuer, or issue the certificates with `warren region issue --force`; then run this \
+            "start the agent on an issuer, or issue the certificates with `warren region issue --force`; then run this \
              command again",
         ));
     }
     if !waiting.is_empty() && !args.force {
         return Err(unfinished.hint(
-            "the old certificates stay valid. Run this command again when these hosts are online, or add --force to \
-             leave them behind",
+            "the old certificates stay valid. Run this command again when every host is online, or add --force to \
+             finish anyway",
         ));
     }
     let trust = region.trust()?;

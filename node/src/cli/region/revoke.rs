@@ -17,7 +17,7 @@ use crate::region::{hosts_losing_trust, revoke};
     long_about = "Expel a host from the region permanently, for example because it was stolen. The other hosts close \
                   their connections to it at once and remove its containers from DNS and from their networks. \
                   This cannot be undone, but the machine can join again after `warren down`, which removes its \
-                  key.\n\nTo release what a dead host holds, use `warren hosts rm`."
+                  key.\n\nTo release a dead host's addresses and ordinals, use `warren hosts rm`."
 )]
 pub struct RevokeArgs {
     /// The host, as `warren region show` lists it
@@ -62,7 +62,7 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
     out.one(&revoked, host.as_str(), || {
         let others = hosts_to_rejoin
             .iter()
-            .map(|other| format!("{other} must join again: {host} had issued its certificate"));
+            .map(|other| format!("{other} must join again: {host} issued its certificate"));
         [format!("revoked {host}")].into_iter().chain(others).collect()
     });
     Ok(ExitCode::SUCCESS)

@@ -32,13 +32,13 @@ impl SigningArgs {
         let dir = self.dir(region);
         certificates::authority(dir, None, trust)?.ok_or_else(|| {
             if trust.authorities().is_rotating() {
-                return Error::permission_denied(format!("{} does not have the key of the new CA", dir.display())).hint(
-                    "use the directory in which the rotation started, which has ca-next.key. If that file is lost, run \
+                return Error::permission_denied(format!("{} does not contain the new CA's key", dir.display())).hint(
+                    "use the directory in which the rotation started, which holds ca-next.key. If that file is lost, run \
                      `warren region rotate --restart`",
                 );
             }
-            Error::permission_denied(format!("{} does not have the CA key of region {}", dir.display(), region.region))
-                .hint("run the command on the region's first host, or use `--dir` with the directory that has ca.key")
+            Error::permission_denied(format!("{} does not contain the CA key for region {}", dir.display(), region.region))
+                .hint("run the command on the region's first host, or use `--dir` with the directory containing ca.key")
         })
     }
 
@@ -54,7 +54,7 @@ impl SigningArgs {
             };
             let message = format!("{} has no signing key for region {}", dir.display(), region.region);
             Error::permission_denied(message)
-                .hint(format!("use `--dir` with the directory that has ca.key{elsewhere}"))
+                .hint(format!("use `--dir` with the directory containing ca.key{elsewhere}"))
         })
     }
 }

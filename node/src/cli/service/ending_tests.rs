@@ -179,7 +179,7 @@ async fn break_agent(part: &str) {
         return tokio::time::sleep(std::time::Duration::from_secs(10)).await;
     }
     let attached = agent.handle.clone().attach(fixtures::call(&kernel, NetworkId::random(), "c")).await;
-    eprintln!("the agent still runs: {:?}", attached.map(|_| ()));
+    eprintln!("the agent is still running: {:?}", attached.map(|_| ()));
 }
 
 /// A store that panics when it writes the journal.

@@ -196,7 +196,7 @@ mod tests {
         settings(dir.path(), Some(""));
         let path = dir.path().join("warren/agent.toml");
         fs::write(&path, "region = [unfinished").unwrap();
-        let Err(error) = ConfigDocument::read(&path) else { panic!("it was read") };
+        let Err(error) = ConfigDocument::read(&path) else { panic!("invalid TOML was accepted") };
         assert!(error.message.contains("not valid TOML") && error.hint.is_some(), "{error}");
     }
 }

@@ -68,7 +68,7 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
 
 /// The binary for the services, and whether it is new.
 fn program(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
-    let failed = |error| Error::failed(format!("cannot read this program: {error}"));
+    let failed = |error| Error::failed(format!("cannot read the warren binary: {error}"));
     let own = std::env::current_exe().map_err(failed)?;
     if PROGRAMS.iter().any(|dir| own.starts_with(dir)) {
         return Ok((own, false));
@@ -88,7 +88,7 @@ fn program(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
 fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result<bool, Error> {
     files.write(path, bytes, mode).map_err(|error| {
         Error::failed(format!("cannot write {}: {error}", path.display()))
-            .hint("install warren where this system keeps its programs, and run `warren up` there")
+            .hint("install warren in a system binary directory, and run `warren up` with that copy")
     })
 }
 

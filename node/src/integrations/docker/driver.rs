@@ -26,14 +26,14 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 fn requested_network(asked: &wire::CreateNetwork) -> Result<IdOrName<NetworkId>, Error> {
     let pools = asked.ipv4.iter().flatten();
     if !pools.clone().any(|pool| pool.address_space == ipam::ADDRESS_SPACE) {
-        return Err(Error::invalid("the network does not use the IPAM driver of the private network")
+        return Err(Error::invalid("the network does not use warren's IPAM driver")
             .hint("run `warren network create NAME` instead, and in a Compose file write `{ name: NAME, external: true }`; \
                  or add --ipam-driver warren --ipam-opt network=NAME"));
     }
     let generic = asked.options.as_ref().and_then(|options| options.get(wire::GENERIC));
     let named = generic.and_then(|options| options.get(engine::NETWORK)).and_then(Value::as_str);
-    let named = named
-        .ok_or_else(|| Error::invalid("the private network is missing").hint("add --opt network=NAME"))?;
+    let named =
+        named.ok_or_else(|| Error::invalid("no private network specified").hint("add --opt network=NAME"))?;
     named.parse().map_err(|e| Error::invalid(format!("{e}")))
 }
 

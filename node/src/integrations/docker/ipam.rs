@@ -49,8 +49,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         })?;
         let network: IdOrName<NetworkId> = network.parse().map_err(|e| Error::invalid(format!("{e}")))?;
         if asked.v6 {
-            return Err(Error::invalid("private networks choose their IPv6 prefix themselves")
-                .hint("create it without --ipv6"));
+            return Err(Error::invalid("a private network's IPv6 prefix is assigned automatically")
+                .hint("create the network without --ipv6"));
         }
         if !asked.sub_pool.is_empty() {
             return Err(Error::invalid("the region allocates addresses from the whole subnet")
@@ -69,7 +69,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         let subnet = match (known, wanted) {
             (Some(known), Some(wanted)) if known != wanted => {
                 let detail = format!("{network} has the subnet {known} in this region");
-                return Err(Error::conflict(detail).hint("omit --subnet, or use that one"));
+                return Err(Error::conflict(detail).hint("omit --subnet, or pass that subnet"));
             }
             (known, wanted) => {
                 let hosts = view.hosts.values().map(|host| IpNet::from(host.records.host.vtep));

@@ -98,7 +98,7 @@ mod tests {
             (root.path().join("overlay-containers"), root.path().join("overlay-images/51ca"));
         let bundle = containers.join("c1/userdata");
         let of = |id: &str| annotations(&bundle, id);
-        assert!(of("c1").unwrap().is_empty(), "another engine's");
+        assert!(of("c1").unwrap().is_empty(), "the container is not a Podman container");
         fs::create_dir_all(&image).unwrap();
         fs::create_dir_all(&bundle).unwrap();
         fs::write(containers.join("containers.json"), r#"[{"id":"c0","image":"0000"}]"#).unwrap();
@@ -109,7 +109,7 @@ mod tests {
         fs::write(image.join("=c2hhMjU2"), "the image's configuration").unwrap();
         assert_eq!(of("c1").unwrap(), Pairs::from([("warren.network".to_owned(), "pn".to_owned())]));
         assert!(of("rootfs").unwrap().is_empty());
-        assert!(of("c0").is_err(), "its image is not there");
+        assert!(of("c0").is_err(), "the container's image is missing");
         assert!(of("c2").is_err(), "no such container");
     }
 }

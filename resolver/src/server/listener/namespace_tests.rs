@@ -145,13 +145,13 @@ async fn a_deleted_namespace_exists_until_its_listener_is_dropped() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(is_alive());
     drop(listener);
-    wait_for("the end of the namespace", || !is_alive()).await;
+    wait_for("the namespace to be removed", || !is_alive()).await;
 }
 
 async fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !condition() {
-        assert!(Instant::now() < deadline, "no {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

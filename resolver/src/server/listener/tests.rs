@@ -264,7 +264,7 @@ async fn silent_upstreams_do_not_delay_other_queries() {
     assert!(started.elapsed() < Duration::from_secs(1), "a query above the limit fails immediately");
     assert_eq!(server.counts()["dns_queries_forwarded_total busy"], 1);
     assert_eq!(parse_message(&query_by_udp(server.udp, &query_for_member()).await).answers.len(), 24);
-    assert!(started.elapsed() < Duration::from_secs(1), "names of members do not wait");
+    assert!(started.elapsed() < Duration::from_secs(1), "queries for member names are not delayed");
     for _ in 0..IN_FLIGHT_MAX {
         receive().await;
     }
@@ -334,7 +334,7 @@ async fn above_the_limit_the_idlest_connections_are_closed() {
     for (n, stream) in streams.iter_mut().enumerate() {
         let written = stream.write_all(&tcp::framed(&query_for_member())).await;
         let answered = written.is_ok() && receive_framed(stream).await.is_some();
-        assert_eq!(answered, n >= 4, "connection {n}: sixteen stay open");
+        assert_eq!(answered, n >= 4, "connection {n}: only the last 16 connections stay open");
     }
 }
 

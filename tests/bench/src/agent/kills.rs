@@ -52,7 +52,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     let stats = pulse.stop();
     let lookups: Vec<_> = polls.into_iter().flat_map(Poll::stop).collect();
     let failed = lookups.iter().filter(|lookup| !is_found(lookup)).count();
-    let of = |what: &str, all: usize| format!("agent killed {KILLS} times: {what} of {all}");
+    let of = |what: &str, all: usize| format!("agent killed {KILLS} times: {what}, out of {all}");
     let count = |metric: String, value: f64| Row::figure(metric, "", value).at_most(0.0);
     Ok(vec![
         count(of("datagrams lost", stats.sent), stats.lost as f64),

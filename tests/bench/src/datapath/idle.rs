@@ -43,7 +43,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     let ports = (0..INTERFACES).map(|n| add(&engine, n)).collect::<io::Result<Vec<_>>>()?;
     let mut rows = measure_usage(&engine, "50 interfaces × 1,000 peers, none active", true)?;
     establish_sessions(&engine, &ports)?;
-    rows.extend(measure_usage(&engine, "the same with 992 peers active", false)?);
+    rows.extend(measure_usage(&engine, "50 interfaces × 1,000 peers, 992 active", false)?);
     engine.shut_down().map_err(io::Error::other)?;
     Ok(rows)
 }
@@ -104,7 +104,7 @@ fn establish_sessions(engine: &EngineClient, ports: &[u16]) -> io::Result<()> {
         });
         engine.set_peers(&id(n), others.collect()).map_err(io::Error::other)?;
     }
-    eventually(seconds(60), "all have sessions", || {
+    eventually(seconds(60), "all active peers have sessions", || {
         let sessions = (0..ACTIVE).filter_map(|n| engine.observe(&id(n)).ok().flatten()).map(|state| {
             keys.iter()
                 .filter(|key| state.peers.get(key).is_some_and(|peer| peer.last_handshake.is_some()))

@@ -1,4 +1,4 @@
-//! What observing the traffic costs.
+//! Measures the overhead of traffic observation.
 //!
 //! Throughput drifts by more than 10 % between runs, which would hide a loss of 1 %. So one load keeps running while
 //! observation is switched on and off. Each round measures every setting for a short slice, in random order, and only
@@ -20,7 +20,7 @@ use self::switch::{Level, Switch};
 use super::{ENGINE, join, test_path};
 use crate::report::{Row, Target};
 
-/// The slices of a round. The difference between the first two is the control: it should be 0.
+/// The observation level of each slice in a round. The first two are the control and should not differ.
 const LEVELS: [Level; 4] = [Level::Off, Level::Off, Level::Counters, Level::Requests];
 /// Consecutive rounds are not independent, so the confidence interval is computed from the means of this many batches.
 const BATCHES: usize = 20;
@@ -30,7 +30,7 @@ const STUDENT_T: f64 = 2.093;
 /// The rate in each slice.
 type RoundRates = [f64; LEVELS.len()];
 
-/// Takes 44 s times `scale`.
+/// Measures the overhead under each kind of load. Takes 44 s times `scale`.
 pub fn measure(scale: usize) -> io::Result<Vec<Row>> {
     process::need(&["nginx", "ab"]);
     let lab = Lab::new("observation");
@@ -86,7 +86,7 @@ fn rows(what: &str, unit: &str, rounds: &[RoundRates], [counters, requests]: [Op
     {
         let lost = |rates: &RoundRates| (if turn == 1 { rates[0] } else { off(rates) }) - rates[turn];
         let losses: Vec<f64> = rounds.iter().map(|rates| 100.0 * lost(rates) / baseline).collect();
-        let row = Row::figure(format!("{what}, loss with {name}"), "%", mean(&losses));
+        let row = Row::figure(format!("{what}, slowdown with {name}"), "%", mean(&losses));
         rows.push(Row { margin: Some(margin(&losses)), target: target.map(Target::AtMost), ..row });
     }
     rows

@@ -35,7 +35,7 @@ pub fn install(target: &Path) -> io::Result<()> {
         if program(target, name).is_file() {
             continue;
         }
-        eprintln!("installing {name}, once");
+        eprintln!("installing {name} (first run only)");
         // An earlier attempt may have left files.
         let _ = fs::remove_dir_all(tools(target).join(name));
         fs::create_dir_all(tools(target))?;
@@ -79,7 +79,7 @@ impl Daemons {
             let device = format!("{}-{n}", &name[..4]);
             children.push(daemon(program, &binding, &device)?);
             let up = || binding.try_run(&format!("ip link show {device}")).status.success();
-            eventually(seconds(10), "the daemon's device", || want(up(), program));
+            eventually(seconds(10), "the daemon's device exists", || want(up(), program));
             // Set the MTU before moving the device, because wireguard-go misses MTU changes in other namespaces. It
             // would then pad packets beyond the path's MTU, and the kernel would reject its batches.
             binding.run(&format!("ip link set {device} mtu {MTU}"));
@@ -93,7 +93,7 @@ impl Daemons {
             inside.run(&format!("ip address add {}/24 dev {device}", INSIDE[n]));
             inside.run(&format!("ip link set {device} up"));
         }
-        let children = children.try_into().map_err(|_| io::Error::other("a daemon on each host"))?;
+        let children = children.try_into().map_err(|_| io::Error::other("expected two daemons"))?;
         let containers = containers.map(|container| container.netns().clone());
         Ok(Daemons { name, children, containers })
     }

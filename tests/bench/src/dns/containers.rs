@@ -59,7 +59,7 @@ pub fn measure(dir: &Path) -> io::Result<Vec<Row>> {
     for netns in &containers {
         netns.try_enter(|| lookup(&name, RecordType::A, Duration::from_secs(5)))??;
     }
-    stdin.write_all(b"all were asked\n")?;
+    stdin.write_all(b"queries done\n")?;
     let asked = figure(&mut stdout)?;
     child.wait()?;
     let mb = |metric: String, value: f64| Row { unit: "MB".into(), ..Row::millis(metric, value) };

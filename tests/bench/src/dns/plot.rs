@@ -16,7 +16,7 @@ pub fn bars(servers: &[&str], kinds: &[&str], costs: &[Vec<f64>]) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
          font-size=\"12\"><rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\
-         <text x=\"10\" y=\"20\" font-size=\"15\">Server CPU per query, ns (one thread; less is better)</text>"
+         <text x=\"10\" y=\"20\" font-size=\"15\">Server CPU per query, ns (one thread; lower is better)</text>"
     );
     for (n, (kind, colour)) in kinds.iter().zip(COLOURS).enumerate() {
         let x = LABEL + 140.0 * n as f64;

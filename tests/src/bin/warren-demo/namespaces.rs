@@ -143,7 +143,7 @@ fn wire(topology: &Topology, members: &Members<Attached>) -> ((), String) {
     let outside = Sniffer::start(topology.lab.underlay(), None);
     let server = std::net::SocketAddr::new(members.web2.address.into(), PORT);
     for _ in 0..20 {
-        topology.web1.netns().enter(|| tests::traffic::ask_tcp(server, CLEARTEXT)).expect("the echo answers");
+        topology.web1.netns().enter(|| tests::traffic::ask_tcp(server, CLEARTEXT)).expect("an echo");
     }
     let (inside, outside) = (inside.stop(), outside.stop());
     let seen = inside.iter().filter(|frame| frame.contains(CLEARTEXT)).count();
@@ -166,7 +166,7 @@ fn wire(topology: &Topology, members: &Members<Attached>) -> ((), String) {
 fn other_network(topology: &Topology, members: &Members<Attached>) -> ((), String) {
     let query = name(&format!("web.{AP}"), PN);
     let answer = topology.stranger.lookup(&query, RecordType::A).expect("the name server answers");
-    assert_eq!(answer.code, ResponseCode::NXDomain, "{query} exists for another network");
+    assert_eq!(answer.code, ResponseCode::NXDomain, "{query} resolves in another network");
     for member in members.of_network() {
         // Both networks have the same subnet: skip the stranger's own address, where it would reach itself.
         if member.address != members.stranger.address {
@@ -185,7 +185,7 @@ fn neighbours(topology: &Topology, members: &Members<Attached>) -> ((), String) 
         Some("web-1"),
         "eth0 itself is still reachable"
     );
-    ((), "by a route over the container's own eth0".into())
+    ((), "even with a route via the container's eth0".into())
 }
 
 fn agent_killed(topology: &Topology, members: &Members<Attached>) -> ((), String) {
@@ -201,7 +201,7 @@ fn agent_killed(topology: &Topology, members: &Members<Attached>) -> ((), String
         a.as_ref().is_ok_and(|a| a.addresses == [members.worker.address])
     };
     let good = answers.iter().filter(right).count();
-    assert_eq!(good, answers.len(), "a lookup failed while an agent was restarted: {answers:?}");
+    assert_eq!(good, answers.len(), "a lookup failed while an agent was restarting: {answers:?}");
     ((), format!("{good} of {good} lookups on another host answered"))
 }
 
@@ -250,7 +250,7 @@ fn detach(topology: &Topology) -> ((), String) {
 fn nothing_left(topology: &Topology) -> ((), String) {
     topology.lab.assert_clean();
     for host in &topology.hosts {
-        assert_eq!(host.stop_agent(), 0, "the agent of {} did not stop cleanly", host.name());
+        assert_eq!(host.stop_agent(), 0, "the agent on {} did not stop cleanly", host.name());
     }
     ((), "no link, namespace, route, rule, socket or member".into())
 }

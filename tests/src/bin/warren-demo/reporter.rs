@@ -50,7 +50,7 @@ impl Reporter {
         reporter.print("warren: private networks for containers, without a controller\n");
         if let Some(lacks) = lacks {
             reporter.print(&format!(
-                "{lacks}.\nSo the kernel's network is simulated, in the steps marked `simulated`. Agents, gossip over \
+                "{lacks}.\nKernel networking is therefore simulated in the steps marked `simulated`. Agents, gossip over \
                  QUIC and DNS are\nreal and use loopback.\n"
             ));
         }
@@ -113,16 +113,13 @@ impl Reporter {
     pub fn end(self) -> ExitCode {
         let left = self.steps - self.done.min(self.steps);
         if self.failed > 0 || left > 0 {
-            self.print(&format!(
-                "\n{} of {} checks failed; {left} were not reached.",
-                self.failed, self.steps
-            ));
+            self.print(&format!("\n{} of {} checks failed; {left} did not run.", self.failed, self.steps));
             return ExitCode::FAILURE;
         }
         self.print(&format!("\nAll {} checks passed.", self.steps));
         if self.simulated > 0 {
             self.print(&format!(
-                "In {} of them the kernel's network was simulated: no packet left a container. To see real ones, run \
+                "In {} of them, kernel networking was simulated: no packet left a container. For real traffic, run \
                  this on a\nLinux host as root, or start the container with\n  docker run --cap-add NET_ADMIN --cap-add \
                  SYS_ADMIN --device /dev/net/tun …",
                 self.simulated

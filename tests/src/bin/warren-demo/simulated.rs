@@ -39,7 +39,7 @@ pub fn run(reporter: &mut Reporter) -> Option<()> {
     let mut hosts = reporter.step("three hosts and their certificates", prepare)?;
     reporter.step("three agents find each other by gossip", || start_agents(&mut hosts))?;
     let members = reporter.simulated("containers join two private networks", || join(&hosts))?;
-    reporter.simulated("every host knows every tunnel and peer", || tunnels(&hosts, &members))?;
+    reporter.simulated("every host configures its tunnels and peers", || tunnels(&hosts, &members))?;
     reporter.step("every form of name resolves on every host", || names(&members))?;
     reporter.step("another network sees nothing", || other_network(&members))?;
     reporter.step("a host dies: only its members leave DNS", || host_dies(&mut hosts, &members))?;
@@ -143,7 +143,7 @@ impl SimulatedHost {
     fn start(&mut self, runtime: &Runtime) {
         let started = runtime.block_on(start(&self.dir, self.kernel.clone(), self.servers.clone()));
         self.agent =
-            Some(started.unwrap_or_else(|e| panic!("the agent of {} does not start: {e:#}", self.name)));
+            Some(started.unwrap_or_else(|e| panic!("the agent on {} failed to start: {e:#}", self.name)));
     }
 
     fn agent(&self) -> &Agent<MemoryKernel, DirStore> {
@@ -210,10 +210,10 @@ fn join(hosts: &Hosts) -> (Members<Member>, String) {
 
 fn attach(hosts: &Hosts, host: &SimulatedHost, container: &str, network: &str, process: &str) -> Member {
     let netns = host.kernel.start_container(format!("/run/netns/{container}"), None);
-    let (app, process) = (AP.parse().expect("an app's id"), process.parse().expect("a process type"));
+    let (app, process) = (AP.parse().expect("an app id"), process.parse().expect("a process type"));
     let options = AttachOptions::new(app, process, Netns::Path(netns.path));
     let call = AttachRequest {
-        network: network.parse().expect("a network's id"),
+        network: network.parse().expect("a network id"),
         container: container.into(),
         options,
     };
@@ -227,7 +227,7 @@ fn attach(hosts: &Hosts, host: &SimulatedHost, container: &str, network: &str, p
 fn tunnels(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
     let mut peers = 0;
     for (host, member) in hosts.hosts.iter().zip(members.of_network()) {
-        eventually(seconds(5), &format!("{} has the peers of its member", host.name), || {
+        eventually(seconds(5), &format!("{} has configured its member's peers", host.name), || {
             let state = host.kernel.state();
             let seen =
                 state.networks.get(PN).and_then(|network| network.members.get(member.entry.member.as_str()));
@@ -237,7 +237,7 @@ fn tunnels(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
         });
         peers += 2;
     }
-    ((), format!("{peers} WireGuard peers, as a kernel would have them"))
+    ((), format!("{peers} WireGuard peers in the in-memory kernels"))
 }
 
 fn resolves(member: &Member, name: &str, members: &[&Member]) {
@@ -271,7 +271,7 @@ fn other_network(members: &Members<Member>) -> ((), String) {
     let name = name(&format!("web.{AP}"), PN);
     let answer = dns::lookup_at(members.stranger.server, &name, RecordType::A, seconds(3));
     let code = answer.expect("the name server answers").code;
-    assert_eq!(code, ResponseCode::NXDomain, "{name} exists for another network");
+    assert_eq!(code, ResponseCode::NXDomain, "{name} resolves in another network");
     ((), "NXDOMAIN for the names".into())
 }
 

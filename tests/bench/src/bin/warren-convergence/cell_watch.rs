@@ -183,7 +183,7 @@ impl Watcher {
                 }
             }
             if let Some((theirs, statements)) = statements {
-                self.trust.merge(&statements).expect("no host of the prototype forges statements");
+                self.trust.merge(&statements).expect("no host in the prototype forges statements");
                 fingerprint = theirs;
             }
             for revocation in self.trust.current().revoked().values() {

@@ -58,7 +58,7 @@ pub async fn measure(
 ) -> anyhow::Result<()> {
     ensure!(
         hosts > cell_hosts && hosts.is_multiple_of(cell_hosts),
-        "{hosts} hosts do not make two or more cells of {cell_hosts}: change --hosts or --cell-hosts"
+        "{hosts} hosts cannot be split into two or more cells of {cell_hosts}: change --hosts or --cell-hosts"
     );
     let mut region = CellRegion::start(hosts, cell_hosts).await?;
     region.idle().await?.iter().try_for_each(&mut report)?;
@@ -114,7 +114,7 @@ impl CellRegion {
         Ok([
             Metric::new("CPU time per idle host", "ms/s", [(cpu_s(pid)? - cpu) * 1e3 / hosts / seconds]),
             Metric::new("memory per host", "kB", [resident_mb(pid)? * 1e3 / hosts]),
-            Metric::new("known hosts of other cells", "hosts", watchers().map(|host| host.copies() as f64)),
+            Metric::new("known hosts in other cells", "hosts", watchers().map(|host| host.copies() as f64)),
             Metric::new("idle traffic within the cell", "B/s", rates(sent_inside, inside())),
             Metric::new("idle traffic to other cells", "B/s", rates(sent_outside, outside())),
         ])
@@ -138,7 +138,7 @@ impl CellRegion {
             self.attach(rand::random_range(0..self.names.len()), rand::random_range(0..self.networks.len()))
                 .await?;
         }
-        self.arrivals("first member of a host in a network", self.pairs(|pair| !before.contains(&pair))).await
+        self.arrivals("a host's first member in a network", self.pairs(|pair| !before.contains(&pair))).await
     }
 
     /// Several hosts join an empty network at once, so their first watch requests arrive before any relay has their
@@ -205,7 +205,7 @@ impl CellRegion {
     /// hosts that share a network with it.
     async fn check(&self) -> anyhow::Result<()> {
         let size = self.cluster.cell_hosts;
-        wait("views of one cell", self.cluster.running(), |(_, host)| host.view().hosts.len() == size)
+        wait("views within a cell", self.cluster.running(), |(_, host)| host.view().hosts.len() == size)
             .await?;
         self.arrivals("all records", self.pairs(|(_, owner)| self.watchers[owner].is_some())).await?;
         let copies: usize = self.watchers.iter().flatten().map(|watcher| watcher.copies()).sum();
@@ -294,7 +294,7 @@ async fn wait<T: Copy>(
     let (began, mut times) = (Instant::now(), Vec::new());
     let mut waiting: Vec<T> = items.into_iter().collect();
     while !waiting.is_empty() {
-        ensure!(began.elapsed() < TIMEOUT, "{name}: {} are missing after {TIMEOUT:?}", waiting.len());
+        ensure!(began.elapsed() < TIMEOUT, "{name}: {} still missing after {TIMEOUT:?}", waiting.len());
         sleep((began.elapsed() / 50).max(Duration::from_millis(1))).await;
         times.extend(waiting.extract_if(.., |item| is_done(*item)).map(|_| ms(began.elapsed())));
     }

@@ -70,10 +70,10 @@ impl TrackedChange {
             UpdateEntry => "a member's record changes",
             DeleteEntry => "a member is released",
             JoinNetwork => "a host joins the network",
-            WriteAfterJoin => "a host joins and attaches at once",
-            JoinPopulatedNetwork => "a new host receives everything",
+            WriteAfterJoin => "a host joins and immediately attaches a member",
+            JoinPopulatedNetwork => "a new host receives all records",
             LeaveNetwork => "a host leaves the network",
-            CreateEntryUnderChurn => "a member is attached during 400 changes/s",
+            CreateEntryUnderChurn => "a member is attached amid 400 changes/s",
         }
     }
 

@@ -137,7 +137,7 @@ impl GossipCluster {
     /// Signs a revocation of `host` with the region's CA, and publishes it from the host `by`.
     pub fn revoke(&self, by: &GossipInstance, host: &HostId) -> anyhow::Result<()> {
         let key = by.view().hosts.get(host).and_then(|host| host.records.seal.as_ref()?.key());
-        let key = key.with_context(|| format!("{} does not know {host}", by.id))?;
+        let key = key.with_context(|| format!("{} has no records from {host}", by.id))?;
         let (trust, authority) = (&by.identity.trust, gossip::memory::authority(&self.region));
         let now = Duration::from_nanos((self.clock)()).as_secs().cast_signed();
         trust.merge(&node::region::revoke(&trust.current(), &authority, host, key, now)?)?;
@@ -165,7 +165,7 @@ pub fn name(number: usize) -> anyhow::Result<HostId> {
 
 /// The only network of the region.
 pub fn network() -> NetworkId {
-    "pn-00000000-0000-4000-8000-000000000001".parse().expect("a network's name")
+    "pn-00000000-0000-4000-8000-000000000001".parse().expect("a network id")
 }
 
 /// The network record that a host publishes while it is in the network.
@@ -176,12 +176,12 @@ pub fn network_record() -> Record {
 
 /// The id of a host's member.
 pub fn member_id(host: usize, number: usize) -> MemberId {
-    format!("{host:08x}{number:08x}").parse().expect("a member's name")
+    format!("{host:08x}{number:08x}").parse().expect("a member id")
 }
 
 /// The record of a host's member.
 pub fn member(host: usize, number: usize, counter: u64, state: MemberState) -> Record {
-    let app: AppId = "ap-00000000-0000-4000-8000-000000000002".parse().expect("an app's name");
+    let app: AppId = "ap-00000000-0000-4000-8000-000000000002".parse().expect("an app id");
     let mut key = [0; 32];
     // Random like real keys, so that records hardly compress.
     rand::fill(&mut key);

@@ -49,10 +49,10 @@ const REGION_HOSTS_MAX: usize = 100;
 #[derive(Parser)]
 #[command(about = "Measure how fast a change reaches all hosts")]
 struct Arguments {
-    /// What to measure; an unknown name lists the measurements
+    /// What to measure; pass an unknown name to list the measurements
     #[arg(value_parser = Selection::find)]
     measurement: Selection,
-    /// Number of hosts; with a change, take a single sample
+    /// Number of hosts; when measuring one kind of change, takes a single sample at this size
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
     hosts: Option<u16>,
     /// Seed for a single sample or a region

@@ -193,7 +193,7 @@ async fn wait_for_all(
         let missing = deliveries.sources.iter().filter(|source| source.is_none()).count();
         ensure!(
             began.elapsed() < TIMEOUT,
-            "{missing} hosts have not received the change of {}",
+            "the change from {} has not reached {missing} of the hosts",
             expectation.owner
         );
         if let Some(churn) = churn.as_mut().filter(|_| Instant::now() >= next_churn) {

@@ -15,8 +15,7 @@ use super::targets::RegionResult;
 const HOSTS: usize = 25;
 
 const SHARE: Axis = Axis { label: "% of runs", scale: Scale::Linear, number: |share| format!("{share:.0}") };
-const TIME: Axis =
-    Axis { label: "until all hosts have it (logarithmic)", scale: Scale::Log, number: human_ms };
+const TIME: Axis = Axis { label: "time to reach all hosts (log scale)", scale: Scale::Log, number: human_ms };
 
 /// Creates the report.
 ///
@@ -28,8 +27,8 @@ pub fn page(samples: &SampleSet, regions: &[RegionResult], command: &str) -> any
     page.headlines(&headlines(samples, &taken, regions)?);
     page.section(
         "Changes in a region of 25 hosts",
-        "Each curve shows the share of runs in which all hosts had the change after that time. All times are virtual. NetworkDB \
-         was measured with links without delay, warren with the same links and with delays of 0.3 to 1.5 ms. Times below \
+        "Each curve shows the share of runs in which the change reached all hosts within a given time. All times are virtual. NetworkDB \
+         was measured with zero-delay links, and warren with the same links and with delays of 0.3 to 1.5 ms. Times below \
          1 ms are drawn at 1 ms.",
     );
     page.charts(taken.iter().map(|change| curves(samples, *change)).collect::<anyhow::Result<Vec<_>>>()?);
@@ -85,7 +84,7 @@ fn headlines(
     }
     headlines.push((
         format!("{faster} of {all}"),
-        "measurements in which warren is faster than NetworkDB, or both need no time".into(),
+        "measurements in which warren is faster than NetworkDB, or both take 0 ms".into(),
     ));
     if let Some(largest) = regions.iter().filter(|region| region.eager_push).max_by_key(|region| region.hosts)
     {
@@ -98,7 +97,7 @@ fn headlines(
         let traffic = human_bytes(at("traffic of an idle host", "p50"));
         headlines.push((
             format!("{traffic}/s"),
-            format!("sent by each of {} idle hosts, without QUIC", largest.hosts),
+            format!("sent by each of {} idle hosts, excluding QUIC overhead", largest.hosts),
         ));
     }
     Ok(headlines)
@@ -137,7 +136,7 @@ fn growth(samples: &SampleSet, change: TrackedChange) -> anyhow::Result<Chart> {
 fn rows(page: &mut Page, samples: &SampleSet, taken: &[TrackedChange]) -> anyhow::Result<()> {
     page.section(
         "All measurements",
-        "p50 / p90 / max. Bytes: average number of bytes that a host sent until all hosts had the change, without QUIC.",
+        "p50 / p90 / max. Bytes: the average sent per host while the change spread, excluding QUIC overhead.",
     );
     let columns = [
         "change",
@@ -179,18 +178,18 @@ fn rows(page: &mut Page, samples: &SampleSet, taken: &[TrackedChange]) -> anyhow
 /// The charts of each large region: title, label and metrics.
 const CHARTS: [(&str, &str, &[&str]); 2] = [
     (
-        "a new member, until other hosts have it",
+        "time for a new member to reach other hosts",
         "% of hosts",
         &["write", "write, 10 % loss repaired after 30 ms", "write, 10 % loss"],
     ),
-    ("a crash, until other hosts remove the host from DNS", "% of hosts", &["dead host removed from DNS"]),
+    ("time to remove a crashed host from DNS", "% of hosts", &["dead host removed from DNS"]),
 ];
 
 fn large(page: &mut Page, regions: &[RegionResult]) {
     page.section(
         "Larger regions",
-        "5 members per host, links of 0.3 to 1.5 ms with 1 Gbit/s, gossip every 500 ms, above 500 hosts every second. Each curve \
-         shows the share of hosts that had a change after that time.",
+        "5 members per host, 1 Gbit/s links with 0.3 to 1.5 ms delay, gossip every 500 ms (1 s above 500 hosts). Each curve \
+         shows the share of hosts that received a change within a given time.",
     );
     let mut charts = Vec::new();
     for region in regions {
@@ -203,7 +202,7 @@ fn large(page: &mut Page, regions: &[RegionResult]) {
                 Some(Series::distribution(name, style, &values(region.metric(metric)?)))
             });
             let (series, y) = (drawn.collect(), Axis { label, ..SHARE });
-            let x = Axis { label: "after (logarithmic)", ..TIME };
+            let x = Axis { label: "elapsed time (log scale)", ..TIME };
             charts.push(Chart { title: format!("{} hosts{how}: {title}", region.hosts), x, y, series });
         }
     }

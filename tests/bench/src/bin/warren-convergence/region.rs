@@ -129,18 +129,18 @@ impl RegionMeasurement {
         let mut cpu = CpuTime::start()?;
 
         report(&cold_start(&mut cluster, hosts, members).await?)?;
-        report(&cpu.metric("CPU time of the cold start")?)?;
+        report(&cpu.metric("CPU time for the cold start")?)?;
         report(&Metric::memory("memory after the cold start")?)?;
         sleep(10 * interval).await;
         cpu.restart()?;
         idle(&cluster).await.iter().try_for_each(&mut report)?;
-        report(&cpu.metric("CPU time of 20 idle seconds")?)?;
+        report(&cpu.metric("CPU time for 20 idle seconds")?)?;
         let pushed = pushed_bytes(&cluster);
         report(&writes(&cluster, "write", members).await?)?;
         let per_write = pushed_bytes(&cluster).into_iter().zip(pushed);
         let per_write = per_write.map(|(after, before)| (after - before) / WRITES as f64);
-        report(&Metric::new("eager push of a write", "B", per_write))?;
-        report(&cpu.metric("CPU time of 20 writes")?)?;
+        report(&Metric::new("eager push traffic per write", "B", per_write))?;
+        report(&cpu.metric("CPU time for 20 writes")?)?;
         cluster.network.set_links(repaired);
         report(&writes(&cluster, "write, 10 % loss repaired after 30 ms", members + WRITES).await?)?;
         cluster.network.set_links(lossy);
@@ -149,12 +149,12 @@ impl RegionMeasurement {
         cluster.network.set_links(links);
         cpu.restart()?;
         report(&new_host(&mut cluster, hosts).await?)?;
-        report(&cpu.metric("CPU time of the join")?)?;
+        report(&cpu.metric("CPU time for the join")?)?;
         report(&Metric::memory("memory after the join")?)?;
         report(&crashes(&mut cluster).await?)?;
         cpu.restart()?;
         churn(&cluster, members + 3 * WRITES).await?.iter().try_for_each(&mut report)?;
-        report(&cpu.metric("CPU time of 800 writes in two seconds")?)?;
+        report(&cpu.metric("CPU time for 800 writes in two seconds")?)?;
         received_pushes(&cluster).iter().try_for_each(&mut report)?;
         report(&revocations(&mut cluster).await?)
     }
@@ -191,7 +191,7 @@ async fn idle(cluster: &GossipCluster) -> [Metric; 2] {
     let rates = sent().into_iter().zip(before).map(|(after, before)| (after - before) / IDLE.as_secs_f64());
     [
         Metric::new("traffic of an idle host", "B/s", rates),
-        Metric { name: "live hosts missing in DNS", ..missing },
+        Metric { name: "live hosts missing from DNS", ..missing },
     ]
 }
 
@@ -209,7 +209,7 @@ async fn missing_hosts(cluster: &GossipCluster) -> Metric {
         };
         counts.push(cluster.running().map(|(_, instance)| missing(instance)).sum::<usize>() as f64);
     }
-    Metric::new("live hosts missing in DNS, 10 % loss", "pairs", counts)
+    Metric::new("live hosts missing from DNS, 10 % loss", "pairs", counts)
 }
 
 /// Attaches members on random hosts. Measures the time that each member takes to reach every other host.
@@ -246,8 +246,8 @@ async fn churn(cluster: &GossipCluster, first: usize) -> anyhow::Result<[Metric;
     let rates =
         pushed_bytes(cluster).into_iter().zip(before).map(|(after, before)| (after - before) / seconds);
     Ok([
-        Metric::new("write among 400 in a second", "ms", times),
-        Metric::new("eager push of 400 writes in a second", "B/s", rates),
+        Metric::new("write under a load of 400 writes/s", "ms", times),
+        Metric::new("eager push traffic at 400 writes/s", "B/s", rates),
     ])
 }
 
@@ -285,7 +285,7 @@ async fn arrivals(cluster: &GossipCluster, owner: usize, number: usize) -> anyho
         };
         missing.retain(|(_, instance)| !has_member(instance));
         times.extend(std::iter::repeat_n(ms(began.elapsed()), before - missing.len()));
-        ensure!(began.elapsed() < TIMEOUT, "{} hosts have not received the member", missing.len());
+        ensure!(began.elapsed() < TIMEOUT, "the member has not reached {} of the hosts", missing.len());
         sleep(STEP).await;
     }
     Ok(times)
@@ -305,11 +305,11 @@ async fn new_host(cluster: &mut GossipCluster, number: usize) -> anyhow::Result<
         if known.hosts.iter().all(has) {
             break;
         }
-        ensure!(began.elapsed() < TIMEOUT, "the new host has no complete view after {TIMEOUT:?}");
+        ensure!(began.elapsed() < TIMEOUT, "the new host's view is incomplete after {TIMEOUT:?}");
         sleep(STEP).await;
     }
     cluster.instances[number] = Some(instance);
-    Ok(Metric::new("join of a new host", "ms", [ms(began.elapsed())]))
+    Ok(Metric::new("new host joining", "ms", [ms(began.elapsed())]))
 }
 
 /// Crashes random hosts. Measures the time until each remaining host removes them from DNS.
@@ -332,7 +332,7 @@ async fn crashes(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
                 instance.view().hosts.get(&id).map(|host| host.liveness).is_some_and(Liveness::is_up)
             });
             times.extend(std::iter::repeat_n(ms(began.elapsed()), before - missing.len()));
-            ensure!(began.elapsed() < TIMEOUT, "{} hosts have not detected the crash of {id}", missing.len());
+            ensure!(began.elapsed() < TIMEOUT, "{} of the hosts did not detect {id}'s crash", missing.len());
             sleep(10 * STEP).await;
         }
     }
@@ -354,7 +354,12 @@ async fn revocations(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
             let before = unaware.len();
             unaware.retain(|instance| instance.view().hosts.contains_key(&revoked.id));
             times.extend(std::iter::repeat_n(ms(began.elapsed()), before - unaware.len()));
-            ensure!(began.elapsed() < TIMEOUT, "{} hosts still know {}", unaware.len(), revoked.id);
+            ensure!(
+                began.elapsed() < TIMEOUT,
+                "{} of the hosts did not remove {}",
+                unaware.len(),
+                revoked.id
+            );
             sleep(STEP).await;
         }
     }

@@ -70,7 +70,7 @@ impl FromStr for Sample {
 pub fn parse(text: &str) -> anyhow::Result<Vec<Sample>> {
     let mut lines = text.lines();
     let columns = lines.next().unwrap_or_default();
-    ensure!(columns == COLUMNS, "the columns are `{columns}`");
+    ensure!(columns == COLUMNS, "unexpected columns: `{columns}`");
     lines.filter(|line| !line.is_empty()).map(str::parse).collect()
 }
 

@@ -19,7 +19,7 @@ pub fn print(
     changes: &[TrackedChange],
 ) -> anyhow::Result<bool> {
     writeln!(out, "virtual milliseconds until all hosts have the change: p50 / p90 / max")?;
-    writeln!(out, "NetworkDB: links without delay, gossip every 200 ms. warren: gossip every 500 ms.")?;
+    writeln!(out, "NetworkDB: zero-delay links, gossip every 200 ms. warren: gossip every 500 ms.")?;
     writeln!(
         out,
         "{:<25}{:>3}  {:>21}  {:>17}  {:>17}  {:>21}  {:>9} {:>7}",

@@ -114,7 +114,7 @@ fn sample_rows(samples: &SampleSet) -> anyhow::Result<Vec<Value>> {
             slower += usize::from(!is_faster(&ours, &networkdb::row(change, nodes)?));
         }
     }
-    let metric = "measurements of 34 that are slower than NetworkDB".to_owned();
+    let metric = "measurements slower than NetworkDB, out of 34".to_owned();
     rows.push(row(metric, slower as f64, "rows", None, Some(0.0)));
     Ok(rows)
 }
@@ -154,19 +154,19 @@ fn region_rows(region: &RegionResult) -> Vec<Value> {
         (repeated, "max", target_if(large, 1000.0), None),
         (lost, "p99", target_if(large, 30.0), None),
         (lost, "max", target_if(large, 1000.0), None),
-        ("join of a new host", "max", target_if(large, 1000.0), plain_1000(9300.0)),
+        ("new host joining", "max", target_if(large, 1000.0), plain_1000(9300.0)),
         ("cold start of all hosts", "max", target_if(large, 30_000.0), None),
         ("dead host removed from DNS", "p50", Some(detected), memberlist(7_000.0, 10_000.0)),
         ("dead host removed from DNS", "max", Some(detected_max), memberlist(9_000.0, 13_000.0)),
         (revoked, "p50", None, None),
         (revoked, "p99", target_if(large, 1000.0), None),
         (revoked, "max", None, None),
-        ("live hosts missing in DNS", "max", Some(0.0), None),
-        ("live hosts missing in DNS, 10 % loss", "max", Some(0.0), None),
+        ("live hosts missing from DNS", "max", Some(0.0), None),
+        ("live hosts missing from DNS, 10 % loss", "max", Some(0.0), None),
         ("traffic of an idle host", "p50", traffic, plain(24_200.0, 122_000.0)),
-        ("write among 400 in a second", "p99", None, None),
-        ("eager push of a write", "p50", None, None),
-        ("CPU time of 20 idle seconds", "max", None, None),
+        ("write under a load of 400 writes/s", "p99", None, None),
+        ("eager push traffic per write", "p50", None, None),
+        ("CPU time for 20 idle seconds", "max", None, None),
         ("memory after the cold start", "max", None, None),
         ("memory after the join", "max", None, None),
     ];

@@ -19,7 +19,7 @@ use crate::datapath::{SMALL, TestPath};
 /// Limits the data in flight, which would otherwise carry the work of one slice into the next.
 const BUFFER_BYTES: usize = 128 << 10;
 const DATAGRAMS_IN_FLIGHT: usize = 64;
-/// The access log grows by one byte for each request.
+/// The nginx configuration. Its access log grows by one byte per request, so the log's size counts the requests.
 const NGINX: &str = "daemon off; master_process off; pid nginx.pid; events {}
     http {
         log_format empty ''; access_log access.log empty buffer=8;
@@ -27,7 +27,7 @@ const NGINX: &str = "daemon off; master_process off; pid nginx.pid; events {}
     }";
 
 pub struct RunningLoad {
-    /// The unit of its progress per second.
+    /// The unit of the load's rate.
     pub unit: &'static str,
     source: LoadSource,
 }
@@ -64,14 +64,14 @@ impl RunningLoad {
         })
     }
 
-    /// ApacheBench with these flags, against an nginx that does no work.
+    /// Runs ApacheBench with these flags against an nginx that does no work.
     pub fn http(path: &TestPath, dir: &Path, flags: &str) -> io::Result<RunningLoad> {
         fs::write(dir.join("nginx.conf"), NGINX)?;
         let nginx = Background::start(
             path.to.command("nginx"),
             &format!("-e stderr -c nginx.conf -p {}", dir.display()),
         );
-        eventually(seconds(10), "nginx listens", || want(path.to.run("ss -Hltn").contains(":80 "), ()));
+        eventually(seconds(10), "nginx is listening", || want(path.to.run("ss -Hltn").contains(":80 "), ()));
         let mut ab = path.from.command("ab");
         ab.stdout(Stdio::null());
         let ab = Background::start(ab, &format!("-qr {flags} -c 32 -n 50000000 http://{}/", path.address));
@@ -111,7 +111,7 @@ impl RunningLoad {
     }
 }
 
-/// Moves all threads of a process to the core of the loads.
+/// Moves all threads of a process to the core that the loads run on.
 pub fn pin(pid: i32) -> io::Result<()> {
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         let id = task?.file_name().to_string_lossy().parse().map_err(io::Error::other)?;

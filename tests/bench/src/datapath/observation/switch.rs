@@ -9,9 +9,9 @@ use tests::map::wait_observed;
 use tests::wait::pause;
 use tests::{Attached, Container, Host, eventually, seconds, want};
 
-/// Lets the load recover from a switch.
+/// Time for the load to recover after the observation level changes.
 const SETTLE: Duration = Duration::from_millis(5);
-/// Lets a new capture of an agent find its sampling rate.
+/// Time for the sampling rate to settle after an agent opens a capture.
 const SETTLE_SAMPLING: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -47,7 +47,8 @@ impl<'a> Switch<'a> {
         Ok(switch)
     }
 
-    /// Only HTTP reaches the agents. For other loads, this process opens the same capture, which is much faster.
+    /// Sets the observation level. Only HTTP packets pass the capture's filter. For other loads, this process therefore
+    /// opens the capture itself, which is much faster than reconfiguring the agents.
     pub fn set(&mut self, level: Level, is_http: bool) -> io::Result<()> {
         for ((_, attached), socket) in self.members.iter().zip(&self.sockets) {
             set_dormant(socket, &format!("warren-flows-{}", attached.member), level == Level::Off)?;
@@ -71,7 +72,7 @@ impl<'a> Switch<'a> {
     fn update_network(&self, captures: bool) {
         self.host.warren(&["network", "update", PN, "--requests", if captures { "on" } else { "off" }]).ok();
         for (container, _) in self.members {
-            eventually(seconds(10), "the capture follows the setting", || {
+            eventually(seconds(10), "the capture matches the setting", || {
                 let sockets = container.netns().enter(|| fs::read_to_string("/proc/thread-self/net/packet"));
                 want(sockets.is_ok_and(|sockets| sockets.lines().count() == 1 + usize::from(captures)), ())
             });
@@ -80,7 +81,7 @@ impl<'a> Switch<'a> {
     }
 }
 
-/// The chains of a dormant table are unregistered from their hooks, so it costs as much as no table.
+/// Sets a table's dormant flag. A dormant table adds no overhead, because its chains are unregistered from their hooks.
 fn set_dormant(socket: &netlink_sys::Socket, table: &str, is_dormant: bool) -> io::Result<()> {
     use libc::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFT_MSG_NEWTABLE, NLM_F_ACK};
     use netlink_packet_core::{DefaultNla, Emitable as _};
