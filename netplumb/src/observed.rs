@@ -349,7 +349,8 @@ impl ObservedBinding {
             BindingChange::Ethernet { address } => {
                 (ethernet.up, ethernet.addresses) = (true, BTreeSet::from([*address]));
             }
-            BindingChange::Neighbours(entries) => self.neighbours.extend(entries),
+            // Unlike `extend`, `append` fills the nodes of the tree, which halves its size.
+            BindingChange::Neighbours(entries) => self.neighbours.append(&mut entries.clone()),
             BindingChange::RemoveNeighbours(entries) => {
                 self.neighbours.retain(|address, _| !entries.contains(address))
             }

@@ -263,7 +263,7 @@ pub(crate) fn check_ifname(name: &str) -> Result<(), Error> {
         return Ok(());
     }
     let message =
-        format!("interface name {name:?} is not 1 to 15 characters of a-z, A-Z, 0-9, '-', '_', '.'");
+        format!("interface name {name:?} is not 1 to 15 characters from a-z, A-Z, 0-9, '-', '_', '.'");
     Err(Error::invalid(message))
 }
 

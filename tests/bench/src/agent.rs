@@ -1,5 +1,6 @@
 //! Measures an idle agent in a large region, and the effect of killing an agent.
 
+mod bare_chitchat;
 mod heartbeats;
 mod kills;
 mod stub_hosts;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tests::cost::{cpu_s, resident_mb};
-use tests::wait::{eventually, pause, seconds, want};
+use tests::wait::{clock, eventually, pause, seconds, want};
 use tests::{Container, Host, Lab};
 
 use self::stub_hosts::{Size, StubHosts};
@@ -101,18 +102,24 @@ fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), alone: f6
     let engine = host.engine_pid();
     let sent = || host.metric("warren_gossip_bytes_total", &["direction=\"out\""]);
     let engine_s = || engine.map_or(Ok(0.0), cpu_s);
-    let audits_s = || host.metric("warren_audit_duration_seconds_sum", &[]);
-    let audits_before = audits_s();
+    let audits =
+        || ["sum", "count"].map(|part| host.metric(&format!("warren_audit_duration_seconds_{part}"), &[]));
+    let audits_before = audits();
     let (sent_before, engine_before, before) = (sent(), engine_s()?, cpu_s(agent)?);
-    pause(seconds(MEASURED_S));
+    let started = clock();
+    let bare = host.netns().enter(|| bare_chitchat::cpu_percent(size, seconds(MEASURED_S)));
+    let bare = bare.map_err(io::Error::other)?;
+    let watched = started.elapsed().as_secs_f64();
     let spent = cpu_s(agent)? - before;
     let (engine_spent, sent) = (engine_s()? - engine_before, sent() - sent_before);
-    let watched = MEASURED_S as f64;
+    let [audits_s, audits] = audits();
+    let audit_s = (audits_s - audits_before[0]) / (audits - audits_before[1]);
     let mut rows = vec![
         Row::figure(format!("{what}: memory"), "MB", resident_mb(agent)?).at_most(target_mb),
-        Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0).at_most(target_cpu),
-        Row::figure(format!("audits in {MEASURED_S} s, elapsed time"), "s", audits_s() - audits_before)
-            .at_most(TARGET_AUDIT_S),
+        Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0)
+            .beside("chitchat alone", bare)
+            .at_most(target_cpu),
+        Row::figure(format!("audits in {MEASURED_S} s, elapsed time"), "s", audit_s).at_most(TARGET_AUDIT_S),
         Row::figure(format!("{what}: gossip sent"), "kB/s", sent / watched / 1e3)
             .at_most(TARGET_GOSSIP_KB * size.hosts as f64),
         Row::figure("memory without local members", "MB", alone),

@@ -20,6 +20,8 @@ use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
 /// Maximum peers per request to the engine. Equals the maximum number of peers in one op.
 const PEERS_AT_ONCE: usize = 256;
+/// The largest packet that the kernel passes to the engine. After encryption, it still fits into one UDP batch.
+const GSO_BYTES_MAX: u32 = 60_000;
 
 /// Opens the UDP socket in the binding namespace and the TUN device in the container, and passes both to the engine.
 ///
@@ -50,6 +52,7 @@ pub(super) fn create(
         LinkAttribute::Mtu(config.mtu),
         LinkAttribute::Group(interface_group(member)),
         LinkAttribute::GsoMaxSegs(SEGMENTS_MAX as u32),
+        LinkAttribute::GsoMaxSize(GSO_BYTES_MAX),
     ];
     let udp = netns::enter(binding, || open_udp(port)).flatten().map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => Error::PortInUse { port },
@@ -62,9 +65,9 @@ pub(super) fn create(
     };
     let open = || {
         let tun = open_tun(&name, Framing::VnetHeader).map_err(|error| match error.raw_os_error() {
-Some(libc::EBUSY) => Error::NameTaken { ifname: name.clone() },
-_ => Error::NoTun(error),
-})?;
+            Some(libc::EBUSY) => Error::NameTaken { ifname: name.clone() },
+            _ => Error::NoTun(error),
+        })?;
         configure().map(|()| tun).map_err(|error| match error.raw_os_error() {
             Some(libc::EEXIST) => Error::NameTaken { ifname: interface.ifname.clone() },
             _ => refused("configure", interface, error),

@@ -99,20 +99,14 @@ pub async fn gossip(
     mut rounds: mpsc::UnboundedReceiver<(SocketAddr, ChitchatEnvelope)>,
     interval: std::time::Duration,
 ) -> Result<()> {
-    let (mut codec, subject) = (LoopbackCodec::open().await?, stubs[0].subject.clone());
-    while let Some((to, mut envelope)) = rounds.recv().await {
-        if !matches!(envelope.message, ChitchatMessage::Syn { .. }) {
-            continue;
-        }
-        envelope.version = ProtocolVersion::V0;
-        let mut syn = codec.encode(envelope).await?;
-        let (known, digest_end) = advance_heartbeats(&mut syn, subject.address)?;
-        let syn_ack = codec.decode(&[&HEADER, &[1][..], &syn[4..digest_end], &[0]].concat()).await?;
+    let subject = stubs[0].subject.clone();
+    let mut responder = Responder::open(subject.address).await?;
+    while let Some((to, envelope)) = rounds.recv().await {
+        let Some(StubRound { syn_ack, syn, known }) = responder.respond(envelope).await? else { continue };
         if let Some(stub) = stubs.iter().find(|stub| stub.advertise() == to) {
             stub.quic.send(subject.address, syn_ack);
         }
-        advance_heartbeats(&mut syn, subject.address)?;
-        let (syn, stub) = (codec.decode(&syn).await?, stubs[rand::random_range(..stubs.len())].clone());
+        let stub = stubs[rand::random_range(..stubs.len())].clone();
         tokio::spawn(async move {
             tokio::time::sleep(interval.mul_f64(rand::random())).await;
             stub.quic.send(stub.subject.address, syn);
@@ -141,20 +135,40 @@ fn advance_heartbeats(syn: &mut [u8], subject: SocketAddr) -> Result<(BTreeSet<S
     Ok((known, at))
 }
 
-/// Encodes and decodes messages by sending them over loopback, because chitchat exposes its codec only through its UDP
-/// socket.
-struct LoopbackCodec {
+/// The messages that the stubs send for each round of the subject.
+pub struct StubRound {
+    /// The reply.
+    pub syn_ack: ChitchatEnvelope,
+    /// The start of a stub's own round.
+    pub syn: ChitchatEnvelope,
+    /// The hosts in the subject's digest.
+    known: BTreeSet<SocketAddr>,
+}
+
+/// Builds the stubs' messages. It needs two loopback sockets, because chitchat exposes its codec only as a UDP socket.
+pub struct Responder {
+    subject: SocketAddr,
     theirs: chitchat::transport::UdpSocket,
     ours: UdpSocket,
 }
 
-impl LoopbackCodec {
-    async fn open() -> Result<Self> {
+impl Responder {
+    pub async fn open(subject: SocketAddr) -> Result<Self> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        Ok(Self {
-            theirs: chitchat::transport::UdpSocket::open(any).await?,
-            ours: UdpSocket::bind(any).await?,
-        })
+        let theirs = chitchat::transport::UdpSocket::open(any).await?;
+        Ok(Self { subject, theirs, ours: UdpSocket::bind(any).await? })
+    }
+
+    /// Returns `None` unless the envelope starts a round.
+    pub async fn respond(&mut self, envelope: ChitchatEnvelope) -> Result<Option<StubRound>> {
+        if !matches!(envelope.message, ChitchatMessage::Syn { .. }) {
+            return Ok(None);
+        }
+        let mut syn = self.encode(ChitchatEnvelope { version: ProtocolVersion::V0, ..envelope }).await?;
+        let (known, digest_end) = advance_heartbeats(&mut syn, self.subject)?;
+        let syn_ack = self.decode(&[&HEADER, &[1][..], &syn[4..digest_end], &[0]].concat()).await?;
+        advance_heartbeats(&mut syn, self.subject)?;
+        Ok(Some(StubRound { syn_ack, syn: self.decode(&syn).await?, known }))
     }
 
     async fn encode(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>> {
