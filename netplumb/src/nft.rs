@@ -255,7 +255,8 @@ impl Table {
 
 /// The batch that changes `table` to contain `rules`.
 fn installation(chain: &str, rules: &GuardRules, table: &Table) -> Vec<NfTablesMessage> {
-    let mut requests = vec![create_table(TABLE), NfTablesMessage::NewSet(rule::fallback::set(TABLE))];
+    let mut requests = vec![create_table(TABLE)];
+    requests.extend(rule::fallback::sets(TABLE).map(NfTablesMessage::NewSet));
     requests.extend(replacement(chain, MEMBER_HOOK, rule::guard(rules), table));
     requests.extend(replacement(DNS, DNS_HOOK, rule::dns(rules.listener), table));
     requests

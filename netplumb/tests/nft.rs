@@ -69,9 +69,11 @@ fn nft_lists_the_expected_rules() {
             ip daddr 127.240.0.53 tcp dport 53 tcp dport set 61053 notrack
             ip saddr 127.240.0.53 udp sport 61053 udp sport set 53 notrack
             ip saddr 127.240.0.53 tcp sport 61053 tcp sport set 53 notrack
+            meta nfproto ipv4 udp dport 53 @nh,160,16 . @nh,224,16 @queries update @dropped { @nh,160,16 . @nh,224,16 }
             meta nfproto ipv4 udp dport 53 @nh,160,16 . @nh,224,16 @queries drop
+            meta nfproto ipv6 udp dport 53 @nh,320,16 . @nh,384,16 @queries update @dropped { @nh,320,16 . @nh,384,16 }
             meta nfproto ipv6 udp dport 53 @nh,320,16 . @nh,384,16 @queries drop
-            ip daddr 127.240.0.53 udp dport 61053 update @queries { @nh,160,16 . @nh,224,16 }
+            ip daddr 127.240.0.53 udp dport 61053 @nh,160,16 . @nh,224,16 != @dropped update @queries { @nh,160,16 . @nh,224,16 }
             ip saddr 127.240.0.53 icmp type destination-unreachable"#;
     // Versions of nft print the set and the rest of the last rule differently.
     assert!(words(&listing).contains(&words(expected)), "{listing}");

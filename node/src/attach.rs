@@ -4,7 +4,7 @@ mod endpoint;
 mod subnet_check;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
@@ -19,6 +19,9 @@ pub use subnet_check::{SubnetCheck, nets, new_subnet};
 
 use crate::error::Error;
 use crate::schema;
+
+/// The end of the path of a resolv.conf that Podman has written.
+pub(crate) const PODMAN_RESOLV_CONF: &str = "userdata/resolv.conf";
 
 /// A request to attach a container to a network.
 #[derive(Debug, Clone)]
@@ -68,6 +71,10 @@ pub struct AttachOptions {
     pub forward: Option<bool>,
     /// The container's network namespace.
     pub netns: Netns,
+    /// The resolv.conf that Podman writes for the container, `…/userdata/resolv.conf`. The agent keeps its name server
+    /// first in this file. Other files are ignored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resolv_conf: Option<PathBuf>,
     /// Milliseconds to wait until other hosts confirm the member. Default: 250.
     #[serde(default)]
     pub wait_ms: Option<u64>,
@@ -85,6 +92,7 @@ impl AttachOptions {
             ports: Vec::new(),
             forward: None,
             netns,
+            resolv_conf: None,
             wait_ms: None,
         }
     }
@@ -213,14 +221,24 @@ pub struct AttachResponse {
 pub struct ResolvConf {
     /// `nameserver`.
     pub nameserver: Ipv4Addr,
-    /// Whether other name servers may be listed as fallbacks for when no agent is running. False on an `unguarded`
-    /// host, or with forwarding off.
+    /// The host's name servers. List them after `nameserver`, so that public names resolve while no agent runs. Empty
+    /// on an `unguarded` host, and with forwarding off.
     #[serde(default)]
-    pub fallback: bool,
+    pub fallbacks: Vec<IpAddr>,
     /// `search`.
     pub search: Vec<String>,
     /// `options`.
     pub options: Vec<String>,
+}
+
+impl ResolvConf {
+    /// All name servers, in the order in which to list them.
+    pub fn name_servers(&self) -> Vec<String> {
+        [self.nameserver.to_string()]
+            .into_iter()
+            .chain(self.fallbacks.iter().map(IpAddr::to_string))
+            .collect()
+    }
 }
 
 /// Maximum length of a container name, in bytes. Must be generous, because the name of a CNI attachment combines the

@@ -1,7 +1,9 @@
 //! The name service: a zone for each network with members on this host, and a listener for each container.
 
 mod fd_store;
+mod name_servers;
 mod redirect;
+mod resolv_conf;
 #[cfg(test)]
 mod tests;
 mod zone_builder;
@@ -22,7 +24,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::fd_store::FdStore;
+use self::name_servers::ServerOrder;
 use self::redirect::Redirect;
+use self::resolv_conf::ResolvConfs;
+pub use self::resolv_conf::{fallbacks, remove_name_server};
 use self::zones::Zones;
 use crate::allocation::{ChangedNetworks, Ledger};
 use crate::config::Dns;
@@ -79,6 +84,7 @@ pub struct DnsService {
     containers: BTreeMap<u64, ServedContainer>,
     /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
     redirects: BTreeMap<u64, Redirect>,
+    resolv_confs: ResolvConfs,
     /// Members that Docker is adding to a container, with the cookie of its namespace.
     expected: BTreeMap<MemberId, u64>,
     /// Whether a view has arrived. Until then, containers get SERVFAIL.
@@ -138,6 +144,7 @@ impl DnsService {
             zones: Zones::new(dns),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
+            resolv_confs: ResolvConfs::new(dns.listen),
             expected: BTreeMap::new(),
             is_synced: false,
             waiting_until: Some(Instant::now() + SYNC_TIMEOUT),
@@ -172,9 +179,29 @@ impl DnsService {
         }
     }
 
+    /// Only an `unguarded` host listens on port 53 itself. It uses no nft rules.
+    fn is_guarded(&self) -> bool {
+        self.dns.port != 53
+    }
+
+    fn server_order(&self, forward: bool) -> ServerOrder {
+        if forward && self.dns.forward && self.is_guarded() {
+            ServerOrder::OursFirst
+        } else {
+            ServerOrder::OursOnly
+        }
+    }
+
+    /// Starts to maintain the container's resolv.conf, if it is Podman's. Returns the container's forwarder.
+    fn adopt_resolv_conf(&mut self, entry: &Entry, forward: bool) -> io::Result<Forwarder> {
+        let Some(path) = &entry.resolv_conf else { return Ok(self.context.forwarder.clone()) };
+        let netns = entry.netns.open().map_err(io::Error::other)?;
+        let servers = self.resolv_confs.add(entry.netns.cookie, path, self.server_order(forward))?;
+        Ok(self.context.forwarder.preferring(netns, servers))
+    }
+
     fn try_redirect(&mut self, netns: &NetnsRef, forward: bool) -> io::Result<()> {
-        // Only an `unguarded` host listens on port 53 itself. It uses no nft rules.
-        if self.dns.port != 53 && !self.redirects.contains_key(&netns.cookie) {
+        if self.is_guarded() && !self.redirects.contains_key(&netns.cookie) {
             let redirect = self.sockets.redirect(netns, self.dns.port, self.dns.forward && forward)?;
             self.redirects.extend(redirect.map(|redirect| (netns.cookie, redirect)));
         }
@@ -205,7 +232,15 @@ impl DnsService {
                 .hint("set `dns.listen` to a loopback address that is free in the container")
         })?;
         let (scope, scopes) = watch::channel(Arc::new(self.scope(&visible)));
-        let serve = |sockets| Listener::serve(sockets, scopes, self.context.clone());
+        let mut context = self.context.clone();
+        match self.adopt_resolv_conf(entry, visible.forward) {
+            Ok(forwarder) => context.forwarder = forwarder,
+            Err(error) => {
+                let (container, listen) = (&entry.container, self.dns.listen);
+                tracing::warn!(%container, "cannot watch the container's resolv.conf: {error}; start it with `--dns {listen}`");
+            }
+        }
+        let serve = |sockets| Listener::serve(sockets, scopes, context);
         let listener = sockets.map(serve).transpose().map_err(|error| {
             Error::new(ErrorKind::Failed, format!("cannot serve DNS in the container: {error}"))
         })?;
@@ -251,6 +286,7 @@ impl DnsService {
         }
         let before = self.containers.len() + self.redirects.len();
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
+        self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
         let ended: Vec<_> = self.redirects.extract_if(.., |cookie, _| !wanted.contains_key(cookie)).collect();
         if self.containers.len() + self.redirects.len() < before {
             self.sockets.retain(&wanted.keys().copied().collect());
@@ -259,6 +295,7 @@ impl DnsService {
         // event loop.
         ended.into_iter().for_each(|(_, redirect)| redirect.remove());
         for (cookie, (visible, entry)) in wanted {
+            self.resolv_confs.set_order(cookie, self.server_order(visible.forward));
             if let Some(redirect) = self.redirects.get(&cookie) {
                 redirect.set_forwarding(self.dns.forward && visible.forward);
             }
@@ -281,10 +318,14 @@ impl DnsService {
     }
 
     /// Opens the sockets without reading them, so that queries queue up in the socket buffers.
-    fn queue_queries(&self, journal: &Journal) {
+    fn queue_queries(&mut self, journal: &Journal) {
         for entry in journal.durable().filter(|e| e.state == MemberState::Ready) {
             if let Err(error) = self.sockets.open(&entry.netns, self.dns.listener()) {
                 tracing::debug!(container = %entry.container, "failed to open DNS sockets: {error}");
+            } else if entry.endpoint.is_some() && !self.redirects.contains_key(&entry.netns.cookie) {
+                // The previous agent's lease would end during the wait.
+                let mut members = journal.active().filter(|e| e.netns.cookie == entry.netns.cookie);
+                self.redirect(entry, &entry.netns, members.all(|e| e.claim.forwards()));
             }
         }
     }

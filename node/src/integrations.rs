@@ -7,5 +7,4 @@ pub mod hook;
 pub mod netavark;
 pub mod networks;
 pub mod podman;
-mod resolv_conf;
 pub mod watch;

@@ -35,6 +35,8 @@ pub struct Forwarder {
     upstreams: watch::Receiver<Vec<SocketAddr>>,
     in_flight: Arc<Semaphore>,
     origin: QueryOrigin,
+    /// Asked first.
+    preferred: Option<Arc<Forwarder>>,
 }
 
 /// Where queries are sent from.
@@ -43,8 +45,8 @@ enum QueryOrigin {
     /// The agent's own network namespace.
     #[default]
     Host,
-    /// An address in a container's namespace.
-    Container(Arc<OwnedFd>, Ipv4Addr),
+    /// A container's namespace, and the source address unless routing chooses it.
+    Container(Arc<OwnedFd>, Option<Ipv4Addr>),
 }
 
 impl QueryOrigin {
@@ -52,7 +54,9 @@ impl QueryOrigin {
         let open = move || Socket::new(Domain::for_address(upstream), kind.nonblocking(), None);
         let QueryOrigin::Container(netns, source) = self else { return open() };
         let socket = netns::enter(netns.as_fd(), open)?;
-        socket.bind(&SocketAddr::from((*source, 0)).into())?;
+        if let Some(source) = source {
+            socket.bind(&SocketAddr::from((*source, 0)).into())?;
+        }
         Ok(socket)
     }
 
@@ -67,7 +71,20 @@ impl QueryOrigin {
 impl Forwarder {
     /// Creates a forwarder that queries the current `upstreams`, in order.
     pub fn new(upstreams: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
-        Forwarder { upstreams, in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), origin: QueryOrigin::Host }
+        Forwarder {
+            upstreams,
+            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            origin: QueryOrigin::Host,
+            preferred: None,
+        }
+    }
+
+    /// A forwarder that first asks a container's own `servers`, from its namespace: aardvark-dns recognizes its clients
+    /// by their addresses. It asks this one's upstreams if there are no such servers, or none replies.
+    pub fn preferring(&self, netns: OwnedFd, servers: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
+        let origin = QueryOrigin::Container(Arc::new(netns), None);
+        let preferred = Forwarder { upstreams: servers, origin, ..self.clone() };
+        Forwarder { preferred: Some(Arc::new(preferred)), ..self.clone() }
     }
 
     /// A forwarder that queries `server` from the address `source` in a container, and shares this forwarder's
@@ -78,12 +95,8 @@ impl Forwarder {
         source: Ipv4Addr,
         server: SocketAddr,
     ) -> Forwarder {
-        let origin = QueryOrigin::Container(netns, source);
-        Forwarder {
-            upstreams: watch::channel(vec![server]).1,
-            in_flight: Arc::clone(&self.in_flight),
-            origin,
-        }
+        let origin = QueryOrigin::Container(netns, Some(source));
+        Forwarder { upstreams: watch::channel(vec![server]).1, origin, ..self.clone() }
     }
 
     /// Creates a forwarder without upstreams. Forwarded queries get SERVFAIL.
@@ -105,6 +118,15 @@ impl Forwarder {
 
     /// Forwards `query` and returns the reply, which has a different id. `None` if no upstream replies in time.
     pub(crate) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        if let Some(preferred) = &self.preferred
+            && let Some(reply) = preferred.ask(query, transport).await
+        {
+            return Some(reply);
+        }
+        self.ask(query, transport).await
+    }
+
+    async fn ask(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let upstreams = self.upstreams.borrow().clone();
         let mut queries = UpstreamQueries { origin: self.origin.clone(), ..UpstreamQueries::default() };
         let reply = timeout(self.origin.timeout(), queries.run(&upstreams, query, transport)).await;

@@ -182,6 +182,12 @@ fn docker_answers_while_the_agent_is_down_unless_forwarding_is_off() {
         assert_eq!(waiting.join().unwrap(), shop.web_address);
     });
 
+    host.signal_agent(rustix::process::Signal::STOP);
+    let found = dig(&client, &format!("+time=1 +tries=6 {PUBLIC_NAME}"));
+    host.signal_agent(rustix::process::Signal::CONT);
+    assert!(found.contains(PUBLIC_ADDRESS), "Docker answers for an agent that hangs: {found}");
+    wait_for_answer(&client, "web", &shop.web_address);
+
     host.kill_agent();
     assert!(
         dig(&client, &format!("+time=3 +tries=2 {PUBLIC_NAME}")).contains(PUBLIC_ADDRESS),

@@ -194,7 +194,7 @@ fn a_custom_name_server_is_kept() {
         podman.run(&line.split_whitespace().collect::<Vec<_>>()).ok().stdout.clone()
     };
     let chosen = run("--dns 192.0.2.53", "cat /etc/resolv.conf");
-    assert!(chosen.contains("192.0.2.53") && !chosen.contains("127.240.0.53"), "{chosen}");
+    assert!(chosen.starts_with("nameserver 127.240.0.53\nnameserver 192.0.2.53\n"), "{chosen}");
     let file = lab.dir().join("resolv.conf");
     fs::write(&file, "# mine\n").unwrap();
     assert_eq!(

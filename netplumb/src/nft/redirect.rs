@@ -70,6 +70,12 @@ impl RedirectOwner {
         self.0.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("redirect DNS queries", error))
     }
 
+    /// Extends the lease of an installed [`Bypass::Open`]. Its rules need no repair: only their owner can change them.
+    pub fn renew(&mut self, address: Ipv4Addr, lease: Duration) -> Result<(), NftError> {
+        let requests = renewal(address, lease).into();
+        self.0.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("renew the DNS redirect", error))
+    }
+
     /// Removes the redirect, if it exists.
     pub fn remove(&mut self) -> Result<(), NftError> {
         let requests = [removal(), vec![create_owned_table(), delete_table(TABLE)]].concat();

@@ -14,7 +14,9 @@ use super::allocate::retry_at;
 use super::command::{AddOutcome, Blocked, Round};
 use crate::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use crate::allocation::{Attempt, Requirements};
-use crate::attach::{AttachOptions, AttachRequest, SubnetCheck, interface, nets, new_subnet};
+use crate::attach::{
+    AttachOptions, AttachRequest, PODMAN_RESOLV_CONF, SubnetCheck, interface, nets, new_subnet,
+};
 use crate::error::Error;
 use crate::model::Entry;
 use crate::projection;
@@ -95,6 +97,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             state: MemberState::Joining,
             counter,
             endpoint: None,
+            resolv_conf: options.resolv_conf.filter(|path| path.ends_with(PODMAN_RESOLV_CONF)),
         };
         self.journal_mut().insert(entry.clone());
         Ok(AddOutcome::New(Box::new(entry), self.hosts_in(network)))

@@ -147,6 +147,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             state: if is_kept { MemberState::Ready } else { MemberState::Released },
             counter: record.counter,
             endpoint: None,
+            resolv_conf: None,
         };
         let what = format!(
             "member {} of {} recovered from the region's records, in {}",

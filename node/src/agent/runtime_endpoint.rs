@@ -220,6 +220,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             state: MemberState::Joining,
             counter: self.claim_counter(network, Some(address), None),
             endpoint: Some(RuntimeEndpoint::Reserved),
+            resolv_conf: None,
         };
         self.journal_mut().insert(entry.clone());
         Ok(entry)

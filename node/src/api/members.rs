@@ -183,6 +183,7 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
     let domain = format!("{app}.{}.{}", entry.network, config.dns.zone);
     let short_domain = entry.claim.name.as_ref().map(|network| format!("{}.{network}.internal", entry.app()));
     let names = |domain: &str| projection::dns_names(domain, entry.process.as_str(), entry.ordinal);
+    let may_fall_back = !config.unguarded && config.dns.forward && entry.claim.forwards();
     AttachResponse {
         member: entry.member.clone(),
         container: entry.container.clone(),
@@ -202,7 +203,7 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
         subnet: entry.claim.subnet,
         dns: ResolvConf {
             nameserver: config.dns.listen,
-            fallback: !config.unguarded && config.dns.forward && entry.claim.forwards(),
+            fallbacks: if may_fall_back { crate::dns::fallbacks() } else { Vec::new() },
             search: Vec::new(),
             options: ["edns0", "timeout:2", "attempts:3"].map(Into::into).to_vec(),
         },

@@ -11,6 +11,20 @@ use crate::error::Error;
 use crate::integrations::docker::engine::{Container, Engine};
 use crate::integrations::podman;
 
+/// A container to attach.
+pub struct FoundContainer {
+    pub netns: Netns,
+    pub name: String,
+    pub resolv_conf: Option<PathBuf>,
+}
+
+impl FoundContainer {
+    /// A container of which only the namespace is known.
+    pub fn new(netns: Netns, name: String) -> FoundContainer {
+        FoundContainer { netns, name, resolv_conf: None }
+    }
+}
+
 /// The Docker socket.
 #[derive(Debug, Args)]
 pub struct DockerHost {
@@ -30,19 +44,19 @@ impl DockerHost {
         Ok(Engine::new(PathBuf::from(path)))
     }
 
-    /// The network namespace and the name of a running Docker container.
-    pub fn netns(&self, name: &str) -> Result<(Netns, String), Error> {
+    /// Finds a running Docker container.
+    pub fn netns(&self, name: &str) -> Result<FoundContainer, Error> {
         let engine = self.engine()?;
         running(block_on(async { engine.container(name).await })??, name, "docker")
     }
 }
 
-/// The network namespace and the name of a running Podman container.
-pub fn podman_netns(name: &str) -> Result<(Netns, String), Error> {
+/// Finds a running Podman container.
+pub fn podman_netns(name: &str) -> Result<FoundContainer, Error> {
     running(podman::container(name)?, name, "podman")
 }
 
-fn running(container: Container, asked: &str, tool: &str) -> Result<(Netns, String), Error> {
+fn running(container: Container, asked: &str, tool: &str) -> Result<FoundContainer, Error> {
     if container.host_config.network_mode == "host" {
         let message =
             format!("container {asked} uses the host's network, so it cannot join a private network");
@@ -53,5 +67,6 @@ fn running(container: Container, asked: &str, tool: &str) -> Result<(Netns, Stri
         return Err(Error::conflict(message).hint(format!("start it with `{tool} start {asked}`")));
     }
     let netns = Netns::Pid { id: container.state.pid, inode: None };
-    Ok((netns, container.name.trim_start_matches('/').to_owned()))
+    let name = container.name.trim_start_matches('/').to_owned();
+    Ok(FoundContainer { netns, name, resolv_conf: container.resolv_conf_path })
 }

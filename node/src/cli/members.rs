@@ -10,7 +10,7 @@ use clap::builder::NonEmptyStringValueParser;
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use gossip::port::Port;
 
-use super::docker::{DockerHost, podman_netns};
+use super::docker::{DockerHost, FoundContainer, podman_netns};
 use super::network::Switch;
 use super::output::{Output, note};
 use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
@@ -106,14 +106,14 @@ pub struct EnvArgs {
 }
 
 pub fn attach(client: &Client, args: AttachArgs, out: &Output) -> Result<ExitCode, Error> {
-    let (netns, default_id) = args.netns.resolve()?;
-    let attached = call(client, args.what, netns, &args.id.unwrap_or(default_id))?;
+    let found = args.netns.resolve()?;
+    let attached = call(client, args.what, FoundContainer { name: args.id.unwrap_or(found.name), ..found })?;
     out.one(&attached, attached.member.as_str(), || text(&attached, out.is_wide()));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Attaches a container through the API.
-pub fn call(client: &Client, what: What, netns: Netns, id: &str) -> Result<AttachResponse, Error> {
+pub fn call(client: &Client, what: What, container: FoundContainer) -> Result<AttachResponse, Error> {
     let request = AttachOptions {
         app: what.app,
         process: what.process,
@@ -122,17 +122,18 @@ pub fn call(client: &Client, what: What, netns: Netns, id: &str) -> Result<Attac
         address: what.address,
         ports: what.ports,
         forward: what.forward.map(|forward| forward == Switch::On),
-        netns,
+        netns: container.netns,
+        resolv_conf: container.resolv_conf,
         wait_ms: Some(what.wait),
     };
-    let attached: AttachResponse = client.put(&member_path(&what.network, id), &request)?;
+    let attached: AttachResponse = client.put(&member_path(&what.network, &container.name), &request)?;
     attached.notes.iter().for_each(|text| note(text));
     Ok(attached)
 }
 
 impl NetnsArgs {
     /// The namespace, and a default name for its container, which is the same for every attach.
-    fn resolve(&self) -> Result<(Netns, String), Error> {
+    fn resolve(&self) -> Result<FoundContainer, Error> {
         let inode = |path: &PathBuf| std::fs::metadata(path).map(|m| m.ino());
         match &self.which {
             Which { netns: Some(path), .. } => {
@@ -141,12 +142,12 @@ impl NetnsArgs {
                     Error::not_found(format!("no network namespace at {}: {e}", path.display()))
                 })?;
                 let name = netns_name(&path).unwrap_or_else(|| format!("netns-{inode}"));
-                Ok((Netns::Path(path), name))
+                Ok(FoundContainer::new(Netns::Path(path), name))
             }
             Which { pid: Some(id), .. } => {
                 let inode = inode(&format!("/proc/{id}/ns/net").into())
                     .map_err(|e| Error::not_found(format!("no process {id}: {e}")))?;
-                Ok((Netns::Pid { id: *id, inode: Some(inode) }, format!("netns-{inode}")))
+                Ok(FoundContainer::new(Netns::Pid { id: *id, inode: Some(inode) }, format!("netns-{inode}")))
             }
             Which { docker: Some(name), .. } => self.docker_host.netns(name),
             Which { podman: Some(name), .. } => podman_netns(name),
@@ -168,13 +169,13 @@ fn text(attached: &AttachResponse, is_wide: bool) -> Vec<String> {
         format!("member      {}", attached.member),
         format!("address     {}{address6}", attached.address),
         format!("interface   {} (mtu {})", attached.ifname, attached.mtu),
-        format!("nameserver  {}", attached.dns.nameserver),
     ];
+    let servers = attached.dns.name_servers().into_iter().map(|server| format!("nameserver  {server}"));
     let with_ids = attached.names.iter().filter(|_| is_wide || attached.short_names.is_empty());
     let names = attached.short_names.iter().chain(with_ids).enumerate();
     let names = names.map(|(n, name)| format!("{:<12}{name}", if n == 0 { "names" } else { "" }));
     let late = (!missing.is_empty()).then(|| format!("pending on  {}", missing.join(", ")));
-    own.into_iter().chain(names).chain(late).collect()
+    own.into_iter().chain(servers).chain(names).chain(late).collect()
 }
 
 pub fn detach(client: &Client, args: DetachArgs, out: &Output) -> Result<ExitCode, Error> {

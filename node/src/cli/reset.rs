@@ -81,6 +81,9 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
         .chain(failed)
         .collect();
     anyhow::ensure!(failed.is_empty(), "cannot remove everything, try again: {}", failed.join("; "));
+    for file in stored.entries.iter().filter_map(|entry| entry.resolv_conf.as_ref()) {
+        crate::dns::remove_name_server(file, config.dns.listen);
+    }
     kernel.remove_orphans(&OwnedObjects::default()).await?;
     for id in stored.items().keys() {
         store.remove(id).await.context("cannot remove the journal")?;

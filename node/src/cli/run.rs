@@ -16,6 +16,7 @@ use rustix::thread::UnshareFlags;
 use tokio::signal::unix::{SignalKind, signal};
 use uuid::Uuid;
 
+use super::docker::FoundContainer;
 use super::members::{What, call};
 use super::output;
 use crate::attach::{Netns, ResolvConf};
@@ -39,7 +40,8 @@ pub fn run(client: &Client, args: RunArgs) -> Result<ExitCode, Error> {
     enter_namespaces()?;
     let (network, pid) = (args.what.network.clone(), std::process::id());
     let id = format!("run-{pid}");
-    let attached = call(client, args.what, Netns::Pid { id: pid, inode: None }, &id)?;
+    let container = FoundContainer::new(Netns::Pid { id: pid, inode: None }, id.clone());
+    let attached = call(client, args.what, container)?;
     let ended = use_resolver(&attached.dns).and_then(|()| wait_for(&args.command, &attached.env));
     client.delete_if_exists(&member_path(&network, &id))?;
     Ok(ExitCode::from(ended?))

@@ -15,8 +15,10 @@ use tokio::time::timeout;
 /// How long the redirect lasts without a renewal. If the agent hangs or repeatedly fails to start, queries fall back to
 /// Docker within this time. If the agent has exited, they fall back earlier: when the engine closes its copy of the
 /// [`RedirectOwner`].
-const LEASE: Duration = Duration::from_secs(20);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const LEASE: Duration = Duration::from_secs(4);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often rules without a lease are reinstalled, or a failed installation is repeated.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The redirect in one container, with its sockets. Dropping it leaves the rules for the next agent.
 pub struct Redirect {
@@ -79,25 +81,29 @@ pub(super) fn bypass(forward: bool) -> Bypass {
     if forward { Bypass::Open { source: DockerResolver::RELAY_SOURCE, lease: LEASE } } else { Bypass::Closed }
 }
 
-/// Reinstalls the rules periodically, which also repairs them. Returns when the [`Redirect`] is dropped.
+/// Keeps the rules installed. Returns when the [`Redirect`] is dropped.
 async fn renew(
     netns: NetnsRef,
     mut owner: RedirectOwner,
     address: SocketAddrV4,
     mut changes: watch::Receiver<Option<bool>>,
 ) {
+    let mut is_leased = false;
     loop {
         let forward = *changes.borrow_and_update();
         let apply = move || match forward {
+            Some(true) if is_leased => (owner.renew(*address.ip(), LEASE), owner),
             Some(forward) => (owner.install(address, bypass(forward)), owner),
             None => (owner.remove(), owner),
         };
         let Ok((applied, returned)) = spawn_blocking(apply).await else { return };
         owner = returned;
+        is_leased = forward == Some(true) && applied.is_ok();
         if let Err(error) = applied {
             tracing::warn!(netns = %netns.path.display(), "{error}");
         }
-        if let Ok(Err(_)) = timeout(RENEWAL_INTERVAL, changes.changed()).await {
+        let interval = if is_leased { RENEWAL_INTERVAL } else { REPAIR_INTERVAL };
+        if let Ok(Err(_)) = timeout(interval, changes.changed()).await {
             spawn_blocking(move || drop(owner));
             return;
         }

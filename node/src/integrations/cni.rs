@@ -193,6 +193,7 @@ impl Invocation {
             ports: Vec::new(),
             forward: None,
             netns: Netns::Path(self.variable("CNI_NETNS")?.into()),
+            resolv_conf: None,
             wait_ms: None,
         };
         let (client, path, name) = (self.client(), self.member()?, self.attachment()?);
@@ -269,7 +270,7 @@ impl Invocation {
             "ips": [address],
             "routes": [{ "dst": attached.subnet.to_string() }],
             "dns": {
-                "nameservers": [attached.dns.nameserver.to_string()],
+                "nameservers": attached.dns.name_servers(),
                 "search": attached.dns.search,
                 "options": attached.dns.options,
             },
@@ -386,7 +387,7 @@ mod tests {
             "app": "ap-a71da13f-7c70-4c00-a644-eee8558d8053", "type": "web", "ordinal": 1, "address": "10.240.0.5",
             "address6": null, "mac": "02:00:00:00:00:01", "public_key": "", "ifname": "wg0", "mtu": 1390, "vni": 7,
             "subnet": "10.240.0.0/22", "names": [], "applied": [], "missing": [], "env": {},
-            "dns": { "nameserver": "127.240.0.53", "search": [], "options": ["edns0"] },
+            "dns": { "nameserver": "127.240.0.53", "fallbacks": ["192.0.2.53"], "search": [], "options": ["edns0"] },
         }))
         .unwrap()
     }
@@ -400,7 +401,7 @@ mod tests {
             assert_eq!(result["ips"][0]["address"], "10.240.0.5/32");
             assert_eq!(result["ips"][0]["version"].is_string(), version.starts_with('0'), "{version}");
             assert_eq!(result["interfaces"][0]["sandbox"], "/run/netns/x");
-            assert_eq!(result["dns"]["nameservers"][0], "127.240.0.53");
+            assert_eq!(result["dns"]["nameservers"], json!(["127.240.0.53", "192.0.2.53"]));
         }
     }
 

@@ -11,8 +11,7 @@ use std::process::ExitCode;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use serde::Deserialize;
 
-use super::resolv_conf;
-use crate::attach::{AttachOptions, AttachResponse, Netns, ResolvConf, app_of_container};
+use crate::attach::{AttachOptions, AttachResponse, Netns, PODMAN_RESOLV_CONF, app_of_container};
 use crate::client::{Client, member_path};
 use crate::error::Error;
 
@@ -22,12 +21,6 @@ pub struct HookArgs {
     /// The private network, by name or id [default: the annotation warren.network]
     #[arg(long)]
     network: Option<IdOrName<NetworkId>>,
-    /// Only wait until Podman has written this file, and add the name server to it
-    #[arg(long, hide = true, requires = "dns")]
-    resolv_conf: Option<PathBuf>,
-    /// The name server to add, as JSON
-    #[arg(long, hide = true, requires = "resolv_conf", value_parser = |text: &str| serde_json::from_str::<ResolvConf>(text))]
-    dns: Option<ResolvConf>,
 }
 
 /// The container's state, which the runtime writes to standard input.
@@ -44,6 +37,15 @@ struct State {
 }
 
 impl State {
+    /// The resolv.conf that Podman writes for the container or its pod. None if the user has mounted another.
+    fn resolv_conf(&self) -> Option<PathBuf> {
+        self.annotations.get("io.container.manager").filter(|manager| *manager == "libpod")?;
+        let config = std::fs::read(self.bundle.join("config.json")).ok()?;
+        let config: serde_json::Value = serde_json::from_slice(&config).ok()?;
+        let sources = config["mounts"].as_array()?.iter().filter_map(|mount| mount["source"].as_str());
+        sources.map(PathBuf::from).find(|source| source.ends_with(PODMAN_RESOLV_CONF))
+    }
+
     fn name(&self) -> Option<String> {
         image::container_name(&self.bundle, &self.id)
     }
@@ -57,11 +59,6 @@ impl State {
 
 /// Attaches or detaches the container. The state indicates which hook this is.
 pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
-    if let (Some(file), Some(dns)) = (&args.resolv_conf, &args.dns) {
-        resolv_conf::add_when_written(file, dns)
-            .map_err(|e| Error::failed(format!("cannot add the name server to {}: {e}", file.display())))?;
-        return Ok(ExitCode::SUCCESS);
-    }
     let mut text = String::new();
     let read = std::io::stdin().read_to_string(&mut text).map_err(|e| e.to_string());
     let state = read.and_then(|_| serde_json::from_str::<State>(&text).map_err(|e| e.to_string()));
@@ -90,13 +87,10 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         ports: Vec::new(),
         forward: None,
         netns: Netns::Pid { id: state.pid, inode: None },
+        resolv_conf: state.resolv_conf(),
         wait_ms: None,
     };
-    let attached: AttachResponse = client.put(&member_path(&network, &state.unique_name()), &request)?;
-    resolv_conf::set_name_server(&state.bundle, &state.id, &attached.dns).map_err(|e| {
-        Error::failed(format!("cannot set the container's name server: {e}"))
-            .hint(format!("start it with --dns {}", attached.dns.nameserver))
-    })?;
+    let _: AttachResponse = client.put(&member_path(&network, &state.unique_name()), &request)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -12,7 +12,7 @@ use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{podman, resolv_conf};
+use super::podman;
 use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
 use crate::error::Error;
@@ -136,10 +136,11 @@ fn setup(client: &Client, netns: &str, exec: &SetupRequest) -> Result<Value, Err
         ports: Vec::new(),
         forward: None,
         netns: Netns::Path(netns.into()),
+        resolv_conf: podman::resolv_conf(&exec.container_id),
         wait_ms: None,
     };
     let attached: AttachResponse = client.put(&member_path(&network, &exec.container_name), &request)?;
-    Ok(status(&attached, Path::new(netns)))
+    Ok(status(&attached, request.resolv_conf.is_some()))
 }
 
 fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
@@ -147,10 +148,13 @@ fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
 }
 
 /// The result for Podman: the name servers for resolv.conf, and the rest for `podman inspect`.
-fn status(attached: &AttachResponse, netns: &Path) -> Value {
+fn status(attached: &AttachResponse, is_file_known: bool) -> Value {
+    // `podman network disconnect` removes all servers in this list, so the agent adds the host's if it can.
+    let servers =
+        if is_file_known { vec![attached.dns.nameserver.to_string()] } else { attached.dns.name_servers() };
     let subnets = json!([{ "ipnet": format!("{}/32", attached.address) }]);
     json!({
-        "dns_server_ips": resolv_conf::name_servers(netns, &attached.dns),
+        "dns_server_ips": servers,
         "dns_search_domains": attached.dns.search,
         "interfaces": { attached.ifname.as_str(): { "mac_address": attached.mac, "subnets": subnets } },
     })

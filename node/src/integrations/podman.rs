@@ -1,11 +1,42 @@
-//! Finds Podman containers by name, with the `podman` command: its API socket is usually disabled.
+//! Finds Podman's containers and their files without its API socket, which is usually disabled.
 
+use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 use super::docker::engine::Container;
+use crate::attach::PODMAN_RESOLV_CONF;
 use crate::error::Error;
 
-/// The name of a private network in Podman. `private` is renamed, because Podman reserves it for a network mode.
+/// Where Podman keeps the files of running containers by default.
+const RUN_ROOT: &str = "/run/containers/storage";
+
+/// Where the Podman that has called our netavark plugin writes a container's resolv.conf. Podman cannot be asked,
+/// because it holds the container's lock.
+pub(super) fn resolv_conf(container_id: &str) -> Option<PathBuf> {
+    let roots = [run_root_argument(), configured_run_root(), Some(RUN_ROOT.into())];
+    let drivers = roots.into_iter().flatten().flat_map(fs::read_dir).flatten().flatten();
+    let mut files = drivers.map(|driver| driver.path().join(container_id).join(PODMAN_RESOLV_CONF));
+    files.find(|file| file.parent().is_some_and(|directory| directory.is_dir()))
+}
+
+/// The option `--runroot` of netavark's parent.
+fn run_root_argument() -> Option<PathBuf> {
+    let netavark =
+        fs::read_to_string(format!("/proc/{}/status", std::os::unix::process::parent_id())).ok()?;
+    let podman = netavark.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim();
+    let arguments = fs::read_to_string(format!("/proc/{podman}/cmdline")).ok()?;
+    arguments.split(['\0', '=']).skip_while(|word| *word != "--runroot").nth(1).map(PathBuf::from)
+}
+
+fn configured_run_root() -> Option<PathBuf> {
+    let file =
+        std::env::var_os("CONTAINERS_STORAGE_CONF").unwrap_or_else(|| "/etc/containers/storage.conf".into());
+    let config: toml::Table = fs::read_to_string(file).ok()?.parse().ok()?;
+    config.get("storage")?.get("runroot")?.as_str().map(PathBuf::from)
+}
+
+/// What Podman calls a private network. `--network private` is one of its own network modes.
 pub(super) fn network_name(private: &str) -> &str {
     if private == "private" { "warren-private" } else { private }
 }

@@ -229,6 +229,7 @@ fn request(container: &Container, labels: &BTreeMap<String, String>) -> Result<O
         ports: spec.ports,
         forward: None,
         netns: Netns::Pid { id: container.state.pid, inode: None },
+        resolv_conf: container.resolv_conf_path.clone(),
         wait_ms: None,
     };
     Ok(Some(AttachRequest { network, container: name.to_owned(), options: request }))

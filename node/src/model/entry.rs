@@ -39,6 +39,9 @@ pub struct Entry {
     pub inode: u64,
     /// The ID of the boot that the namespace belongs to.
     pub boot: String,
+    /// The container's resolv.conf, if the agent maintains it.
+    #[serde(default)]
+    pub resolv_conf: Option<PathBuf>,
     /// The interface in the container.
     pub ifname: String,
     /// The claimed address.

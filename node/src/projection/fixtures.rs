@@ -51,6 +51,7 @@ pub fn entry(last: u8, state: MemberState) -> Entry {
         state,
         counter: u64::from(last),
         endpoint: None,
+        resolv_conf: None,
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! glibc and Go query one server after another, and move on without a timeout only if the query is refused. musl sends
 //! each query to all servers at once and takes the first reply, so the rules drop the copies sent to other servers
-//! unless our listener is closed.
+//! unless our listener is closed, or has left the first attempt unanswered.
 
 use std::net::SocketAddrV4;
 
@@ -19,10 +19,14 @@ use super::{
 
 /// The set of queries that the listener has just received, by source port and DNS id.
 const QUERIES: &str = "queries";
+/// The set of queries whose copies were dropped. If one is repeated, the listener has not answered it.
+const DROPPED: &str = "dropped";
 /// The nft type id of `integer . integer`, which `nft list` needs.
 const KEY_TYPE: u32 = (4 << 6) | 4;
 /// How long a query stays in the set. Shorter than a client's retry interval.
-const TIMEOUT_MS: u64 = 1000;
+const QUERIES_TIMEOUT_MS: u64 = 1000;
+/// Longer than a client's retry interval.
+const DROPPED_TIMEOUT_MS: u64 = 4000;
 /// How often the kernel frees expired elements. A set has room for 65,535 elements: three seconds of queries at a
 /// listener's maximum rate.
 const CLEANUP_INTERVAL_MS: u32 = 2000;
@@ -45,18 +49,23 @@ const NFTA_DYNSET_OP: u16 = 3;
 const NFTA_DYNSET_SREG_KEY: u16 = 4;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NFT_DYNSET_OP_DELETE: u32 = 2;
+const NFT_LOOKUP_F_INV: u32 = 1;
 
-/// The set that the [`rules`] need.
-pub(in crate::nft) fn set(table: &str) -> SetMessage {
+/// The sets that the [`rules`] need.
+pub(in crate::nft) fn sets(table: &str) -> [SetMessage; 2] {
+    [set(table, 1, QUERIES, QUERIES_TIMEOUT_MS), set(table, 2, DROPPED, DROPPED_TIMEOUT_MS)]
+}
+
+fn set(table: &str, id: u32, name: &str, timeout_ms: u64) -> SetMessage {
     let attributes = vec![
         SetAttribute::Table(table.to_owned()),
-        SetAttribute::Name(QUERIES.to_owned()),
+        SetAttribute::Name(name.to_owned()),
         SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
         SetAttribute::KeyType(KEY_TYPE),
         SetAttribute::KeyLen(8),
         SetAttribute::UserData(key_description()),
-        SetAttribute::Id(1),
-        SetAttribute::Timeout(TIMEOUT_MS),
+        SetAttribute::Id(id),
+        SetAttribute::Timeout(timeout_ms),
         SetAttribute::GarbageCollectionInterval(CLEANUP_INTERVAL_MS),
     ];
     SetMessage { attributes }
@@ -82,13 +91,15 @@ fn key_description() -> Vec<u8> {
 
 /// These rules come after those that map port 53 to the listener's. Loopback refuses a query before the client's system
 /// call returns, so the query has left the set when its copies are sent.
-pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 4] {
+pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 6] {
     let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
     let remember = [
         packets(DESTINATION4, address, UDP.0),
         field_is(DESTINATION_PORT, port),
         key(IPV4_HEADER),
-        vec![change_set(NFT_DYNSET_OP_UPDATE)],
+        vec![lookup(DROPPED, NFT_LOOKUP_F_INV)],
+        key(IPV4_HEADER),
+        vec![change_set(QUERIES, NFT_DYNSET_OP_UPDATE)],
     ];
     // Rewrite the quoted port to 53: the client's socket ignores an ICMP error that quotes the listener's real port.
     let refuse = [
@@ -97,24 +108,33 @@ pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 4] {
         field_is(QUOTED + DESTINATION_PORT, port),
         vec![immediate(DNS_PORT.to_be_bytes().to_vec()), store(QUOTED + DESTINATION_PORT, 2, ICMP_CHECKSUM)],
         key(IPV4_HEADER + QUOTED),
-        vec![change_set(NFT_DYNSET_OP_DELETE)],
+        vec![change_set(QUERIES, NFT_DYNSET_OP_DELETE)],
     ];
-    let lookup = vec![Lookup::Set(QUERIES.to_owned()), Lookup::SourceRegister(Register::Reg1)];
-    let drop_copy = |family, header| {
-        [
-            vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family])],
-            vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
-            field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
-            key(header),
-            vec![expression("lookup", Expressions::Lookup(lookup.clone())), verdict(NF_DROP)],
-        ]
-    };
-    [
-        drop_copy(NFPROTO_IPV4, IPV4_HEADER).concat(),
-        drop_copy(NFPROTO_IPV6, IPV6_HEADER).concat(),
-        remember.concat(),
-        refuse.concat(),
+    let [note4, drop4] = drop_copies(NFPROTO_IPV4, IPV4_HEADER);
+    let [note6, drop6] = drop_copies(NFPROTO_IPV6, IPV6_HEADER);
+    [note4, drop4, note6, drop6, remember.concat(), refuse.concat()]
+}
+
+/// Two rules, because a full set ends the rule that adds to it.
+fn drop_copies(family: u8, header: u32) -> [Rule; 2] {
+    let copy = [
+        vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family])],
+        vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
+        field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
+        key(header),
+        vec![lookup(QUERIES, 0)],
     ]
+    .concat();
+    [
+        [copy.clone(), key(header), vec![change_set(DROPPED, NFT_DYNSET_OP_UPDATE)]].concat(),
+        [copy, vec![verdict(NF_DROP)]].concat(),
+    ]
+}
+
+fn lookup(set: &str, flags: u32) -> Vec<ExpressionAttribute> {
+    let attributes =
+        vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(Register::Reg1), Lookup::Flags(flags)];
+    expression("lookup", Expressions::Lookup(attributes))
 }
 
 fn field_is(offset: u32, value: [u8; 2]) -> Rule {
@@ -130,9 +150,9 @@ fn key(offset: u32) -> Rule {
     ]
 }
 
-fn change_set(operation: u32) -> Vec<ExpressionAttribute> {
+fn change_set(set: &str, operation: u32) -> Vec<ExpressionAttribute> {
     let attributes = vec![
-        DefaultNla::new(NFTA_DYNSET_SET_NAME, [QUERIES.as_bytes(), b"\0"].concat()),
+        DefaultNla::new(NFTA_DYNSET_SET_NAME, [set.as_bytes(), b"\0"].concat()),
         DefaultNla::new(NFTA_DYNSET_OP, operation.to_be_bytes().to_vec()),
         DefaultNla::new(NFTA_DYNSET_SREG_KEY, u32::from(Register::Reg1).to_be_bytes().to_vec()),
     ];

@@ -121,6 +121,9 @@ impl Container {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Container {
+    /// The file that is mounted as its resolv.conf.
+    #[serde(default)]
+    pub resolv_conf_path: Option<PathBuf>,
     /// Its id.
     pub id: String,
     /// Its name, with a leading slash.

@@ -1,0 +1,74 @@
+//! The list of name servers in a container's resolv.conf. Pure.
+
+use std::net::IpAddr;
+
+/// Resolvers use the first three name servers, and ours is one of them.
+const FALLBACKS_MAX: usize = 2;
+/// Precedes a line that must not be used for now. Resolvers take it for a comment.
+const DISABLED: &str = "# disabled by warren: ";
+
+/// Which name servers a container asks.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum ServerOrder {
+    /// The others answer while no agent runs.
+    OursFirst,
+    /// Forwarding is off, or no guard keeps musl from asking all servers at once.
+    OursOnly,
+    /// The container has left its last private network.
+    OthersOnly,
+}
+
+/// The name servers in `text`, including disabled ones, without duplicates.
+pub(super) fn parse(text: &str) -> Vec<IpAddr> {
+    let mut servers = Vec::new();
+    for server in text.lines().filter_map(name_server) {
+        if !servers.contains(&server) {
+            servers.push(server);
+        }
+    }
+    servers
+}
+
+/// Those of the host's name servers that a container can list after ours.
+pub(super) fn fallbacks(host: &[IpAddr]) -> Vec<IpAddr> {
+    host.iter().copied().filter(|server| !server.is_loopback()).take(FALLBACKS_MAX).collect()
+}
+
+/// `text` with these name servers.
+pub(super) fn rewrite(text: &str, ours: IpAddr, others: &[IpAddr], order: ServerOrder) -> String {
+    let first = (order != ServerOrder::OthersOnly).then(|| format!("nameserver {ours}\n"));
+    let prefix = if order == ServerOrder::OursOnly { DISABLED } else { "" };
+    let others = others.iter().map(|server| format!("{prefix}nameserver {server}\n"));
+    // With `rotate`, glibc would ask the other servers for private names.
+    let rest = text.lines().filter(|line| name_server(line).is_none()).map(|line| {
+        line.split_whitespace().filter(|word| *word != "rotate").collect::<Vec<_>>().join(" ") + "\n"
+    });
+    first.into_iter().chain(others).chain(rest).collect()
+}
+
+fn name_server(line: &str) -> Option<IpAddr> {
+    let line = line.strip_prefix(DISABLED).unwrap_or(line).trim_start();
+    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_name_servers_survive_every_order() {
+        let ours = IpAddr::from([127, 240, 0, 53]);
+        let mut text = "options rotate edns0\nnameserver 192.0.2.1\nnameserver 192.0.2.1\n".to_owned();
+        for (order, expected) in [
+            (ServerOrder::OursFirst, "nameserver 127.240.0.53\n"),
+            (ServerOrder::OursOnly, "nameserver 127.240.0.53\n# disabled by warren: "),
+            (ServerOrder::OthersOnly, ""),
+        ] {
+            // The second round must change nothing, because each write causes another round.
+            for _ in 0..2 {
+                text = rewrite(&text, ours, &fallbacks(&parse(&text)), order);
+                assert_eq!(text, format!("{expected}nameserver 192.0.2.1\noptions edns0\n"));
+            }
+        }
+    }
+}
