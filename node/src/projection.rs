@@ -1,9 +1,11 @@
 //! Turns the view into the desired state of the kernel and of DNS. Pure. Only this module converts gossip's records
 //! into the types of netplumb and resolver.
 
+mod display_names;
 mod network;
 mod zone;
 
+pub use self::display_names::DisplayNames;
 pub use self::network::{Inputs, NetworkUpdate, ProjectedNetwork, project_network, update_network};
 pub use self::zone::{fingerprint, serial, zone_member};
 

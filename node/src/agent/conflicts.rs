@@ -236,7 +236,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             self.conflicts.resolving.remove(member);
         }
         if let Err(Blocked::Failed(error)) = &allocated {
-            tracing::error!(%member, "failed to resolve a conflict: {error}");
+            tracing::error!(%member, container = %entry.container, "failed to resolve a conflict: {error}");
         }
         let allocation = allocated?;
         self.replace_resources(entry, allocation.address, allocation.ordinal);

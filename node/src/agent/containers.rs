@@ -55,7 +55,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                     Action::CheckSandbox => _ = handle.check_sandbox(entry).await,
                     Action::Finish => {
                         if let Err(error) = handle.finish(&entry.member).await {
-                            tracing::warn!(member = %entry.member, "failed to finish the attach, will retry: {error}");
+                            tracing::warn!(member = %entry.member, container = %entry.container, "failed to finish the attach, will retry: {error}");
                         }
                     }
                     Action::Detach => {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::reconcile::Target;
 use crate::allocation::{ChangedMembers, ChangedNetworks, Ledger, MemberKey};
 use crate::model::{Entry, Journal};
-use crate::projection::{self, Inputs, LocalHost, NetworkUpdate, ProjectedNetwork};
+use crate::projection::{self, DisplayNames, Inputs, LocalHost, NetworkUpdate, ProjectedNetwork};
 
 /// How long a new remote member counts as recent. This host initiates the WireGuard handshake with recent members,
 /// except those that it confirmed in time.
@@ -105,7 +105,14 @@ impl DesiredKernel {
         };
         if !is_same {
             self.revision += 1;
+            let last = self.target();
+            let names = if Arc::ptr_eq(&last.owned, sources.owned) {
+                last.names
+            } else {
+                Arc::new(DisplayNames::new(sources.journal.in_kernel()))
+            };
             self.reconciler.send_replace(Target {
+                names,
                 revision: self.revision,
                 desired: Arc::new(self.state.clone()),
                 owned: sources.owned.clone(),

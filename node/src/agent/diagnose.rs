@@ -75,7 +75,10 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             let repairs: Vec<String> = match kernel.observe(&target.owned).await {
                 Ok(observed) => {
                     let plan = diff(&observed, &target.desired, &target.owned, target.prune);
-                    plan.ops.iter().map(|op| format!("{} in {}", op.kind(), op.network())).collect()
+                    plan.ops
+                        .iter()
+                        .map(|op| format!("{} in {}", op.kind(), target.names.of(op.network())))
+                        .collect()
                 }
                 Err(error) => vec![error.to_string()],
             };

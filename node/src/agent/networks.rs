@@ -166,15 +166,15 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     pub(super) fn report_requests(&mut self, network: NetworkId, observe: bool) {
         let what = if observe { "observed" } else { "not observed" };
-        tracing::info!(%network, observe, "request observation changed");
         let network = self.resources.ledger.networks.written(network);
+        tracing::info!(%network, observe, "request observation changed");
         self.events.add(EventKind::RequestsChanged, format!("{network}: HTTP requests are {what}"));
     }
 
     pub(super) fn report_forwarding(&mut self, network: NetworkId, forward: bool) {
         let what = if forward { "forwarded" } else { "not forwarded" };
-        tracing::info!(%network, forward, "DNS forwarding changed");
         let network = self.resources.ledger.networks.written(network);
+        tracing::info!(%network, forward, "DNS forwarding changed");
         self.events
             .add(EventKind::ForwardingChanged, format!("{network}: queries for public DNS names are {what}"));
     }

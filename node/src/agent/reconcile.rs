@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::metrics::Metrics;
+use crate::projection::DisplayNames;
 use crate::state::KernelStatus;
 
 /// Time between two audits.
@@ -35,12 +36,19 @@ pub(super) struct Target {
     pub(super) desired: Arc<Desired>,
     /// The kernel objects that warren owns and may change.
     pub(super) owned: Arc<OwnedObjects>,
+    pub(super) names: Arc<DisplayNames>,
     pub(super) prune: Prune,
 }
 
 impl Default for Target {
     fn default() -> Target {
-        Target { revision: 0, desired: Arc::default(), owned: Arc::default(), prune: Prune::LocalOnly }
+        Target {
+            revision: 0,
+            desired: Arc::default(),
+            owned: Arc::default(),
+            names: Arc::default(),
+            prune: Prune::LocalOnly,
+        }
     }
 }
 
@@ -104,7 +112,7 @@ pub(super) async fn reconcile<K: Kernel>(
             }
         };
         metrics.reconciled(&report, started.elapsed());
-        report_repairs(&report, &mut flushed, started);
+        report_repairs(&report, &target.names, &mut flushed, started);
         if is_complete {
             reached = target.revision;
         } else if retry.is_some() || reached != target.revision {
@@ -126,10 +134,16 @@ pub(super) async fn reconcile<K: Kernel>(
 }
 
 /// Logs drift, and remembers members whose firewall rules were flushed.
-fn report_repairs(report: &Report, flushed: &mut BTreeMap<MemberId, Instant>, now: Instant) {
+fn report_repairs(
+    report: &Report,
+    names: &DisplayNames,
+    flushed: &mut BTreeMap<MemberId, Instant>,
+    now: Instant,
+) {
     for op in &report.drift {
         tracing::warn!(
-            network = op.network(),
+            network = names.of(op.network()),
+            container = op.member().map(|member| names.of(member)),
             member = op.member(),
             kind = op.kind(),
             "restored kernel state that another program had changed"
@@ -137,7 +151,8 @@ fn report_repairs(report: &Report, flushed: &mut BTreeMap<MemberId, Instant>, no
     }
     flushed.retain(|_, restored| now - *restored < FLUSHED_REPORT);
     for member in report.flushed_guards().filter_map(|id| id.parse::<MemberId>().ok()) {
-        tracing::warn!(%member, "restored the container's firewall rules, which another program had flushed");
+        let container = names.of(member.as_str());
+        tracing::warn!(%member, container, "restored the firewall rules in its container that another program had flushed");
         flushed.insert(member, now);
     }
 }
@@ -154,9 +169,7 @@ fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
             }
         }
     }
-    let unobserved = report.unobserved.iter().map(|(network, error)| format!("{network}: {error}"));
-    let failed = report.errors().map(|(op, error)| format!("{}: {error}", op.network()));
-    status.errors = unobserved.chain(failed).collect();
+    status.errors = target.names.errors(report);
     status
 }
 

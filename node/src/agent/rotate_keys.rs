@@ -19,6 +19,7 @@ use super::command::{Command, KeyUsers};
 use super::{EventLoop, Handle};
 use crate::error::Error;
 use crate::model::{Entry, ItemId};
+use crate::projection::DisplayNames;
 use crate::state::EventKind;
 use crate::store::Store;
 
@@ -101,7 +102,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let entry =
             entry.ok_or_else(|| Error::conflict(format!("member {member} is not ready, or was detached")))?;
         if self.key_rotation.revisions.contains_key(member) {
-            return Err(Error::conflict(format!("member {member} is already getting a new key")));
+            return Err(Error::conflict(format!("{} is already getting a new key", entry.container)));
         }
         // The containers of a host whose agent is down may still be running.
         let mut hosts = Vec::new();
@@ -173,6 +174,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             e.state == MemberState::Ready
                 && u128::from(now_ms.saturating_sub(e.key_since_ms)) >= age_max.as_millis()
         };
+        let names = DisplayNames::new(self.journal.live().filter(is_old));
         let old: Vec<MemberId> = self.journal.live().filter(is_old).map(|e| e.member.clone()).collect();
         if old.is_empty() {
             return;
@@ -181,7 +183,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.tasks.spawn(async move {
             for (member, rotated) in handle.rotate_keys(old).await {
                 if let Err(error) = rotated {
-                    tracing::warn!(%member, "cannot replace the member's WireGuard key, will retry: {error}");
+                    let container = names.of(member.as_str());
+                    tracing::warn!(%member, container, "cannot replace the member's WireGuard key, will retry: {error}");
                 }
             }
         });

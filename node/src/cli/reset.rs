@@ -73,13 +73,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
     let report = reconciler
         .reconcile(&Desired::default(), &projection::owned_objects(&stored.entries), Prune::All)
         .await;
-    let failed = report.errors().map(|(op, error)| format!("{}: {error}", op.network()));
-    let failed: Vec<String> = report
-        .unobserved
-        .iter()
-        .map(|(network, error)| format!("{network}: {error}"))
-        .chain(failed)
-        .collect();
+    let failed = projection::DisplayNames::new(&stored.entries).errors(&report);
     anyhow::ensure!(failed.is_empty(), "cannot remove everything, try again: {}", failed.join("; "));
     for file in stored.entries.iter().filter_map(|entry| entry.resolv_conf.as_ref()) {
         crate::dns::remove_name_server(file, config.dns.listen);

@@ -38,7 +38,7 @@ impl ZoneBuilder {
         };
         addresses.into_iter().fold(false, |changed, address| {
             let member = projection::zone_member(view, ledger, self.network, address);
-            self.set(address, member) || changed
+            self.set(ledger, address, member) || changed
         })
     }
 
@@ -66,7 +66,7 @@ impl ZoneBuilder {
     }
 
     /// Sets the member at an address. Returns whether that changed the zone.
-    fn set(&mut self, address: Ipv4Addr, member: Option<ZoneMember>) -> bool {
+    fn set(&mut self, ledger: &Ledger, address: Ipv4Addr, member: Option<ZoneMember>) -> bool {
         let old = self.zone.member(address);
         if old == member.as_ref() {
             return false;
@@ -78,7 +78,8 @@ impl ZoneBuilder {
             None => self.zone.remove(address),
             Some(Ok(())) => self.fingerprints = self.fingerprints.wrapping_add(new),
             Some(Err(error)) => {
-                tracing::error!(network = %self.network, %address, "cannot add the member to DNS: {error}");
+                let network = ledger.networks.written(self.network);
+                tracing::error!(%network, %address, "cannot add the member to DNS: {error}");
             }
         }
         true

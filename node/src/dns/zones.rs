@@ -99,8 +99,11 @@ impl Zones {
         let is_new = existing.is_none();
         let builder =
             existing.map_or_else(|| ZoneBuilder::new(network, &self.domain, self.ttl_s, subnet), Ok);
+        let written = ledger.networks.written(network);
         let mut builder = builder
-            .inspect_err(|error| tracing::error!(%network, "cannot serve the network's DNS zone: {error}"))
+            .inspect_err(
+                |error| tracing::error!(network = %written, "cannot serve the network's DNS zone: {error}"),
+            )
             .ok()?;
         let changed = if is_new { Some(&ChangedMembers::All) } else { changed };
         let has_changed = changed.is_some_and(|changed| builder.update(view, ledger, changed)) || is_new;
