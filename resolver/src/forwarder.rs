@@ -35,7 +35,7 @@ pub struct Forwarder {
     upstreams: watch::Receiver<Vec<SocketAddr>>,
     in_flight: Arc<Semaphore>,
     origin: QueryOrigin,
-    /// Asked first.
+    /// Asked instead, if it has upstreams.
     preferred: Option<Arc<Forwarder>>,
 }
 
@@ -79,8 +79,8 @@ impl Forwarder {
         }
     }
 
-    /// A forwarder that first asks a container's own `servers`, from its namespace: aardvark-dns recognizes its clients
-    /// by their addresses. It asks this one's upstreams if there are no such servers, or none replies.
+    /// A forwarder that asks a container's own `servers`, from its namespace: aardvark-dns recognizes its clients
+    /// by their addresses. It asks this one's upstreams if there are no such servers.
     pub fn preferring(&self, netns: OwnedFd, servers: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
         let origin = QueryOrigin::Container(Arc::new(netns), None);
         let preferred = Forwarder { upstreams: servers, origin, ..self.clone() };
@@ -118,12 +118,9 @@ impl Forwarder {
 
     /// Forwards `query` and returns the reply, which has a different id. `None` if no upstream replies in time.
     pub(crate) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        if let Some(preferred) = &self.preferred
-            && let Some(reply) = preferred.ask(query, transport).await
-        {
-            return Some(reply);
-        }
-        self.ask(query, transport).await
+        let preferred =
+            self.preferred.as_deref().filter(|preferred| !preferred.upstreams.borrow().is_empty());
+        preferred.unwrap_or(self).ask(query, transport).await
     }
 
     async fn ask(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {

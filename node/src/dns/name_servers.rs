@@ -5,7 +5,9 @@ use std::net::IpAddr;
 /// Resolvers use the first three name servers, and ours is one of them.
 const FALLBACKS_MAX: usize = 2;
 /// Precedes a line that must not be used for now. Resolvers take it for a comment.
-const DISABLED: &str = "# disabled by warren: ";
+pub(super) const DISABLED: &str = "# disabled by warren: ";
+/// Precedes a list of servers that were the host's. They do not become the container's own when the host gets others.
+const INHERITED: &str = "# from the host: ";
 
 /// Which name servers a container asks.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -34,26 +36,46 @@ pub(super) fn fallbacks(host: &[IpAddr]) -> Vec<IpAddr> {
     host.iter().copied().filter(|server| !server.is_loopback()).take(FALLBACKS_MAX).collect()
 }
 
-/// `text` with these name servers.
+/// The line that marks `servers` as the host's.
+pub(super) fn inherited_mark(servers: &[IpAddr]) -> String {
+    format!("{INHERITED}{servers:?}\n")
+}
+
+/// `text` with these name servers, and without an [`inherited_mark`].
 pub(super) fn rewrite(text: &str, ours: IpAddr, others: &[IpAddr], order: ServerOrder) -> String {
     let first = (order != ServerOrder::OthersOnly).then(|| format!("nameserver {ours}\n"));
     let prefix = if order == ServerOrder::OursOnly { DISABLED } else { "" };
-    let others = others.iter().map(|server| format!("{prefix}nameserver {server}\n"));
+    // Such as `fe80::1%eth0`.
+    let scoped = text.lines().filter(|line| name_server(line).is_none()).filter_map(address);
+    let others = others.iter().map(IpAddr::to_string).chain(scoped.map(str::to_owned));
+    let others = others.map(|server| format!("{prefix}nameserver {server}\n"));
+    let is_kept = |line: &&str| address(line).is_none() && !line.is_empty() && !line.starts_with(INHERITED);
     // With `rotate`, glibc would ask the other servers for private names.
-    let rest = text.lines().filter(|line| name_server(line).is_none()).map(|line| {
+    let rest = text.lines().filter(is_kept).map(|line| {
         line.split_whitespace().filter(|word| *word != "rotate").collect::<Vec<_>>().join(" ") + "\n"
     });
     first.into_iter().chain(others).chain(rest).collect()
 }
 
 fn name_server(line: &str) -> Option<IpAddr> {
+    Some(address(line)?.parse::<IpAddr>().ok()?.to_canonical())
+}
+
+fn address(line: &str) -> Option<&str> {
     let line = line.strip_prefix(DISABLED).unwrap_or(line).trim_start();
-    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
+    line.strip_prefix("nameserver")?.split_whitespace().next()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unusual_addresses_are_recognized() {
+        let (ours, text) = (IpAddr::from([127, 240, 0, 53]), "nameserver fe80::1%eth0\n");
+        assert_eq!(parse("nameserver ::ffff:127.240.0.53"), [ours]);
+        assert!(rewrite(text, ours, &[], ServerOrder::OursOnly).ends_with(&format!("{DISABLED}{text}")));
+    }
 
     #[test]
     fn other_name_servers_survive_every_order() {

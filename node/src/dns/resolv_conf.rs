@@ -9,19 +9,25 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, inotify};
 use rustix::io::Errno;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::name_servers::{self, ServerOrder};
 
 /// Longer than any real resolv.conf.
 const FILE_BYTES_MAX: u64 = 8 * 1024;
-/// Limits the work that a container can cause by writing its file in a loop.
+/// A container may write its file in a loop. After this many updates in a [`PERIOD`], the next waits for its end.
+const UPDATES_MAX: u32 = 20;
+const PERIOD: Duration = Duration::from_secs(1);
+/// How long the kernel collects events between two reads.
 const PAUSE: Duration = Duration::from_millis(2);
+/// How long the event loop waits for an update. A container can block access to its file.
+const UPDATE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The files from which Podman copies name servers.
 const HOST_FILES: [&str; 3] =
     ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf"];
@@ -30,16 +36,24 @@ const HOST_FILES: [&str; 3] =
 pub(super) struct ResolvConfs {
     ours: Ipv4Addr,
     /// Started with the first file.
-    watcher: Option<Arc<FileWatcher>>,
+    watcher: Option<FileWatcher>,
+    /// By the cookie of the container's namespace, with the watch descriptor of the file's directory.
+    files: BTreeMap<u64, (i32, ContainerFile)>,
 }
 
 /// One inotify instance serves all files, because a user may have only 128.
 struct FileWatcher {
-    inotify: OwnedFd,
-    /// By the cookie of the container's namespace, with the watch descriptor of the file's directory.
-    files: Mutex<BTreeMap<u64, (i32, ContainerFile)>>,
+    inotify: Arc<OwnedFd>,
+    changes: mpsc::Sender<FileChange>,
 }
 
+/// Work for the thread that updates the files. It drops the sender when it is done.
+enum FileChange {
+    Wanted(i32, ContainerFile, mpsc::Sender<()>),
+    Written(BTreeSet<i32>, mpsc::Sender<()>),
+}
+
+#[derive(Clone)]
 struct ContainerFile {
     path: PathBuf,
     ours: IpAddr,
@@ -52,7 +66,7 @@ struct ContainerFile {
 
 impl ResolvConfs {
     pub(super) fn new(ours: Ipv4Addr) -> ResolvConfs {
-        ResolvConfs { ours, watcher: None }
+        ResolvConfs { ours, watcher: None, files: BTreeMap::new() }
     }
 
     /// Starts to maintain a file, which need not exist yet. Returns the name servers that only this container has.
@@ -64,70 +78,111 @@ impl ResolvConfs {
     ) -> io::Result<watch::Receiver<Vec<SocketAddr>>> {
         let watcher = self.watcher.take().map_or_else(FileWatcher::start, Ok)?;
         let watcher = self.watcher.insert(watcher);
-        let (mut files, directory) = (watcher.files(), path.parent().unwrap_or(path));
+        let directory = path.parent().unwrap_or(path);
         let descriptor = inotify::add_watch(&watcher.inotify, directory, inotify::WatchFlags::CLOSE_WRITE)?;
         // A restarted container has the same file, and its previous member may not be released yet.
-        files.retain(|_, (other, _)| *other != descriptor);
-        let mut file = ContainerFile::new(path, self.ours, order);
-        file.update();
+        self.files.retain(|_, (other, _)| *other != descriptor);
+        let file = ContainerFile::new(path, self.ours, order);
+        watcher.apply(descriptor, file.clone());
         let upstreams = file.upstreams.subscribe();
-        files.insert(cookie, (descriptor, file));
+        self.files.insert(cookie, (descriptor, file));
         Ok(upstreams)
     }
 
-    pub(super) fn set_order(&self, cookie: u64, order: ServerOrder) {
-        let Some(watcher) = &self.watcher else { return };
-        if let Some((_, file)) = watcher.files().get_mut(&cookie).filter(|(_, file)| file.order != order) {
+    pub(super) fn set_order(&mut self, cookie: u64, order: ServerOrder) {
+        if let (Some(watcher), Some((descriptor, file))) = (&self.watcher, self.files.get_mut(&cookie))
+            && file.order != order
+        {
             file.order = order;
-            file.update();
+            watcher.apply(*descriptor, file.clone());
         }
     }
 
     /// Removes our name server from the files of all other containers.
-    pub(super) fn retain(&self, is_served: impl Fn(&u64) -> bool) {
+    pub(super) fn retain(&mut self, is_served: impl Fn(&u64) -> bool) {
         let Some(watcher) = &self.watcher else { return };
-        for (_, (descriptor, file)) in watcher.files().extract_if(.., |cookie, _| !is_served(cookie)) {
+        for (_, (descriptor, file)) in self.files.extract_if(.., |cookie, _| !is_served(cookie)) {
             // The kernel has removed the watch if the directory is gone.
             let _ = inotify::remove_watch(&watcher.inotify, descriptor);
-            remove_name_server(&file.path, self.ours);
+            watcher.apply(descriptor, ContainerFile { order: ServerOrder::OthersOnly, ..file });
         }
     }
 }
 
 impl FileWatcher {
-    fn start() -> io::Result<Arc<FileWatcher>> {
-        let inotify = inotify::init(inotify::CreateFlags::CLOEXEC)?;
-        let watcher = Arc::new(FileWatcher { inotify, files: Mutex::default() });
-        let shared = Arc::clone(&watcher);
-        std::thread::Builder::new().name("resolv-conf".to_owned()).spawn(move || shared.run())?;
+    fn start() -> io::Result<FileWatcher> {
+        let (changes, received) = mpsc::channel();
+        let inotify = Arc::new(inotify::init(inotify::CreateFlags::CLOEXEC)?);
+        let watcher = FileWatcher { inotify: Arc::clone(&inotify), changes: changes.clone() };
+        spawn_urgent(move || update_files(&received))?;
+        spawn_urgent(move || report_writes(&inotify, &changes))?;
         Ok(watcher)
     }
 
-    fn files(&self) -> MutexGuard<'_, BTreeMap<u64, (i32, ContainerFile)>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Waits for the update, because Podman uses the file as soon as an attach or detach returns.
+    fn apply(&self, descriptor: i32, file: ContainerFile) {
+        let (done, finished) = mpsc::channel();
+        let _ = self.changes.send(FileChange::Wanted(descriptor, file, done));
+        let _ = finished.recv_timeout(UPDATE_TIMEOUT);
     }
+}
 
-    fn run(&self) {
-        // This thread has to update a file before the container's first process reads it.
+/// A file has to be updated before the container's first process reads it.
+fn spawn_urgent(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let urgent = || {
         let _ = rustix::process::setpriority_process(None, -20);
-        let mut buffer = [MaybeUninit::uninit(); 4096];
-        let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
-        let mut written = BTreeSet::new();
-        loop {
-            match events.next() {
-                Ok(event) => _ = written.insert(event.wd()),
-                Err(Errno::INTR) => continue,
-                Err(error) => unreachable!("the buffer has room for any inotify event: {error}"),
+        work();
+    };
+    std::thread::Builder::new().name("resolv-conf".to_owned()).spawn(urgent).map(drop)
+}
+
+fn report_writes(inotify: &OwnedFd, changes: &mpsc::Sender<FileChange>) {
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut events = inotify::Reader::new(inotify, &mut buffer);
+    let mut written = BTreeSet::new();
+    loop {
+        match events.next() {
+            Ok(event) => _ = written.insert(event.wd()),
+            Err(Errno::INTR) => continue,
+            Err(error) => unreachable!("the buffer has room for any inotify event: {error}"),
+        }
+        if events.is_buffer_empty() {
+            let (done, finished) = mpsc::channel();
+            let _ = changes.send(FileChange::Written(std::mem::take(&mut written), done));
+            let _ = finished.recv();
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+fn update_files(changes: &mpsc::Receiver<FileChange>) {
+    let mut files: BTreeMap<i32, ContainerFile> = BTreeMap::new();
+    let (mut due, mut updates, mut period_start) = (BTreeSet::new(), BTreeMap::new(), Instant::now());
+    loop {
+        match changes.recv_timeout(PERIOD) {
+            Ok(FileChange::Wanted(descriptor, mut file, _done)) => {
+                file.update();
+                match file.order {
+                    ServerOrder::OthersOnly => files.remove(&descriptor),
+                    _ => files.insert(descriptor, file),
+                };
             }
-            if events.is_buffer_empty() {
-                // The descriptor -1 means that events were lost.
-                let is_written = |descriptor| written.contains(&descriptor) || written.contains(&-1);
-                for (_, file) in self.files().values_mut().filter(|(descriptor, _)| is_written(*descriptor)) {
-                    file.update();
-                }
-                written.clear();
-                std::thread::sleep(PAUSE);
+            // The descriptor -1 means that events were lost.
+            Ok(FileChange::Written(written, _done)) if written.contains(&-1) => {
+                due.extend(files.keys().copied())
             }
+            Ok(FileChange::Written(written, _done)) => due.extend(written),
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        }
+        if period_start.elapsed() >= PERIOD {
+            (updates, period_start) = (BTreeMap::new(), Instant::now());
+        }
+        let has_budget = |descriptor: &i32| {
+            *updates.entry(*descriptor).and_modify(|n| *n += 1).or_insert(1_u32) <= UPDATES_MAX
+        };
+        for descriptor in due.extract_if(.., has_budget) {
+            files.get_mut(&descriptor).into_iter().for_each(ContainerFile::update);
         }
     }
 }
@@ -148,6 +203,7 @@ impl ContainerFile {
     }
 
     fn try_update(&self) -> io::Result<()> {
+        let host = host_servers();
         let text = io::read_to_string(self.open(OFlags::RDONLY)?.take(FILE_BYTES_MAX))?;
         if text.len() as u64 == FILE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -156,27 +212,33 @@ impl ContainerFile {
         if text.is_empty() {
             return Ok(());
         }
-        let (mut others, host) = (name_servers::parse(&text), host_servers());
+        let mut others = name_servers::parse(&text);
         others.retain(|server| *server != self.ours);
         // The container runs a name server of its own, which may ask ours.
-        if others.iter().any(IpAddr::is_loopback) {
+        let is_local = |server: &IpAddr| server.is_loopback() || server.is_unspecified();
+        if others.iter().any(is_local)
+            && self.order == ServerOrder::OursFirst
+            && !text.contains(name_servers::DISABLED)
+        {
             return Ok(());
         }
         if others.is_empty() {
             others = name_servers::fallbacks(&host);
         }
-        let has_own = others.first() != name_servers::fallbacks(&host).first()
-            || others.iter().any(|server| !host.contains(server));
-        let upstreams = others.iter().take(if has_own { 3 } else { 0 });
+        let mark = name_servers::inherited_mark(&others);
+        let is_inherited = text.contains(&mark)
+            || (others.first() == name_servers::fallbacks(&host).first()
+                && others.iter().all(|server| host.contains(server)));
+        let upstreams = others.iter().filter(|server| !is_inherited && !is_local(server)).take(3);
         self.upstreams.send_replace(upstreams.map(|server| SocketAddr::new(*server, 53)).collect());
-        let wanted = name_servers::rewrite(&text, self.ours, &others, self.order);
-        if wanted == text {
+        let wanted = name_servers::rewrite(&text, self.ours, &others, self.order)
+            + if is_inherited { &mark } else { "" };
+        if wanted.trim_end() == text.trim_end() {
             return Ok(());
         }
-        // In place, because the file is mounted already. It is never empty meanwhile.
-        let file = self.open(OFlags::WRONLY)?;
-        file.write_all_at(wanted.as_bytes(), 0)?;
-        file.set_len(wanted.len() as u64)
+        // In place, because the file is mounted already. Padding makes it a single write.
+        let padding = "\n".repeat(text.len().saturating_sub(wanted.len()));
+        self.open(OFlags::WRONLY)?.write_all_at((wanted + &padding).as_bytes(), 0)
     }
 
     /// Does not wait if the container holds a lease on the file.

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use serde::Deserialize;
 
-use crate::attach::{AttachOptions, AttachResponse, Netns, PODMAN_RESOLV_CONF, app_of_container};
+use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
 use crate::client::{Client, member_path};
 use crate::error::Error;
 
@@ -37,13 +37,14 @@ struct State {
 }
 
 impl State {
-    /// The resolv.conf that Podman writes for the container or its pod. None if the user has mounted another.
+    /// The file that Podman mounts as the container's resolv.conf.
     fn resolv_conf(&self) -> Option<PathBuf> {
         self.annotations.get("io.container.manager").filter(|manager| *manager == "libpod")?;
         let config = std::fs::read(self.bundle.join("config.json")).ok()?;
         let config: serde_json::Value = serde_json::from_slice(&config).ok()?;
-        let sources = config["mounts"].as_array()?.iter().filter_map(|mount| mount["source"].as_str());
-        sources.map(PathBuf::from).find(|source| source.ends_with(PODMAN_RESOLV_CONF))
+        let mount =
+            config["mounts"].as_array()?.iter().find(|mount| mount["destination"] == "/etc/resolv.conf")?;
+        mount["source"].as_str().map(PathBuf::from)
     }
 
     fn name(&self) -> Option<String> {

@@ -140,7 +140,7 @@ fn setup(client: &Client, netns: &str, exec: &SetupRequest) -> Result<Value, Err
         wait_ms: None,
     };
     let attached: AttachResponse = client.put(&member_path(&network, &exec.container_name), &request)?;
-    Ok(status(&attached, request.resolv_conf.is_some()))
+    Ok(status(&attached))
 }
 
 fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
@@ -148,13 +148,11 @@ fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
 }
 
 /// The result for Podman: the name servers for resolv.conf, and the rest for `podman inspect`.
-fn status(attached: &AttachResponse, is_file_known: bool) -> Value {
-    // `podman network disconnect` removes all servers in this list, so the agent adds the host's if it can.
-    let servers =
-        if is_file_known { vec![attached.dns.nameserver.to_string()] } else { attached.dns.name_servers() };
+fn status(attached: &AttachResponse) -> Value {
     let subnets = json!([{ "ipnet": format!("{}/32", attached.address) }]);
     json!({
-        "dns_server_ips": servers,
+        // `podman network disconnect` removes all servers in this list, so the agent adds the others.
+        "dns_server_ips": [attached.dns.nameserver],
         "dns_search_domains": attached.dns.search,
         "interfaces": { attached.ifname.as_str(): { "mac_address": attached.mac, "subnets": subnets } },
     })
