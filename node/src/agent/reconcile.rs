@@ -152,7 +152,7 @@ fn report_repairs(
     flushed.retain(|_, restored| now - *restored < FLUSHED_REPORT);
     for member in report.flushed_guards().filter_map(|id| id.parse::<MemberId>().ok()) {
         let container = names.of(member.as_str());
-        tracing::warn!(%member, container, "restored the firewall rules in its container that another program had flushed");
+        tracing::warn!(%member, container, "restored the container's firewall rules, which another program had flushed");
         flushed.insert(member, now);
     }
 }

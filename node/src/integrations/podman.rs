@@ -36,7 +36,7 @@ fn configured_run_root() -> Option<PathBuf> {
     config.get("storage")?.get("runroot")?.as_str().map(PathBuf::from)
 }
 
-/// What Podman calls a private network. `--network private` is one of its own network modes.
+/// The name of a private network in Podman. `private` is renamed, because Podman reserves it for a network mode.
 pub(super) fn network_name(private: &str) -> &str {
     if private == "private" { "warren-private" } else { private }
 }
