@@ -104,7 +104,7 @@ impl Canvas {
         let ((tone, health), hosts) = (scene.health(app), scene.hosts(app));
         let title = escape(format_args!("{app}: {health} on {hosts}"));
         let detail =
-            if self.is_vertical || tone != Tone::Ok { health } else { format!("{health} · {hosts}") };
+            if self.is_vertical || tone == Tone::Warn { health } else { format!("{health} · {hosts}") };
         format!(
             "<a id='{}/{}' class='node {}' {} aria-current={} transform='translate({:.0} {:.0})'><title>{title}</title>\
              <g aria-hidden=true><rect width={} height={NODE_HEIGHT} rx=10 /><text class=name x=11 y=18>{}</text>\

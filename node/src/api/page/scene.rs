@@ -69,7 +69,13 @@ impl<'a> Scene<'a> {
     pub(super) fn excerpt(&self, apps_max: usize) -> (Vec<&Workload>, Vec<&'a Edge>) {
         let (mut apps, mut edges): (BTreeSet<&Workload>, Vec<&Edge>) =
             (self.selected.iter().collect(), Vec::new());
-        for edge in self.edges.iter().filter(|edge| edge.from != edge.to) {
+        let matters = |edge: &Edge| edge.failing || !is_idle(edge);
+        let between_apps = self.edges.iter().filter(|edge| edge.from != edge.to);
+        // In a large network, an arbitrary choice of idle edges would distract from the others.
+        let omits_idle = self.selected.is_none()
+            && self.apps.len() > apps_max
+            && between_apps.clone().any(|edge| matters(edge));
+        for edge in between_apps.filter(|edge| !omits_idle || matters(edge)) {
             let new = [&edge.from, &edge.to].into_iter().filter(|app| !apps.contains(app)).count();
             if apps.len() + new <= apps_max && edges.len() < apps_max * 3 / 2 {
                 apps.extend([&edge.from, &edge.to]);
