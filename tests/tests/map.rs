@@ -213,6 +213,9 @@ fn observation_survives_restarts_and_ends_with_the_container() {
     observe(host, "on");
     assert_eq!(host.metric("warren_app_members", &[]), 1.0, "a server has metrics before its first client");
     shop.connect(shop.server.address);
+    host.stop_agent();
+    host.restart_agent();
+    assert!(host.warren(&["events"]).stdout.contains("shop: HTTP requests are observed"), "events are kept");
     host.kill_agent();
     host.restart_agent();
     wait_observed(shop.api.netns(), 1, 1);

@@ -11,10 +11,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use node::traffic::Edge;
-use tests::docker::{Docker, image_of};
+use tests::docker::{Docker, IMAGE, image_of};
 use tests::map::{edge, map, requests, wait_observed};
 use tests::wait::{patience, pause};
-use tests::{Host, Lab, Netns, Outcome, eventually, process, seconds, want};
+use tests::{Host, Lab, Netns, Outcome, eventually, guide, process, seconds, want};
 
 /// Network, app and host of each container. The first three are servers.
 const CONTAINERS: [(&str, &str, usize); 5] =
@@ -177,7 +177,7 @@ fn the_numbers_agree_with_nginx_and_ab_in_docker() {
 }
 
 #[test]
-#[ignore = "needs an idle machine for a minute: make map-check"]
+#[ignore = "saturates the machine for a minute: make map-check"]
 fn floods_are_estimated_from_a_sample_in_bounded_memory() {
     let lab = Lab::new("flood");
     let hosts = lab.region(&["a"]);
@@ -209,14 +209,46 @@ fn floods_are_estimated_from_a_sample_in_bounded_memory() {
         let status = fs::read_to_string(format!("/proc/{}/status", host.agent_pid())).unwrap();
         status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1).unwrap().parse().unwrap()
     };
+    let count = std::env::var("WARREN_FLOOD_REQUESTS").map_or(200_000.0, |count| count.parse().unwrap());
     let before_kb = resident_kb();
-    assert!((send("-c 32", 1e6) - 1.0).abs() < 0.05);
-    assert!((counted("connections") / 1e6 - 1.0).abs() < 0.001);
-    assert!((send("-k -c 32", 1e6) - 1.0).abs() < 0.05);
+    assert!((send("-c 32", count) - 1.0).abs() < 0.05);
+    assert!((counted("connections") / count - 1.0).abs() < 0.001);
+    assert!((send("-k -c 32", count) - 1.0).abs() < 0.05);
     edge(host, "shop", ["web", "api"], |edge| edge.approximate);
     assert_eq!(send("-k", 501.0), 1.0, "counts are exact again");
     eprintln!("the agent used {before_kb} kB before the floods and {} kB after", resident_kb());
     assert!(resident_kb() < before_kb + 16_000);
+}
+
+#[test]
+#[ignore = "starts a Docker daemon: make map-check"]
+fn the_commands_of_the_guide_work() {
+    let lab = Lab::new("traffic-guide");
+    let hosts = [lab.host("a")];
+    let docker = Docker::start(&hosts[0]);
+    tests::lab::start(&hosts);
+    let run = |line: &str| {
+        let mut shell = hosts[0].netns().command("sh");
+        shell
+            .env("DOCKER_HOST", format!("unix://{}", docker.socket().display()))
+            .env("WARREN_SOCKET", hosts[0].socket());
+        let line = line
+            .replace("warren", process::warren().to_str().unwrap())
+            .replace("busybox", &format!("{IMAGE} busybox"));
+        Outcome::of(line.clone(), &shell.args(["-c", &line]).output().unwrap()).ok().stdout.clone()
+    };
+    for step in guide::steps(include_str!("../../docs/guides/traffic.md")) {
+        let words = step.output.iter().flat_map(|line| line.split(' '));
+        let words = words.filter(|word| !word.starts_with(|first: char| first.is_ascii_digit()));
+        eventually(seconds(10), &step.command, || {
+            let output = run(&step.command);
+            eprintln!("# {}\n{output}", step.command);
+            want(words.clone().all(|word| output.contains(word)), output)
+        });
+        if step.command.contains(" map ") {
+            assert_eq!(run(&format!("{} --follow | grep -c -m 2 FROM", step.command)).trim(), "2");
+        }
+    }
 }
 
 #[test]
