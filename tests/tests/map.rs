@@ -193,7 +193,8 @@ fn floods_and_scans_are_bounded_and_marked() {
     (0..4000).for_each(|_| connection.get("/"));
     host.signal_agent(Signal::CONT);
     edge(host, "shop", WEB_TO_API, |edge| edge.approximate);
-    requests(host, "api", 1000);
+    let log = host.warren(&["requests", "api"]);
+    assert!((1..=1000).contains(&log.stdout.lines().count()) && log.stderr.contains("overload"), "{log:?}");
     assert_eq!(host.metric("warren_app_members_approximate", &["app=\"api\""]), 1.0);
 
     let scanner = shop.api.netns().enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();

@@ -242,7 +242,6 @@ fn the_commands_of_the_guide_work() {
         let words = words.filter(|word| !word.starts_with(|first: char| first.is_ascii_digit()));
         eventually(seconds(10), &step.command, || {
             let output = run(&step.command);
-            eprintln!("# {}\n{output}", step.command);
             want(words.clone().all(|word| output.contains(word)), output)
         });
         if step.command.contains(" map ") {
