@@ -56,7 +56,7 @@ pub fn measure(scale: usize) -> io::Result<Vec<Row>> {
 }
 
 fn alternate(load: &RunningLoad, switch: &mut Switch<'_>, time: Duration) -> io::Result<Vec<RoundRates>> {
-    let slice = Duration::from_millis(if load.is_http() { 50 } else { 20 });
+    let slice = Duration::from_millis(if load.is_http() { 100 } else { 20 });
     let (start, mut rounds) = (clock(), Vec::new());
     while start.elapsed() < time || rounds.len() % BATCHES != 0 {
         let (mut order, mut rates) = ([0, 1, 2, 3], RoundRates::default());
@@ -70,7 +70,9 @@ fn alternate(load: &RunningLoad, switch: &mut Switch<'_>, time: Duration) -> io:
         rounds.push(rates);
     }
     switch.set(Level::Off, load.is_http())?;
-    if rounds.iter().rev().take(BATCHES).all(|rates| rates[0] == 0.0) {
+    let before = load.progress()?;
+    pause(Duration::from_millis(500));
+    if load.progress()? <= before {
         return Err(io::Error::other("the load stopped before the end of the measurement"));
     }
     Ok(rounds)
@@ -89,6 +91,9 @@ fn rows(what: &str, unit: &str, rounds: &[RoundRates], [counters, requests]: [Op
         let row = Row::figure(format!("{what}, slowdown with {name}"), "%", mean(&losses));
         rows.push(Row { margin: Some(margin(&losses)), target: target.map(Target::AtMost), ..row });
     }
+    // A control that differs from 0 shows an error that the intervals do not cover.
+    let bias = (rows[1].value.abs() - rows[1].margin.unwrap_or(0.0)).max(0.0);
+    rows[2..].iter_mut().filter_map(|row| row.margin.as_mut()).for_each(|margin| *margin += bias);
     rows
 }
 

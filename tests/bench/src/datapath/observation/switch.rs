@@ -12,7 +12,7 @@ use tests::{Attached, Container, Host, eventually, seconds, want};
 /// Time for the load to recover after the observation level changes.
 const SETTLE: Duration = Duration::from_millis(5);
 /// Time for the sampling rate to settle after an agent opens a capture.
-const SETTLE_SAMPLING: Duration = Duration::from_millis(250);
+const SETTLE_SAMPLING: Duration = Duration::from_millis(550);
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Level {
