@@ -79,9 +79,9 @@ groups:
           summary: "{{ $labels.network }}/{{ $labels.app }} takes {{ $value | humanizeDuration }} for its slowest requests."
           description: "See which ones with `warren requests {{ $labels.network }}/{{ $labels.app }}`, or add containers."
       - alert: WarrenTrafficApproximate
-        expr: sum by (network, app, type) (warren_app_members_approximate) > 0
+        expr: sum by (network, app, type) (warren_app_members_approximate{reason="missed"}) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "The traffic numbers of {{ $labels.network }}/{{ $labels.app }} are approximate."
+          summary: "The traffic numbers of {{ $labels.network }}/{{ $labels.app }} may be too low."
           description: "Find the edge with `warren map {{ $labels.network }}`."

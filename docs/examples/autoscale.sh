@@ -16,19 +16,18 @@ query() {
 }
 
 app="network='$network',app='$service',type='web'"
-rate="sum(rate(warren_app_requests_total{$app}[$WINDOW]))"
-# Traffic without any requests is not plain HTTP/1.x, so its rate is unknown.
-requests="($rate unless ($rate == 0 and sum(rate(warren_edge_bytes_total{$app}[$WINDOW])) > 1000))"
-# Missing numbers look like less load. So keep one more container for each with approximate numbers, and keep all of
-# them while an agent is down.
-reserve="$MAX * count(up{job='warren'} == 0) or sum(warren_app_members_approximate{$app})"
+load=${QUERY:-"sum(rate(warren_app_requests_total{$app}[$WINDOW]))"}
+# Missing numbers look like less load. So keep one more container for each whose traffic was partly missed. Keep all of
+# them while an agent is down, or while there is more traffic than the load explains, such as gRPC or TLS.
+unexplained="sum(rate(warren_edge_bytes_total{$app}[$WINDOW])) > 1000 + ($load) * ${BYTES:-100000}"
+reserve="$MAX * count(up{job='warren'} == 0 or $unexplained) or sum(warren_app_members_approximate{$app,reason='missed'})"
 
 needed_at=$SECONDS peak=0
 while sleep "$INTERVAL"; do
   current=$(running) || continue
   if ((current < MIN)); then
     wanted=$MIN
-  elif ! wanted=$(query "clamp(ceil($requests / $TARGET), $MIN, $MAX)"); then
+  elif ! wanted=$(query "clamp(ceil(($load) / $TARGET), $MIN, $MAX)"); then
     echo "$service: no data, so nothing changes; check Prometheus, and that $network has --requests on"
     needed_at=$SECONDS
     continue
@@ -36,7 +35,7 @@ while sleep "$INTERVAL"; do
   if ((wanted < current)); then
     extra=$(query "$reserve") || extra=$MAX
     wanted=$((wanted + extra < current ? wanted + extra : current))
-    ((wanted < current)) || echo "$service: not scaling down, because an agent is down or its numbers are approximate"
+    ((wanted < current)) || echo "$service: not scaling down, because an agent is down or some traffic is not counted"
   fi
   if ((wanted == current)); then
     needed_at=$SECONDS peak=0

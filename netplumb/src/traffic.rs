@@ -3,5 +3,5 @@
 mod capture;
 mod sockets;
 
-pub use capture::{Capture, CapturedSegment};
+pub use capture::{Capture, CapturedSegment, RequestSample};
 pub use sockets::{SocketState, TcpSocket, tcp_sockets};

@@ -195,7 +195,7 @@ fn floods_and_scans_are_bounded_and_marked() {
     edge(host, "shop", WEB_TO_API, |edge| edge.approximate);
     let log = host.warren(&["requests", "api"]);
     assert!((1..=1000).contains(&log.stdout.lines().count()) && log.stderr.contains("overload"), "{log:?}");
-    assert_eq!(host.metric("warren_app_members_approximate", &["app=\"api\""]), 1.0);
+    assert_eq!(host.metric("warren_app_members_approximate", &["app=\"api\"", "missed"]), 1.0);
 
     let scanner = shop.api.netns().enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let web = connection.0[0].local_addr().unwrap().ip();

@@ -22,8 +22,26 @@ const QUEUE_BYTES: usize = 2 << 20;
 /// The first four bytes of requests.
 const METHODS: [&[u8; 4]; 9] =
     [b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"PATC", b"OPTI", b"CONN", b"TRAC"];
-/// Multiplying by 2^32 divided by the golden ratio spreads sequence numbers evenly.
-const HASH_FACTOR: u32 = 0x9e37_79b1;
+
+/// A share of the requests, each with its response. They are chosen by a hash of the server's sequence number, which the
+/// request acknowledges and the response starts at. The default has all requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RequestSample {
+    factor: u32,
+    hash_min: u32,
+}
+
+impl RequestSample {
+    /// One in this many requests. With the same `secret`, a smaller sample is a subset of a larger one.
+    pub fn new(one_in: u32, secret: u32) -> RequestSample {
+        RequestSample { factor: secret | 1, hash_min: u32::MAX - u32::MAX / one_in.max(1) }
+    }
+
+    /// Whether it has the response that starts at this sequence number.
+    pub fn contains(self, sequence: u32) -> bool {
+        sequence.wrapping_mul(self.factor) >= self.hash_min
+    }
+}
 
 /// The beginning of a TCP segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +67,7 @@ pub struct CapturedSegment<'a> {
 /// A capture on one interface. It keeps the namespace alive, and dropping it blocks for some milliseconds.
 pub struct Capture {
     socket: Socket,
-    /// Segments with a lower hash are not in the sample.
-    hash_min: u32,
+    sample: RequestSample,
 }
 
 impl Capture {
@@ -61,7 +78,7 @@ impl Capture {
     pub fn open(ifname: &str) -> io::Result<Capture> {
         // Without a protocol, the socket receives nothing until it is bound.
         let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
-        socket.attach_filter(&filter(0))?;
+        socket.attach_filter(&filter(RequestSample::default()))?;
         setsockopt(&socket, sockopt::ReceiveTimestamp, &true)?;
         if setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES).is_err() {
             socket.set_recv_buffer_size(QUEUE_BYTES)?;
@@ -78,17 +95,20 @@ impl Capture {
         let length = size_of_val(&address) as libc::socklen_t;
         // SAFETY: the call reads `length` bytes of `address`, which is that long.
         let result = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
-        if result == 0 { Ok(Capture { socket, hash_min: 0 }) } else { Err(io::Error::last_os_error()) }
+        if result == 0 {
+            Ok(Capture { socket, sample: RequestSample::default() })
+        } else {
+            Err(io::Error::last_os_error())
+        }
     }
 
-    /// Captures only one in this many requests, each with its response. They are chosen by the server's sequence
-    /// number, which the request acknowledges and the response starts at.
+    /// Captures only the requests in a sample.
     ///
     /// # Errors
     /// The kernel has no memory for the filter.
-    pub fn sample(&mut self, one_in: u32) -> io::Result<()> {
-        self.hash_min = u32::MAX - u32::MAX / one_in.max(1);
-        self.socket.attach_filter(&filter(self.hash_min))
+    pub fn set_sample(&mut self, sample: RequestSample) -> io::Result<()> {
+        self.sample = sample;
+        self.socket.attach_filter(&filter(sample))
     }
 
     /// Passes at most `limit` waiting segments to `each`. Returns whether the queue is empty.
@@ -114,7 +134,7 @@ impl Capture {
             if let Some(segment) = parse(&packet[..length], is_outgoing, at.num_microseconds() as u64) {
                 // It may have been queued before the sample became smaller.
                 let position = if is_outgoing { segment.sequence } else { segment.acknowledged };
-                if position.wrapping_mul(HASH_FACTOR) >= self.hash_min {
+                if self.sample.contains(position) {
                     each(segment);
                 }
             }
@@ -169,7 +189,7 @@ fn parse(packet: &[u8], is_outgoing: bool, at_us: u64) -> Option<CapturedSegment
 }
 
 /// A classic BPF program. A load beyond the end of a packet rejects it.
-fn filter(hash_min: u32) -> Vec<SockFilter> {
+fn filter(sample: RequestSample) -> Vec<SockFilter> {
     const FIN: u32 = 0x01;
     const RST: u32 = 0x04;
     // Offsets in the TCP header.
@@ -186,8 +206,10 @@ fn filter(hash_min: u32) -> Vec<SockFilter> {
     let select = |position: u32, flags: u32, words: &[&[u8; 4]]| {
         let mut program = vec![
             op(BPF_LD | BPF_W | BPF_IND, position),
-            op(BPF_ALU | BPF_MUL, HASH_FACTOR),
-            jump(BPF_JGE, hash_min, 1, 0),
+            // The resets that answer a port scan have the sequence number 0.
+            jump(BPF_JEQ, 0, if position == SEQUENCE { 2 } else { 0 }, 0),
+            op(BPF_ALU | BPF_MUL, sample.factor),
+            jump(BPF_JGE, sample.hash_min, 1, 0),
             reject(),
             op(BPF_LD | BPF_B | BPF_IND, 13),
             jump(BPF_JSET, flags, 0, 1),

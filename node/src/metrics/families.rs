@@ -55,8 +55,8 @@ pub(crate) const FAMILIES: &[Family] = &[
     family(
         "app_members_approximate",
         Gauge,
-        APP,
-        "Members whose traffic in the last minute was sampled or partly missed",
+        &["network", "app", "type", "reason"],
+        "Members whose traffic in the last minute was `sampled` and extrapolated, or partly `missed`",
     ),
     family(
         "app_request_duration_seconds",

@@ -12,7 +12,7 @@ use std::mem;
 use std::net::{IpAddr, SocketAddr};
 
 use httparse::Status;
-use netplumb::traffic::CapturedSegment;
+use netplumb::traffic::{CapturedSegment, RequestSample};
 
 /// Limits the requests that wait for a response, and each generation of remembered connections.
 const CONNECTIONS_MAX: usize = 2048;
@@ -65,6 +65,7 @@ pub(super) struct Exchanges {
     waiting: BTreeMap<ConnectionKey, WaitingRequest>,
     recent: BTreeMap<ConnectionKey, ConnectionHistory>,
     older: BTreeMap<ConnectionKey, ConnectionHistory>,
+    sample: RequestSample,
     /// Set when a request may be missing or lacks its duration. The caller resets it.
     pub is_approximate: bool,
 }
@@ -79,6 +80,11 @@ impl Exchanges {
             self.request(key, segment);
             None
         };
+        // After an interim response or a split status line, the rest may be outside the sample.
+        if self.waiting.get(&key).is_some_and(|request| !self.sample.contains(request.response_sequence)) {
+            self.waiting.remove(&key);
+            self.is_approximate = true;
+        }
         if !segment.is_last {
             return answered;
         }
@@ -96,10 +102,10 @@ impl Exchanges {
         self.waiting.values_mut().for_each(|request| request.at_us = None);
     }
 
-    /// The sample has changed, so the responses to the waiting requests may not be captured.
-    pub fn forget_waiting(&mut self) {
-        self.waiting.clear();
-        self.is_approximate = true;
+    /// Drops the waiting requests whose responses will no longer be captured.
+    pub fn set_sample(&mut self, sample: RequestSample) {
+        self.sample = sample;
+        self.waiting.retain(|_, request| sample.contains(request.response_sequence));
     }
 
     /// The member has left, so the waiting requests get no response.

@@ -9,12 +9,12 @@ pub(super) const WINDOW: Duration = Duration::from_millis(250);
 /// Up to this many segments per second, all are captured. A request has two, and the end of a connection one.
 const EXACT_PER_S: f64 = 10_000.0;
 /// The maximum number of segments captured per second while sampling.
-const SAMPLED_PER_S: f64 = 2000.0;
+const SAMPLED_PER_S: f64 = 1000.0;
 const ONE_IN_MAX: u32 = 1024;
 
 /// The sampling rate of one capture.
 pub(super) struct Sampling {
-    /// One in this many requests is captured. A power of two, so that it rarely changes under steady load.
+    /// One in this many requests is captured. A power of two.
     pub one_in: u32,
     since: Instant,
     segments: f64,
@@ -33,9 +33,13 @@ impl Sampling {
             return false;
         }
         let per_s = self.segments * f64::from(self.one_in) / elapsed.as_secs_f64();
-        let needed = if per_s <= EXACT_PER_S { 1 } else { (per_s / SAMPLED_PER_S).ceil() as u32 };
+        let needed = |per_s: f64| {
+            let one_in = if per_s <= EXACT_PER_S { 1 } else { (per_s / SAMPLED_PER_S).ceil() as u32 };
+            one_in.min(ONE_IN_MAX).next_power_of_two()
+        };
+        // The sample grows only when twice the load would fit, so that it stays the same under steady load.
         let before = self.one_in;
-        *self = Sampling { one_in: needed.min(ONE_IN_MAX).next_power_of_two(), ..Sampling::new(now) };
+        *self = Sampling { one_in: before.min(needed(2.0 * per_s)).max(needed(per_s)), ..Sampling::new(now) };
         self.one_in != before
     }
 }
@@ -49,7 +53,7 @@ mod tests {
         let mut now = Instant::now();
         let mut sampling = Sampling::new(now);
         for (per_s, one_in) in
-            [(10_000, 1), (12_000, 8), (200_000, 128), (u32::MAX, 1024), (50_000, 32), (0, 1)]
+            [(10_000, 1), (12_000, 16), (8000, 16), (200_000, 256), (u32::MAX, 1024), (50_000, 128), (0, 1)]
         {
             for _ in 0..20 {
                 now += Duration::from_millis(50);

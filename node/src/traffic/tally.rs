@@ -57,6 +57,7 @@ struct CountedMember {
     sockets: SocketSummary,
     counter_problem: Option<String>,
     capture_problem: Option<String>,
+    sampled_at: Option<Instant>,
     loss_at: Option<Instant>,
 }
 
@@ -124,6 +125,7 @@ impl Tally {
             sockets: SocketSummary::default(),
             counter_problem: None,
             capture_problem: None,
+            sampled_at: None,
             loss_at: None,
         };
         self.members.insert(member.party.member.clone(), member);
@@ -187,6 +189,10 @@ impl Tally {
             let client = self.directory.find(address).cloned();
             self.count(client.as_deref(), &server, &totals, now).recent[0].add(&latencies);
             self.server(&server).latencies.add(&latencies);
+        }
+        if weight > 1 {
+            self.server(&server).loss_at = Some(now);
+            self.members.entry(server.member.clone()).and_modify(|member| member.sampled_at = Some(now));
         }
         if is_approximate {
             self.server(&server).loss_at = Some(now);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{io, mem};
 
 use netplumb::state::InterfaceRef;
-use netplumb::traffic::Capture;
+use netplumb::traffic::{Capture, RequestSample};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Mutex, oneshot, watch};
@@ -41,11 +41,12 @@ impl Tap {
     /// Captures until the sender of `stop` is dropped. Reopens the socket if the interface is replaced.
     pub async fn run(self, mut stop: oneshot::Receiver<()>) {
         let mut exchanges = Exchanges::default();
+        let mut sampling = Sampling::new(Instant::now());
         loop {
             let mut socket = None;
             let error = tokio::select! {
                 _ = &mut stop => None,
-                Err(error) = self.capture(&mut socket, &mut exchanges) => Some(error),
+                Err(error) = self.capture(&mut socket, &mut exchanges, &mut sampling) => Some(error),
             };
             spawn_blocking(move || drop(socket));
             let Some(error) = error else { break };
@@ -58,13 +59,20 @@ impl Tap {
             }
         }
         let unanswered = exchanges.finish(wall_clock_us());
-        self.tally.lock().await.add_requests(&self.server, unanswered, 1, false, Instant::now());
+        self.tally.lock().await.add_requests(
+            &self.server,
+            unanswered,
+            sampling.one_in,
+            false,
+            Instant::now(),
+        );
     }
 
     async fn capture(
         &self,
         socket: &mut Option<AsyncFd<Capture>>,
         exchanges: &mut Exchanges,
+        sampling: &mut Sampling,
     ) -> io::Result<Infallible> {
         let InterfaceRef { netns, ifname } = self.interface.clone();
         let turn = self.turn.lock().await;
@@ -76,7 +84,10 @@ impl Tap {
         self.tally.lock().await.set_capture_problem(&self.server.member, None);
         let started = Instant::now();
         let mut offset = clock_offset_us(started);
-        let mut sampling = Sampling::new(started);
+        *sampling = Sampling::new(started);
+        exchanges.set_sample(RequestSample::default());
+        // Keeps clients from choosing whether they are sampled.
+        let secret = rand::random();
         loop {
             let ready = tokio::select! {
                 ready = socket.ready(Interest::READABLE | Interest::ERROR) => Some(ready?),
@@ -98,9 +109,8 @@ impl Tap {
                 ready.into_iter().for_each(|mut ready| ready.clear_ready());
             }
             let (segments, has_dropped) = socket.get_ref().statistics();
-            let is_approximate =
-                mem::take(&mut exchanges.is_approximate) || has_dropped || sampling.one_in > 1;
-            if is_approximate || !ended.is_empty() {
+            let is_approximate = mem::take(&mut exchanges.is_approximate) || has_dropped;
+            if is_approximate || sampling.one_in > 1 || !ended.is_empty() {
                 let view = self.state.borrow().view.clone();
                 tally.set_view(&view);
                 tally.add_requests(&self.server, ended, sampling.one_in, is_approximate, Instant::now());
@@ -108,8 +118,9 @@ impl Tap {
             drop(tally);
             received?;
             if sampling.update(segments, Instant::now()) {
-                socket.get_mut().sample(sampling.one_in)?;
-                exchanges.forget_waiting();
+                let sample = RequestSample::new(sampling.one_in, secret);
+                socket.get_mut().set_sample(sample)?;
+                exchanges.set_sample(sample);
             }
             // Lets the agent's other tasks run before the next tap.
             yield_now().await;

@@ -229,3 +229,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_smaller_sample_keeps_its_share_of_the_waiting_requests() {
+    let mut exchanges = Exchanges::default();
+    for port in 0..1024 {
+        exchanges.handle(&CapturedSegment {
+            at_us: 0,
+            is_outgoing: false,
+            peer: ([10, 0, 0, 1], port).into(),
+            port: 80,
+            sequence: 1,
+            acknowledged: u32::from(port) << 22,
+            is_last: false,
+            payload: b"GET /slow HTTP/1.1\r\n\r\n",
+        });
+    }
+    exchanges.set_sample(RequestSample::new(16, 12_345));
+    assert_eq!(exchanges.finish(0).len(), 64);
+}

@@ -18,9 +18,13 @@ impl Tally {
             let active: u64 = edges.map(|(_, edge)| edge.state.active.0).sum();
             let members = self.members.values().filter(|member| member.party.workload == *workload);
             samples.add("app_members", &labels, members.clone().count() as f64);
-            let inexact =
+            let sampled = members.clone().filter(|member| is_recent(member.sampled_at, now));
+            let missed =
                 members.filter(|member| is_recent(member.loss_at, now) || self.problem_of(member).is_some());
-            samples.add("app_members_approximate", &labels, inexact.count() as f64);
+            for (reason, count) in [("sampled", sampled.count()), ("missed", missed.count())] {
+                let labels = [&labels[..], &[("reason", reason)]].concat();
+                samples.add("app_members_approximate", &labels, count as f64);
+            }
             samples.add("app_connections_active", &labels, active as f64);
             samples.add("app_connections_total", &labels, server.totals.connections.0 as f64);
             samples.add("app_connections_refused_total", &labels, server.totals.refused.0 as f64);
@@ -43,6 +47,10 @@ impl Tally {
                 );
             }
         }
+        self.sample_edges(samples, network);
+    }
+
+    fn sample_edges(&self, samples: &mut Samples, network: (&'static str, &str)) {
         for ((from, to), edge) in self.edges.iter().filter(|((_, to), _)| self.servers.contains_key(to)) {
             let labels = [
                 network,
