@@ -148,8 +148,8 @@ fn write_stream(bytes: &[u8], to: &mut Vec<u8>) {
     to.push(0);
 }
 
-/// The hosts in a chitchat delta, whose records the receiver lacks. Each is paired with the version that the receiver
-/// has.
+/// The hosts listed in a chitchat delta: those whose records the receiver lacks. Each is paired with the version that
+/// the receiver has.
 pub(crate) fn owners_in(delta: &[u8]) -> Result<Vec<(ChitchatId, u64)>, MalformedEnvelope> {
     let unpacked = Reader(delta).stream()?;
     let mut reader = Reader(&unpacked);

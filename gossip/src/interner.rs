@@ -29,8 +29,8 @@ pub(crate) struct VerifiedCertificate {
 /// records; the interner parses and stores each record only once. It also interns node ids, which chitchat compares
 /// constantly.
 ///
-/// The default shares nothing, for a real agent. Sharing relies on 64-bit hashes, so it is unsafe against hosts that
-/// craft collisions.
+/// A real agent uses the default, which shares nothing. Sharing relies on 64-bit hashes, so it is unsafe against hosts
+/// that craft collisions.
 #[derive(Clone, Default)]
 pub struct Interner {
     shared: Option<Arc<Mutex<Store>>>,

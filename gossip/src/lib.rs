@@ -1,8 +1,9 @@
 //! Region membership and replicated records.
 //!
 //! A [`JoinAttempt`] joins a region over a [`Wire`]. The [`Gossip`] handle it returns publishes this host's records and
-//! merges those of all hosts into a [`View`]. chitchat replicates the records; this crate decides which generation of a
-//! host is current, which of its records are valid, and whether the host is alive.
+//! merges those of all hosts into a [`View`]. chitchat stores the records and finds the ones that a host lacks. This
+//! crate transfers them, and decides which generation of a host is current, which of its records are valid, and whether
+//! the host is alive.
 //!
 //! The crate does not interpret records for the kernel or for DNS, and it writes no files.
 

@@ -181,7 +181,7 @@ impl LivenessTracker {
         self.down_since
     }
 
-    /// When a host that is down fell silent. Each heartbeat postpones its expiry.
+    /// When the host fell silent, if it is down. Each heartbeat postpones the host's expiry.
     pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.down_since.map(|since| since.max(self.heartbeat_at))
     }

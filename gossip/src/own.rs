@@ -98,7 +98,7 @@ impl OwnRecords {
         let (mut made, mut refused) = (Vec::new(), BTreeMap::new());
         let is_member = |key: &Key| matches!(key, Key::Member(..));
         let goes = |change: &&Change| matches!(change, Change::Delete(key) if is_member(key) && self.key_values.contains_key(key));
-        // Deletions make room for new members, in any order.
+        // A deletion makes room for a new member even if it comes later in the batch.
         let members = self.key_values.keys().filter(|key| is_member(key)).count();
         let mut members = members.saturating_sub(changes.iter().filter(goes).count());
         for change in changes {

@@ -291,7 +291,7 @@ impl Shared {
             })?;
             let connection = connecting.await.map_err(Ended::from_connection)?;
             let established = self.establish(connection, true).await?;
-            // The address may differ from the one that the agent advertises, for example for a seed.
+            // The dialled address, such as a seed's, may differ from the one that the other agent advertises.
             if peer.address != established.hello.advertise {
                 peer.set(ConnectionState::Up(established.clone()));
             }

@@ -74,7 +74,7 @@ pub(crate) const SEAL_KEY: &str = "seal";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seal {
     pub(crate) certificate: String,
-    /// The signature. `None` if records were left out: it covers them too, so it would not verify.
+    /// The signature. `None` if any records were left out, because it would not verify without them.
     pub signature: Option<String>,
 }
 

@@ -325,7 +325,7 @@ impl Trust {
         }
         let authorities: Authorities = signed.read()?;
         self.check_region(&authorities.region)?;
-        // Two lists may have the same number if the CA's key is in two places. All hosts choose the same one.
+        // Two lists may have the same number if the CA's key is in two places. All hosts choose the same list.
         let last = (self.authorities.number, self.signed_authorities.as_ref().map_or("", Signed::text));
         if (authorities.number, signed.text()) <= last {
             return Ok(false);

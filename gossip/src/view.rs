@@ -207,7 +207,7 @@ impl View {
         self.hosts.iter().filter(|(_, host)| host.liveness.is_up())
     }
 
-    /// The members of all unexpired hosts, including released ones.
+    /// The members of all unexpired hosts, including released members.
     pub fn members(&self) -> impl Iterator<Item = (&HostId, Liveness, &NetworkId, &MemberId, &MemberRecord)> {
         self.hosts.iter().filter(|(_, host)| host.liveness != Liveness::Expired).flat_map(|(id, host)| {
             host.records

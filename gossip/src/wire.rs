@@ -154,8 +154,8 @@ pub enum RequestError {
 
 /// Sends messages to other agents and receives theirs.
 ///
-/// `send` and `push` never wait, because chitchat's only task calls them. `recv`, `recv_frame` and `recv_request` are
-/// cancel-safe and have one reader each. Messages may arrive in any order.
+/// `send` and `push` never wait, because that would stall chitchat's task or the gossip task. `recv`, `recv_frame` and
+/// `recv_request` are cancel-safe and have one reader each. Messages may arrive in any order.
 #[async_trait]
 pub trait Wire: Send + Sync + 'static {
     /// The address that other hosts send to.

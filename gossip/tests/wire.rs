@@ -324,7 +324,7 @@ async fn a_cut_link_passes_nothing_until_it_heals() {
     assert!(timeout(Duration::from_millis(200), b.recv()).await.is_ok());
 }
 
-/// Without any delay messages arrive in the order in which they were sent.
+/// On a link with no delay, messages arrive in the order in which they were sent.
 #[tokio::test(start_paused = true)]
 async fn a_network_without_delay_keeps_the_order() {
     let network = MemoryNetwork::new();
@@ -341,7 +341,7 @@ async fn a_network_without_delay_keeps_the_order() {
     assert_eq!(started.elapsed(), Duration::ZERO);
 }
 
-/// A frame on a faster link overtakes one in flight. Later frames on the same link do not.
+/// A frame on a fast link overtakes an earlier frame on a slow link. Resetting the links removes the extra delay.
 #[tokio::test(start_paused = true)]
 async fn a_quick_link_overtakes_a_slow_one() {
     let network = MemoryNetwork::new();

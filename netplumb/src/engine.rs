@@ -102,7 +102,7 @@ pub struct PeerState {
     pub sent: u64,
 }
 
-/// Packets and messages that were not delivered since the interface was added.
+/// Counts of undelivered packets and messages since the interface was added.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
     /// Malformed IP packets and WireGuard messages, including handshake messages with an invalid `mac1`.
@@ -200,7 +200,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Adds an interface named `id`. Handles no packet before all `peers` are set.
+    /// Adds an interface named `id`. All `peers` are set before the first packet is handled.
     pub fn add(&mut self, id: &str, interface: Interface, peers: Vec<PeerConfig>) -> Result<(), EngineError> {
         if self.assignments.contains_key(id) {
             return Err(EngineError::Exists(id.to_owned()));

@@ -244,7 +244,7 @@ pub enum EchoResult {
     Reply(Duration),
     /// No reply in time.
     Timeout,
-    /// This host or a router rejected the packet, with the reason.
+    /// This host or a router rejected the packet. Contains the reason.
     Failed(String),
 }
 

@@ -31,7 +31,7 @@ struct MemoryHost {
     cookies: u64,
     /// Shared with callers of [`MemoryKernel::state`].
     state: Arc<Observed>,
-    /// The interface that was changed last, by network and member.
+    /// The interface that each member's latest container op applied to, by network and member.
     interfaces: BTreeMap<(String, String), InterfaceRef>,
     /// The private key of each interface, by network and member.
     keys: BTreeMap<(String, String), PrivateKey>,

@@ -1,9 +1,9 @@
 //! The nft table `inet warren` in a container, over netlink.
 //!
 //! Linux accepts packets for any of its addresses on any interface (the weak host model). A neighbour in the
-//! container's other networks could therefore reach its private address, or forge packets of members. One
-//! chain per member prevents this. A shared chain redirects port 53 of the DNS listener's address to its real
-//! port.
+//! container's other networks could therefore reach its private address, or forge packets that appear to come from
+//! members. One chain per member prevents this. A shared chain redirects port 53 of the DNS listener's address to its
+//! real port.
 //!
 //! All functions work in the calling thread's network namespace.
 

@@ -12,7 +12,7 @@ use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 
 /// An audit checks members until it has compared this many peers, which takes about 10 ms.
 const AUDIT_PEERS: usize = 1000;
-/// An audit checks more if this many audits would not cover all members.
+/// Maximum number of audits needed to cover all members. Each audit exceeds [`AUDIT_PEERS`] if necessary.
 const AUDITS_PER_CYCLE_MAX: usize = 30;
 /// The audit cost of a member's objects other than its peers, expressed as a number of peers.
 const AUDIT_PEERS_PER_MEMBER: usize = 20;

@@ -260,8 +260,8 @@ pub struct PublicKey(pub [u8; 32]);
 pub struct PrivateKey(pub [u8; 32]);
 
 impl Mac {
-    /// MAC of a member: `02` (unicast, locally administered) and 46 bits of the hash of its id. It needs no
-    /// coordinator, and does not change when the member gets a new key.
+    /// MAC of a member: a locally administered unicast address whose other 46 bits come from the hash of the member id.
+    /// It needs no coordinator, and does not change when the member gets a new key.
     pub fn of_member(id: &str) -> Mac {
         let hash = Blake2s256::digest(id);
         Mac([hash[12] & 0b1111_1100 | 0b10, hash[13], hash[14], hash[15], hash[16], hash[17]])

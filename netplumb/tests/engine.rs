@@ -314,7 +314,7 @@ fn the_engine_interoperates_with_wireguard_go() {
     ));
     assert!(a.pings("10.240.0.2", ""), "wireguard-go responds");
     assert!(a.pings("10.240.0.2", "-s 8000"));
-    // wireguard-go reads batches as single datagrams with complete checksums.
+    // The engine's batches must reach wireguard-go as individual datagrams with complete checksums.
     passes(&b.bind, &a.app, "10.240.0.1:80", 20_000_000);
     engine.remove_peers(&a.id, vec![b.key()]);
     a.knows(&engine, &b, false);

@@ -93,7 +93,7 @@ pub trait Store: Send + Sync + 'static {
     fn set_statements(&self, statements: &Statements) -> io::Result<()>;
     /// Writes the agent's most recent start times.
     fn set_starts(&self, starts: &[u64]) -> io::Result<()>;
-    /// Writes the most recent events. A power failure may lose them.
+    /// Writes the most recent events. They may be lost in a power failure.
     fn set_events(&self, events: Arc<VecDeque<Event>>) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes the other hosts of a view. If a power failure undoes the write, the next start takes longer.
     fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> impl Future<Output = io::Result<()>> + Send;

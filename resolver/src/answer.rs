@@ -42,7 +42,7 @@ pub enum DropReason {
 
 /// Answers `query` from the zones of `scope`. Accepts any bytes.
 ///
-/// With [`Outcome::Reply`], `out` holds the complete message, for TCP without its length prefix. Otherwise its content
+/// With [`Outcome::Reply`], `out` holds the complete message, without the TCP length prefix. Otherwise its content
 /// is undefined.
 pub fn answer(
     query: &[u8],

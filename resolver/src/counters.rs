@@ -55,7 +55,7 @@ pub struct Histogram {
 impl Counters {
     /// Calls `f` with the name (without `warren_`), the labels and the value of every counter.
     ///
-    /// A query is counted under the network that its name belongs to. Other queries are counted under the container's
+    /// A query is counted under the network that its name belongs to. If there is none, it counts under the container's
     /// first network, or under `""` if the container has no network yet.
     pub fn each(&self, f: &mut dyn FnMut(&'static str, &[MetricLabel<'_>], u64)) {
         for (network, counters) in self.networks.lock().unwrap_or_else(PoisonError::into_inner).iter() {

@@ -192,7 +192,7 @@ pub(crate) enum Lookup<'s> {
     Outside,
     /// The name is below the suffix, and the zones are not ready.
     NotReady,
-    /// The name is in one of our zones. `zone` is an index into [`Scope::zones`], or `None` for the suffix itself.
+    /// The name is in one of our zones. `zone` is an index into [`Scope::zones`], or `None` for the suffix's zone.
     Inside { authority: Authority, zone: Option<usize>, content: Content<'s> },
 }
 

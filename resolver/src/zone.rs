@@ -42,7 +42,7 @@ pub struct ZoneMember {
     pub address6: Option<Ipv6Addr>,
     /// The published ports.
     pub ports: Vec<PublishedPort>,
-    /// The TXT record of its own name: `key=value` pairs for human readers.
+    /// The TXT record at the member's own name: `key=value` pairs for human readers.
     pub txt: TxtRecord,
     /// Its host is suspect, so the member comes last in every answer.
     pub suspect: bool,
@@ -170,7 +170,7 @@ impl Zone {
         &self.network
     }
 
-    /// All names with an address, sorted by app, process type and ordinal.
+    /// All names with an address, except aliases, sorted by app, process type and ordinal.
     pub fn names(&self) -> Vec<NamedAddresses> {
         let mut names: Vec<_> =
             self.names.iter().filter(|(_, records)| !records.a.is_empty() && !records.is_unlisted).collect();

@@ -139,7 +139,7 @@ pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// Formats a duration with two significant digits.
+/// Formats a duration as whole milliseconds below 1 s, tenths of a second below 10 s, and whole seconds otherwise.
 pub fn human_ms(ms: f64) -> String {
     match ms {
         ms if ms.is_nan() => "–".into(),

@@ -25,7 +25,7 @@ pub fn parse(text: &str) -> Result<RangeInclusive<u64>, String> {
 /// Runs each seed with the `common` arguments. Prints, in order, a summary for each seed that passes and the complete
 /// output for each seed that fails.
 ///
-/// Skips the seeds that have passed with the same binary and arguments according to the file `resume`.
+/// Skips seeds that the `resume` file lists as having passed with the same binary and arguments.
 pub fn run_all(
     seeds: RangeInclusive<u64>,
     common: &[String],

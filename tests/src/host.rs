@@ -1,4 +1,4 @@
-//! A host: a network namespace on the underlay, with an agent as its only process.
+//! A host: a network namespace on the underlay, with its own agent and engine.
 
 pub(crate) mod cable;
 

@@ -1,8 +1,8 @@
 //! The end-to-end test lab: hosts and containers are network namespaces, and agents run the real `warren` binary.
 //!
-//! The lab treats warren as a black box. It uses the binary, the API and packets, and imports no production crate. It
-//! creates nothing in the machine's own network namespace, and cleans up when the [`Lab`] is dropped. Setup failures
-//! panic with a hint; results under test, such as echoes and exit codes, are returned.
+//! The lab treats warren as a black box. It uses the binary, the API and packets, and imports production types only to
+//! parse JSON output. It creates nothing in the machine's own network namespace, and cleans up when the [`Lab`] is
+//! dropped. Setup failures panic with a hint; results under test, such as echoes and exit codes, are returned.
 //!
 //! Needs root, or `unshare -Urnmpf --mount-proc` with a private tmpfs on `/run`; and `ip`, `bridge` (Debian:
 //! iproute2), `nft` (nftables), `dig` (bind9-dnsutils), `ping` (iputils-ping).

@@ -134,7 +134,8 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     holds(b, "ALERTS{alertname='WarrenTrafficApproximate',app='api'}");
     a.start_agent();
     a.wait_ready();
-    // Pipelining makes one container's metrics approximate for a minute. The script keeps only one extra container.
+    // HTTP pipelining makes one container's metrics approximate for a minute. The script still scales down, but keeps
+    // one extra container until the metrics are exact again.
     members(2);
     members(1);
 

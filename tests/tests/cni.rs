@@ -161,7 +161,7 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
         assert_eq!(result["interfaces"], json!([{ "name": "eth0" }, result["interfaces"][1].clone()]));
         assert_eq!(
             result["ips"], before["ips"],
-            "the other plugin would expect the address on its interface"
+            "`ips` must not change, or the previous plugin would expect warren's address on its own interface"
         );
     }
     assert!(host.members().iter().all(|member| member["type"] == "worker"));

@@ -194,8 +194,8 @@ fn call(docker: &Docker, method: &str, body: &[u8]) -> Value {
     http::ask(stream, "POST", &format!("/{method}"), "application/json", body).unwrap().json()
 }
 
-/// Replays requests recorded from Docker, first truncated or corrupted. Then replays the requests that need no
-/// container unchanged.
+/// Replays truncated and corrupted copies of requests recorded from Docker. Then replays the originals of those
+/// that need no container.
 #[track_caller]
 fn malformed_requests_change_nothing(docker: &Docker, host: &Host) {
     let golden = include_str!("../golden/docker-20.10.jsonl");

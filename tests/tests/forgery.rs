@@ -55,7 +55,7 @@ fn recorded(lab: &Lab, from: &Container, to: Ipv4Addr) -> Vec<Vec<u8>> {
     messages
 }
 
-/// Builds the frames that an attacker could forge with all IP and MAC addresses but no keys.
+/// Builds the frames that could be forged by an attacker who knows all IP and MAC addresses but has no keys.
 fn forged(one: &Attached, two: &Attached) -> Vec<Vec<u8>> {
     let header = |kind: u8| [&[kind, 0, 0, 0], [7; 12].as_slice(), FORGED, &[0; 200]].concat();
     let payloads = [FORGED.to_vec(), header(1)[..148].to_vec(), header(2)[..92].to_vec(), header(4)];

@@ -277,7 +277,7 @@ fn the_first_packet_does_not_wait_five_seconds() {
     let server = hosts[0].container("server");
     let _echo = server.echo(PORT);
     let to = server.join(PN, AP, "web");
-    // Suspend the other agent: not at all, for part of the attach, and until about the confirmation timeout.
+    // Suspend the other agent for various durations, from zero to just past the confirmation timeout.
     for suspended_ms in [0, 200, 235, 250, 300] {
         let client = hosts[1].container(&format!("client{suspended_ms}"));
         if suspended_ms > 0 {

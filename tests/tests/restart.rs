@@ -54,7 +54,7 @@ enum Restart {
 fn names_stay(restart: Restart) {
     let lab = Lab::new("names-stay");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
-    // Use the production interval, with which a host is declared dead after 5 s of silence.
+    // Use the production interval, with which a host is declared dead after 4 to 6 s of silence.
     for host in &hosts {
         host.set("gossip.interval_ms", "500");
     }

@@ -347,7 +347,7 @@ fn a_host_with_the_other_address_family_is_refused() {
     check(&["--set", "underlay.address=2001:db8::99"]).refused(1, &["2001:db8::99", "underlay.address"]);
     check(&["--set", "gossip.listen=[2001:db8::2]:7946"]).refused(2, &["gossip.seeds", "expected an IPv6"]);
 
-    // The join fails with the same error, and succeeds once the address is corrected.
+    // An agent started with the wrong address family cannot join until its address is corrected.
     let container = hosts[1].container("c1");
     assert_eq!(hosts[1].stop_agent(), 0);
     hosts[1].set("underlay.address", "2001:db8::2").start_agent();

@@ -38,7 +38,7 @@ pub enum MalformedToken {
     #[error("the token is mistyped: copy all of it, from `{PREFIX}` to its last character")]
     Mistyped,
     /// The prefix indicates an unsupported token format.
-    #[error("the token is for another version of warren: install the version of the host that printed it")]
+    #[error("the token is for another version of warren: install the same version as the inviting host")]
     Version,
 }
 

@@ -144,7 +144,7 @@ impl Links {
         self.slow.get(&host).copied().unwrap_or_default()
     }
 
-    /// When a message has passed the cards at both ends; `None` if it would wait too long.
+    /// The time at which a message has passed through both network cards; `None` if it would wait too long.
     fn pass_cards(
         &mut self,
         now: Instant,

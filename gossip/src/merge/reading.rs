@@ -77,8 +77,8 @@ impl ViewBuilder {
         self.accept(&node_id, known.accepted(records), now);
     }
 
-    /// Restores whether a known host is down, even if its records are the same. What this agent has received itself
-    /// takes precedence, and once it gossips it detects liveness itself.
+    /// Restores whether a known host is down, even if its records are the same. Does nothing if this agent has
+    /// received a heartbeat from the host. Once gossip has started, only the "down" state is restored.
     fn restore_liveness(&mut self, known: &KnownRecords<'_>, now: Instant) {
         let tracker = self.tracker_for(known, now);
         let gossips = self.published.is_some();

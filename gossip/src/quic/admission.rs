@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::HANDSHAKE_BOUND;
 
-/// Number of open handshakes above which senders must validate their address.
+/// Number of open handshakes at which senders must start to validate their address.
 const RETRY_FROM: usize = 16;
 /// Maximum number of open handshakes in total.
 const OPEN_MAX: usize = 1024;

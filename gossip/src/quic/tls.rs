@@ -115,7 +115,7 @@ impl ResetKey {
     }
 
     fn tag(&self, data: &[u8]) -> [u8; 64] {
-        // BLAKE2 resists length extension, so a prefixed key makes a MAC (RFC 7693, section 2.9).
+        // BLAKE2 resists length extension, so a prefixed key makes a MAC (BLAKE2 paper, section 2.9).
         Blake2b512::new().chain_update(self.0).chain_update(data).finalize().into()
     }
 }

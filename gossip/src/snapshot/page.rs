@@ -90,7 +90,7 @@ impl Answer<'_> {
 }
 
 impl<'a> Answer<'a> {
-    /// Parses a response after [`unpacked`].
+    /// Parses a response that [`unpacked`] has decompressed.
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         match postcard::take_from_bytes(bytes) {
             Ok((answer, [])) => Some(answer),
@@ -143,7 +143,7 @@ impl<'a> Page<'a> {
         let accepted = track.accepted();
         let down_ms = track.silent_since().map(|since| milliseconds(since, now));
         let lowest = accepted.map_or(0, |accepted| accepted.generation);
-        // The lowest address, so the range starts with this generation.
+        // Use the lowest possible address, so that the range includes every id of this generation.
         let first = ChitchatId::new(node_id, lowest, (Ipv4Addr::UNSPECIFIED, 0).into());
         let states = chitchat.node_states().range(first..);
         // chitchat may receive a host's heartbeat before its records, so skip states without a seal.

@@ -86,7 +86,7 @@ impl GossipTask {
             self.gossip(address);
         }
         // In a large region that is split into small parts, chitchat's three random hosts per interval are too few,
-        // and the parts would declare each other dead.
+        // and hosts in the same part would declare each other dead.
         let suspects = suspects(&view, Instant::now(), self.context.config.timings.detection);
         for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
             self.gossip(address);

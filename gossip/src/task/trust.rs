@@ -40,7 +40,8 @@ impl GossipTask {
     pub(super) fn apply_trust(&mut self, trust: Arc<Trust>) {
         let before = std::mem::replace(&mut self.trust, trust);
         let news = spread::frame(&self.trust.statements_since(&before));
-        // After a long absence, the new statements may not fit into a frame. Other hosts already have them.
+        // If this host was offline for a long time, the new statements may not fit into a frame. In that case, the
+        // other hosts already have them.
         if news.len() <= FRAME_BYTES_MAX {
             for to in self.push_targets(&[]) {
                 self.context.wire.push(to, news.clone());

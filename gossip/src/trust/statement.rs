@@ -28,7 +28,7 @@ pub trait Statement: Serialize + DeserializeOwned {
     const BYTES_MAX: usize;
 }
 
-/// Why a statement is rejected. No honest host passes one on.
+/// Why a statement is rejected. Honest hosts never forward invalid statements.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidStatement {
     /// The statement cannot be read.

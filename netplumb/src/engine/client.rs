@@ -363,8 +363,8 @@ impl SharedClient {
         }
     }
 
-    /// Sets the peers of several interfaces in one request, and returns their number. Returns the input if
-    /// that failed.
+    /// Sets the peers of several interfaces in one request, and returns the number of interfaces. Returns the input if
+    /// the request fails or there are fewer than two interfaces.
     fn try_set_peers_batch(
         &self,
         interfaces: Vec<(String, Vec<PeerConfig>)>,

@@ -18,8 +18,8 @@ use crate::state::{AllowedIps, PublicKey};
 const RETRY_AFTER: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(200), Duration::from_millis(700)];
 
-/// Minimum time between initiations for packets without a session, and for received data that cannot be
-/// decrypted.
+/// Minimum time between initiations that are triggered by an outgoing packet without a session, or by received data
+/// that cannot be decrypted.
 const INITIATION_INTERVAL: Duration = Duration::from_secs(1);
 
 const DATA: u8 = 4;

@@ -169,7 +169,7 @@ impl SegmentTemplate {
         Some(SegmentTemplate { headers, length, transport, is_tcp, segment_bytes: gso.segment_bytes, pseudo })
     }
 
-    /// Writes the headers of a segment, as the kernel would (RFC 9293, 3.8.1; RFC 3168, 6.1.2).
+    /// Writes the headers of a segment, as the kernel would (RFC 9293, 3.7; RFC 3168, 6.1.2).
     fn write(&self, segment: &mut [u8], number: usize, is_last: bool) {
         let length = segment.len();
         segment[..self.length].copy_from_slice(&self.headers[..self.length]);

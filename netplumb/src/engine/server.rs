@@ -82,8 +82,8 @@ impl EngineServer {
         Ok(EngineServer { listener, socket_file, _lock: lock })
     }
 
-    /// Handles requests until an agent shuts the engine down. Also exits when it holds nothing, or when its socket file
-    /// was removed and no agent can find it.
+    /// Handles requests until an agent shuts the engine down. While no agent is connected, also exits if the engine
+    /// holds nothing or its socket file has been removed.
     ///
     /// # Errors
     /// A thread could not be started, or waiting for requests failed.

@@ -148,7 +148,7 @@ impl WireguardSocket {
 fn classify_error<T>(error: Errno) -> ReadOutcome<T> {
     match error {
         Errno::AGAIN => ReadOutcome::Empty,
-        // Interrupted, or an error caused by an earlier datagram, which reading clears (ip(7)).
+        // Interrupted, or an earlier datagram caused an error. Reading clears that error (ip(7)).
         Errno::INTR
         | Errno::CONNREFUSED
         | Errno::HOSTUNREACH

@@ -40,7 +40,7 @@ pub(super) struct Gso {
     pub(super) kind: GsoKind,
     /// Payload bytes per segment. The last one may be shorter.
     pub(super) segment_bytes: usize,
-    /// Length of all headers. Only a hint in headers from the kernel.
+    /// Total length of the packet's headers. When the kernel sets this field, it is only a hint.
     pub(super) headers: usize,
 }
 

@@ -115,7 +115,7 @@ impl Rtnl {
                 RouteFilter::Owned => message.header.protocol = PROTOCOL,
                 RouteFilter::Through(index) => message.attributes.push(RouteAttribute::Oif(index)),
             }
-            // A kernel without IPv6 ignores the family and returns the routes of all others.
+            // A kernel without IPv6 ignores the family and returns the routes of all other families.
             let entries = self.dump_some(RouteNetlinkMessage::GetRoute(message))?.into_iter();
             routes.extend(entries.filter_map(|entry| match entry {
                 RouteNetlinkMessage::NewRoute(entry) if entry.header.address_family == family => seen(entry),

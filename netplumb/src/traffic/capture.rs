@@ -132,7 +132,7 @@ impl Capture {
             let is_outgoing = message.address.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
             let length = message.bytes;
             if let Some(segment) = parse(&packet[..length], is_outgoing, at.num_microseconds() as u64) {
-                // It may have been queued before the sample became smaller.
+                // Check the hash again: the segment may have been queued before the sampling rate was lowered.
                 let position = if is_outgoing { segment.sequence } else { segment.acknowledged };
                 if self.sample.contains(position) {
                     each(segment);

@@ -83,8 +83,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// The counter of a claim to these resources. If their last holder was on a removed host, the new claim has the
-    /// lower counter, so that it wins when that host returns.
+    /// The counter of a claim to these resources. If their last holder was on a removed host, the new claim gets a
+    /// lower counter than that holder's, so that it wins if the host returns.
     pub(super) fn claim_counter(
         &self,
         network: NetworkId,

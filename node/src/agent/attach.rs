@@ -28,7 +28,7 @@ const NAME_INTERVAL: Duration = Duration::from_millis(50);
 /// Default time that an attach waits for other hosts to confirm the new member.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Which other hosts of the network have a new member in their kernels, and how long its attach was delayed.
+/// Which other hosts of the network have a new member in their kernels, and how long the attach was delayed.
 #[derive(Debug, Clone, Default)]
 pub struct Propagation {
     /// Hosts that confirmed the member.

@@ -89,8 +89,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Requests overdue records from their hosts.
     pub(super) fn pull_missing_records(&mut self) {
-        // Take the late hosts even without gossip (on a revoked host), or an overdue pull would keep waking the event
-        // loop.
+        // Call `take_late` even if gossip is not running, as on a revoked host. Otherwise an overdue pull would keep
+        // waking the event loop.
         let late = self.confirmations.take_late(Instant::now());
         let Some(gossip) = &self.region.gossip else { return };
         for host in late {

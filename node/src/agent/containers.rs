@@ -1,4 +1,4 @@
-//! Checks whether the containers on this host's members are still running, and finishes attaches that a restart
+//! Checks whether the containers of this host's members are still running, and finishes attaches that a restart
 //! interrupted.
 
 use netplumb::kernel::Kernel;
@@ -60,7 +60,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                     }
                     Action::Detach => {
                         tracing::info!(member = %entry.member, container = %entry.container, "container has exited: detaching");
-                        // Does not wait for the disk, which may be full while more containers end.
+                        // Do not wait for the disk: a full disk must not delay the detach of other exited containers.
                         if let Err(error) = handle.clone().remove_member(entry.member.clone()).await {
                             tracing::warn!("failed to detach an exited container: {error}");
                         }

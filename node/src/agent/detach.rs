@@ -58,7 +58,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// Waits briefly for recovery to finish if the member has no journal entry. Such a member's release is saved only
-    /// during recovery, so an earlier crash would bring the member back. Returns whether recovery was pending.
+    /// during recovery, so a crash before recovery would bring the member back. Returns whether recovery was pending.
     async fn wait_for_recovery(&self, member: &MemberId) -> Result<bool, Error> {
         let (deadline, mut has_waited) = (Instant::now() + RECOVERY_TIMEOUT, false);
         while Instant::now() < deadline

@@ -21,7 +21,7 @@ use crate::store::Store;
 
 /// Whether members without a journal entry may still be recovered.
 pub(super) struct Recovery {
-    /// The journal was complete, or the search for its missing members has finished.
+    /// Whether the journal was complete, or the search for its missing members has finished.
     pub(super) is_done: bool,
     /// Members that were detached while recovery was pending. They must not be restored.
     pub(super) detached: BTreeSet<MemberId>,

@@ -261,7 +261,7 @@ async fn a_network_and_an_app_are_the_same_by_name_and_by_id() {
     let named = |entry: &Entry| (entry.network, entry.network().to_string(), entry.app().to_string());
     assert_eq!(named(&front), (id, "shop".into(), "front-1".into()), "the app is named after the container");
 
-    // Another host has the name too, although its caller has used the id.
+    // A member on another host also gets the network's name, although its attach referred to the network by id.
     let mut by_id = call(&kernels[1], id, "c2");
     by_id.options.app = Some(front.app.into());
     let (other, _) = hosts[1].handle.clone().attach(by_id).await.unwrap();

@@ -115,7 +115,7 @@ impl Allocator<'_> {
         free.filter(|address| !self.is_granted(&Resource::Address(network, *address))).collect()
     }
 
-    /// The claimed addresses to reuse when no address is free, except granted ones.
+    /// The released or retained addresses to reuse when no address is free. Excludes those that are already granted.
     fn reusable_addresses(&self, network: NetworkId, subnet: Ipv4Net) -> impl Iterator<Item = Ipv4Addr> {
         let reusable = self.ledger.claims(network).reusable(subnet).into_iter();
         reusable.filter(move |address| !self.is_granted(&Resource::Address(network, *address)))

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::resource::{Resource, hash, rank};
 use super::view_changes::ViewChanges;
 
-/// Minimum time between two suspensions of grants caused by the return of the same host. Without this limit, a flapping
-/// host could keep the others from coordinating.
+/// This host suspends its grants when another host returns, but at most once per host in this period. Without this
+/// limit, a flapping host could keep the others from coordinating.
 const SUSPENSION_PERIOD: Duration = Duration::from_secs(60);
 
 /// The hosts that can coordinate resources.

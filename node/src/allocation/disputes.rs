@@ -100,7 +100,7 @@ impl fmt::Display for Exclusive {
 }
 
 impl Dispute {
-    /// The counters of holder and rival. None if one of them has dropped its claim, or if the holder's host is down.
+    /// The holder's and the rival's counters. None if either has dropped its claim, or if the holder's host is down.
     fn counters(&self, view: &View) -> Option<(u64, u64)> {
         view.hosts.get(&self.holder.0).filter(|host| host.liveness.is_up())?;
         self.resource.counter(view, &self.holder).zip(self.resource.counter(view, &self.rival))

@@ -22,7 +22,8 @@ impl Resource {
     /// coordinator assigns them in order.
     pub(super) fn hash(&self) -> u64 {
         match self {
-            // Blake2 is too slow here: choosing an address ranks a thousand of them. `rank` mixes the bits.
+            // Blake2 is too slow here: one allocation may hash a thousand addresses. A weak hash is enough, because
+            // `rank` mixes the bits.
             Resource::Address(network, address) => {
                 let network = u128::from_be_bytes(*network.as_bytes());
                 let address = u64::from(u32::from(*address)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -36,8 +37,8 @@ impl Resource {
     }
 }
 
-/// The `i`-th VNI candidate of a network: 24 bits of a hash, except 0, 1 (often configured by hand) and all ones
-/// (reserved by some implementations of RFC 7348).
+/// The `i`-th VNI candidate of a network: a 24-bit hash that avoids the values 0, 1 (often configured by hand) and all
+/// ones (reserved by some implementations of RFC 7348).
 pub fn vni_candidate(network: NetworkId, i: u32) -> u32 {
     let mut bytes = network.as_bytes().to_vec();
     bytes.extend(i.to_be_bytes());

@@ -26,8 +26,8 @@ use crate::schema;
 use crate::store::Store;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 
-/// How long a host may take for two readings, a second apart. A reading covers every peer of every member, which can
-/// take seconds on an overloaded host, and that is when the map is needed.
+/// Time limit for a host to read its traffic counters twice, a second apart. A reading covers every peer of every
+/// member, so it can take seconds when the host is overloaded, which is when the map is needed most.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How many networks are mapped at a time.
 const NETWORKS_AT_ONCE: usize = 16;

@@ -183,7 +183,7 @@ mod tests {
         let hint = error.hint.unwrap();
         assert!(hint.ends_with(&format!("warren network create {second} --subnet 10.240.8.0/22")), "{hint}");
         assert!(check("10.240.8.0/22".parse().unwrap()).is_ok());
-        // A wide subnet around the first one.
+        // A larger subnet that contains the first one.
         assert!(check("10.240.0.0/16".parse().unwrap()).is_err());
     }
 }

@@ -23,7 +23,7 @@ use crate::state::{AgentState, RuntimeNetworks};
 
 /// The label of networks that an agent has created. Its value is the private network's id.
 const OWN_LABEL: &str = "warren.id";
-/// How often the runtimes are checked without a change in the region: they may have started, or pruned a network.
+/// How often to check the runtimes even if the region is unchanged: a runtime may have started or pruned a network.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);

@@ -20,7 +20,7 @@ const MAILBOX_LABEL: &[u8] = b"\x0ahostmaster";
 const UDP_BYTES_MAX: u16 = 65_507;
 /// The maximum query size advertised in replies. A query may be forwarded, so it has to fit every path (RFC 9715).
 const ADVERTISED_BYTES: u16 = 1232;
-/// UDP payload without EDNS (RFC 1035 §4.2.1). Smaller EDNS sizes count as this one (RFC 6891 §6.2.3).
+/// UDP payload without EDNS (RFC 1035 §4.2.1). Smaller EDNS sizes are treated as 512 (RFC 6891 §6.2.3).
 const UDP_BYTES_MIN: u16 = 512;
 
 /// The first offset that a 14-bit compression pointer cannot address.

@@ -11,7 +11,7 @@ const EMPTY: &str = "0 aa |  | shop.internal. SOA 5 ns.Z 7";
 const FIRST: &str = "0 aa | A 30 10.240.0.1 | ";
 const SECOND: &str = "0 aa | A 30 10.240.0.2 | ";
 
-/// A member of an app with a name. Its address ends in its ordinal.
+/// A member of a named app. The member's address ends in its ordinal.
 fn named(name: &str, process_type: &str, ordinal: u8) -> ZoneMember {
     let member = member(&format!("{APP}-{name}"), process_type, ordinal.into(), [10, 240, 0, ordinal]);
     ZoneMember { app_name: Some(name.into()), ..member }

@@ -116,7 +116,7 @@ impl Suffix {
         *wire == name.wire[..name.len]
     }
 
-    /// Whether a name of these labels and this suffix is short enough.
+    /// Whether `labels` followed by this suffix fit within the length limit for a name.
     pub(crate) fn has_room(&self, labels: &[u8]) -> bool {
         labels.len() + self.wire.len() <= NAME_BYTES_MAX
     }

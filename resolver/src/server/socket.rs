@@ -35,7 +35,7 @@ pub struct Sockets {
 impl Sockets {
     /// Opens both sockets at `listen` in the namespace `netns`. Takes about 15 µs.
     ///
-    /// A temporary thread enters the namespace, because setns(2) changes the calling thread.
+    /// A temporary thread enters the namespace, because setns(2) changes the calling thread's namespace.
     ///
     /// # Errors
     /// EPERM without CAP_SYS_ADMIN, EADDRNOTAVAIL if loopback is down, or EADDRINUSE if the address is taken.

@@ -14,7 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Connections of one container. At the limit, a new one replaces the connection that has been idle longest.
+/// Maximum connections per container. At the limit, a new connection replaces the one that has been idle longest.
 const CONNECTIONS_MAX: usize = 16;
 /// A connection is closed if the client sends no query, or reads no reply, for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

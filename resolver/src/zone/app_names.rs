@@ -4,7 +4,7 @@ use crate::message::name::Labels;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The apps that have a name, by that name. Names and ids are single labels in wire format. Copies are cheap.
+/// The named apps, keyed by name. Names and ids are single labels in wire format. Copies are cheap.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AppNames(Arc<BTreeMap<Labels, NamedApp>>);
 

@@ -11,7 +11,7 @@ use super::Cluster;
 use crate::byzantine::ByzantineHost;
 
 impl Cluster {
-    /// Joins or rejoins the Byzantine host. Partitions do not affect it.
+    /// Makes the Byzantine host join or rejoin the region. Partitions do not affect it.
     pub(crate) async fn join_byzantine_host(&mut self) -> anyhow::Result<()> {
         if self.byzantine_host.is_none() {
             let (id, address) = ("byzantine".parse()?, SocketAddr::from(([10, 99, 0, 1], 7946)));

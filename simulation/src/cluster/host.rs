@@ -231,7 +231,7 @@ impl Host {
         format!("boot {} of machine {}", self.boots, self.number)
     }
 
-    /// The host's name. Adds the machine's number if the name belongs to another machine too.
+    /// The host's name. Adds the machine's number if the name originally belonged to another machine.
     pub fn label(&self) -> String {
         let plain = format!("host-{}", self.number);
         if self.id.as_str() == plain { plain } else { format!("{} (machine {})", self.id, self.number) }

@@ -35,8 +35,8 @@ pub fn check_ids(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A new member gets a free address and ordinal if there was no recent fault. Its address was not in cool-down unless
-/// all others were taken.
+/// A new member gets a free address and ordinal if there was no recent fault. It gets an address in cool-down only
+/// if all others were taken.
 pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
     for id in std::mem::take(&mut cluster.model.new_members) {
         let Some(new) = cluster.model.members.get(&id) else { continue };

@@ -108,7 +108,7 @@ fn may_be_unreachable(
     if hosts.iter().any(|host| has_conflict(*host, sender) || has_conflict(*host, receiver)) {
         return true;
     }
-    // After a restart the sender's agent may know another holder of the address from its disk.
+    // After a restart, the sender's agent may have loaded a saved view in which another member holds the address.
     let (network, address) = (receiver.entry.network, receiver.entry.address);
     let state = cluster.hosts[sender.host].agent_state().filter(|state| state.view.stale);
     let has_other_holder = state.is_some_and(|state| {

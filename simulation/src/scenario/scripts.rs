@@ -31,7 +31,7 @@ fn attach(hosts: Range<usize>, workload: Workload) -> Vec<Operation> {
     hosts.map(|host| Attach(host, workload)).collect()
 }
 
-/// Starts hosts with a member of each workload and waits until the region is quiet.
+/// Starts the hosts, attaches one member of each workload on every host, and waits until the region is quiet.
 fn region(hosts: usize) -> Vec<Operation> {
     let members = [WEB, WORKER, API].into_iter().flat_map(|workload| attach(0..hosts, workload));
     start(0..hosts).into_iter().chain(members).chain([Settle]).collect()

@@ -28,7 +28,7 @@ const HOSTS: u64 = 1000;
 const MEMBERS: u64 = 20;
 const NETWORKS: u64 = 200;
 const ROUNDS: u32 = 200;
-/// Target for applying a change, excluding the time to compute it.
+/// Target for applying the changes between two views, excluding the time to compare the views.
 const TARGET_US: f64 = 200.0;
 const STABILIZATION: Duration = Duration::from_secs(5);
 

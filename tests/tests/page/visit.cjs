@@ -54,7 +54,7 @@ const visits = {
       assert.ok(tree.includes(line), `${line} is not in\n${tree.join('\n')}`);
     }
 
-    // The keyboard reaches the failing edge, and an update leaves the focus there.
+    // The failing edge can be focused with the keyboard, and keeps the focus when the page updates.
     for (let i = 0; i < 50 && (await focused(page)) !== 'wide/worker/mailer'; i++) await page.keyboard.press('Tab');
     const before = await page.$eval('#traffic', (table) => table.innerText);
     await page.waitForFunction((text) => document.querySelector('#traffic').innerText !== text, {}, before);

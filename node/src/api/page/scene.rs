@@ -13,7 +13,7 @@ use crate::http::segment;
 use crate::text::{count, rate};
 use crate::traffic::{Edge, TrafficMap, Workload};
 
-/// How many failing edges of one client come first. A port scanner would otherwise fill the map.
+/// Maximum number of failing edges per client that get priority, so that a port scanner cannot fill the map.
 const FAILING_PER_CLIENT: usize = 3;
 
 pub(super) struct Scene<'a> {

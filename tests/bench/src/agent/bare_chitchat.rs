@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::heartbeats::Responder;
 use super::stub_hosts::Size;
 
-/// The ports of the measured instance and of all other hosts, which differ in their loopback address.
+/// The measured instance's port, and the port that all other hosts use. Each host has its own loopback address.
 const PORTS: (u16, u16) = (7001, 7002);
 
 /// The share of a core that chitchat uses in a region of this size, in per cent. Call it in a namespace of its own.

@@ -20,7 +20,7 @@ use self::switch::{Level, Switch};
 use super::{ENGINE, join, test_path};
 use crate::report::{Row, Target};
 
-/// The observation level of each slice in a round. The first two are the control and should not differ.
+/// The observation level of each slice in a round. The first two slices are controls: their rates should match.
 const LEVELS: [Level; 4] = [Level::Off, Level::Off, Level::Counters, Level::Requests];
 /// Consecutive rounds are not independent, so the confidence interval is computed from the means of this many batches.
 const BATCHES: usize = 20;

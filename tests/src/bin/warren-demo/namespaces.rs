@@ -40,8 +40,8 @@ pub fn run(reporter: &mut Reporter) -> Option<()> {
         .step("TCP and UDP cross hosts, full-size packets too", || exchange_traffic(&topology, &members))?;
     reporter.step("the wire shows VXLAN with WireGuard inside", || wire(&topology, &members))?;
     reporter.step("another network sees and reaches nothing", || other_network(&topology, &members))?;
-    reporter.step("a neighbour outside reaches nothing", || neighbours(&topology, &members))?;
-    reporter.step("an agent is killed: names and addresses stay", || agent_killed(&topology, &members))?;
+    reporter.step("non-members cannot reach members", || neighbours(&topology, &members))?;
+    reporter.step("an agent is killed: names and addresses remain", || agent_killed(&topology, &members))?;
     let diagram = diagram(&topology);
     reporter.step("a host dies: only its members leave DNS", || host_dies(&topology, &members))?;
     reporter.step("the host is back: names return, packets flow", || host_returns(&topology, &members))?;

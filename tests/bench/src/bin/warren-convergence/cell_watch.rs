@@ -258,7 +258,7 @@ impl Watcher {
 }
 
 impl WatchRequest {
-    /// The hosts in `view` that the sender needs but has no current copy of. Omits a host if the relay's copy is older
+    /// The hosts in `view` whose current records the sender needs but lacks. Omits a host if the relay's copy is older
     /// than the sender's.
     fn news(&self, view: &View, sender: &HostId) -> Vec<KnownHost> {
         let is_news = |id: &HostId, host: &Host| match self.known.get(id) {

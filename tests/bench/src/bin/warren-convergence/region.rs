@@ -160,7 +160,7 @@ impl RegionMeasurement {
     }
 }
 
-/// Measures the time until the views converge when all hosts start within a second, with only the seeds' addresses.
+/// Starts all hosts within a second, giving them only the seeds' addresses. Measures the time until the views converge.
 async fn cold_start(cluster: &mut GossipCluster, hosts: usize, members: usize) -> anyhow::Result<Metric> {
     let began = Instant::now();
     let members = (0..=hosts).map(|host| (host < hosts).then_some(members)).collect();

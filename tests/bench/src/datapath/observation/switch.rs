@@ -47,8 +47,9 @@ impl<'a> Switch<'a> {
         Ok(switch)
     }
 
-    /// Sets the observation level. Only HTTP packets pass the capture's filter. For other loads, this process therefore
-    /// opens the capture itself, which is much faster than reconfiguring the agents.
+    /// Sets the observation level. The capture's filter passes only HTTP packets, so other loads leave the agents
+    /// nothing to read. For those loads, this process opens the capture itself, which is much faster than reconfiguring
+    /// the agents.
     pub fn set(&mut self, level: Level, is_http: bool) -> io::Result<()> {
         for ((_, attached), socket) in self.members.iter().zip(&self.sockets) {
             set_dormant(socket, &format!("warren-flows-{}", attached.member), level == Level::Off)?;
