@@ -12,6 +12,7 @@ pub mod kernel;
 pub mod memory;
 pub mod netlink;
 pub mod netns;
+mod netns_owner;
 pub mod nft;
 pub mod observed;
 pub mod op;

@@ -1,7 +1,5 @@
 //! Network namespaces: entering them, recognizing them, and keeping our own as mounts.
 
-pub(crate) mod owner;
-
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;

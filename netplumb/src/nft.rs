@@ -40,16 +40,16 @@ const DNS_HOOK: InetHookNumber = InetHookNumber::LocalOut;
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
     /// The kernel lacks nf_tables, or an expression that the rules need.
-    #[error(
-        "the kernel does not support nf_tables ({0}): load the modules nf_tables and \
-         nf_tables_inet, or set `unguarded`"
-    )]
+    #[error("the kernel does not support nf_tables ({0}): load the module nf_tables, or set `unguarded`")]
     Unsupported(io::Error),
     /// The kernel cannot store this member id or interface name.
     #[error("invalid name {0:?}: a member id must be 1 to 100 bytes long, and an interface name 1 to 15")]
     Name(String),
     /// Any other kernel error.
-    #[error("failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace")]
+    #[error(
+        "failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace. Some \
+         kernels also refuse these rules in a container that has its own user namespace"
+    )]
     Kernel {
         /// The operation.
         action: &'static str,

@@ -102,7 +102,10 @@ fn the_map_shows_connections_that_are_accepted_refused_or_unanswered() {
     waiting.connect(&std::net::SocketAddr::from((address, 82)).into()).unwrap_err();
     edge(&hosts[0], "shop", WEB_TO_API, |edge| edge.failing && (edge.refused, edge.unanswered) == (1, 1));
     let table = hosts[1].warren(&["map"]).ok().stdout.clone();
-    assert!(table.contains("refused: web → api: 1 connection, in the last minute on port 81"), "{table}");
+    assert!(
+        table.contains("refused: web → api: 1 connection (ports refused in the last minute: 81)"),
+        "{table}"
+    );
     // A container can still save and restore its firewall rules.
     let saved = lab.dir().join("ruleset");
     fs::write(&saved, format!("flush ruleset\n{}", shop.api.netns().run("nft list ruleset"))).unwrap();

@@ -22,7 +22,7 @@ use super::channel::{Channel, unix_socket};
 use super::optional_fds::OptionalFds;
 use super::protocol::{self, HELLO_BYTES, Reply, Request, VERSION};
 use super::{Engine, EngineError, Interface, PeerConfig, uapi};
-use crate::netns;
+use crate::netns_owner;
 use crate::state::InterfaceConfig;
 
 /// How long to keep stored descriptors while no agent is connected. During an agent restart, DNS queries queue in these
@@ -261,7 +261,7 @@ impl ServerState {
     /// Removes the interfaces of containers that have ended, so that the kernel can free their namespaces.
     fn remove_ended_containers(&mut self) {
         self.optional.retain(|id, fds| {
-            let has_ended = fds.netns_owner.as_ref().is_some_and(netns::owner::is_gone);
+            let has_ended = fds.netns_owner.as_ref().is_some_and(netns_owner::is_gone);
             if has_ended {
                 tracing::info!(member = id, "container has exited: removing its interface");
                 self.engine.remove(id);

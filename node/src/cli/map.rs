@@ -127,7 +127,7 @@ fn remarks(edge: &Edge) -> Vec<String> {
     let (pair, mut remarks) = (format!("{} → {}", edge.from, edge.to), Vec::new());
     if edge.refused > 0 {
         let lately = (!edge.refused_ports.is_empty())
-            .then(|| format!(", in the last minute on port {}", ports(&edge.refused_ports)));
+            .then(|| format!(" (ports refused in the last minute: {})", ports(&edge.refused_ports)));
         remarks.push(format!(
             "refused: {pair}: {}{}",
             count(edge.refused as usize, "connection"),

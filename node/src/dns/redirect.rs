@@ -15,10 +15,9 @@ use tokio::time::timeout;
 /// How long the redirect lasts without a renewal. If the agent hangs or repeatedly fails to start, queries fall back to
 /// Docker within this time. If the agent has exited, they fall back earlier: when the engine closes its copy of the
 /// [`RedirectOwner`].
-const LEASE: Duration = Duration::from_secs(4);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often rules without a lease are reinstalled, or a failed installation is repeated.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+const LEASE: Duration = Duration::from_secs(10);
+/// How often the lease is renewed. Rules without a lease are reinstalled just as often.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The redirect in one container, with its sockets. Dropping it leaves the rules for the next agent.
 pub struct Redirect {
@@ -102,8 +101,7 @@ async fn renew(
         if let Err(error) = applied {
             tracing::warn!(netns = %netns.path.display(), "{error}");
         }
-        let interval = if is_leased { RENEWAL_INTERVAL } else { REPAIR_INTERVAL };
-        if let Ok(Err(_)) = timeout(interval, changes.changed()).await {
+        if let Ok(Err(_)) = timeout(RENEWAL_INTERVAL, changes.changed()).await {
             spawn_blocking(move || drop(owner));
             return;
         }

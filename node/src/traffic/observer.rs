@@ -62,7 +62,7 @@ impl Observer {
             let ready: BTreeMap<&MemberId, &Entry> = ready.map(|entry| (&entry.member, entry)).collect();
             taps.retain(|member, _| ready.get(member).is_some_and(|entry| entry.claim.observes_requests()));
             for entry in ready.values() {
-                let tally = self.network(entry.network, &state).await.tally;
+                let tally = self.network(entry.network).await.tally;
                 tally.lock().await.allow_requests(entry.claim.observes_requests());
                 if !tally.lock().await.has_member(&entry.member) {
                     let own = (*entry).clone();
@@ -131,9 +131,9 @@ impl Observer {
         self.networks.lock().await.clone()
     }
 
-    async fn network(&self, network: NetworkId, state: &AgentState) -> ObservedNetwork {
+    async fn network(&self, network: NetworkId) -> ObservedNetwork {
         let new = || ObservedNetwork {
-            tally: Arc::new(Mutex::new(Tally::new(&state.view, network, Instant::now()))),
+            tally: Arc::new(Mutex::new(Tally::new(&Arc::default(), network, Instant::now()))),
             reading: Arc::default(),
         };
         self.networks.lock().await.entry(network).or_insert_with(new).clone()
@@ -159,7 +159,9 @@ impl ObservedNetwork {
         // Read in a separate task that holds the lock, so that clients cannot start extra readings by disconnecting.
         let reading = tokio::spawn(async move {
             let readings = read_members(entries, directory, with_sockets, &*kernel).await;
-            tally.lock().await.add_readings(readings, Instant::now());
+            let mut tally = tally.lock().await;
+            tally.add_readings(readings, Instant::now());
+            tally.release_directory();
             if with_sockets {
                 *sockets_at = Some(Instant::now());
             }

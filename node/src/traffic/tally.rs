@@ -111,6 +111,13 @@ impl Tally {
         }
     }
 
+    /// Frees the directory until the next [`set_view`](Self::set_view), unless observed requests need it meanwhile.
+    pub fn release_directory(&mut self) {
+        if self.logs.is_none() {
+            self.set_view(&Arc::default());
+        }
+    }
+
     pub fn has_member(&self, member: &MemberId) -> bool {
         self.members.contains_key(member)
     }

@@ -91,7 +91,7 @@ impl Tap {
         loop {
             let ready = tokio::select! {
                 ready = socket.ready(Interest::READABLE | Interest::ERROR) => Some(ready?),
-                // After a flood, a small sample may stay empty.
+                // After a flood, sampling may filter out every segment. Wake up anyway to adjust the sampling rate.
                 () = sleep(WINDOW), if sampling.one_in > 1 => None,
             };
             let turn = self.turn.lock().await;

@@ -15,6 +15,7 @@ use crate::engine::{
 use crate::error::Error;
 use crate::netlink::socket::Rtnl;
 use crate::netns;
+use crate::netns_owner;
 use crate::observed::ObservedPeer;
 use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
@@ -40,7 +41,7 @@ pub(super) fn create(
     // Docker takes its interfaces from the host's namespace. The engine must not get a TUN descriptor of that namespace,
     // because it could attach the descriptor to other TUN devices there.
     let is_host = netns::cookie().is_ok_and(|host| host == interface.netns.cookie);
-    let owner = if is_host { None } else { netns::owner::open(&interface.netns.path) };
+    let owner = if is_host { None } else { netns_owner::open(&interface.netns.path) };
     let (origin, name) = if owner.is_some() {
         (container, interface.ifname.clone())
     } else {
