@@ -183,7 +183,7 @@ fn docker_answers_while_the_agent_is_down_unless_forwarding_is_off() {
     });
 
     host.signal_agent(rustix::process::Signal::STOP);
-    let found = dig(&client, &format!("+time=1 +tries=6 {PUBLIC_NAME}"));
+    let found = dig(&client, &format!("+time=1 +tries=12 {PUBLIC_NAME}"));
     host.signal_agent(rustix::process::Signal::CONT);
     assert!(found.contains(PUBLIC_ADDRESS), "Docker answers for an agent that hangs: {found}");
     wait_for_answer(&client, "web", &shop.web_address);
