@@ -17,8 +17,9 @@ query() {
 
 app="network='$network',app='$service',type='web'"
 load=${QUERY:-"sum(rate(warren_app_requests_total{$app}[$WINDOW]))"}
-# Missing numbers look like less load. So keep one more container for each whose traffic was partly missed. Keep all of
-# them while an agent is down, or while there is more traffic than the load explains, such as gRPC or TLS.
+# Missing data looks like lower load, so keep one extra container for each container whose traffic was not fully
+# counted. Do not scale down at all while an agent is down, or while there is more traffic than the measured load
+# explains, as with gRPC or TLS.
 unexplained="sum(rate(warren_edge_bytes_total{$app}[$WINDOW])) > 1000 + ($load) * ${BYTES:-100000}"
 reserve="$MAX * count(up{job='warren'} == 0 or $unexplained) or sum(warren_app_members_approximate{$app,reason='missed'})"
 
@@ -41,7 +42,7 @@ while sleep "$INTERVAL"; do
     needed_at=$SECONDS peak=0
     continue
   fi
-  # Scale up at once. Scale down after DELAY seconds, to the most that was needed in that time.
+  # Scale up at once. Scale down after DELAY seconds, to the highest container count needed in that time.
   peak=$((wanted > peak ? wanted : peak))
   ((wanted > current || SECONDS - needed_at >= DELAY)) || continue
   echo "$service: scaling from $current to $peak"

@@ -40,7 +40,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Provides the sockets that receive containers' queries.
 pub trait DnsSockets: Send + Sync + 'static {
-    /// The sockets in a container's namespace, new or from the last run of the agent. None if names are not served.
+    /// Opens the sockets in a container's namespace, or restores them from the agent's previous run. Returns None if
+    /// this implementation does not serve DNS.
     ///
     /// # Errors
     /// See [`Sockets::open`].
@@ -192,7 +193,7 @@ impl DnsService {
         }
     }
 
-    /// Starts to maintain the container's resolv.conf, if it is Podman's. Returns the container's forwarder.
+    /// Starts maintaining the container's resolv.conf if Podman created it. Returns the container's forwarder.
     fn adopt_resolv_conf(&mut self, entry: &Entry, forward: bool) -> io::Result<Forwarder> {
         let Some(path) = &entry.resolv_conf else { return Ok(self.context.forwarder.clone()) };
         let netns = entry.netns.open().map_err(io::Error::other)?;
@@ -255,7 +256,7 @@ impl DnsService {
     /// Updates zones and listeners after a change to the view or the journal. Rebuilds only the zones of networks in
     /// `changes`, and zones whose TTL is due to return to normal.
     pub fn update(&mut self, view: &View, ledger: &Ledger, journal: &Journal, changes: &ChangedNetworks) {
-        // An incomplete view with other hosts is the persisted one. It is better than no answer.
+        // An incomplete view that includes other hosts was loaded from disk. Using it is better than not answering.
         let has_view = view.complete || view.hosts.len() > 1;
         let changed = self.zones.update(view, ledger, journal, changes);
         if let Some(until) = self.waiting_until {
@@ -323,7 +324,7 @@ impl DnsService {
             if let Err(error) = self.sockets.open(&entry.netns, self.dns.listener()) {
                 tracing::debug!(container = %entry.container, "failed to open DNS sockets: {error}");
             } else if entry.endpoint.is_some() && !self.redirects.contains_key(&entry.netns.cookie) {
-                // The previous agent's lease would end during the wait.
+                // Take over the redirect now, or the previous agent's lease could expire while queries are queued.
                 let mut members = journal.active().filter(|e| e.netns.cookie == entry.netns.cookie);
                 self.redirect(entry, &entry.netns, members.all(|e| e.claim.forwards()));
             }

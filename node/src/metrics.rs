@@ -137,7 +137,7 @@ impl Metrics {
         self.key_rotations.inc();
     }
 
-    /// Records how long it took until another host had a new member in its kernel.
+    /// Records how long another host took to add a new member to its kernel.
     pub fn converged(&self, duration: Duration) {
         self.convergence.observe(duration.as_secs_f64());
     }

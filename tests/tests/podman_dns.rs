@@ -61,7 +61,8 @@ impl PodmanHost {
         ))
     }
 
-    /// Starts a container, and checks that the first query of such a container finds a private name.
+    /// Checks that a container with these options resolves a private name on its first query. Then starts a
+    /// long-running container with the same options.
     fn start(&self, name: &str, options: &str) {
         assert_eq!(self.run(&format!("--rm {options}"), "/clients/cc 1 web"), self.web_address, "{options}");
         self.run(&format!("-d --name {name} {options}"), "sleep 9999");
@@ -89,7 +90,7 @@ impl Drop for PodmanHost {
     }
 }
 
-/// A name server that knows one name.
+/// Starts a name server that resolves a single name.
 fn dnsmasq(host: &Host, listen: &str, name: &str) -> Child {
     let mut dnsmasq = host.netns().command("dnsmasq");
     dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/"]);
@@ -102,7 +103,7 @@ fn dnsmasq(host: &Host, listen: &str, name: &str) -> Child {
 fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
     let shop = PodmanHost::new("podman-alone");
     let (host, mut containers) = (&shop.host, vec!["hook"]);
-    // The option shortens the wait for the agent that hangs.
+    // A shorter DNS timeout speeds up the part of the test in which the agent hangs.
     shop.start("hook", "--annotation warren.network=shop --dns-option timeout:3");
     if shop.podman.has_plugins().is_ok() {
         shop.podman("network create --driver warren shop");

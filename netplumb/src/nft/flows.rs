@@ -73,7 +73,7 @@ const DATAGRAMS: FlowSet = FlowSet { name: "datagrams", has_port: true, size: 38
 const COLLECTION_INTERVAL_MS: u32 = 60_000;
 /// Size limit for the dump of one set. Even a full set stays below it.
 const DUMP_BYTES_MAX: usize = 256 * 1024;
-/// Datagrams to this port and above are treated as replies.
+/// Datagrams sent to this port or a higher one are treated as replies.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
 
 /// Offsets in the TCP header, and its flags.

@@ -37,7 +37,7 @@ pub enum Bypass {
     Open {
         /// The source address of the listener's own queries.
         source: Ipv4Addr,
-        /// How long the redirect works unless it is installed again.
+        /// How long the redirect lasts unless it is renewed or reinstalled.
         lease: Duration,
     },
 }

@@ -23,8 +23,9 @@ const QUEUE_BYTES: usize = 2 << 20;
 const METHODS: [&[u8; 4]; 9] =
     [b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"PATC", b"OPTI", b"CONN", b"TRAC"];
 
-/// A share of the requests, each with its response. They are chosen by a hash of the server's sequence number, which the
-/// request acknowledges and the response starts at. The default has all requests.
+/// A subset of the requests, together with their responses. Selection is based on a hash of the server's sequence
+/// number, which appears in both: the request acknowledges it, and the response starts at it. The default sample
+/// includes all requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestSample {
     factor: u32,
@@ -32,12 +33,12 @@ pub struct RequestSample {
 }
 
 impl RequestSample {
-    /// One in this many requests. With the same `secret`, a smaller sample is a subset of a larger one.
+    /// Samples one in every `one_in` requests. With the same `secret`, a smaller sample is a subset of a larger one.
     pub fn new(one_in: u32, secret: u32) -> RequestSample {
         RequestSample { factor: secret | 1, hash_min: u32::MAX - u32::MAX / one_in.max(1) }
     }
 
-    /// Whether it has the response that starts at this sequence number.
+    /// Whether the sample includes the response that starts at this sequence number.
     pub fn contains(self, sequence: u32) -> bool {
         sequence.wrapping_mul(self.factor) >= self.hash_min
     }
@@ -64,7 +65,7 @@ pub struct CapturedSegment<'a> {
     pub payload: &'a [u8],
 }
 
-/// A capture on one interface. It keeps the namespace alive, and dropping it blocks for some milliseconds.
+/// A capture on one interface. It keeps the namespace alive, and dropping it blocks for a few milliseconds.
 pub struct Capture {
     socket: Socket,
     sample: RequestSample,
@@ -206,7 +207,7 @@ fn filter(sample: RequestSample) -> Vec<SockFilter> {
     let select = |position: u32, flags: u32, words: &[&[u8; 4]]| {
         let mut program = vec![
             op(BPF_LD | BPF_W | BPF_IND, position),
-            // The resets that answer a port scan have the sequence number 0.
+            // Reject outgoing segments with sequence number 0, such as the resets that answer a port scan.
             jump(BPF_JEQ, 0, if position == SEQUENCE { 2 } else { 0 }, 0),
             op(BPF_ALU | BPF_MUL, sample.factor),
             jump(BPF_JGE, sample.hash_min, 1, 0),

@@ -47,8 +47,8 @@ pub struct TcpSocket {
     pub retransmits: u32,
 }
 
-/// The sockets of the calling thread's namespace, and whether the list is complete. The kernel walks the whole host's
-/// table.
+/// The sockets of the calling thread's namespace, and whether the list is complete. To list them, the kernel scans the
+/// socket table of the whole host.
 ///
 /// # Errors
 /// The kernel lacks the module `tcp_diag`.

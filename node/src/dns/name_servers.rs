@@ -4,19 +4,21 @@ use std::net::IpAddr;
 
 /// Resolvers use the first three name servers, and ours is one of them.
 const FALLBACKS_MAX: usize = 2;
-/// Precedes a line that must not be used for now. Resolvers take it for a comment.
+/// The prefix of a temporarily disabled line. Resolvers treat such a line as a comment.
 pub(super) const DISABLED: &str = "# disabled by warren: ";
-/// Precedes a list of servers that were the host's. They do not become the container's own when the host gets others.
+/// The prefix of a comment that lists the servers inherited from the host. Without this comment, they would be mistaken
+/// for the container's own servers after the host's name servers change.
 const INHERITED: &str = "# from the host: ";
 
 /// Which name servers a container asks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum ServerOrder {
-    /// The others answer while no agent runs.
+    /// Our server first, then the others, which answer while no agent is running.
     OursFirst,
-    /// Forwarding is off, or no guard keeps musl from asking all servers at once.
+    /// Only our server. Used if forwarding is off, or if there is no guard to drop musl's parallel queries to the other
+    /// servers.
     OursOnly,
-    /// The container has left its last private network.
+    /// Only the other servers. Used once the container has left its last private network.
     OthersOnly,
 }
 
@@ -31,7 +33,7 @@ pub(super) fn parse(text: &str) -> Vec<IpAddr> {
     servers
 }
 
-/// Those of the host's name servers that a container can list after ours.
+/// The host's name servers that a container can list after ours.
 pub(super) fn fallbacks(host: &[IpAddr]) -> Vec<IpAddr> {
     host.iter().copied().filter(|server| !server.is_loopback()).take(FALLBACKS_MAX).collect()
 }
@@ -41,11 +43,11 @@ pub(super) fn inherited_mark(servers: &[IpAddr]) -> String {
     format!("{INHERITED}{servers:?}\n")
 }
 
-/// `text` with these name servers, and without an [`inherited_mark`].
+/// Replaces the name servers in `text`, and removes any [`inherited_mark`].
 pub(super) fn rewrite(text: &str, ours: IpAddr, others: &[IpAddr], order: ServerOrder) -> String {
     let first = (order != ServerOrder::OthersOnly).then(|| format!("nameserver {ours}\n"));
     let prefix = if order == ServerOrder::OursOnly { DISABLED } else { "" };
-    // Such as `fe80::1%eth0`.
+    // Keep addresses that do not parse as an `IpAddr`, such as the scoped address `fe80::1%eth0`.
     let scoped = text.lines().filter(|line| name_server(line).is_none()).filter_map(address);
     let others = others.iter().map(IpAddr::to_string).chain(scoped.map(str::to_owned));
     let others = others.map(|server| format!("{prefix}nameserver {server}\n"));
@@ -86,7 +88,7 @@ mod tests {
             (ServerOrder::OursOnly, "nameserver 127.240.0.53\n# disabled by warren: "),
             (ServerOrder::OthersOnly, ""),
         ] {
-            // The second round must change nothing, because each write causes another round.
+            // A second rewrite must change nothing, because every write to the file triggers another rewrite.
             for _ in 0..2 {
                 text = rewrite(&text, ours, &fallbacks(&parse(&text)), order);
                 assert_eq!(text, format!("{expected}nameserver 192.0.2.1\noptions edns0\n"));

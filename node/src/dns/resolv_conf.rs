@@ -21,10 +21,11 @@ use super::name_servers::{self, ServerOrder};
 
 /// Longer than any real resolv.conf.
 const FILE_BYTES_MAX: u64 = 8 * 1024;
-/// A container may write its file in a loop. After this many updates in a [`PERIOD`], the next waits for its end.
+/// Maximum number of updates per file in one [`PERIOD`], in case a container writes its file in a loop. Further updates
+/// wait for the next period.
 const UPDATES_MAX: u32 = 20;
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long the kernel collects events between two reads.
+/// The pause between reads from inotify, so that events are handled in batches.
 const PAUSE: Duration = Duration::from_millis(2);
 /// How long the event loop waits for an update. A container can block access to its file.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -32,22 +33,22 @@ const UPDATE_TIMEOUT: Duration = Duration::from_millis(100);
 const HOST_FILES: [&str; 3] =
     ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf"];
 
-/// The files of all containers. Dropping it leaves them as they are, for the next agent.
+/// The resolv.conf files of all containers. Dropping this value leaves the files unchanged for the next agent.
 pub(super) struct ResolvConfs {
     ours: Ipv4Addr,
-    /// Started with the first file.
+    /// Started when the first file is added.
     watcher: Option<FileWatcher>,
-    /// By the cookie of the container's namespace, with the watch descriptor of the file's directory.
+    /// The files by namespace cookie, each with the watch descriptor of its directory.
     files: BTreeMap<u64, (i32, ContainerFile)>,
 }
 
-/// One inotify instance serves all files, because a user may have only 128.
+/// One inotify instance serves all files, because Linux allows only 128 instances per user by default.
 struct FileWatcher {
     inotify: Arc<OwnedFd>,
     changes: mpsc::Sender<FileChange>,
 }
 
-/// Work for the thread that updates the files. It drops the sender when it is done.
+/// Work for the thread that updates the files. The thread signals completion by dropping the sender.
 enum FileChange {
     Wanted(i32, ContainerFile, mpsc::Sender<()>),
     Written(BTreeSet<i32>, mpsc::Sender<()>),
@@ -60,7 +61,7 @@ struct ContainerFile {
     order: ServerOrder,
     /// The container's other name servers. Empty if they are the host's.
     upstreams: watch::Sender<Vec<SocketAddr>>,
-    /// Whether the last update failed. Only the first failure in a row is logged.
+    /// Whether the last update failed. Consecutive failures are logged only once.
     is_failing: bool,
 }
 
@@ -69,7 +70,7 @@ impl ResolvConfs {
         ResolvConfs { ours, watcher: None, files: BTreeMap::new() }
     }
 
-    /// Starts to maintain a file, which need not exist yet. Returns the name servers that only this container has.
+    /// Starts maintaining a file, which need not exist yet. Returns the container's custom name servers, if any.
     pub(super) fn add(
         &mut self,
         cookie: u64,
@@ -98,7 +99,7 @@ impl ResolvConfs {
         }
     }
 
-    /// Removes our name server from the files of all other containers.
+    /// Removes our name server from the files of containers that are no longer served.
     pub(super) fn retain(&mut self, is_served: impl Fn(&u64) -> bool) {
         let Some(watcher) = &self.watcher else { return };
         for (_, (descriptor, file)) in self.files.extract_if(.., |cookie, _| !is_served(cookie)) {
@@ -119,7 +120,7 @@ impl FileWatcher {
         Ok(watcher)
     }
 
-    /// Waits for the update, because Podman uses the file as soon as an attach or detach returns.
+    /// Requests an update and waits for it, because Podman uses the file as soon as an attach or detach returns.
     fn apply(&self, descriptor: i32, file: ContainerFile) {
         let (done, finished) = mpsc::channel();
         let _ = self.changes.send(FileChange::Wanted(descriptor, file, done));
@@ -127,7 +128,7 @@ impl FileWatcher {
     }
 }
 
-/// A file has to be updated before the container's first process reads it.
+/// Spawns a high-priority thread, because a file must be updated before the container's first process reads it.
 fn spawn_urgent(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let urgent = || {
         let _ = rustix::process::setpriority_process(None, -20);
@@ -208,13 +209,13 @@ impl ContainerFile {
         if text.len() as u64 == FILE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        // Podman has yet to fill it.
+        // Podman has not written the file's contents yet.
         if text.is_empty() {
             return Ok(());
         }
         let mut others = name_servers::parse(&text);
         others.retain(|server| *server != self.ours);
-        // The container runs a name server of its own, which may ask ours.
+        // Leave the file alone if the container runs its own name server, which may forward queries to ours.
         let is_local = |server: &IpAddr| server.is_loopback() || server.is_unspecified();
         if others.iter().any(is_local)
             && self.order == ServerOrder::OursFirst
@@ -236,19 +237,20 @@ impl ContainerFile {
         if wanted.trim_end() == text.trim_end() {
             return Ok(());
         }
-        // In place, because the file is mounted already. Padding makes it a single write.
+        // Overwrite the file in place, because it is already mounted in the container. Pad the text instead of
+        // truncating the file, so that the update takes a single write.
         let padding = "\n".repeat(text.len().saturating_sub(wanted.len()));
         self.open(OFlags::WRONLY)?.write_all_at((wanted + &padding).as_bytes(), 0)
     }
 
-    /// Does not wait if the container holds a lease on the file.
+    /// Opens the file. Fails instead of blocking if the container holds a file lease on it (fcntl(2)).
     fn open(&self, access: OFlags) -> io::Result<File> {
         let flags = access | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         Ok(rustix::fs::open(&self.path, flags, Mode::empty())?.into())
     }
 }
 
-/// Leaves a container with its other name servers. Logs errors.
+/// Removes our name server from a container's resolv.conf, and keeps the others. Logs errors.
 pub fn remove_name_server(resolv_conf: &Path, ours: Ipv4Addr) {
     ContainerFile::new(resolv_conf, ours, ServerOrder::OthersOnly).update();
 }

@@ -151,7 +151,8 @@ fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
 fn status(attached: &AttachResponse) -> Value {
     let subnets = json!([{ "ipnet": format!("{}/32", attached.address) }]);
     json!({
-        // `podman network disconnect` removes all servers in this list, so the agent adds the others.
+        // List only our name server, because `podman network disconnect` removes every listed server from resolv.conf.
+        // The agent adds the fallback servers itself.
         "dns_server_ips": [attached.dns.nameserver],
         "dns_search_domains": attached.dns.search,
         "interfaces": { attached.ifname.as_str(): { "mac_address": attached.mac, "subnets": subnets } },

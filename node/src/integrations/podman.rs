@@ -11,8 +11,8 @@ use crate::error::Error;
 /// Where Podman keeps the files of running containers by default.
 const RUN_ROOT: &str = "/run/containers/storage";
 
-/// Where the Podman that has called our netavark plugin writes a container's resolv.conf. Podman cannot be asked,
-/// because it holds the container's lock.
+/// The path of a container's resolv.conf, derived from the Podman process that called our netavark plugin. Querying
+/// Podman would block, because that process holds the container's lock.
 pub(super) fn resolv_conf(container_id: &str) -> Option<PathBuf> {
     let roots = [run_root_argument(), configured_run_root(), Some(RUN_ROOT.into())];
     let drivers = roots.into_iter().flatten().flat_map(fs::read_dir).flatten().flatten();
@@ -20,7 +20,7 @@ pub(super) fn resolv_conf(container_id: &str) -> Option<PathBuf> {
     files.find(|file| file.parent().is_some_and(|directory| directory.is_dir()))
 }
 
-/// The option `--runroot` of netavark's parent.
+/// The `--runroot` option of the Podman process that started netavark.
 fn run_root_argument() -> Option<PathBuf> {
     let netavark =
         fs::read_to_string(format!("/proc/{}/status", std::os::unix::process::parent_id())).ok()?;

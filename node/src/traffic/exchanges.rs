@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use httparse::Status;
 use netplumb::traffic::{CapturedSegment, RequestSample};
 
-/// Limits the requests that wait for a response, and each generation of remembered connections.
+/// Maximum number of requests awaiting a response, and of connections in each of the two history maps.
 const CONNECTIONS_MAX: usize = 2048;
 /// Maximum length of a logged path. Longer paths are truncated.
 pub(super) const PATH_BYTES_MAX: usize = 200;
@@ -55,7 +55,7 @@ struct WaitingRequest {
 struct ConnectionHistory {
     request: Option<u32>,
     response: Option<u32>,
-    /// Sequence numbers do not pair pipelined messages.
+    /// Whether the client pipelines its requests. If so, they cannot be paired with responses by sequence number.
     is_pipelined: bool,
 }
 
@@ -80,7 +80,7 @@ impl Exchanges {
             self.request(key, segment);
             None
         };
-        // After an interim response or a split status line, the rest may be outside the sample.
+        // After an interim response or a split status line, the rest of the response may be outside the sample.
         if self.waiting.get(&key).is_some_and(|request| !self.sample.contains(request.response_sequence)) {
             self.waiting.remove(&key);
             self.is_approximate = true;
@@ -108,7 +108,7 @@ impl Exchanges {
         self.waiting.retain(|_, request| sample.contains(request.response_sequence));
     }
 
-    /// The member has left, so the waiting requests get no response.
+    /// Returns the waiting requests as unanswered. Called when the capture ends, for example because the member left.
     pub fn finish(self, at_us: u64) -> Vec<Exchange> {
         self.waiting.into_iter().filter_map(|(key, request)| request.unanswered(key, at_us)).collect()
     }
@@ -238,8 +238,8 @@ fn body_bytes(headers: &[httparse::Header<'_>]) -> Option<usize> {
     }
 }
 
-/// The path of a request target in printable ASCII, and `…` if it was truncated. Leaves out the parts that often hold
-/// secrets: query, parameters, and the authority of a URL.
+/// The path of a request target in printable ASCII, followed by `…` if it was truncated. Leaves out the parts that
+/// often hold secrets: query, parameters, and the authority of a URL.
 fn path_of(target: &[u8], is_complete: bool) -> String {
     let end = target.iter().position(|byte| b"?#;".contains(byte));
     let mut bytes = &target[..end.unwrap_or(target.len())];

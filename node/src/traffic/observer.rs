@@ -42,7 +42,7 @@ pub struct Observer {
 #[derive(Clone)]
 struct ObservedNetwork {
     tally: Arc<Mutex<Tally>>,
-    /// When the sockets were last listed. Locked during a reading.
+    /// When the sockets were last listed. The lock is held while the counters are being read.
     reading: Arc<Mutex<Option<Instant>>>,
 }
 

@@ -1,4 +1,4 @@
-//! Decides which share of a member's requests is captured, so that a flood costs no more than moderate load. Pure.
+//! Decides what fraction of a member's requests is captured, so that a flood costs no more than moderate load. Pure.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use tokio::time::Instant;
 
 /// The longest time between two decisions.
 pub(super) const WINDOW: Duration = Duration::from_millis(250);
-/// Up to this many segments per second, all are captured. A request has two, and the end of a connection one.
+/// All segments are captured up to this rate. A request and its response count as two segments, and closing a
+/// connection counts as one.
 const EXACT_PER_S: f64 = 10_000.0;
 /// The maximum number of segments captured per second while sampling.
 const SAMPLED_PER_S: f64 = 1000.0;
@@ -37,7 +38,7 @@ impl Sampling {
             let one_in = if per_s <= EXACT_PER_S { 1 } else { (per_s / SAMPLED_PER_S).ceil() as u32 };
             one_in.min(ONE_IN_MAX).next_power_of_two()
         };
-        // The sample grows only when twice the load would fit, so that it stays the same under steady load.
+        // Raise the sampling rate only if it could handle twice the load, so that it does not flap under steady load.
         let before = self.one_in;
         *self = Sampling { one_in: before.min(needed(2.0 * per_s)).max(needed(per_s)), ..Sampling::new(now) };
         self.one_in != before

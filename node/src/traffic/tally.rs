@@ -161,7 +161,7 @@ impl Tally {
         }
     }
 
-    /// Counts and logs requests to a member, which may have left a moment ago. Each stands for `weight` requests.
+    /// Counts and logs requests to a member, even if it has just left. Each exchange represents `weight` requests.
     pub fn add_requests(
         &mut self,
         server: &Arc<Party>,

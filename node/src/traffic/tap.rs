@@ -19,9 +19,9 @@ use super::sampling::{Sampling, WINDOW};
 use super::tally::Tally;
 use crate::state::AgentState;
 
-/// The pause between two batches. The kernel stamps the segments, so waiting does not change durations.
+/// The pause between two batches. The kernel timestamps each segment, so the pause does not affect measured durations.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Segments in a batch.
+/// Maximum number of segments in a batch.
 const BATCH_SEGMENTS: usize = 512;
 const RETRY: Duration = Duration::from_secs(1);
 /// If the wall clock shifts by more than this relative to the monotonic clock, the shift counts as a clock jump.

@@ -23,9 +23,9 @@ const QUERIES: &str = "queries";
 const DROPPED: &str = "dropped";
 /// The nft type id of `integer . integer`, which `nft list` needs.
 const KEY_TYPE: u32 = (4 << 6) | 4;
-/// How long a query stays in the set. Shorter than a client's retry interval.
+/// How long a query stays in `QUERIES`. Shorter than a client's retry interval.
 const QUERIES_TIMEOUT_MS: u64 = 1000;
-/// Longer than a client's retry interval.
+/// How long a query stays in `DROPPED`. Longer than a client's retry interval.
 const DROPPED_TIMEOUT_MS: u64 = 4000;
 /// How often the kernel frees expired elements. A set has room for 65,535 elements: three seconds of queries at a
 /// listener's maximum rate.
@@ -89,8 +89,9 @@ fn key_description() -> Vec<u8> {
     item(KEY_TYPEOF, &list(&[number(CONCATENATION), list(&[SOURCE_PORT, DNS_ID].map(field))]))
 }
 
-/// These rules come after those that map port 53 to the listener's. Loopback refuses a query before the client's system
-/// call returns, so the query has left the set when its copies are sent.
+/// The fallback rules. They must follow the rules that map port 53 to the listener's port. If the listener is closed,
+/// the kernel refuses a query before the client's system call returns. The query is therefore removed from `QUERIES`
+/// before the client sends its copies, and the copies get through.
 pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 6] {
     let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
     let remember = [
@@ -115,7 +116,8 @@ pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 6] {
     [note4, drop4, note6, drop6, remember.concat(), refuse.concat()]
 }
 
-/// Two rules, because a full set ends the rule that adds to it.
+/// Records the copies of a query in `DROPPED`, and drops them. This takes two rules, because the kernel skips the rest
+/// of a rule that tries to add to a full set.
 fn drop_copies(family: u8, header: u32) -> [Rule; 2] {
     let copy = [
         vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family])],

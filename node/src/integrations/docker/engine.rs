@@ -104,7 +104,7 @@ struct End {
 }
 
 impl Container {
-    /// Its aliases in a network, which is given by its name or by the endpoint's id. None if it is not in that network.
+    /// Its aliases in the network with the given name or endpoint id. None if it is not in that network.
     pub fn aliases(&self, network: &str) -> Option<&[String]> {
         let mut ends = self.network_settings.networks.iter().flatten();
         let (_, end) = ends.find(|(name, end)| *name == network || end.endpoint == network)?;

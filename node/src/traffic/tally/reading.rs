@@ -19,7 +19,7 @@ use crate::traffic::report::EdgeState;
 /// The kernel's counters for one member.
 pub struct MemberReading {
     pub member: MemberId,
-    /// None if the counters were missing and start again.
+    /// The flow counters. None if they were missing and have just been reinstalled, so they restart from 0.
     pub flows: Result<Option<Flows>, String>,
     /// The member's TCP connections. None if the previous summary is recent enough to reuse.
     pub sockets: Option<SocketSummary>,
@@ -33,7 +33,7 @@ pub struct SocketSummary {
     incoming: BTreeMap<IpAddr, EdgeState>,
     /// Outgoing connections with retransmissions. The server's host reports all other connections.
     outgoing: BTreeMap<IpAddr, EdgeState>,
-    /// Whether the member listens on an address that its network reaches.
+    /// Whether the member listens on an address that is reachable from its network.
     listens: bool,
     pub problem: Option<String>,
 }

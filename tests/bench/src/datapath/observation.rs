@@ -91,7 +91,7 @@ fn rows(what: &str, unit: &str, rounds: &[RoundRates], [counters, requests]: [Op
         let row = Row::figure(format!("{what}, slowdown with {name}"), "%", mean(&losses));
         rows.push(Row { margin: Some(margin(&losses)), target: target.map(Target::AtMost), ..row });
     }
-    // A control that differs from 0 shows an error that the intervals do not cover.
+    // The two controls should match. Any difference beyond their confidence interval is a systematic error.
     let bias = (rows[1].value.abs() - rows[1].margin.unwrap_or(0.0)).max(0.0);
     rows[2..].iter_mut().filter_map(|row| row.margin.as_mut()).for_each(|margin| *margin += bias);
     rows
