@@ -128,7 +128,7 @@ async fn members_can_be_created_and_removed<T: Twin>() {
     assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
     let traffic = kernel.traffic(&journal).await;
     assert_eq!(traffic.len(), 1);
-    assert_eq!((traffic[0].member.as_str(), traffic[0].last_handshake), ("a", None));
+    assert_eq!((&*traffic[0].member, traffic[0].last_handshake), ("a", None));
 
     let nothing = Desired::default();
     let ops = diff(&kernel.observe(&journal).await.unwrap(), &nothing, &journal, Prune::LocalOnly).ops;

@@ -19,6 +19,8 @@ use crate::store::Store;
 
 /// How many hosts are probed at once, in addition to those that did not respond last time.
 const PROBED_MAX: usize = 8;
+/// The maximum number of unresponsive hosts that are probed again at once. Each probe blocks a thread.
+const SILENT_PROBED_MAX: usize = 32;
 
 /// The results of the latest tunnel probes.
 #[derive(Debug, Default)]
@@ -89,7 +91,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         // Ignore dead hosts and hosts without a shared network: their silence does not indicate a broken tunnel.
         self.tunnels.silent.retain(|host, _| shared.contains_key(host));
         let drawn = shared.keys().copied().sample(&mut rand::rng(), PROBED_MAX);
-        let probed: BTreeSet<&HostId> = drawn.into_iter().chain(self.tunnels.silent.keys()).collect();
+        let silent = self.tunnels.silent.keys().sample(&mut rand::rng(), SILENT_PROBED_MAX);
+        let probed: BTreeSet<&HostId> = drawn.into_iter().chain(silent).collect();
         let probes: Vec<(HostId, ProbeRequest)> =
             probed.into_iter().filter_map(|host| Some((host.clone(), shared.get(host)?.clone()))).collect();
         if probes.is_empty() {
