@@ -23,7 +23,7 @@ use tokio::time::timeout;
 const SENTINEL: [u8; 4] = [0x53, 0xb0, 0, 3];
 /// Longest UDP payload. chitchat splits its deltas to fit, but a digest can be longer.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
-/// Timeout for the loopback: a datagram arrives at once or is lost.
+/// Timeout for passing a message over loopback. It is short because a datagram either arrives at once or is lost.
 const BOUND: Duration = Duration::from_millis(100);
 
 /// Why a message was not encoded or decoded.
@@ -32,7 +32,7 @@ pub(crate) enum CodecError {
     /// The bytes are not a chitchat message.
     #[error("not a chitchat message")]
     Invalid,
-    /// A socket failed, most likely because the message exceeds a datagram.
+    /// A socket operation failed, most likely because the message does not fit in a datagram.
     #[error("loopback socket: {0}")]
     Socket(anyhow::Error),
     /// The datagram was lost. Both sockets are replaced.
@@ -98,7 +98,8 @@ impl Codec {
         Ok(first)
     }
 
-    /// After an error, a datagram may still be in flight, so both sockets are replaced.
+    /// Returns the outcome of an operation. After a timeout or a socket error, first replaces both sockets, because a
+    /// datagram may still be in flight.
     async fn settle<T>(
         &mut self,
         outcome: Result<Result<T, CodecError>, tokio::time::error::Elapsed>,

@@ -42,12 +42,12 @@ pub struct Config {
     pub now_ns: WallClock,
 }
 
-/// How far another host's clock may be ahead of this one: a year, because a host whose clock was once wrong keeps its
-/// high generation.
+/// How far another host's clock may be ahead of this host's. The limit is a full year, because a host whose clock was
+/// once wrong keeps its high generation.
 const CLOCK_SKEW: Duration = Duration::from_secs(365 * 86_400);
 
-/// The highest valid generation. Generations are times in nanoseconds. If a forged record had the generation 2^64−1,
-/// its host could not publish a higher one.
+/// The highest valid generation. Generations are times in nanoseconds. Without this limit, a forged record could use
+/// generation 2^64−1, and the real host could never supersede it.
 pub(crate) fn generation_max(now_ns: u64) -> u64 {
     now_ns.saturating_add(u64::try_from(CLOCK_SKEW.as_nanos()).unwrap_or(u64::MAX))
 }

@@ -25,9 +25,9 @@ pub type Visit<'a> = dyn FnMut(&'static str, &[(&'static str, &str)], u64) + 'a;
 #[derive(Debug, Default)]
 pub struct Counters {
     counts: Mutex<BTreeMap<Series, u64>>,
-    /// Messages and bytes by direction and kind. Separate because they are counted most often.
+    /// Messages and bytes by direction and kind. Kept in a separate map because these counters change most often.
     traffic: Mutex<BTreeMap<(&'static str, &'static str), Traffic>>,
-    /// Frames by outcome, separate for the same reason.
+    /// Frames by outcome. Like `traffic`, these counters change often and have their own map.
     frames: Mutex<BTreeMap<&'static str, u64>>,
     /// When each fault of each host was logged.
     logged: Mutex<BTreeMap<(String, &'static str), Instant>>,

@@ -1,4 +1,4 @@
-//! Changes of one host between two versions: the content of frames and snapshots.
+//! Deltas: the changes to one host's records between two versions. Frames and snapshots carry them.
 
 use std::collections::BTreeSet;
 

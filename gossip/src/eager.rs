@@ -1,4 +1,4 @@
-//! Frames carry the records between hosts.
+//! Builds and applies frames, the messages that carry records between hosts.
 //!
 //! Eager push: a host pushes a [`Delta`] of its own records to a few random hosts. Each host that applies it forwards
 //! the same bytes once, with the same fan-out. Later copies are duplicates and are not forwarded, so each host receives
@@ -124,7 +124,7 @@ pub(crate) enum Pull {
 }
 
 impl PushOutcome {
-    /// The metric's label.
+    /// The label value for this outcome in metrics.
     pub(crate) fn outcome(&self) -> &'static str {
         match self {
             PushOutcome::Applied { is_news: true, .. } => "applied",

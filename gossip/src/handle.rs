@@ -112,7 +112,7 @@ impl Gossip {
         time::timeout(timeout, response).await.unwrap_or(Err(RequestError::Timeout))
     }
 
-    /// Fetches a host's latest records from it now, instead of waiting for gossip.
+    /// Fetches the latest records directly from a host, instead of waiting for gossip to deliver them.
     pub fn pull(&self, host: &HostId) {
         if let Some(address) = self.address(host) {
             // If the queue is full, the records arrive by gossip.
@@ -125,7 +125,7 @@ impl Gossip {
     pub async fn leave(self, restart_window_s: Option<u32>) {
         let (done, left) = oneshot::channel();
         self.send(Command::Leave { restart_window_s, done }).await;
-        // Fails if another clone has left already.
+        // Ignore the error, which only means that another clone of this handle has already left the region.
         _ = left.await;
     }
 

@@ -100,7 +100,7 @@ macro_rules! uuid_id {
                 };
                 let digits = text.strip_prefix($prefix).ok_or_else(malformed)?;
                 let id = Uuid::try_parse(digits).map_err(|_| malformed())?;
-                // Only one spelling is valid: the text is a DNS label and a key.
+                // Accept only the canonical spelling, because the text is used as a DNS label and as a key.
                 let spelling = &mut Uuid::encode_buffer();
                 if *id.hyphenated().encode_lower(spelling) == *digits { Ok(Self(id)) } else { Err(malformed()) }
             }
@@ -128,7 +128,7 @@ macro_rules! uuid_id {
 }
 
 text_id!(
-    /// A machine with an agent; the name its certificate carries.
+    /// The name of a machine that runs an agent, as it appears in that machine's certificate.
     HostId, "host name", "1 to 63 characters from a-z, A-Z, 0-9, '.', '-' and '_'",
     |text| !text.is_empty()
         && text.len() <= 63
@@ -165,7 +165,7 @@ text_id!(
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
         && !text.starts_with('-')
         && !text.ends_with('-')
-        // `1.web` and `web` must not be confused with a type named `1`.
+        // Reject numeric types, which could be mistaken for the ordinal in a name such as `1.web`.
         && !text.bytes().all(|b| b.is_ascii_digit())
 );
 
@@ -186,9 +186,9 @@ impl MemberId {
 }
 
 impl HostId {
-    /// The gossip node id: the name itself, or `~` and 90 bits of its hash when it is longer than 16 bytes. Every
-    /// host's id is in every digest, and chitchat panics when a digest outgrows a datagram. No name has a `~`, and
-    /// finding a hash collision is infeasible.
+    /// The gossip node id: the name itself, or `~` and 90 bits of its hash when it is longer than 16 bytes. Ids must be
+    /// short, because every digest lists every host's id, and chitchat panics when a digest outgrows a datagram. No
+    /// name has a `~`, and finding a hash collision is infeasible.
     pub fn node_id(&self) -> String {
         if self.0.len() <= 16 {
             return self.0.as_ref().to_owned();

@@ -190,7 +190,7 @@ impl Identity {
     /// Verifies this host's certificate, whether it has expired or not.
     ///
     /// # Errors
-    /// Why `trust` does not accept it.
+    /// Returns the reason if `trust` rejects the certificate.
     pub fn verify(&self, trust: &Trust) -> Result<HostCertificate, Untrusted> {
         let own = self.certificate();
         let (certificate, issuers) = own.chain.split_first().ok_or(MalformedCertificate::Format)?;
@@ -204,7 +204,7 @@ impl Identity {
         save: impl Fn(&Statements) -> io::Result<()> + Send + Sync + 'static,
     ) {
         let restored = self.trust.current().restored(stored).and_then(|trust| match self.verify(&trust) {
-            // This host's certificate has since been replaced by one from another CA.
+            // Discard the statements: since they were saved, this host has received a certificate from another CA.
             Err(Untrusted::Authority) => Err(InvalidStatement::Signer),
             _ => Ok(trust),
         });

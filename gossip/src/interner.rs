@@ -53,7 +53,7 @@ struct Store {
 const UNPACKED_MAX: usize = 4 * 1024;
 const SEALS_MAX: usize = 16 * 1024;
 
-/// The length at which a collection is cleaned up next.
+/// The length at which to prune a collection again, given its current `length`.
 fn room_for(length: usize) -> usize {
     64 + 2 * length
 }

@@ -1,5 +1,5 @@
 //! Joining a region by invitation. A token contains the hash of the region's CA, the addresses of some hosts, and a
-//! secret that proves the invitation.
+//! secret that proves that its holder was invited.
 
 mod refused;
 mod request;
@@ -21,7 +21,7 @@ pub use refused::JoinRefused;
 pub use request::{IssuedCertificate, JoinRequest, WantedCertificate};
 pub use token::{MalformedToken, Token};
 
-/// How long to retry while no host responds.
+/// How long to keep retrying if no host responds.
 const ASKING_BOUND: Duration = Duration::from_secs(10);
 /// Delay before all addresses are tried again.
 const PAUSE: Duration = Duration::from_millis(500);

@@ -115,7 +115,7 @@ impl JoinAttempt {
 }
 
 impl Config {
-    /// The other hosts as they were stored: the view of an agent that has not reached another host yet.
+    /// Builds a view from the stored records of other hosts. The agent uses it until it reaches another host.
     pub fn persisted_view(&self) -> View {
         // Discard the counters: malformed records are counted later, during the join.
         let mut builder = ViewBuilder::new(self, Arc::default(), Instant::now());

@@ -48,8 +48,8 @@ pub struct Timings {
     /// Time after which a crashed host counts as dead, and by which a new host's heartbeats must arrive. 12 gossip
     /// intervals.
     pub detection: Duration,
-    /// Shortest silence after which a host may be dead. chitchat alone declares a host dead after eight times the mean
-    /// interval between its recent heartbeats, which is too early if they were frequent.
+    /// The minimum silence before a host can be declared dead. By itself, chitchat declares a host dead after eight
+    /// times the mean interval between its recent heartbeats. That is too early if the heartbeats were frequent.
     pub silence_min: Duration,
     /// How long a host is dead before it expires. 15 min.
     pub expiry: Duration,
@@ -258,7 +258,8 @@ impl LivenessTracker {
 
     fn sends_heartbeats(&self, now: Instant, timings: &Timings) -> bool {
         match (self.down_since, self.live_since) {
-            // After a partition, old heartbeats of dead hosts arrive from many hosts, but only briefly.
+            // A host that is down must keep sending heartbeats for a whole stabilization period. This filters out the
+            // old heartbeats of dead hosts, which circulate briefly after a partition.
             (Some(_), Some(since)) => {
                 now >= since + timings.stabilization && now < self.heartbeat_at + timings.stabilization / 2
             }

@@ -238,8 +238,8 @@ impl Agent {
         self.questions.close();
     }
 
-    /// Queues an incoming message unless its sender is rejected. Returns a frame with the proof if the sender was
-    /// revoked.
+    /// Queues an incoming message unless its sender is rejected. If the sender was revoked, returns a frame that proves
+    /// the revocation.
     fn receive(&self, sender: &Agent, message: Payload) -> Option<Bytes> {
         let refusal = self.refusal(sender);
         let proof = refusal.as_ref().and_then(|refusal| self.proof(refusal));
@@ -397,7 +397,7 @@ impl MemoryWire {
         self
     }
 
-    /// Counts a message that is sent now. Returns when it arrives, and when its duplicate does.
+    /// Counts a message that is sent now. Returns its arrival time and, if it is duplicated, that of the duplicate.
     fn depart(&self, to: SocketAddr, kind: &'static str, bytes: usize) -> Option<(Instant, Option<Instant>)> {
         self.agent.counters.message("out", kind, bytes);
         let from = self.agent.address;

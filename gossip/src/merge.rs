@@ -46,7 +46,7 @@ pub(crate) struct KnownRecords<'a> {
     pub(crate) version: u64,
     pub(crate) address: SocketAddr,
     pub(crate) source: RecordSource,
-    /// When it went down, according to the source.
+    /// When the host went down, according to the source of these records.
     pub(crate) down_since: Option<Instant>,
 }
 
@@ -147,7 +147,7 @@ impl TrackedHost {
         written && self.tracker.liveness() != Liveness::Expired
     }
 
-    /// Whether this version of a generation has not been read.
+    /// Whether this version of a generation still needs to be read. Always false for a superseded generation.
     fn misses(&self, generation: u64, version: u64) -> bool {
         match &self.accepted {
             Some(accepted) if generation < accepted.generation => false,
@@ -233,7 +233,7 @@ impl ViewBuilder {
         self.hosts.keys().filter_map(|node_id| self.owner(node_id))
     }
 
-    /// The hosts after a node id, in order.
+    /// The hosts whose node ids sort after `after`, in order. Returns all hosts if `after` is `None`.
     pub(crate) fn hosts_after(&self, after: Option<&str>) -> impl Iterator<Item = (&str, &TrackedHost)> {
         let range = match after {
             Some(after) => (std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded),
@@ -278,7 +278,7 @@ impl ViewBuilder {
         self.hosts.values_mut().for_each(|track| track.tracker.restart_detection(now));
     }
 
-    /// The states with versions that have not been read. `owners` is sorted.
+    /// Returns the states that have unread versions. `owners` must be sorted.
     pub(crate) fn changed_states<'a>(
         &self,
         owners: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>,

@@ -153,7 +153,7 @@ fn write(changes: &[(Key, Option<String>)], state: &mut NodeState) {
         let key = key.to_string();
         match value {
             Some(value) => state.set(key, value),
-            // chitchat logs a warning for unknown keys.
+            // Delete only keys that exist, because chitchat logs a warning otherwise.
             None if state.contains_key(&key) => state.delete(&key),
             None => {}
         }

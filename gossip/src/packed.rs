@@ -8,7 +8,7 @@ use zstd::bulk::{Compressor, Decompressor};
 
 /// Minimum size of a body that is worth compressing.
 const PACK_BYTES_MIN: usize = 512;
-/// zstd's fastest regular level, because compression delays the message.
+/// The compression level. This is zstd's fastest regular level, because time spent compressing delays the message.
 const LEVEL: i32 = 1;
 /// Size of the prefix, which holds the uncompressed length (little-endian), or 0 if the body is not compressed.
 const PREFIX: usize = 4;
@@ -20,7 +20,7 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// Calls `then` with this thread's instance.
+/// Calls `then` with this thread's compressor or decompressor.
 fn with<T, U>(
     kept: &RefCell<Option<T>>,
     make: impl FnOnce() -> io::Result<T>,

@@ -38,7 +38,7 @@ pub(crate) struct ProbeResponse {
 }
 
 impl ProbeResponse {
-    /// A join is refused only if all responses agree. Otherwise a single host could block it.
+    /// Merges two responses. The result refuses the join only if both do, so that a single host cannot block a join.
     fn merge(self, other: ProbeResponse) -> Self {
         Self {
             generation: self.generation.max(other.generation),
@@ -78,7 +78,7 @@ pub(crate) async fn answer_probes(known: Vec<(HostId, u64)>, trust: TrustStore, 
             Some(RequestKind::Statements) => spread::answer(&trust.current(), &request.body),
             Some(RequestKind::Records | RequestKind::Node) | None => continue,
         };
-        // Fails if the sender has stopped waiting.
+        // Ignore the error, which only means that the requester has stopped waiting.
         _ = request.reply.send(response);
     }
 }

@@ -16,9 +16,9 @@ use crate::merge::ViewBuilder;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Missing<'a> {
     pub(crate) node_id: &'a str,
-    /// The newest generation with records; 0 if there is none.
+    /// The newest generation for which the requester has records; 0 if there is none.
     pub(crate) generation: u64,
-    /// The version of that generation.
+    /// The highest version that the requester has of that generation.
     pub(crate) version: u64,
 }
 

@@ -243,7 +243,7 @@ impl Quic {
         let (mut send, mut recv) = established.connection.open_bi().await.map_err(Ended::from_connection)?;
         send.write_all(&[serve::REQUEST]).await?;
         send.write_all(body).await?;
-        // Fails if the connection is gone, which the read reports.
+        // Ignore the result: if the connection is gone, the read below reports the error.
         _ = send.finish();
         self.shared.counters.message("out", "request", body.len());
         let answer = recv.read_to_end(RESPONSE_BYTES_MAX).await?;
@@ -272,7 +272,8 @@ impl Shared {
         peer
     }
 
-    /// Drops a connection that only the table and its own task refer to.
+    /// Removes a connection from the table if only the table and the connection's task still refer to it. Returns
+    /// whether it was removed.
     fn forget(&self, peer: &Arc<HostConnection>) -> bool {
         let mut peers = lock(&self.peers);
         let unused = Arc::strong_count(peer) <= 2;
@@ -370,8 +371,8 @@ impl Shared {
         serde_json::to_vec(&refusal).expect("a rejection is serializable")
     }
 
-    /// Makes a connection the one to use for its host, unless there is a better one. It must come from the address that
-    /// the host advertises: otherwise, a host could receive messages meant for another host.
+    /// Registers a connection for sending to its host, unless an existing connection is preferred. The connection must
+    /// come from the address that the host advertises. Otherwise, a host could receive messages meant for another host.
     async fn register(self: &Arc<Self>, new: Established) -> Result<Established, Rejection> {
         let address = new.hello.advertise;
         if let Some(duplicate) = self.duplicate_of(&new.hello).await {

@@ -99,8 +99,8 @@ pub struct HostRecord {
     pub mtu: u32,
     /// The newest record format that this host reads.
     pub format_max: u32,
-    /// Set when the agent has stopped gracefully: for this many seconds, the host's members stay in DNS. 0 if it left
-    /// the region.
+    /// How many seconds the host's members stay in DNS. Set only after the agent has stopped gracefully; 0 if the host
+    /// has left the region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_window_s: Option<u32>,
     /// Whether the host is drained: it accepts no new members, and DNS omits its current ones.

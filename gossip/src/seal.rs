@@ -112,8 +112,8 @@ pub(crate) fn certificate_value(identity: &Identity) -> String {
     BASE64.encode(&identity.certificate().chain[0])
 }
 
-/// The cached result of a host's last verification. Most changes to its records keep the certificate, and the same
-/// records may arrive several times.
+/// The cached result of a host's last verification. Caching saves work because a host's certificate rarely changes, and
+/// the same records may arrive several times.
 struct VerifiedHost {
     certificate: Arc<VerifiedCertificate>,
     /// The signed message and the signature.

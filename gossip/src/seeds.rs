@@ -17,7 +17,7 @@ const UNRESOLVED_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Seeds {
     pub(crate) addresses: BTreeSet<SocketAddr>,
-    /// Whether some name does not resolve.
+    /// Whether any seed's name is unresolved.
     pub(crate) unresolved: bool,
 }
 

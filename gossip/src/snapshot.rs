@@ -38,7 +38,7 @@ const PEERS_MAX: usize = 8;
 const PAGES_MAX: usize = 1000;
 const SNAPSHOT_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// A region's records from one host, still encoded.
+/// The records of the whole region, as fetched from one host and not yet decoded.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     pages: Vec<Vec<u8>>,
@@ -220,8 +220,8 @@ impl Snapshot {
         outcome
     }
 
-    /// Adds the records of live hosts to chitchat. This host's own are left out. So are those of dead hosts, which
-    /// arrive by gossip if those hosts return.
+    /// Adds the records of live hosts to chitchat. Skips this host's own records. Also skips the records of dead hosts,
+    /// which arrive by gossip if those hosts return.
     pub(crate) fn apply(&self, chitchat: &mut Chitchat, seals: &mut SealVerifier, names: &Interner) {
         let own = chitchat.self_chitchat_id().node_id.clone();
         for page in self.pages() {

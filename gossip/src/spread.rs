@@ -1,4 +1,5 @@
-//! Distributes the region's statements: new ones in frames, and all of them on request to hosts whose set differs.
+//! Distributes the region's statements. New statements are pushed in frames, and a host whose statements differ
+//! receives the full set on request.
 //!
 //! Each host compares its statements with another host's periodically, so it soon catches up after lost frames or
 //! downtime.
@@ -57,7 +58,7 @@ pub(crate) async fn compare(wire: &dyn Wire, with: SocketAddr, trust: &TrustStor
     }
 }
 
-/// Compares this host's statements with those of others, one after another, until it is cancelled.
+/// Compares this host's statements with those of one random host per interval. Runs until it is cancelled.
 pub(crate) async fn compare_with_all(
     wire: Arc<dyn Wire>,
     trust: TrustStore,

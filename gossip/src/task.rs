@@ -225,7 +225,7 @@ impl GossipTask {
     }
 
     async fn handle(&mut self, command: Command) -> ControlFlow<()> {
-        // A reply fails if its receiver has stopped waiting. The command took effect anyway.
+        // Ignore errors when replying: they mean that the caller has stopped waiting. The command still takes effect.
         match command {
             Command::Publish { changes, done } => {
                 let published = self.publish(changes).await;
@@ -368,7 +368,7 @@ impl GossipTask {
                 tokio::select! {
                     Some(repair) = self.repairs.recv() => self.repair(repair).await,
                     Ok(()) = compared.changed() => {}
-                    // The other hosts fall back on failure detection.
+                    // Give up at the deadline. The other hosts will notice the departure through failure detection.
                     () = time::sleep_until(deadline) => break,
                 }
             }

@@ -82,8 +82,8 @@ impl Gate {
         std::mem::take(&mut *self.contacts.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether another host reports a higher heartbeat for this generation than this host has sent: a forgery.
-    /// Heartbeats only grow, so hosts that accepted it consider this generation dead.
+    /// Whether another host reports a higher heartbeat for this generation than this host has sent. Such a heartbeat is
+    /// forged. Heartbeats only increase, so hosts that accepted the forged value consider this generation dead.
     pub(crate) fn is_outrun(&self, generation: u64, heartbeat: u64) -> bool {
         let claimed = *self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
         claimed.is_some_and(|claimed| claimed.generation == generation && claimed.heartbeat > heartbeat)
@@ -163,7 +163,8 @@ impl Socket for WireSocket {
     /// Sends only the digest. chitchat's deltas are not sealed, so they are used only to select the records to send in
     /// frames.
     async fn send(&mut self, to: SocketAddr, mut envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
-        // chitchat lists older generations of this host under its own address.
+        // Skip messages addressed to this host. chitchat sends them because it treats this host's older generations as
+        // other hosts.
         if to != self.wire.advertise() {
             if let ChitchatMessage::SynAck { delta, .. } | ChitchatMessage::Ack { delta } =
                 &mut envelope.message

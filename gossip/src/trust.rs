@@ -178,7 +178,7 @@ impl Trust {
         &self.revoked
     }
 
-    /// The statements for other hosts.
+    /// The statements to send to other hosts.
     pub fn statements(&self) -> Statements {
         self.statements_with(|_| true)
     }
@@ -240,7 +240,7 @@ impl Trust {
     /// since 1970.
     ///
     /// # Errors
-    /// Why it is not trusted.
+    /// The certificate is not trusted. The error gives the reason.
     pub fn verify(
         &self,
         certificate: &CertificateDer<'_>,
@@ -290,7 +290,7 @@ impl Trust {
     /// wrong.
     ///
     /// # Errors
-    /// Why it was not trusted then.
+    /// The certificate is not trusted, even as of the time it was issued.
     pub fn verify_when_issued(
         &self,
         certificate: &CertificateDer<'_>,
@@ -325,7 +325,8 @@ impl Trust {
         }
         let authorities: Authorities = signed.read()?;
         self.check_region(&authorities.region)?;
-        // Two lists may have the same number if the CA's key is in two places. All hosts choose the same list.
+        // Two lists may have the same number if they were signed with separate copies of the CA's key. Break the tie by
+        // comparing their text, so that all hosts choose the same list.
         let last = (self.authorities.number, self.signed_authorities.as_ref().map_or("", Signed::text));
         if (authorities.number, signed.text()) <= last {
             return Ok(false);
@@ -336,7 +337,7 @@ impl Trust {
         signed.verify::<Authorities>()?;
         let mut next = Self::of(authorities)?;
         next.signed_authorities = Some(signed.clone());
-        // Revocations survive a new list.
+        // Keep the revocations when the list of authorities is replaced.
         next.revoked = std::mem::take(&mut self.revoked);
         next.signed_revocations = std::mem::take(&mut self.signed_revocations);
         *self = next;

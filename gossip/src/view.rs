@@ -202,7 +202,7 @@ impl View {
         self.hosts.iter().filter(|(host, _)| !self.removed_hosts.contains_key(host))
     }
 
-    /// The hosts whose members DNS lists.
+    /// The hosts that are up, and whose members can therefore appear in DNS.
     pub fn hosts_up(&self) -> impl Iterator<Item = (&HostId, &Host)> {
         self.hosts.iter().filter(|(_, host)| host.liveness.is_up())
     }

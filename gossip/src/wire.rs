@@ -21,7 +21,8 @@ use crate::trust::statement::Revocation;
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// Longest frame in bytes.
 pub const FRAME_BYTES_MAX: usize = 40_000;
-/// Longest response in bytes: a page of a snapshot, whose last host may have the maximum number of records.
+/// Longest response in bytes. It must be large enough for a snapshot page, even if the last host on that page has the
+/// maximum number of records.
 pub const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A received envelope.
@@ -161,7 +162,8 @@ pub trait Wire: Send + Sync + 'static {
     /// The address that other hosts send to.
     fn advertise(&self) -> SocketAddr;
 
-    /// Queues an envelope. A full queue drops its oldest one and counts it. An unreachable host is not an error.
+    /// Queues an envelope. If the queue is full, drops the oldest envelope and counts the drop. An unreachable host is
+    /// not an error.
     fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope);
 
     /// Sets which hosts may appear in the digests of received envelopes. The transport removes all others. A transport
@@ -171,8 +173,8 @@ pub trait Wire: Send + Sync + 'static {
     /// The next envelope; `None` once closed.
     async fn recv(&self) -> Option<ReceivedEnvelope>;
 
-    /// Queues a frame of up to [`FRAME_BYTES_MAX`]. A full queue drops the new frame and counts it. An unreachable
-    /// host is not an error.
+    /// Queues a frame of up to [`FRAME_BYTES_MAX`]. If the queue is full, drops the new frame and counts the drop. An
+    /// unreachable host is not an error.
     fn push(&self, to: SocketAddr, frame: Bytes);
 
     /// The next frame; `None` once closed.

@@ -50,7 +50,7 @@ async fn a_snapshot_cannot_make_a_restarting_host_consider_live_hosts_dead() {
     let attempt = JoinAttempt::probe(lying, wire).await.unwrap();
     let _attacker = attempt.join(vec![host_record("attacker")], |_| Ok(())).await.unwrap();
     sleep(Duration::from_secs(3)).await;
-    // The attacker responds first, so it serves the snapshots.
+    // Slow down the honest host, so that the attacker responds first and serves the snapshots.
     network.set_slow(address(0), Some(Duration::from_millis(10)));
     let (host, mut restarting) = (host_id(&name(1)), config(&name(1), address(1), &[]));
     restarting.known_hosts = honest.view().borrow().known_hosts(&host, Instant::now());

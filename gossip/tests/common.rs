@@ -43,7 +43,7 @@ impl Files {
     }
 }
 
-/// Valid for an hour.
+/// A validity period that ends in an hour.
 pub fn an_hour() -> Validity {
     Validity::after((gossip::unix_ns() / 1_000_000_000) as i64, 3600)
 }
@@ -93,7 +93,7 @@ pub fn anywhere() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
-/// Binds, as soon as the previous owner has released the address.
+/// Binds a QUIC endpoint to `at`, waiting for the previous owner to release the address if necessary.
 pub async fn bind(at: SocketAddr, identity: &Identity) -> Quic {
     let started = Instant::now();
     loop {
@@ -155,7 +155,7 @@ pub fn config(host: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Config {
     }
 }
 
-/// A host of a region on real QUIC.
+/// A test host that gossips over real QUIC connections.
 pub struct Node {
     pub gossip: Gossip,
     pub asks: mpsc::Receiver<NodeRequest>,

@@ -1,4 +1,4 @@
-//! Regions in memory, under a paused clock: how fast changes spread, and which ones are rejected.
+//! Tests how fast changes spread and which ones are rejected, using in-memory regions and a paused clock.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -146,7 +146,7 @@ async fn lost_frames_are_repaired() {
 #[tokio::test(start_paused = true)]
 async fn a_host_that_missed_frames_pulls_the_records() {
     let region = Region::of(8, true).await;
-    // Enough records that only recent changes are pushed.
+    // Publish enough records that a push carries only the recent changes instead of the host's whole state.
     let many: Vec<Change> = (0..60).map(|n| Change::Put(member(n))).collect();
     region.hosts[1].publish(many).await.unwrap();
     let has = |number: u32| {
@@ -187,7 +187,7 @@ async fn one_hosts_records_are_pulled_without_a_digest() {
     let (asked, mut views) = (count("request"), region.hosts[7].view());
     region.hosts[7].pull(&host_id("h1"));
     let has = |view: &std::sync::Arc<View>| view.members().count() == 1;
-    // A chitchat round would have to wait for its interval, and take three messages.
+    // The short timeout rules out a chitchat round, which waits for the gossip interval and takes three messages.
     let waited = timeout(Duration::from_millis(5), views.wait_for(has)).await;
     assert!(waited.is_ok(), "catch-up takes only one round trip");
     assert_eq!(count("request"), asked + 1);
@@ -255,7 +255,7 @@ async fn s20_forged_frames_change_nothing() {
     forge(frame("h1", other - 1, address(1), (0, 99, 0), "host", &host), "old").await;
     forge(frame("h1", other, address(1), (0, 1, 0), "host", &host), "duplicate").await;
     forge(frame("h1", other, address(1), (50, 99, 0), "host", &host), "gap").await;
-    // The stored records may come from a different history than the sender's.
+    // This counts as a gap, because the receiver's records may come from a different history than the sender's.
     forge(frame("h1", other, address(1), (1, 99, 0), "host", &host), "gap").await;
     forge(frame("h1", other, address(1), (1, 99, 0), "h\u{f6}st", &host), "malformed").await;
     forge(frame("h1", other, address(1), (1, 99, 0), "host", &"x".repeat(2000)), "malformed").await;
@@ -301,7 +301,7 @@ async fn a_returning_host_sees_its_old_members_and_the_lost_ones_are_retained() 
     region.hosts[4].publish((0..3).map(|n| Change::Put(member(n))).collect()).await.unwrap();
     region.until("all hosts see the members", |view| view.members().count() == 3).await;
     let generation = region.hosts[4].generation();
-    // A crash, and an empty state directory.
+    // Crash the host, and then restart it with an empty state directory.
     drop(region.hosts.pop());
     sleep(Duration::from_secs(10)).await;
     let arrival = JoinAttempt::probe(config(4, true), region.wire(4)).await.unwrap();

@@ -13,8 +13,8 @@ const HEADER_BYTES: usize = 16;
 /// Maximum size of a datagram in a kernel dump.
 const DATAGRAM_BYTES: usize = 32 * 1024;
 
-/// Passes the payload of each reply to `each`. Returns false if it stopped after `bytes_max`; the socket is then
-/// unusable.
+/// Passes the payload of each reply to `each`. Returns false if the dump was cut short after `bytes_max` bytes; the
+/// socket is then unusable.
 pub(crate) fn dump(
     socket: &Socket,
     request: impl NetlinkSerializable,

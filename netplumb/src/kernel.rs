@@ -30,7 +30,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// Waits until a link, address or route of the host may have changed. Cancel safe.
     fn underlay_changed(&self) -> impl Future<Output = ()> + Send;
 
-    /// Reads what a caller needs to know about a container before it attaches it.
+    /// Reads what a caller needs to know about a container before attaching it.
     ///
     /// Errors: [`Error::NetnsGone`], [`Error::NotNetns`], [`Error::ProcessGone`].
     fn inspect_container(
@@ -100,9 +100,9 @@ pub trait Kernel: Send + Sync + 'static {
     /// Sets the namespaces that [`Kernel::changed`] reports on.
     fn watch(&self, owned: &OwnedObjects) -> impl Future<Output = ()> + Send;
 
-    /// Waits until something changes in a watched namespace, and returns where. Covers links, addresses,
-    /// routes and FDB entries; not WireGuard peers, neighbours or firewall rules. Cancel safe: changes that
-    /// were not returned are returned by the next call.
+    /// Waits until something changes in a watched namespace, and returns the locations of the changes. Detects changes
+    /// to links, addresses, routes and FDB entries, but not to WireGuard peers, neighbours or firewall rules. Cancel
+    /// safe: if a call is cancelled, the next call returns the pending changes.
     fn changed(&self) -> impl Future<Output = BTreeSet<Location>> + Send;
 
     /// Traffic of each owned member with each of its peers. Leaves out what cannot be read.
@@ -255,7 +255,7 @@ pub enum NetnsSource {
     Pid {
         /// Process id as seen by the agent.
         pid: u32,
-        /// The expected inode of the namespace, if known. A different one is [`Error::NetnsRecycled`].
+        /// The expected inode of the namespace, if known. A mismatch causes [`Error::NetnsRecycled`].
         inode: Option<u64>,
     },
     /// A mounted namespace, or `/proc/<pid>/ns/net`.

@@ -1,4 +1,4 @@
-//! An in-memory kernel for simulations and tests, with the rules of the real one.
+//! An in-memory kernel for simulations and tests. It enforces the same rules as the real kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

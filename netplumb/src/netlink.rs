@@ -71,7 +71,7 @@ struct Host {
     /// The last decoded guard of each member, with the fingerprint that its table had.
     guards: Mutex<BTreeMap<String, ([u8; 32], GuardRules)>>,
     cookie: u64,
-    /// Whether firewall rules can be installed. Cached, because finding out takes a transaction.
+    /// Whether firewall rules can be installed. Cached, because checking requires an nf_tables transaction.
     nf_tables: bool,
 }
 
@@ -91,7 +91,7 @@ impl NetlinkKernel {
         let wireguard = match (backend, backend != Backend::Userspace && wireguard::kernel_has_wireguard()) {
             (Backend::Kernel, false) => return Err(Error::NoWireguard),
             (Backend::Kernel | Backend::Auto, true) => {
-                // Interfaces left from another backend would still hold their UDP ports.
+                // Remove any interfaces left over from the userspace backend, to free their UDP ports.
                 engine.retain(&BTreeSet::new());
                 Wireguard::Kernel
             }
@@ -109,12 +109,12 @@ impl NetlinkKernel {
         })))
     }
 
-    /// Whether the kernel runs WireGuard, not the engine.
+    /// Whether WireGuard runs in the kernel rather than in the engine.
     pub fn uses_kernel_wireguard(&self) -> bool {
         matches!(self.0.wireguard, Wireguard::Kernel)
     }
 
-    /// Runs `work` on a thread that may block: RTNL is one lock for the whole machine.
+    /// Runs `work` on a blocking thread, because netlink calls may wait for the machine-wide RTNL lock.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Host) -> Result<T, Error> + Send + 'static,

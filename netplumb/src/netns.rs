@@ -14,13 +14,13 @@ use crate::state::NetnsRef;
 
 /// `f_type` of a mounted namespace (linux/magic.h).
 const NSFS_MAGIC: rustix::fs::FsWord = 0x6e73_6673;
-/// The calling thread's network namespace. `/proc/self` would be that of the main thread.
+/// The calling thread's network namespace. `/proc/self` would refer to the main thread's namespace instead.
 const CURRENT: &str = "/proc/thread-self/ns/net";
 
 /// Sysctls that our namespaces must not inherit from the host, by path below `/proc/sys/net`. A missing file
 /// means that the kernel lacks the feature.
 const SYSCTLS: [(&str, &str); 10] = [
-    // Otherwise every link would send neighbour discovery and MLD packets across the network.
+    // Disable IPv6, or every link would send neighbour discovery and MLD packets across the network.
     ("ipv6/conf/all/disable_ipv6", "1"),
     ("ipv6/conf/default/disable_ipv6", "1"),
     // Must come before the other IPv4 settings, because writing `ip_forward` resets them.
@@ -90,8 +90,8 @@ fn leave() -> io::Result<()> {
 }
 
 impl NetnsRef {
-    /// Opens the namespace and checks that it is still the same one. The descriptor keeps the namespace
-    /// alive, so close it soon.
+    /// Opens the namespace and checks that its path has not been reused for another namespace. The descriptor keeps the
+    /// namespace alive, so close it soon.
     ///
     /// Errors: [`Error::NetnsGone`], [`Error::NetnsRecycled`], [`Error::NotNetns`], [`Error::NotPermitted`].
     pub fn open(&self) -> Result<OwnedFd, Error> {
@@ -100,7 +100,7 @@ impl NetnsRef {
         Ok(netns)
     }
 
-    /// Runs `work` in the namespace, like [`enter`], after checking that it is still the same one.
+    /// Runs `work` in the namespace, like [`enter`], after checking that its path has not been reused.
     ///
     /// Errors: as [`NetnsRef::open`].
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, Error> {
@@ -131,7 +131,7 @@ pub(crate) fn open(path: &Path) -> Result<OwnedFd, Error> {
         Err(error) => match error.raw_os_error() {
             // ESRCH: the process ended while its namespace was being opened.
             Some(libc::ENOENT | libc::ENOTDIR | libc::ESRCH) => Err(Error::NetnsGone(path.to_owned())),
-            // A socket or a device.
+            // The path refers to a socket or a device.
             Some(libc::ENXIO | libc::ENODEV) => Err(Error::NotNetns(path.to_owned())),
             _ => Err(Error::kernel(format!("open {}", path.display()), error)),
         },

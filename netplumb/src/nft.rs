@@ -119,7 +119,8 @@ pub fn observe() -> Result<BTreeMap<String, GuardRules>, NftError> {
     Ok(table.intact_members())
 }
 
-/// A hash of the table, its chains and its rules. It takes a fraction of the time of [`observe`], which decodes them.
+/// A hash of the table, its chains and its rules. This is much faster than [`observe`], because it does not decode the
+/// rules.
 pub(crate) fn fingerprint() -> io::Result<[u8; 32]> {
     let (mut socket, mut hash, name) = (NftSocket::open()?, Blake2s256::new(), format!("{TABLE}\0"));
     for request in [
@@ -345,7 +346,7 @@ fn open() -> Result<NftSocket, NftError> {
     NftSocket::open().map_err(|error| nft_error("open a netlink socket", error))
 }
 
-/// Maps the kernel's errors. Several of them mean that a kernel module is missing.
+/// Converts a kernel error to an [`NftError`]. Several error codes mean that a kernel module is missing.
 fn nft_error(action: &'static str, source: io::Error) -> NftError {
     match source.raw_os_error() {
         Some(libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT | libc::EOPNOTSUPP | libc::ENOENT) => {

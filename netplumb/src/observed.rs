@@ -349,7 +349,7 @@ impl ObservedBinding {
             BindingChange::Ethernet { address } => {
                 (ethernet.up, ethernet.addresses) = (true, BTreeSet::from([*address]));
             }
-            // Unlike `extend`, `append` fills the nodes of the tree, which halves its size.
+            // Use `append` rather than `extend`: it packs the B-tree's nodes fully, halving the map's memory use.
             BindingChange::Neighbours(entries) => self.neighbours.append(&mut entries.clone()),
             BindingChange::RemoveNeighbours(entries) => {
                 self.neighbours.retain(|address, _| !entries.contains(address))

@@ -104,7 +104,7 @@ pub enum BindingChange {
         /// The former MAC.
         mac: Mac,
     },
-    /// Sets the address of `eth0`, removes others, and brings it up.
+    /// Sets the address of `eth0`, removes any other addresses, and brings the interface up.
     Ethernet {
         /// The member's address with the subnet's prefix length.
         address: Ipv4Net,
@@ -225,8 +225,8 @@ impl Op {
         matches!(self, Op::Container { change: ContainerChange::Guard(_), .. })
     }
 
-    /// Whether later ops of the same member, or of the same network if it has no member, must be skipped when
-    /// this one fails. They would fail too, or leave the container unprotected.
+    /// Whether the member's remaining ops must be skipped if this op fails, because they would also fail or leave the
+    /// container unprotected. If this op concerns a whole network, the network's remaining ops are skipped.
     pub fn is_essential(&self) -> bool {
         match self {
             Op::Fabric { change, .. } => !matches!(

@@ -294,7 +294,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Observes owned objects that are unknown or have moved to another container, and forgets those that are
-    /// no longer owned. Returns the part of `owned` that is known now.
+    /// no longer owned. Returns the subset of `owned` whose state is now known.
     async fn observe_unknown(&mut self, owned: &OwnedObjects, report: &mut Report) -> OwnedObjects {
         let mut known_part = owned.clone();
         self.known.networks.retain(|name, _| owned.networks.contains_key(name));
@@ -378,7 +378,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 }
 
-/// Ops that the known state did not call for: another program changed something.
+/// Returns the ops that are in `found` but not in `expected`. They repair changes made by another program.
 fn drift(expected: &Plan, found: &Plan) -> Vec<Op> {
     found.ops.iter().filter(|op| !expected.ops.contains(op)).cloned().collect()
 }

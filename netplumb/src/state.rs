@@ -26,8 +26,8 @@ const WIREGUARD_OVERHEAD: u32 = 60;
 /// Links with a smaller MTU cannot use IPv6 (RFC 8200 §5).
 pub const IPV6_MTU_MIN: u32 = 1280;
 
-/// MTU of the bridge, the VXLAN device and the veths on an underlay with an MTU of `underlay`. `ipv6` tells
-/// whether the tunnel endpoints have IPv6 addresses. All in bytes.
+/// Returns the MTU of the bridge, the VXLAN device and the veths, given the MTU of the underlay. Both MTUs are in
+/// bytes. `ipv6` indicates whether the tunnel endpoints have IPv6 addresses.
 pub fn fabric_mtu(underlay: u32, ipv6: bool) -> u32 {
     underlay.saturating_sub(if ipv6 { VXLAN_OVERHEAD_V6 } else { VXLAN_OVERHEAD_V4 })
 }
@@ -269,7 +269,8 @@ impl Mac {
 }
 
 impl PrivateKey {
-    /// Generates a random key, clamped as by `wg genkey`: the kernel returns keys clamped.
+    /// Generates a random key. Clamps it as `wg genkey` does, so that it matches the clamped key that the kernel
+    /// reports.
     pub fn generate() -> PrivateKey {
         let mut key: [u8; 32] = rand::random();
         key[0] &= 0b1111_1000;

@@ -115,7 +115,8 @@ fn a_restored_path_is_used_again_within_seconds() {
     assert!(late < Duration::from_secs(3), "{late:?}");
 }
 
-/// While neither agent nor engine is running, the port of the binding namespace is closed.
+/// When neither the agent nor the engine is running, a member's WireGuard port is closed, so its peers receive ICMP
+/// errors.
 #[test]
 fn icmp_port_unreachable_does_not_disable_a_peer() {
     let mut engine = sharded();
@@ -178,7 +179,7 @@ fn messages_from_another_address_do_not_change_the_endpoint() {
     wire.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     // b replies to a's configured endpoint, so the session works although a's messages come from the attacker.
     eventually("a has a session", || {
-        // Forward all messages: a ignores the response to an initiation that it has since repeated.
+        // Forward every message, because `a` ignores the response to an initiation once it has sent a newer one.
         while let Ok(length) = wire.recv(&mut message) {
             wire.send_to(&message[..length], "198.51.100.1:51820").unwrap();
         }

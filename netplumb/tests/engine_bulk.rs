@@ -213,7 +213,7 @@ fn s03_segments_of_one_byte_do_not_slow_down_other_networks() {
     let attacked = std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                // The queue may be full.
+                // Ignore errors, because the queue may be full.
                 let _ = write_gso_packet(&socket, &to);
                 sent.fetch_add(1, Ordering::Relaxed);
                 std::thread::park_timeout(Duration::from_millis(10));

@@ -1,4 +1,4 @@
-//! CPU time of an idle engine. In a test binary of its own, because it measures the whole process.
+//! Measures the CPU time of an idle engine. This test has its own binary, because it measures the whole process.
 
 #![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
@@ -66,7 +66,7 @@ fn idle_peers_and_removed_tun_devices_use_no_cpu() {
                 .unwrap();
         }
     }
-    // With a session for each of the 10,000 peers, key exchange alone would take a second.
+    // Idle peers must not get sessions: key exchange for all 10,000 peers would by itself take a second.
     let spent = cpu_ticks() - before;
     assert!(spent < 100, "{spent} ticks of 10 ms");
     assert_eq!(engine.observe("many7").unwrap().peers.len(), 200);
@@ -83,7 +83,7 @@ fn idle_peers_and_removed_tun_devices_use_no_cpu() {
     assert!(spent <= 2, "{spent} ticks of 10 ms in 2 s");
 }
 
-/// Number of TUN devices in the engine's epoll: the even event ids (proc(5), fdinfo).
+/// Counts the TUN devices in the engine's epoll set. They are the entries with even event ids (proc(5), fdinfo).
 fn watched_tuns() -> usize {
     let watched = std::fs::read_dir("/proc/self/fdinfo").unwrap().filter_map(|entry| {
         let text = std::fs::read_to_string(entry.unwrap().path()).ok()?;

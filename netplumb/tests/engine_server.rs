@@ -224,7 +224,7 @@ fn the_engine_has_no_privileges_and_no_files() {
     let agent = dir.agent();
     let pid = agent.status().process.unwrap().0;
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-    // The main thread and one packet thread. The test harness has a thread too, which keeps its privileges.
+    // Count the engine's main thread and its packet thread. Skip the test harness's thread, which keeps its privileges.
     let mut engines = 0;
     for task in tasks.map(|task| task.unwrap().path()) {
         let status = std::fs::read_to_string(task.join("status")).unwrap();
@@ -252,7 +252,7 @@ fn the_engine_has_no_privileges_and_no_files() {
 #[test]
 fn s02_an_unprivileged_process_cannot_kill_or_block_the_engine() {
     let dir = EngineDir::new();
-    // Other users can enter an agent's `run_dir`.
+    // Make the directory accessible to other users, like a real agent's `run_dir`.
     std::fs::set_permissions(dir.path.path(), PermissionsExt::from_mode(0o755)).unwrap();
     let agent = dir.agent();
     let pid = agent.status().process.unwrap().0;

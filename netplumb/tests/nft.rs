@@ -75,7 +75,7 @@ fn nft_lists_the_expected_rules() {
             meta nfproto ipv6 udp dport 53 @nh,320,16 . @nh,384,16 @queries drop
             ip daddr 127.240.0.53 udp dport 61053 @nh,160,16 . @nh,224,16 != @dropped update @queries { @nh,160,16 . @nh,224,16 }
             ip saddr 127.240.0.53 icmp type destination-unreachable"#;
-    // Versions of nft print the set and the rest of the last rule differently.
+    // Compare only part of the listing, because nft versions print the set and the rest of the last rule differently.
     assert!(words(&listing).contains(&words(expected)), "{listing}");
     netns.sh("(echo flush ruleset; nft list ruleset) | nft -f -");
 }
@@ -91,8 +91,8 @@ fn a_copy_of_a_query_reaches_another_name_server_only_while_the_listener_is_clos
         let send = |id: &[u8], server: &str| client.send_to(id, (server, 53)).is_ok();
         assert!(send(b"01", "127.240.0.53") && !send(b"01", "127.0.0.9"));
         assert!(send(b"02", "127.0.0.9"), "a different query is not blocked");
-        // Closing is not enough: a child process of another test may hold a copy of the socket.
-        // A socket that is connected to another address refuses the client too.
+        // Simulate a closed listener by connecting it to another address, so that it refuses the client. Closing the
+        // socket is unreliable, because a child process of another test may hold a copy of it.
         listener.connect("127.0.0.9:9").unwrap();
         assert!(send(b"03", "127.240.0.53") && send(b"03", "127.0.0.9"));
         client.connect("127.240.0.53:53").unwrap();

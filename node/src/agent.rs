@@ -303,7 +303,7 @@ fn interval(period: Duration) -> tokio::time::Interval {
     interval
 }
 
-/// The next view; pending until the host has joined.
+/// Waits for the next view. Never completes if this host has not joined yet.
 async fn next_view(views: &mut Option<watch::Receiver<Arc<View>>>) -> Option<Arc<View>> {
     match views {
         Some(views) => {
@@ -314,7 +314,7 @@ async fn next_view(views: &mut Option<watch::Receiver<Arc<View>>>) -> Option<Arc
     }
 }
 
-/// The next request from another host; pending until this host has joined.
+/// Waits for the next request from another host. Never completes if this host has not joined yet.
 async fn next_request(requests: &mut Option<mpsc::Receiver<NodeRequest>>) -> Option<NodeRequest> {
     match requests {
         Some(requests) => requests.recv().await,

@@ -94,7 +94,7 @@ pub fn load_valid(config: &Config) -> Result<Identity, Error> {
     }
 }
 
-/// What is wrong with a certificate's validity period, and what to do.
+/// Returns an error, with a suggested fix, if the certificate has expired, is not valid yet, or is overdue for renewal.
 pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
     let span = |seconds: i64| duration(seconds.unsigned_abs());
     if now > validity.to {
@@ -153,7 +153,8 @@ impl Certificates {
         self.identity.verify(&trust).is_ok() && self.identity.verify(&trust.without_retiring()).is_err()
     }
 
-    /// Whether this host can issue certificates but got its own from another issuer, whose revocation would expel it.
+    /// Whether this host is an issuer whose own certificate came from another issuer. Revoking that other issuer would
+    /// expel this host from the region.
     pub fn depends_on_other_issuer(&self) -> bool {
         let own = self.identity.certificate();
         let Some(issuer) = own.chain.get(1) else { return false };
@@ -166,7 +167,7 @@ impl Certificates {
         let listed = trust.authorities();
         let is_related =
             all_from_pem_file(path).is_ok_and(|saved| saved.iter().any(|ca| listed.cas.contains(ca)));
-        // The agent cannot start unless the CA file verifies its certificate.
+        // Save the CAs only if they verify this host's certificate. Otherwise the agent could not start again.
         let is_due = listed.number > 0 && is_related && self.identity.verify(&trust).is_ok();
         if is_due { save(path, &listed.cas) } else { Ok(()) }
     }
@@ -198,7 +199,7 @@ impl Certificates {
         if renewed.host != self.identity.host {
             return Err(unusable(&format_args!("it is for host {}", renewed.host)));
         }
-        // The issuer's clock may be wrong, or it may not know of a rotation yet.
+        // Verify the new certificate: the issuer may have a wrong clock, or may not know about a CA rotation yet.
         let trust = self.identity.trust.current().without_retiring();
         let new = trust.verify(&chain[0], &chain[1..], unix_s()).map_err(|error| unusable(&error))?.validity;
         let old = self.identity.certificate();
@@ -206,7 +207,8 @@ impl Certificates {
             return Err(unusable(&"it is not newer than the current one"));
         }
         let saved = self.save_cas().and_then(|()| save(&self.config.tls.cert, &chain));
-        // The region drops an authority once no host uses it, so a restart must not bring the old certificate back.
+        // If the old certificate's authority is retiring, switch only if the new certificate was saved. The region
+        // drops an authority once no host uses it, so a restart must not bring the old certificate back.
         if saved.is_ok() || !self.is_retiring() {
             self.identity.renew(&renewed).map_err(|error| unusable(&error))?;
         }
@@ -218,8 +220,8 @@ impl Certificates {
         *self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
-    /// Reads the files again, and switches to the new certificate if there is one. Returns what is wrong, and what to
-    /// do.
+    /// Reads the files again, and switches to the new certificate if there is one. If there is a problem, returns a
+    /// message that describes it and says how to fix it.
     pub fn check(&self) -> Option<String> {
         let (text, hint) = match self.read_again() {
             Ok(()) => return None,

@@ -457,7 +457,7 @@ mod tests {
         ];
         for (old, new, expected) in cases {
             let text = if old.is_empty() { format!("{new}\n{MINIMAL}") } else { MINIMAL.replace(old, new) };
-            // The TOML parser rejects duplicate sections.
+            // Replace the existing `[gossip]` section, because the TOML parser rejects duplicate sections.
             let text = if new.starts_with("[gossip]") {
                 MINIMAL.replace("[gossip]\n        listen = \"192.0.2.1:7946\"", new)
             } else {

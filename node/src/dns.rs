@@ -52,7 +52,8 @@ pub trait DnsSockets: Send + Sync + 'static {
         false
     }
 
-    /// Redirects the queries for Docker's resolver to sockets at `port`. None if there are no real containers.
+    /// Redirects queries addressed to Docker's resolver to sockets on `port`. Returns None if this implementation does
+    /// not serve real containers.
     ///
     /// # Errors
     /// The sockets cannot be opened, or the kernel refuses the rules.
@@ -162,9 +163,9 @@ impl DnsService {
         self.context.counters.clone()
     }
 
-    /// Docker is about to move a member's interface into `netns`, and will not wait for us before it starts the
-    /// container. From now on the container's queries wait until it is served, so that Docker does not answer them with
-    /// NXDOMAIN.
+    /// Makes a container's queries wait until the agent serves it, so that Docker does not answer them with NXDOMAIN.
+    /// Called before Docker moves the member's interface into `netns`, because Docker then starts the container without
+    /// waiting for the agent.
     pub fn prepare(&mut self, entry: &Entry, netns: &NetnsRef) {
         if self.expected.insert(entry.member.clone(), netns.cookie).is_none() {
             self.redirect(entry, netns, entry.claim.forwards());
@@ -180,7 +181,7 @@ impl DnsService {
         }
     }
 
-    /// Only an `unguarded` host listens on port 53 itself. It uses no nft rules.
+    /// Whether this host uses nftables rules. An `unguarded` host does not, so it listens directly on port 53.
     fn is_guarded(&self) -> bool {
         self.dns.port != 53
     }
@@ -292,8 +293,8 @@ impl DnsService {
         if self.containers.len() + self.redirects.len() < before {
             self.sockets.retain(&wanted.keys().copied().collect());
         }
-        // Close the redirects' sockets after the engine's copies: the last close blocks, so it must not happen in the
-        // event loop.
+        // Close the redirects' sockets only after the engine's copies are closed. Closing the last copy of a socket
+        // blocks, so that step must not run in the event loop.
         ended.into_iter().for_each(|(_, redirect)| redirect.remove());
         for (cookie, (visible, entry)) in wanted {
             self.resolv_confs.set_order(cookie, self.server_order(visible.forward));

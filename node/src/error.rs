@@ -109,8 +109,8 @@ impl From<Problem> for Error {
 }
 
 impl Error {
-    /// An error without a hint. The message becomes one line: runtimes print it, and it may quote a label or another
-    /// host.
+    /// Creates an error without a hint. The message is reduced to one printable line, because container runtimes print
+    /// it and it may contain text from a label or from another host.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
         Error { kind, message: printable(&message.into()).into_owned(), hint: None }
     }
@@ -158,7 +158,7 @@ impl Error {
 }
 
 impl From<anyhow::Error> for Error {
-    /// Keeps the hint, and the line breaks in the message, because a TOML error quotes the offending line.
+    /// Preserves the hint. Also preserves line breaks in the message, because a TOML error quotes the offending line.
     fn from(error: anyhow::Error) -> Error {
         let hint = error.downcast_ref::<Error>().and_then(|error| error.hint.clone());
         Error { kind: ErrorKind::Failed, message: format!("{error:#}"), hint }

@@ -56,14 +56,14 @@ pub struct PathQuery {
     pub name: Option<String>,
 }
 
-/// A host's state of the path from its member to another one.
+/// The state of the path from a host's own member to another member, as seen by that host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PathState {
     /// The host's own member; none if it is not in the host's journal.
     pub own: Option<LocalMember>,
     /// The other member's record, if the host has received it.
     pub other: Option<RemoteMember>,
-    /// The addresses of the name in the query.
+    /// The addresses that the queried name resolves to.
     pub resolved: Option<Vec<IpAddr>>,
     /// The kernel's state, or why it cannot be read.
     pub kernel: Result<KernelPath, String>,

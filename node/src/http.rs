@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 /// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// The socket does not accept connections, or not from this user.
+    /// The socket is not accepting connections, or this user lacks permission to connect.
     #[error("{0}")]
     Connect(#[source] io::Error),
     /// The connection broke.

@@ -144,11 +144,11 @@ impl Metrics {
 
     /// Sets this host's identity, from which the current certificate's expiry time is read.
     pub fn set_identity(&self, identity: Arc<Identity>) {
-        // Set once, at the start.
+        // Ignore the result: the identity is set only once, at startup.
         let _ = self.identity.set(identity);
     }
 
-    /// When the host's certificate expires, in seconds since 1970; 0 without one.
+    /// When the host's certificate expires, in seconds since 1970. Returns 0 if no identity is set.
     pub fn certificate_expiry(&self) -> i64 {
         self.identity.get().map_or(0, |identity| identity.certificate().validity.to)
     }

@@ -106,8 +106,8 @@ pub fn address6(network: NetworkId, address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(ula(network).network()) | u128::from(u32::from(address)))
 }
 
-/// A member's IPv6 address, if it has one. Only IPv4 addresses are allocated, so it is derived from the IPv4 address,
-/// whatever the record says.
+/// A member's IPv6 address, if it has one. The address is derived from the member's IPv4 address instead of being taken
+/// from the record, because only IPv4 addresses go through allocation.
 pub fn address6_of(network: NetworkId, record: &MemberRecord) -> Option<Ipv6Addr> {
     record.address6.map(|_| address6(network, record.address))
 }

@@ -45,7 +45,7 @@ pub fn revoke(
     key: VerifyingKey,
     now: i64,
 ) -> Result<Statements, Error> {
-    // An issuer can give itself a host certificate with another key.
+    // Also revoke the host's issuer keys: an issuer may have given itself a host certificate with a different key.
     let keys: BTreeSet<VerifyingKey> = issuer_keys(trust, host).chain([key]).collect();
     if keys.iter().any(|key| !trust.may_revoke(&authority.key().verifying_key(), key)) {
         let message = format!("host {host} issues certificates, so only the region's CA can revoke it");
@@ -53,7 +53,8 @@ pub fn revoke(
             Error::permission_denied(message).hint("use `--dir` with the directory containing ca.key")
         );
     }
-    // A revocation that is older than the CA would be obsolete. The clock here may be wrong.
+    // Date the revocation no earlier than the newest CA, in case the local clock is behind. A revocation that predates
+    // the CA would be treated as obsolete.
     let at = trust.cas().iter().map(|ca| ca.validity.from).fold(now, i64::max);
     let new = keys.iter().map(|key| Revocation {
         region: trust.region().clone(),
@@ -61,8 +62,8 @@ pub fn revoke(
         key: *key,
         at,
     });
-    // Re-sign the revocations that the revoked host signed, so that they stay valid. A compromised issuer may have
-    // signed many, with dates that never become obsolete.
+    // Re-sign the revocations that the revoked host signed, so that they stay valid. Cap their number and their dates,
+    // because a compromised issuer may have signed many, with dates that never become obsolete.
     let old = keys.iter().flat_map(|key| trust.revocations_by(key)).take(ADOPTED_MAX);
     let old = old.map(|revocation| Revocation { at: revocation.at.min(at), ..revocation.clone() });
     let signed = new.chain(old).map(|revocation| Signed::new(&revocation, authority.key()));

@@ -71,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// Schema and parser accept and reject the same texts.
+    /// Asserts that the schema and the parser accept and reject the same strings.
     #[track_caller]
     fn check<T: JsonSchema, V: std::str::FromStr>(good: &[&str], bad: &[&str]) {
         let schema = schemars::schema_for!(T);

@@ -77,13 +77,13 @@ pub trait Store: Send + Sync + 'static {
     fn put(&self, item: &Item) -> impl Future<Output = io::Result<()>> + Send;
     /// Removes an item of the journal. Works on a full disk. Removing a missing item is not an error.
     fn remove(&self, id: &ItemId) -> impl Future<Output = io::Result<()>> + Send;
-    /// Writes which network a Docker network stands for. This survives a power failure.
+    /// Stores the mapping from a Docker network to its private network. The mapping survives a power failure.
     fn put_docker_network(
         &self,
         id: &str,
         network: &IdOrName<NetworkId>,
     ) -> impl Future<Output = io::Result<()>> + Send;
-    /// The network that a Docker network stands for.
+    /// The private network that a Docker network maps to.
     fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>>;
     /// Removes the stored mapping for a Docker network.
     fn remove_docker_network(&self, id: &str) -> impl Future<Output = io::Result<()>> + Send;

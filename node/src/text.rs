@@ -5,8 +5,9 @@ use std::fmt::{Display, Write as _};
 
 use gossip::id::ProcessType;
 
-/// `text` on one line, with control and direction characters escaped like `\u001b`. Text from other hosts, images and
-/// containers could otherwise control the terminal. JSON keeps its meaning, because the escapes are those of JSON.
+/// Returns `text` on one line, with control and direction characters escaped like `\u001b`. Text from other hosts,
+/// images and containers could otherwise control the terminal. The escapes use JSON syntax, so escaping a JSON string
+/// does not change its value.
 pub fn printable(text: &str) -> Cow<'_, str> {
     if !text.contains(is_control) {
         return text.into();
@@ -40,7 +41,7 @@ pub fn member_name(
     format!("{network}/{app}.{process}{ordinal}")
 }
 
-/// A number with its noun; the plural ends in s.
+/// Formats a number followed by `noun`, appending "s" unless the number is 1.
 pub fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -32,7 +32,7 @@ pub enum DropReason {
     Short,
     /// The message is a response: replying could start a loop.
     Response,
-    /// Its source address cannot receive a reply.
+    /// The query's source address cannot receive a reply.
     Source,
     /// The socket did not accept the reply.
     Send,
@@ -73,8 +73,8 @@ pub fn answer(
     }
     match scope.lookup(&question.name) {
         Lookup::Outside if scope.forwards() => Outcome::Forward,
-        // Not REFUSED: musl would skip the rest of its search list, and glibc would retry and report a temporary
-        // failure. Without an SOA record the answer is not cached (RFC 2308 §5).
+        // Do not reply with REFUSED: musl would skip the rest of its search list, and glibc would retry and report a
+        // temporary failure. These replies have no SOA record, so clients do not cache them (RFC 2308 §5).
         Lookup::Outside if scope.is_above_suffix(&question.name) => finish(reply, rcode::NOERROR, None),
         Lookup::Outside => finish(reply, rcode::NXDOMAIN, None),
         Lookup::NotReady => finish(reply, rcode::SERVFAIL, None),
@@ -85,7 +85,7 @@ pub fn answer(
     }
 }
 
-/// Writes SERVFAIL, for a query that should have been forwarded and got no reply.
+/// Writes a SERVFAIL reply to a query that could not be forwarded, or that no upstream answered.
 pub(crate) fn servfail(query: &[u8], transport: Transport, out: &mut Vec<u8>) {
     if let Some(question) = Question::parse(query).or_else(|| fallback_parser::parse(query).ok()) {
         Reply::new(question.head, question.edns, transport, out).finish(rcode::SERVFAIL);

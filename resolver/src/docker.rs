@@ -111,7 +111,8 @@ impl DockerResolver {
     /// Whether Docker resolves the name to an address in `subnets`. An answer alone is not enough: Docker also answers
     /// for this host's members and relays upstream replies.
     async fn resolves_into(&self, question: &Question<'_>, subnets: &[Ipv4Net]) -> bool {
-        // One question without recursion, so that an upstream does not search for the name (RFC 1035 §4.1.1).
+        // Send one question with the recursion flag cleared, so that an upstream does not search for the name (RFC 1035
+        // §4.1.1).
         let header = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         let name = &question.head[header.len()..][..question.name.len()];
         let probe = [&header, name, &rtype::A.to_be_bytes(), &CLASS_IN.to_be_bytes()].concat();

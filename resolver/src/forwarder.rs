@@ -35,7 +35,7 @@ pub struct Forwarder {
     upstreams: watch::Receiver<Vec<SocketAddr>>,
     in_flight: Arc<Semaphore>,
     origin: QueryOrigin,
-    /// Asked instead, if it has upstreams.
+    /// A forwarder that is used instead of this one whenever it has upstreams.
     preferred: Option<Arc<Forwarder>>,
 }
 
@@ -45,7 +45,7 @@ enum QueryOrigin {
     /// The agent's own network namespace.
     #[default]
     Host,
-    /// A container's namespace, and the source address unless routing chooses it.
+    /// A container's network namespace and an optional source address. Without an address, routing chooses one.
     Container(Arc<OwnedFd>, Option<Ipv4Addr>),
 }
 
@@ -79,8 +79,9 @@ impl Forwarder {
         }
     }
 
-    /// A forwarder that asks a container's own `servers`, from its namespace: aardvark-dns recognizes its clients
-    /// by their addresses. It asks this one's upstreams if there are no such servers.
+    /// Returns a forwarder that queries a container's own `servers`, or this forwarder's upstreams if there are none.
+    /// Queries to `servers` are sent from the container's namespace, because aardvark-dns identifies its clients by
+    /// address.
     pub fn preferring(&self, netns: OwnedFd, servers: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
         let origin = QueryOrigin::Container(Arc::new(netns), None);
         let preferred = Forwarder { upstreams: servers, origin, ..self.clone() };
@@ -159,7 +160,8 @@ impl UpstreamQueries {
                 }
             }
         }
-        // A slow upstream may succeed where another one failed, but an unresolvable name should not take 4 s.
+        // After an error reply, wait only briefly for the remaining upstreams. One of them may still succeed, but a
+        // query for an unresolvable name should not take the full timeout.
         let rest = if self.failure.is_some() { NEXT_UPSTREAM_AFTER } else { self.origin.timeout() };
         timeout(rest, self.last_reply()).await.ok().flatten()
     }

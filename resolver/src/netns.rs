@@ -21,7 +21,7 @@ struct Visit {
 impl Drop for Visit {
     fn drop(&mut self) {
         if let Err(error) = move_into_link_name_space(self.home.as_fd(), Some(LinkNameSpaceType::Network)) {
-            // If the process continued, other tasks on this thread would open their sockets in the container.
+            // End the process: otherwise, other tasks on this thread would open their sockets in the container.
             tracing::error!(%error, "failed to leave a container's network namespace: exiting");
             std::process::abort();
         }

@@ -212,7 +212,8 @@ pub(crate) enum Content<'s> {
     Apex,
     /// Records of a network's containers.
     Records(&'s Zone, &'s NameRecords),
-    /// The reverse name of a container's address. It points to the name with these labels before the network's suffix.
+    /// The reverse name of a container's address. Its PTR target consists of these labels followed by the network's
+    /// suffix.
     Pointer(&'s Zone, &'s [u8]),
     /// The name server's own name.
     NameServer,

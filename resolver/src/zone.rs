@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub struct ZoneMember {
     /// The app, `ap-<uuid>`.
     pub app: String,
-    /// The app's name, such as `api`. In one network, a name always stands for the same app.
+    /// The app's name, such as `api`. Within a network, a name always refers to the same app.
     pub app_name: Option<String>,
     /// Aliases, each paired with the app id that it maps to. The names of those apps resolve to this member too.
     pub aliases: Vec<(String, String)>,
@@ -44,7 +44,7 @@ pub struct ZoneMember {
     pub ports: Vec<PublishedPort>,
     /// The TXT record at the member's own name: `key=value` pairs for human readers.
     pub txt: TxtRecord,
-    /// Its host is suspect, so the member comes last in every answer.
+    /// Whether the member's host is suspect. If so, the member comes last in every answer.
     pub suspect: bool,
 }
 
@@ -221,7 +221,7 @@ impl Zone {
         self.name.as_ref()
     }
 
-    /// As [`Self::records`], where the last label is the name of an app. Needs no allocation.
+    /// Like [`Self::records`], but the last label is an app's name instead of its id. Does not allocate.
     pub(crate) fn records_by_app_name(&self, labels: &[u8]) -> Option<&NameRecords> {
         let (before, app) = name::split_last(labels);
         self.records_below_app(before, app)

@@ -10,7 +10,7 @@ use rand::{Rng, RngExt as _, SeedableRng};
 use reply_checks::{APP, NETWORK, SUFFIX, Scopes};
 
 const MUTATIONS: usize = 300_000;
-/// Environment variable with the directory for the fuzzer's seeds.
+/// Environment variable that names a directory. If it is set, the test writes the fuzzer's seeds there.
 const CORPUS: &str = "WARREN_CORPUS";
 
 /// Inputs of [`Scopes::check`].

@@ -1,4 +1,5 @@
-//! A process without free file descriptors. The limit applies to the whole process, so this test has its own binary.
+//! Tests the listener when the process has run out of file descriptors. The limit applies to the whole process, so this
+//! test has its own binary.
 
 use ipnet::Ipv4Net;
 use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};

@@ -165,7 +165,8 @@ impl Cluster {
         let observer = shard.runtime.spawn(observing).abort_handle();
         let is_restart = !host.starts.is_empty() || host.is_clone;
         host.agent_started(RunningAgent::new(agent, identity, counters, observer));
-        // If the seeds are still starting, hosts may form separate regions at first.
+        // Treat a restart as a disturbance. Do the same if the seeds are still starting, because hosts may then form
+        // separate regions at first.
         let seeds_are_known = self.hosts.iter().take(SEEDS.into()).all(|seed| seed.knows_region);
         if is_restart || !seeds_are_known {
             self.conditions.disturb();
@@ -231,7 +232,7 @@ impl Cluster {
         host.draining = false;
     }
 
-    /// The machine that this one is a clone of, while both exist.
+    /// The machine that `clone` was cloned from. `None` if it is not a clone, or if either machine was destroyed.
     pub fn original(&self, clone: usize) -> Option<usize> {
         let exists = |host: &Host| !matches!(host.state, HostState::Destroyed(_));
         let host = self.hosts.get(clone).filter(|host| exists(host) && host.is_clone)?;

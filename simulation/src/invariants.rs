@@ -1,4 +1,4 @@
-//! Checks the invariants: some at any time, and all of them when the region is quiet.
+//! Checks the invariants. Some must hold at all times; the rest must hold once the region is quiet.
 //!
 //! The checks compare views, kernels, disks and zones with the reference model and the [oracle](crate::oracle). They
 //! use as little production code as possible.
@@ -58,7 +58,7 @@ pub fn check_second(cluster: &mut Cluster) -> anyhow::Result<()> {
     liveness::check_live_hosts(cluster).context(Invariant::LiveHostsInDns)
 }
 
-/// Checks all views and kernels for what must hold at any time.
+/// Checks all views and kernels against the invariants that must always hold.
 pub fn check_all(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_step(cluster)?;
     liveness::check_live_hosts(cluster).context(Invariant::LiveHostsInDns)?;

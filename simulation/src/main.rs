@@ -19,7 +19,7 @@ use simulation::scenario::{self, Scenario, Size, random};
 use simulation::trace::Trace;
 use simulation::{failure, runtime, seeds};
 
-/// Simulated hosts allocate heavily. With libc's allocator, allocation took a fifth of the run time.
+/// Replaces libc's allocator, which took a fifth of the run time because simulated hosts allocate heavily.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -46,7 +46,7 @@ pub enum Operation {
     Undrain(usize),
     /// Asks the first host to remove the second one, which is dead, from the region.
     RemoveHost(usize, usize),
-    /// Revokes the second host through the first one. The revoked host's agent keeps running.
+    /// Asks the first host to revoke the second one. The revoked host's agent keeps running.
     Revoke(usize, usize),
 
     /// Starts a container on a host and attaches it.
@@ -81,7 +81,8 @@ pub enum Operation {
     SetLinks(LinkQuality),
     /// Delays all messages from and to a host. 0 ends the delay.
     DelayHost(usize, Duration),
-    /// Suspends a virtual machine: it sends and receives nothing. Its clock keeps running, because all hosts share one.
+    /// Suspends a virtual machine, so that it sends and receives nothing. Its clock keeps running, because all
+    /// simulated hosts share the same clock.
     Suspend(usize),
     /// Resumes a virtual machine.
     Resume(usize),
@@ -107,7 +108,7 @@ pub enum Operation {
     ExpectKeyChanges(usize),
 }
 
-/// A step of the Byzantine host. As a coordinator, it always sends false responses.
+/// A scenario step that involves the Byzantine host. When that host is a coordinator, it always sends false responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ByzantineStep {
     /// Joins the region, or tries to rejoin in a new generation.
@@ -120,7 +121,7 @@ pub enum ByzantineStep {
     Steal(StolenResource),
     /// Withdraws the stolen claims.
     WithdrawThefts,
-    /// Revokes the Byzantine host through this host. The Byzantine host keeps running.
+    /// Asks the given host to revoke the Byzantine host, which keeps running.
     Revoke(usize),
     /// Waits until all hosts see the Byzantine host as up and have its current records.
     ExpectInViews,

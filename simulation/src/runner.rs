@@ -38,7 +38,7 @@ pub struct Runner {
     /// The deadline for kernel repairs.
     repaired_by: Option<Instant>,
     suspended: Vec<usize>,
-    /// How long the region took to settle, each time.
+    /// The time since the last fault, recorded each time the region settles.
     pub settled_after: Vec<Duration>,
     /// Reports the progress.
     pub progress: Progress,
@@ -118,7 +118,7 @@ impl Runner {
         invariants::check_all(&mut self.cluster)
     }
 
-    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes.
+    /// Waits until the region is quiet, then checks that it stays quiet and that no host's kernel state changes.
     async fn settle(&mut self) -> anyhow::Result<()> {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);

@@ -27,7 +27,7 @@ where
     F: Future<Output = anyhow::Result<ExitCode>>,
 {
     let print_panic = std::panic::take_hook();
-    // By default, a panic would end only its own task.
+    // Exit the process on any panic. By default, only the task that panicked would stop.
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);
         eprintln!("seed {seed}: failed with a panic");

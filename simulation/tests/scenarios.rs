@@ -42,7 +42,7 @@ scenarios! {
     byzantine_host: "byzantine-host" "5";
 }
 
-/// Code changes alter a seed's run, but these seeds may still catch regressions.
+/// Reruns seeds that once failed. A seed produces a different run as the code changes, but may still catch regressions.
 #[test]
 #[ignore = "takes minutes: `make sim-slow`"]
 fn seeds_that_once_failed_pass() {

@@ -203,7 +203,8 @@ pub fn image(dir: &Path) -> PathBuf {
     image_of(dir, &[], |_| Ok(()))
 }
 
-/// Like [`image`], plus local files and directories and the libraries that they need. `more` can add further files.
+/// Like [`image`], but also copies the given local files and directories into the image, along with their shared
+/// libraries. `more` can add further files.
 #[track_caller]
 pub fn image_of(dir: &Path, files: &[&str], more: impl FnOnce(&Path) -> io::Result<()>) -> PathBuf {
     let (root, tar) = (dir.join("image"), dir.join("image.tar"));

@@ -109,7 +109,7 @@ impl Host {
         self
     }
 
-    /// Undoes [`Host::set`].
+    /// Removes all overrides made with [`Host::set`].
     pub fn unset(&self) {
         lock(&self.settings).clear();
     }

@@ -42,7 +42,7 @@ pub fn ask(
         body.len()
     );
     on.write_all(head.as_bytes())?;
-    // The server may reject the body without reading it.
+    // Ignore write errors, because the server may reject the body without reading it.
     let _ = on.write_all(body);
     let mut bytes = Vec::new();
     match on.read_to_end(&mut bytes) {

@@ -122,7 +122,7 @@ impl Machine {
         netns.run("ip route add default via 192.0.2.254");
     }
 
-    /// Its network namespace.
+    /// The machine's network namespace.
     pub fn netns(&self) -> Netns {
         Netns::at(format!("/proc/{}/ns/net", self.leader()))
     }
@@ -157,7 +157,7 @@ impl Machine {
         outcome.ok().stdout.trim().parse().expect("a process id")
     }
 
-    /// Its agent's status.
+    /// The status of the agent on this machine.
     #[track_caller]
     pub fn status(&self) -> Value {
         self.run("warren status -o json").json()

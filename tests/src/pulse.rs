@@ -81,7 +81,7 @@ fn run(
         paced(period, || {
             let mut datagram = [0; BYTES];
             datagram[BYTES - 8..].copy_from_slice(&sent.to_be_bytes());
-            // A send that fails on a missing interface counts as a loss.
+            // If sending fails because the interface is missing, the datagram counts as lost.
             let _ = socket.send(&datagram);
             sent += 1;
             !stopped.load(Ordering::Relaxed)

@@ -91,7 +91,7 @@ fn open(link: Option<&str>) -> io::Result<Socket> {
     let every = (libc::ETH_P_ALL as u16).to_be();
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(every))))?;
     socket.set_read_timeout(Some(Duration::from_millis(20)))?;
-    // Best effort: in a user namespace the limit cannot be raised.
+    // Enlarging the receive buffer is best effort: its size limit cannot be raised in a user namespace.
     let _ = socket.set_recv_buffer_size(8 << 20);
     if let Some(link) = link {
         socket.bind(&link_address(link, every)?)?;

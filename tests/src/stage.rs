@@ -10,7 +10,8 @@ use rustix::mount::{MountFlags, mount};
 /// `value`. Without root, adds a user namespace.
 ///
 /// # Errors
-/// Describes the missing capability. A trial run detects it, because namespaces can be forbidden in many ways.
+/// Fails if the namespaces cannot be created, or if neither kernel WireGuard nor TUN is available. This is checked with
+/// a trial run, because a system can forbid namespaces in many ways.
 pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, String> {
     let user = !rustix::process::geteuid().is_root();
     let mut unshare = Command::new("unshare");

@@ -29,7 +29,7 @@ impl Echo {
     /// overwrite the start of each echo.
     #[track_caller]
     pub fn serve(netns: &Netns, name: &str, port: u16) -> Echo {
-        // A child forked by a parallel test holds the previous server's sockets until it calls exec.
+        // Retry binding: a child forked by a parallel test holds the previous server's sockets until it calls exec.
         let (tcp, udp) = eventually(TIMEOUT, &format!("port {port} is free in {name}"), || {
             netns.enter(|| io::Result::Ok((tcp(port)?, udp(port)?))).map_err(|e| e.to_string())
         });

@@ -217,7 +217,7 @@ fn bad_requests_get_a_status_and_a_hint() {
     let member = format!("/v1/networks/{PN}/members/c1");
     let good = format!(r#"{{"app":"{AP}","netns":{{"path":"/no/such/netns"}}}}"#);
     let with = |key: &str, value: &str| good.replacen('{', &format!("{{\"{key}\":{value},"), 1);
-    // The agent validates a request only if its namespace exists.
+    // Use a real container, because the agent validates a request only if the namespace that it names exists.
     let container = hosts[0].container("c1");
     let there = container.netns().path().display().to_string();
     let in_container = |key: &str, value: &str| with(key, value).replace("/no/such/netns", &there);

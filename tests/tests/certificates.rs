@@ -127,7 +127,7 @@ fn an_expired_host_serves_its_containers_and_returns_without_a_restart() {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let region = lab.dir().join("region");
     hosts[1].issue(&region, &["--force", "--days", "0"]).ok();
-    // Certificate validity has a resolution of one second.
+    // Wait for the certificate to expire. Its validity has a resolution of one second.
     tests::wait::pause(seconds(2));
     hosts[0].start_agent();
     hosts[1].start_agent();

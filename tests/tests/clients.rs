@@ -1,7 +1,8 @@
 //! Third-party clients of our name server: stub resolvers and zone checkers.
 //!
-//! They run in a namespace set up like a container's: resolv.conf names our address, and `wg0` has a /32, without which
-//! glibc would sort the shuffled addresses by prefix (RFC 6724 §6, rule 9). `make clients` runs the slow tests.
+//! They run in a namespace set up like a container's: resolv.conf names our address, and `wg0` has a /32 address. With
+//! a shorter prefix, glibc would sort the shuffled addresses by prefix (RFC 6724 §6, rule 9). `make clients` runs the
+//! slow tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -73,7 +73,8 @@ fn every_command_works_in_every_spec_version() {
     lab.assert_clean();
 }
 
-/// A runtime may restart a container before the agent notices that it exited.
+/// Checks that ADD succeeds when a runtime restarts a container under the same id, even if the agent has not yet
+/// noticed that the container exited.
 #[track_caller]
 fn restarted_under_its_id(host: &Host) {
     let config = config(host, "1.1.0");

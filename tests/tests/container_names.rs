@@ -53,7 +53,8 @@ fn start_with_health_check(docker: &Docker, options: &str) {
     docker.run(&[words(&line), vec!["test ! -e /unhealthy", IMAGE, "sleep", "100000"]].concat()).ok();
 }
 
-/// Waits until a name resolves to exactly these containers of `host`. Compose 1 writes `_` where Compose 2 writes `-`.
+/// Waits until a name resolves to exactly these containers of `host`. Accepts container names with either separator:
+/// `_` (Compose 1) or `-` (Compose 2).
 #[track_caller]
 fn resolves(from: &Netns, name: &str, host: &Host, containers: &[&str]) {
     eventually(seconds(30), &format!("{name} resolves to {containers:?}"), || {

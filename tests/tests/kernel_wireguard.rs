@@ -89,8 +89,8 @@ impl Fixture {
     }
 }
 
-/// Tolerates some loss: on an emulated machine, the echo server and the sender stall in turn and their sockets
-/// overflow.
+/// Asserts that at most 10% of the packets were lost. Some loss is expected: on an emulated machine, the echo server
+/// and the sender stall in turn and their sockets overflow.
 #[track_caller]
 fn assert_low_loss(stats: PulseStats) {
     assert!(stats.sent >= 30 && stats.lost <= stats.sent / 10, "{stats:?}");
@@ -179,7 +179,8 @@ fn traffic_survives_the_death_of_agent_and_engine() {
     });
 }
 
-/// Kernel WireGuard supports only one key per interface, and retries a lost handshake initiation only after 5 s.
+/// Key rotation must not stall traffic, even though kernel WireGuard supports only one key per interface, and retries a
+/// lost handshake initiation only after 5 s.
 #[test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 fn keys_are_replaced_without_a_pause() {

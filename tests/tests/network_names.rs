@@ -56,14 +56,14 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
         assert!(outcome.ok().stdout.contains(shown), "{args:?}: {}", outcome.stdout);
     }
 
-    // So does the log.
+    // The log also shows names instead of ids.
     worker.netns().run("ip link set wg0 down");
     eventually(seconds(45), "the repair is logged", || {
         want(b.log().contains(r#"network="shop" container="worker-1""#), b.log())
     });
     assert!(!b.log().contains(&id), "{}", b.log());
 
-    // A container can join several networks with names.
+    // A container can join several named networks.
     attach(&api, &["--network", "test", "--app", AP]);
     let ended = a.warren(&["ps"]).ok().stdout.clone();
     assert!(ended.contains(&format!(" test/{AP}.web.1 ")), "{ended}");

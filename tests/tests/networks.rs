@@ -196,7 +196,7 @@ fn overlapping_networks_are_refused_with_a_hint() {
     );
     assert_eq!(hosts[0].members().len(), 1, "refused attaches leave nothing");
 
-    // Follow the hint.
+    // Do what the error's hint suggests: choose a subnet that does not overlap.
     create(&hosts[0], PN2, "10.240.4.0/22");
     assert_eq!(container.join(PN2, AP2, "web").ifname, "wg1");
     // An attach is also refused if the subnet overlaps an existing route in the container.
@@ -261,7 +261,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     });
     assert_eq!(hosts[1].metric("warren_drift_total", &["kind=\"unreachable\""]), 0.0);
 
-    // Follow the hint.
+    // Do what the hint suggests: detach the container from one of the networks.
     both.detach(PN).ok();
     eventually(seconds(10), "the shadowed network becomes active", || {
         let found = both.addresses(&names);

@@ -73,7 +73,7 @@ fn the_package_installs_upgrades_and_purges() {
         panic!("expected one package, found {packages:?}")
     };
     let package = root().join("target/debian").join(package).canonicalize().unwrap();
-    // Container images may have a policy that stops packages from starting services.
+    // Override `policy-rc.d`, which container images may use to stop packages from starting services.
     let permit = |upper: &Path| {
         fs::create_dir_all(upper.join("usr/sbin")).unwrap();
         fs::write(upper.join("usr/sbin/policy-rc.d"), "#!/bin/sh\nexit 0\n").unwrap();

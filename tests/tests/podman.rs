@@ -69,7 +69,7 @@ fn podman_containers_join_before_their_first_process_starts() {
 fn containers_join_by_a_cdi_device() {
     let lab = Lab::new("podman-device");
     let hosts = ["a", "b"].map(|name| lab.host(name));
-    // A network exists until the cool-down of its last address ends, which takes the TTL plus 5 s.
+    // Shorten the TTL: a network exists until the cool-down of its last address ends, which takes the TTL plus 5 s.
     hosts.iter().for_each(|host| _ = host.set("dns.ttl_s", "1"));
     tests::lab::start(&hosts);
     let podman = Podman::new(&hosts[0]);

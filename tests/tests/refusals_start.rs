@@ -76,7 +76,7 @@ fn bad_certificates_are_refused_with_a_hint() {
     let region = lab.dir().join("region");
     host.issue(&region, &[]).refused(6, &["a.key", "exists"]);
     host.issue(&region, &["--force", "--days", "0"]).ok();
-    // Certificate validity has a resolution of one second.
+    // Wait for the certificate to expire. Its validity has a resolution of one second.
     tests::wait::pause(seconds(2));
     let (warren, config) = (process::warren().display().to_string(), host.write_config());
     let check = ["agent", "--check", "--config", &config.display().to_string()];

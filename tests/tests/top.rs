@@ -42,7 +42,7 @@ fn top_shows_traffic() {
     assert!(busiest["handshake_s"].as_u64().is_some_and(|age| age < 180), "{busiest}");
     assert_eq!(seen["members"][1]["container"], "idle");
 
-    // Text output continues until the reader closes the pipe, and has no escape sequences without a terminal.
+    // Text output continues until the reader closes the pipe, and has no escape sequences unless it goes to a terminal.
     let mut command = process::command(&process::warren().display().to_string(), Place::Here);
     command.args(["--socket", &hosts[0].socket().display().to_string(), "top", "--interval", "0.1"]);
     let mut top = process::spawn({

@@ -1,4 +1,4 @@
-//! Underlays with IPv6, with large and small MTUs, and with changes under traffic.
+//! Tests IPv6 underlays, large and small MTUs, and underlay changes while traffic is flowing.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -249,7 +249,7 @@ fn an_agent_without_a_configured_address_follows_that_of_the_default_route() {
         let members = join(&hosts);
         let [(c1, one), (c2, two)] = &members[..] else { panic!("expected two members") };
         let echoes = [c1.echo(PORT), c2.echo(PORT)];
-        // Host a is b's only seed. The region must recover whichever of the two changes its address.
+        // Host a is b's only seed. The region must recover no matter which of the two changes its address.
         for number in [0, 1] {
             let (from, to) = if number == 0 { (c1, two) } else { (c2, one) };
             let flow = Flow::start(from.netns(), (to.address, PORT).into(), 2_000, Duration::from_millis(10));

@@ -261,7 +261,8 @@ async fn s18_two_records_of_one_version_are_refused() {
     assert_eq!(versions, [3, 5]);
 }
 
-/// The limit applies to the total, even if each delta fits into a frame and has a valid seal.
+/// The size limit applies to all of a host's records together, even if each delta fits into a frame and has a valid
+/// seal.
 #[tokio::test]
 async fn s34_a_host_cannot_fill_the_memory_of_others_with_records() {
     let mut held = chitchat(1);
@@ -297,7 +298,7 @@ async fn a_delta_with_an_invalid_seal_changes_nothing() {
     assert_eq!(apply(&mut held, &first, invalid), Err(InvalidSeal::Signature.into()));
     assert!(held.node_state(&owner).is_none());
     apply(&mut held, &first, |_| Ok(())).unwrap();
-    // The stored state may come from a different history, so this does not prove forgery.
+    // The stored state may come from a different history, so a seal mismatch does not prove forgery.
     assert_eq!(apply(&mut held, &of(5, 7, vec![record("c", 7)]), invalid), Ok(ApplyOutcome::Mismatch));
     assert_eq!(held.node_state(&owner).unwrap().max_version(), 5);
 }

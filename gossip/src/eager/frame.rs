@@ -1,5 +1,5 @@
-//! Wire format of a frame: one byte for the version, a header, and the compressed keys. The header can be parsed
-//! alone, as most frames are duplicates.
+//! Wire format of a frame: one byte for the version, a header, and the compressed keys. Most frames are duplicates, so
+//! the header is separate and can be parsed without decompressing the keys.
 
 use std::net::SocketAddr;
 

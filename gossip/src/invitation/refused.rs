@@ -1,4 +1,4 @@
-//! Why a host does not get a certificate. Pure.
+//! The reasons why a host can fail to get a certificate. Pure.
 
 use std::net::SocketAddr;
 
@@ -102,7 +102,7 @@ pub enum JoinRefused {
 }
 
 impl JoinRefused {
-    /// Whether asking another host would not help.
+    /// Whether the refusal is final, so that there is no point in asking another host.
     pub(super) fn is_final(&self) -> bool {
         !matches!(
             self,

@@ -19,7 +19,7 @@ pub const ADDRESSES_MAX: usize = 3;
 
 const PREFIX: &str = "wr1.";
 const CHECKSUM_BYTES: usize = 4;
-/// Maximum length of a token: 3 IPv6 addresses and a name of 63 characters.
+/// Maximum length of a token. It leaves room for 3 IPv6 addresses and a 63-character host name.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// An invitation to a region. Its text is secret: anyone who has it can join.
@@ -70,7 +70,7 @@ impl Token {
         self.ca == CertificateHash::of(ca)
     }
 
-    /// The key that proves the invitation. The issuer knows only its public half.
+    /// The key with which a joining host proves that it was invited. The issuer knows only its public half.
     pub fn key(&self) -> SigningKey {
         SigningKey::from_seed(hash(&[b"warren invitation", &self.secret]))
     }

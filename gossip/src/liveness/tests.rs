@@ -36,7 +36,8 @@ fn sample(signal: Signal, tick: u64) -> HeartbeatSample {
     }
 }
 
-/// Plays `signals`, each starting at its given second, and compares the liveness at the seconds in `expected`.
+/// Plays `signals`, each starting at its given second, and asserts the host's liveness at each of the times in
+/// `expected`.
 fn check(signals: &[(f64, Signal)], expected: &[(f64, Liveness)]) {
     check_at(INTERVAL, signals, expected);
 }

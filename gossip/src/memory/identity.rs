@@ -24,7 +24,7 @@ pub fn authority(region: &Region) -> Authority {
     Authority::create(region, key(&format!("the CA of {region}")), VALIDITY)
 }
 
-/// A host of a simulated region. Each call returns an identity with its own trust.
+/// Creates the identity of a host in a simulated region. Each returned identity has its own trust store.
 pub fn identity(region: &Region, host: &HostId) -> Arc<Identity> {
     let (ca, key) = (authority(region), key(host.as_str()));
     let certificate = ca.issue(host, &key.verifying_key(), VALIDITY);

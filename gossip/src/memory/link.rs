@@ -161,7 +161,7 @@ impl Links {
         }
         *sender = Some(begins + takes);
         let receiver = &mut self.cards.entry(transfer.to).or_default().receives_until;
-        // Its first byte may arrive while the last is still being sent.
+        // A message's first byte may arrive while the last is still being sent.
         let begins = receiver.map_or(begins + delay, |busy| busy.max(begins + delay));
         *receiver = Some(begins + takes);
         Some(begins + takes)
@@ -185,7 +185,7 @@ mod tests {
         Transfer { from: host(from), to: host(to), bytes, patience: Duration::from_secs(5) }
     }
 
-    /// Arrivals in milliseconds from now, of messages (from, to, bytes) all sent now.
+    /// Sends the messages (from, to, bytes) all at once, and returns their arrival times in milliseconds from now.
     fn arrivals(links: &mut Links, sent: &[(u8, u8, usize)]) -> Vec<(Option<u128>, Option<u128>)> {
         let (now, mut chance) = (Instant::now(), SmallRng::seed_from_u64(1));
         let ms = |at: Option<Instant>| at.map(|at| (at - now).as_millis());
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(arrivals(&mut links, &[(1, 2, 0), (2, 1, 0)]), [(Some(70), None), (Some(10), None)]);
     }
 
-    /// A card sends and receives one message at a time, regardless of the other host.
+    /// A card sends and receives one message at a time, even if the messages involve different hosts.
     #[test]
     fn a_card_serves_one_message_at_a_time() {
         let card = || fixed(|link| link.bandwidth = Some(1_000_000));

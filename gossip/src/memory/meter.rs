@@ -16,7 +16,7 @@ const MEASURED_OF: u64 = 32;
 /// Magic number, version and type.
 const HEADER_BYTES: usize = 4;
 
-/// Address at which chitchat's transport sends to itself.
+/// The address that chitchat's transport uses to send messages to itself.
 const HERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 /// One sender's meter.

@@ -20,7 +20,7 @@ pub(super) struct Shard {
     /// The shard's runtime. `None` means the caller's runtime.
     runtime: Option<Handle>,
     pub(super) in_flight: Mutex<InFlight>,
-    /// Notified if a new message arrives before all others.
+    /// Notified when a new message is due earlier than all other messages in flight.
     pub(super) earlier: Notify,
     /// Actions on other shards.
     deferred: Mutex<Vec<Deferred>>,

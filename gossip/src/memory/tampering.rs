@@ -112,7 +112,7 @@ impl TamperingWire {
     }
 
     async fn flood(&self, victim: SocketAddr, pull: &[u8]) {
-        // Frames that begin with 0 have no known format.
+        // Start the noise with a 0 byte, so that it matches no known frame format.
         let noise: Vec<u8> = [0].into_iter().chain(rand::random::<[u8; 32]>()).collect();
         let frames = [Bytes::from(noise.clone()), self.old_frame().unwrap_or_default()];
         for frame in frames.iter().cycle().take(2 * FRAMES_WAITING_MAX) {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::ViewBuilder;
 
 impl ViewBuilder {
-    /// Removes the hosts that `is_trusted` rejects by node id and certificate, together with their retained state.
+    /// Removes untrusted hosts and their retained state. `is_trusted` is called with each host's node id and
+    /// certificate.
     pub(crate) fn expel(&mut self, mut is_trusted: impl FnMut(&str, &str) -> bool) {
         let accepted = self.hosts.iter().filter_map(|(node_id, track)| Some((node_id, track.accepted()?)));
         let expelled = accepted.filter(|(node_id, accepted)| {

@@ -77,7 +77,7 @@ impl ViewBuilder {
         self.accept(&node_id, known.accepted(records), now);
     }
 
-    /// Restores whether a known host is down, even if its records are the same. Does nothing if this agent has
+    /// Restores a known host's liveness, even if its records have not changed. Does nothing if this agent has
     /// received a heartbeat from the host. Once gossip has started, only the "down" state is restored.
     fn restore_liveness(&mut self, known: &KnownRecords<'_>, now: Instant) {
         let tracker = self.tracker_for(known, now);
@@ -120,7 +120,7 @@ impl ViewBuilder {
         }
     }
 
-    /// Returns the shared records with this fingerprint, or reads them.
+    /// Returns the interned records with this fingerprint. Calls `read` to parse them if they are not interned yet.
     fn shared(
         &self,
         fingerprint: Option<Fingerprint>,
@@ -137,7 +137,8 @@ impl ViewBuilder {
         })
     }
 
-    /// Parses one host's records. Without a `host` record it uses `last_host`, or returns `None`.
+    /// Parses one host's records. Falls back to `last_host` if there is no `host` record, and returns `None` if both
+    /// are missing.
     pub(super) fn read<'a>(
         &self,
         node_id: &str,
@@ -175,7 +176,7 @@ impl ViewBuilder {
                 }
             }
         }
-        // Inserting in order leaves the nodes of a B-tree half empty. Collecting fills them.
+        // Use `collect` to save memory: it fills the B-tree's nodes, whereas inserting in order leaves them half empty.
         let members = members.into_iter().collect();
         clean &= host.is_some();
         let last = || last_host.cloned();

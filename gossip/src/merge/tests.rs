@@ -218,7 +218,7 @@ async fn seeds_are_unreachable_until_another_host_responds() {
         assert!(!Region::of(known).after(Duration::ZERO).seeds_unreachable, "there are no seeds to reach");
         let mut region = Region::of(known);
         region.builder.set_has_seeds(true);
-        // This never times out: known hosts expire meanwhile, but the region may still exist.
+        // `seeds_unreachable` never times out, because the region may still exist after all known hosts have expired.
         assert!(
             region.after(Duration::ZERO).seeds_unreachable
                 && region.after(Duration::from_secs(2000)).seeds_unreachable
@@ -405,7 +405,7 @@ async fn a_dead_host_stays_dead_after_a_restart_of_this_agent() {
         assert_eq!(view.hosts[&b].liveness, expected);
         let mut region = Region::of(&known_at(&view, before.now));
         assert_eq!(region.after(Duration::ZERO).hosts[&b].liveness, expected, "after {minutes} min");
-        // The 15 minutes until it expires do not start again.
+        // The host's 15-minute expiry timer does not restart.
         let gone = region.after(timings.expiry - Duration::from_secs(minutes.min(14) * 60));
         assert_eq!(gone.hosts[&b].liveness, Liveness::Expired, "after {minutes} min");
         region.read_state(seen("b", 5, 3, &[host("b")]));

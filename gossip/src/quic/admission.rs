@@ -1,8 +1,9 @@
 //! Decides which incoming connections get a handshake. Pure.
 //!
-//! A handshake costs a signature and 26 kB, and its first packet may have a forged sender. If many handshakes are
-//! open, senders must first validate their address (Retry, RFC 9000, section 8.1.2), and each address has a limit. A
-//! failed handshake keeps its slot until the handshake timeout, so failing fast gains nothing.
+//! A handshake costs a signature and 26 kB of memory, and its first packet may have a forged source address. If many
+//! handshakes are open, senders must first validate their address (Retry, RFC 9000, section 8.1.2), and each address
+//! has a limit. A failed handshake keeps its slot until the handshake timeout, so an attacker gains nothing by making
+//! handshakes fail quickly.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -18,7 +19,7 @@ const OPEN_MAX: usize = 1024;
 const OPEN_MAX_PER_SOURCE: usize = 32;
 /// Maximum number of concurrent hosts without a certificate. Each can use 1 MB of memory.
 const JOINS_MAX: usize = 32;
-/// The same limit per source.
+/// Maximum number of concurrent hosts without a certificate from one source.
 const JOINS_MAX_PER_SOURCE: usize = 4;
 
 /// What to do with an incoming connection.
@@ -68,7 +69,7 @@ impl OpenHandshakes {
         AdmissionDecision::Accept(ticket)
     }
 
-    /// Call after a successful handshake. It frees the slot.
+    /// Frees the slot of a handshake that has succeeded.
     pub(super) fn succeeded(&mut self, ticket: Ticket) {
         self.open.retain(|(other, ..)| *other != ticket);
     }
@@ -79,7 +80,7 @@ impl OpenHandshakes {
 pub(super) struct OpenJoins(Vec<IpAddr>);
 
 impl OpenJoins {
-    /// Whether another joining host may be served now. Call [`end`](Self::end) afterwards.
+    /// Reserves a slot for a joining host, or returns false if none is free. Call [`end`](Self::end) to free the slot.
     pub(super) fn begin(&mut self, from: IpAddr) -> bool {
         let open = self.0.iter().filter(|other| **other == source(from)).count();
         let is_free = self.0.len() < JOINS_MAX && open < JOINS_MAX_PER_SOURCE;

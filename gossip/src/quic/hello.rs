@@ -99,13 +99,13 @@ impl From<ReadToEndError> for Ended {
 /// Exchanges hellos. The caller must [`check`] the received hello before using the connection.
 pub(super) async fn exchange(connection: &Connection, own: &Hello) -> Result<Hello, Ended> {
     if presented(connection).is_none() {
-        // TLS does not require a certificate, because joining hosts have none.
+        // Require the certificate here. It is optional in the TLS handshake, because joining hosts have none.
         return Err(Ended::ByUs(Rejection::Tls("no host certificate".into())));
     }
     let mut stream = connection.open_uni().await.map_err(Ended::from_connection)?;
     let words = serde_json::to_vec(own).expect("a hello is serializable");
     stream.write_all(&words).await?;
-    // Fails if the connection is gone, which the next read reports.
+    // This fails if the connection is closed. The next read reports that error.
     _ = stream.finish();
     let mut stream = connection.accept_uni().await.map_err(Ended::from_connection)?;
     let words = stream.read_to_end(HELLO_BYTES_MAX).await?;
@@ -118,7 +118,7 @@ pub(super) fn presented(connection: &Connection) -> Option<Vec<CertificateDer<'s
     Some(*connection.peer_identity()?.downcast().ok()?)
 }
 
-/// Compares the names in the other side's hello with those in its certificate.
+/// Checks that the other side's hello matches its certificate, and that it is a different host in the same region.
 pub(super) fn check(own: &Hello, peer: &Hello, (region, host): (Region, HostId)) -> Result<(), Rejection> {
     if region != own.region || peer.region != own.region {
         let text = format!(

@@ -18,7 +18,7 @@ use crate::wire::{RESPONSE_BYTES_MAX, Rejection};
 
 /// Longest request in bytes.
 const QUESTION_BYTES_MAX: usize = 4096;
-/// Timeout for an answer. The issuer may be another host.
+/// Timeout for an answer, including the time to relay the request to an issuer on another host.
 const ANSWER_BOUND: Duration = Duration::from_secs(8);
 /// Time for the last packets of an answer to arrive.
 const DELIVERY_BOUND: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ const BUSY: VarInt = VarInt::from_u32(2);
 /// A request from a host without a certificate. Dropping `reply` closes the connection.
 #[derive(Debug)]
 pub struct JoinQuestion {
-    /// Where it comes from.
+    /// The sender's address.
     pub from: SocketAddr,
     /// The request, which is untrusted input.
     pub body: Vec<u8>,
@@ -109,7 +109,7 @@ pub(crate) async fn ask(
     let asking = async {
         let (mut send, mut recv) = connection.open_bi().await.map_err(Ended::from_connection)?;
         send.write_all(question).await?;
-        // Fails if the connection is gone, which the read reports.
+        // Ignore the result: if the connection is gone, the read below reports the error.
         _ = send.finish();
         Ok::<_, Ended>(recv.read_to_end(RESPONSE_BYTES_MAX).await?)
     };

@@ -28,7 +28,7 @@ const PROBE_BOUND: Duration = Duration::from_secs(1);
 /// How long an address without a connection is kept.
 const UNUSED_BOUND: Duration = Duration::from_secs(60);
 
-/// An open connection after the hellos.
+/// An open connection on which both sides have exchanged `Hello` messages.
 #[derive(Debug, Clone)]
 pub(super) struct Established {
     pub(super) connection: Connection,
@@ -42,12 +42,13 @@ impl Established {
         self.connection.close_reason().is_none()
     }
 
-    /// Probes whether the other agent is still running. A crashed agent's connection stays open until the idle timeout.
+    /// Probes whether the other agent is still running. An open connection does not prove this, because a crashed
+    /// agent's connection stays open until the idle timeout.
     pub(super) async fn answers(&self) -> bool {
         let asking = async {
             let mut stream = self.connection.open_uni().await.ok()?;
             stream.finish().ok()?;
-            // Either an acknowledgement or an error from the other agent.
+            // Wait for the other agent to acknowledge or stop the stream. Either response shows that it is running.
             stream.stopped().await.ok()
         };
         time::timeout(PROBE_BOUND, asking).await.is_ok_and(|answer| answer.is_some())
@@ -63,7 +64,7 @@ pub(super) enum ConnectionState {
     Refused(Rejection),
 }
 
-/// Kind of a unidirectional stream after the hello: its first byte.
+/// The kind of a unidirectional stream, sent as its first byte. Applies to all streams that follow the hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -235,7 +236,7 @@ pub(super) async fn serve(shared: Arc<Shared>, peer: Arc<HostConnection>) {
     }
 }
 
-/// The open connection, or a new one, opened by whichever side is faster.
+/// Returns the open connection. If there is none, dials the host and uses whichever side's connection opens first.
 ///
 /// A handshake that has begun is always finished. If two agents connected to each other at once and each gave up its
 /// own attempt, no connection would be left.

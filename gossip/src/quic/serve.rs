@@ -88,7 +88,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
             }
             AdmissionDecision::Retry => {
                 shared.counters.handshake("retried");
-                // Fails only for validated addresses.
+                // `retry` fails only if the client's address has already been validated.
                 _ = incoming.retry();
             }
             AdmissionDecision::Ignore => {
@@ -124,7 +124,8 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, succeeded: impl FnOnce()
             succeeded();
             connection(shared, established, None).await;
         }
-        // The client is not authenticated, so its handshake keeps its slot, as a failed handshake does.
+        // Do not call `succeeded`: the client is not authenticated, so its handshake keeps its admission slot, just as
+        // a failed handshake does.
         Ok(Admitted::Joining(connection)) => join::serve(&shared, connection).await,
         Err(ended) => shared.report_rejection(address, &ended),
     }

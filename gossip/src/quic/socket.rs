@@ -1,4 +1,4 @@
-//! The UDP socket under the endpoint. Its failure ends the process.
+//! The QUIC endpoint's UDP socket. A fatal receive error terminates the process.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 
 /// A wrapper around tokio's UDP socket that panics on a receive error.
 ///
-/// quinn's endpoint silently stops at the first such error: the agent would stay up, cut off from its
-/// region. The panic terminates the agent and reports the cause, and the service manager restarts it.
+/// quinn's endpoint silently stops at the first such error. Without the panic, the agent would stay up, cut off from
+/// its region. The panic terminates the agent and reports the cause, and the service manager restarts it.
 #[derive(Debug)]
 pub(super) struct Socket {
     socket: Arc<dyn AsyncUdpSocket>,

@@ -98,7 +98,7 @@ async fn a_revoked_host_loses_its_connections_and_gets_the_proof() {
 
     let (revocation, statements) = revocation(&ca, &other);
     assert!(own.trust.merge(&statements).unwrap());
-    // The proof arrives first over the open connection, and again on each attempt to reconnect.
+    // The revoked host receives the signed revocation over the open connection, and again on each attempt to reconnect.
     for attempt in 0..3 {
         let frame = time::timeout(Duration::from_secs(10), revoked.recv_frame()).await.unwrap().unwrap();
         let proof = spread::read_frame(&frame.frame).unwrap().unwrap();
@@ -115,7 +115,7 @@ fn loopback(last: u8) -> SocketAddr {
     SocketAddr::from(([127, 0, 5, last], 0))
 }
 
-/// First packets of handshakes, from a sender that ignores the responses.
+/// Returns the first packet of each of `count` handshakes, as sent by a client that ignores the responses.
 async fn first_packets(identity: &Identity, count: usize) -> Vec<Vec<u8>> {
     let sink = tokio::net::UdpSocket::bind(loopback(1)).await.unwrap();
     let mut endpoint = Endpoint::client(loopback(1)).unwrap();
@@ -141,7 +141,8 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     assert!(time::timeout(Duration::from_secs(10), waiting).await.is_ok(), "timed out after 10 s: {what}");
 }
 
-/// Anybody on the underlay can send packets with forged source addresses. A host must still be able to join meanwhile.
+/// Anybody on the underlay can send packets with forged source addresses. A host must still be able to join during a
+/// flood of such packets.
 #[tokio::test]
 async fn s05_a_flood_of_handshakes_keeps_no_host_out() {
     let ca = authority();
@@ -230,7 +231,7 @@ async fn s38_forged_heartbeats_do_not_silence_a_host_however_often_they_come() {
     let (b, address) = joined(b, &[at]).await;
     let is_up = || a.view().borrow().hosts_up().any(|(host, _)| host.as_str() == "b");
     until("the hosts see each other", is_up).await;
-    // Ten times as long as failure detection takes.
+    // Keep forging heartbeats for ten times as long as failure detection takes.
     let (started, mut generations) = (Instant::now(), BTreeSet::new());
     while started.elapsed() < Duration::from_secs(12) {
         forger.shared.peer(at).envelopes.push(forged_heartbeat("b", b.generation(), address, u64::MAX));
@@ -253,7 +254,7 @@ async fn forged_heartbeats_keep_a_dead_host_alive() {
     until("the hosts see each other", is_up).await;
     let generation = b.generation();
     drop(b);
-    // Five times as long as failure detection takes.
+    // Keep forging heartbeats for five times as long as failure detection takes.
     for heartbeat in 1..=120 {
         forger.shared.peer(at).envelopes.push(forged_heartbeat("b", generation, address, 10 + heartbeat));
         time::sleep(Duration::from_millis(50)).await;

@@ -35,13 +35,13 @@ pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicErr
         .with_client_cert_verifier(RegionVerifier::new(Trusted::Region(identity.trust.clone())))
         .with_cert_resolver(Presenter::new(identity)?);
     tls.alpn_protocols = vec![ALPN.to_vec(), JOIN_ALPN.to_vec()];
-    // A resumed session would not verify the certificate.
+    // Disable session resumption, because a resumed session skips certificate verification.
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
     let tls = QuicServerConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls));
     config.transport_config(Arc::new(transport()));
-    // After an address change, agents reconnect and exchange hellos again.
+    // Disable connection migration: after an address change, agents reconnect and exchange `Hello` messages again.
     config.migration(false);
     Ok(config)
 }
@@ -78,11 +78,12 @@ pub(super) fn connecting(
     Ok(config)
 }
 
-/// Endpoint parameters that a restarted agent shares with its previous process. With the same reset key it can tell
-/// other hosts that their old connections are dead (RFC 9000, section 10.3), long before they time out.
+/// Endpoint parameters that stay the same across restarts. Keeping the reset key lets a restarted agent tell other
+/// hosts that their old connections are dead (RFC 9000, section 10.3), long before those connections time out.
 pub(super) fn endpoint(identity: &Identity) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(ResetKey::of(identity)));
-    // quinn's default generator silently drops packets with the connection ids of a previous process.
+    // Replace quinn's default generator, which makes the endpoint silently drop packets that carry a previous process's
+    // connection ids.
     config.cid_generator(|| Box::new(RandomIds));
     config
 }

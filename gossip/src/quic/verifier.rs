@@ -62,7 +62,8 @@ impl RegionVerifier {
                 .and_then(|trust| trust.verify_when_issued(certificate, issuers)),
         };
         let error = match verified {
-            // A revoked host is rejected during the hello, after it has been sent proof of its revocation.
+            // Let a revoked host through for now. It is rejected during the hello exchange, after it has been sent
+            // proof of its revocation.
             Ok(_) | Err(Untrusted::Revoked(_)) => return Ok(()),
             Err(error) => error,
         };
@@ -133,7 +134,7 @@ impl ResolvesClientCert for Presenter {
     }
 }
 
-/// Only TLS 1.3 is configured.
+/// Rejects a TLS 1.2 signature, because only TLS 1.3 is enabled.
 fn tls12() -> Result<HandshakeSignatureValid, Error> {
     Err(PeerIncompatible::Tls12NotOffered.into())
 }
@@ -174,7 +175,8 @@ impl ServerCertVerifier for RegionVerifier {
 }
 
 impl ClientCertVerifier for RegionVerifier {
-    /// Joining hosts have no certificate. All others are checked during the hello exchange.
+    /// Client certificates are optional, because joining hosts have none yet. All other hosts are checked during the
+    /// hello exchange.
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -111,7 +111,7 @@ impl<'a> Page<'a> {
         held.chain(self.retained.iter_mut().map(|host| (&*host.node_id, &mut host.down_ms)))
     }
 
-    /// Checks the hosts and generations.
+    /// Validates the node id and generation of each host in `deltas` and `retained`.
     pub(super) fn check(&self, generation_max: u64) -> Result<(), MalformedDelta> {
         let held = self.deltas.iter().map(|host| (host.node_id, host.generation));
         let retained = self.retained.iter().map(|host| (&*host.node_id, host.generation));
@@ -119,7 +119,7 @@ impl<'a> Page<'a> {
         owners.try_for_each(|(node_id, generation)| check_owner(node_id, generation, generation_max))
     }
 
-    /// The hosts after a node id, as many as fit.
+    /// Builds a page from the hosts that follow the given node id, adding hosts until the page is full.
     pub(super) fn after(
         after: Option<&str>,
         chitchat: &'a Chitchat,

@@ -106,7 +106,7 @@ async fn a_busy_host_redirects_to_another() {
     let mut joiner = builder();
     snapshot.restore(&mut joiner, &mut verifier(), Instant::now()).unwrap();
     assert_eq!(joiner.build().unwrap().hosts.len(), 5, "the suggested host served the snapshot");
-    // A host that does not request the next page has given up.
+    // The four transfers time out because no further pages are requested, so the busy host can serve snapshots again.
     time::sleep(ASKER_TIMEOUT).await;
     let snapshot = fetch(&wire(&network, 3), [address(1)], u64::MAX).await.unwrap();
     assert!(snapshot.pages.len() > 1);
@@ -189,7 +189,7 @@ async fn s20_records_that_their_host_did_not_publish_are_left_out() {
     assert_eq!(names, ["n0", "n2"]);
 }
 
-/// A host may have many generations at a time, each with the maximum number of records.
+/// A snapshot can still be fetched when one host publishes many generations, each filled with records.
 #[tokio::test(start_paused = true)]
 async fn s34_a_host_cannot_make_snapshots_too_long() {
     let mut peer = Peer::knowing(3, 1, Vec::new());

@@ -134,7 +134,7 @@ pub(super) async fn start(
     let chitchat_id = ChitchatId::new(node_id, generation, config.advertise);
     let failure_detector_config = FailureDetectorConfig {
         phi_threshold: 8.0,
-        // With a small window, detection is as fast after a day as after a minute.
+        // A small window keeps failure detection equally fast, however long the agent has been running.
         sampling_window_size: 100,
         max_interval: Duration::from_secs(10),
         initial_interval: Duration::from_secs(1).min(2 * config.interval),
@@ -148,7 +148,8 @@ pub(super) async fn start(
         cluster_id: config.identity.region.to_string(),
         gossip_interval: config.interval,
         listen_addr: config.listen,
-        // This task contacts the seeds itself: chitchat would resolve their names before it starts.
+        // Give chitchat no seeds, because it would resolve their names before starting. This task contacts them
+        // instead.
         seed_nodes: Vec::new(),
         failure_detector_config,
         marked_for_deletion_grace_period: Duration::from_secs(15 * 60),

@@ -66,8 +66,8 @@ impl GossipTask {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
         if let Err(error) = snapshot.restore(&mut self.builder, &mut self.seals, now) {
-            // The sender is not necessarily a forger: it re-encoded the records, and their owner may have encoded them
-            // differently.
+            // Count the invalid seal, but do not treat the sender as a forger: it re-encoded the records, and their
+            // owner may have encoded them differently.
             self.context.wire.counters().invalid_seal(snapshot.from, "snapshot", &error);
         }
         snapshot.apply(&mut chitchat, &mut self.seals, &self.context.config.interner);
@@ -85,8 +85,8 @@ impl GossipTask {
         if let Some(address) = silent.choose(&mut rand::rng()) {
             self.gossip(address);
         }
-        // In a large region that is split into small parts, chitchat's three random hosts per interval are too few,
-        // and hosts in the same part would declare each other dead.
+        // Contact suspects directly. When a large region splits into small parts, the three random hosts that chitchat
+        // contacts per interval are rarely reachable, so hosts in the same part would declare each other dead.
         let suspects = suspects(&view, Instant::now(), self.context.config.timings.detection);
         for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
             self.gossip(address);

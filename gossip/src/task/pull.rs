@@ -12,7 +12,7 @@ use crate::request::RequestKind;
 
 /// How long a response may take.
 const BOUND: Duration = Duration::from_secs(1);
-/// Maximum number of requests in flight. Beyond this, the records arrive by gossip.
+/// Maximum number of requests in flight. Further pulls are skipped, and their records arrive by gossip instead.
 const WAITING_MAX: usize = 64;
 
 /// A host's response, if there was one.

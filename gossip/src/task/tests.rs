@@ -192,7 +192,8 @@ async fn copy(from: &mut GossipTask, to: &mut GossipTask) {
     to.apply_snapshot(snapshot.unwrap()).await;
 }
 
-/// Hosts parse records and re-encode them for a snapshot. That may change the bytes and invalidate the seal.
+/// Re-encoding parsed records for a snapshot may change their bytes and invalidate the seal. The host that serves the
+/// snapshot must not be reported as a forger because of this.
 #[tokio::test(start_paused = true)]
 async fn s35_a_host_is_not_blamed_for_records_that_it_passes_on() {
     let network = MemoryNetwork::new();

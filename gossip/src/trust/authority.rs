@@ -95,7 +95,7 @@ impl Authority {
     }
 }
 
-/// The organizational unit of an authority's certificate is its region.
+/// Builds the parameters of an authority's certificate. The region is stored as the organizational unit.
 fn authority_params(region: &Region, name: &str, below: u8, validity: Validity) -> CertificateParams {
     let mut params = params(name, validity);
     params.distinguished_name.push(DnType::OrganizationalUnitName, region.as_str());

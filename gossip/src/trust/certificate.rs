@@ -48,7 +48,7 @@ impl Validity {
         (self.from + CLOCK_SLACK_S).min(self.to)
     }
 
-    /// When the host renews it: after two thirds of its lifetime.
+    /// When the host should renew the certificate: after two thirds of its lifetime.
     pub fn renewal(&self) -> i64 {
         self.to - (self.to - self.issued()) / 3
     }
@@ -171,7 +171,7 @@ pub fn to_pem(certificate: &CertificateDer<'_>) -> String {
 /// Reads the first PEM certificate in a string.
 ///
 /// # Errors
-/// What is wrong with the text.
+/// The text contains no certificate or is not valid PEM.
 pub fn from_pem(text: &str) -> Result<CertificateDer<'static>, String> {
     CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| error.to_string())
 }
@@ -179,7 +179,7 @@ pub fn from_pem(text: &str) -> Result<CertificateDer<'static>, String> {
 /// Reads the first certificate of a PEM file.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// The file cannot be read, contains no certificate, or is not valid PEM.
 pub fn from_pem_file(path: &Path) -> Result<CertificateDer<'static>, String> {
     CertificateDer::from_pem_file(path).map_err(|error| error.to_string())
 }
@@ -187,7 +187,7 @@ pub fn from_pem_file(path: &Path) -> Result<CertificateDer<'static>, String> {
 /// Reads all certificates of a PEM file.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// The file cannot be read or is not valid PEM.
 pub fn all_from_pem_file(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(|error| error.to_string())
 }

@@ -142,10 +142,10 @@ impl SigningKey {
         Self { seed, pair }
     }
 
-    /// Reads a PEM file as [`to_pem`](Self::to_pem) or `openssl genpkey -algorithm ed25519` writes it.
+    /// Reads a PEM file in the format written by [`to_pem`](Self::to_pem) or `openssl genpkey -algorithm ed25519`.
     ///
     /// # Errors
-    /// What is wrong with the file.
+    /// Returns a description of the problem if the file is unreadable or does not contain an Ed25519 key.
     pub fn from_pem_file(path: &Path) -> Result<Self, String> {
         let der = PrivateKeyDer::from_pem_file(path).map_err(|error| error.to_string())?;
         // PKCS #8 v2 appends the public key and has different length and version bytes, but the seed is at the same

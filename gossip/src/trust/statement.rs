@@ -115,7 +115,7 @@ impl Signed {
         Self { text, signer: key.verifying_key(), signature }
     }
 
-    /// The key that signed it, if the signature is valid.
+    /// The key of the claimed signer. This method does not verify the signature.
     pub fn signer(&self) -> VerifyingKey {
         self.signer
     }

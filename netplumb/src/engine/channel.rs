@@ -1,5 +1,5 @@
-//! Messages with file descriptors over a Unix socket. Each frame is its length in bytes (u32, little-endian)
-//! and a postcard value. The descriptors accompany the length (unix(7), SCM_RIGHTS).
+//! Sends and receives messages with file descriptors over a Unix socket. Each frame consists of a length in bytes (u32,
+//! little-endian) and a postcard value. The descriptors are sent with the length prefix (unix(7), SCM_RIGHTS).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -1,6 +1,7 @@
 //! The Internet checksum (RFC 1071). Pure.
 
-/// A one's complement sum of 16-bit words in native byte order, which does not affect the result.
+/// A one's complement sum of 16-bit words. The words are added in native byte order, because the byte order does not
+/// affect the checksum.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Sum(u64);
 
@@ -39,8 +40,8 @@ impl Sum {
         self.folded().map(|byte| !byte)
     }
 
-    /// As [`Sum::checksum`], but never zero. In UDP zero means "no checksum", and its complement is
-    /// equivalent.
+    /// Like [`Sum::checksum`], but returns the equivalent value 0xffff instead of zero, because zero means "no
+    /// checksum" in UDP.
     pub(super) fn nonzero_checksum(self) -> [u8; 2] {
         match self.checksum() {
             [0, 0] => [0xff, 0xff],

@@ -1,4 +1,4 @@
-//! The agent's side of the engine's process.
+//! The client through which the agent controls the engine process.
 //!
 //! The client has a copy of every descriptor and all settings. If the engine dies, the client starts another one and
 //! restores everything; interfaces keep their addresses, routes and queued packets. If the agent restarts, the engine
@@ -100,8 +100,8 @@ impl EngineClient {
         Ok(EngineClient { shared, stop, watcher: Some(watcher) })
     }
 
-    /// Adds an interface named `id`, without peers. While no agent is connected, the engine removes the interface once
-    /// `owner`, the owner of the container's namespace, is gone.
+    /// Adds an interface named `id`, without peers. `owner` refers to the owner of the container's namespace. If that
+    /// owner is gone and the agent is not connected, the engine removes the interface itself.
     ///
     /// # Errors
     /// As [`super::Engine::add`], and [`EngineError::Unreachable`].
@@ -194,7 +194,7 @@ impl EngineClient {
         Ok(())
     }
 
-    /// Gives peers new keys. See [`super::Engine::replace_peers`]. An older engine loses their sessions.
+    /// Gives peers new keys. See [`super::Engine::replace_peers`]. On an outdated engine, the peers' sessions are lost.
     pub fn replace_peers(&self, id: &str, peers: Vec<(PublicKey, PeerConfig)>) -> Result<(), EngineError> {
         if self.shared.wait_for_engine().outdated().is_some() {
             let (former, peers) = peers.into_iter().unzip();
@@ -471,7 +471,7 @@ impl ClientState {
         };
         let reply = connection.request(request, descriptors);
         if matches!(reply, Err(EngineError::Unreachable(_))) {
-            // A late reply would be mistaken for the reply to the next request.
+            // Disconnect, so that a late reply is not mistaken for the reply to the next request.
             self.disconnect();
         }
         reply

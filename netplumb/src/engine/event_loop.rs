@@ -216,7 +216,7 @@ impl InterfaceTable {
         let read = if is_tun { ActiveInterface::read_tun } else { ActiveInterface::read_udp };
         let mut closed = read(interface, &mut self.read_buffer, &mut self.buffers);
         if is_tun {
-            // For a TUN device an error means that it is being destroyed. For a socket it does not.
+            // An error event on a TUN device means that the device is being destroyed. On a socket, it is not fatal.
             closed |= flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);
         } else {
             closed |= flags.contains(epoll::EventFlags::HUP);

@@ -102,8 +102,8 @@ impl GroBatches {
         });
     }
 
-    /// Merges the packet into the latest batch of its flow, if it fits. Keeps the order within a flow, and
-    /// relative to fragments and other packets without ports between the same addresses.
+    /// Merges the packet into the latest batch of its flow, if it fits. The packet never overtakes an earlier packet of
+    /// its flow. Nor does it overtake a packet that has the same addresses but no ports, such as a fragment.
     fn append(&mut self, buffer: &[u8], at: Range<usize>, parsed: ParsedPacket) -> bool {
         let packet = &buffer[at.clone()];
         for batch in self.batches.iter_mut().rev().take(LOOK_BACK) {
@@ -227,8 +227,8 @@ impl GroBatch {
 }
 
 impl ParsedPacket {
-    /// None for packets without ports or with inconsistent lengths. Packets can be merged if they have a
-    /// payload, no IP options, and no TCP flags other than ACK, PSH and ECE.
+    /// Parses a packet's headers. Returns None if the packet has no ports or its lengths are inconsistent. A packet can
+    /// be merged if it has a payload, no IP options, and no TCP flags other than ACK, PSH and ECE.
     fn of(packet: &[u8]) -> Option<ParsedPacket> {
         let number = |at: usize| u16::from_be_bytes([packet[at], packet[at + 1]]);
         let (ip_header, length, protocol, id, is_atomic) = match packet.first()? >> 4 {

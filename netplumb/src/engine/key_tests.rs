@@ -1,4 +1,4 @@
-//! Key rotation, on either side and at any time.
+//! Tests that either end of a tunnel can rotate its key at any time.
 
 use std::collections::VecDeque;
 
@@ -176,7 +176,7 @@ impl TestLink {
         }
     }
 
-    /// Sends packets until all have arrived.
+    /// Runs eight rounds in which both hosts send a packet, all messages are delivered, and time advances.
     fn settle(&mut self) {
         for _ in 0..8 {
             (0..2).for_each(|host| self.run(Step::Send(host)));

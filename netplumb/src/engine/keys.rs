@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::state::PrivateKey;
 
-/// How long an interface accepts handshakes for its former key. An unreachable host cannot learn the new key, so this
-/// exceeds the time for which agents keep their tunnels to such a host.
+/// How long an interface accepts handshakes for its former key. An unreachable host cannot learn the new key, so the
+/// former key must stay valid for longer than agents keep their tunnels to such a host.
 const FORMER_KEY_TTL: Duration = Duration::from_secs(30 * 60);
 
 /// Handshake messages per second that are handled without a cookie. Each takes about 0.3 ms. When 50 members

@@ -1,4 +1,4 @@
-//! The optional descriptors of an interface. In a message they follow its TUN device and its UDP socket.
+//! The optional descriptors of an interface. In a message, they follow the interface's TUN device and UDP socket.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 

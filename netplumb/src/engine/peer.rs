@@ -12,8 +12,8 @@ use super::output::{Context, Output};
 use super::session::{Sessions, TimerOutput};
 use crate::state::{AllowedIps, PublicKey};
 
-/// Delays before repeating a first initiation that got no response: the peer may have learned of us only just
-/// now. After that, [`INITIATION_INTERVAL`] applies while there are packets to send, and otherwise
+/// Delays before repeating a first initiation that got no response: it may have arrived just before the peer learned
+/// our key. After these retries, [`INITIATION_INTERVAL`] applies while there are packets to send, and otherwise
 /// boringtun's REKEY_TIMEOUT of 5 s.
 const RETRY_AFTER: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_millis(200), Duration::from_millis(700)];

@@ -12,9 +12,9 @@ use rustix::thread::{
     set_capabilities, set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-/// The engine's user and group id is this number plus its process id. It shares them with no other process,
-/// because processes of the same user can kill or stop it and use up its resource limits. systemd reserves no
-/// ids from here to 2,147,352,575 (<https://systemd.io/UIDS-GIDS/>), and process ids are below 2^22.
+/// The engine's user and group id is this number plus its process id. The id must be unique, because any process of the
+/// same user could kill or stop the engine, or exhaust its resource limits. systemd reserves no ids from here to
+/// 2,147,352,575 (<https://systemd.io/UIDS-GIDS/>), and process ids are below 2^22.
 const FIRST_ID: u32 = 1_879_048_192;
 /// The first id to use in user namespaces that map only 16-bit ids, as in rootless containers. There are 14 free ids
 /// between the range of systemd's services and `nobody`.
@@ -52,7 +52,7 @@ pub fn drop_all(empty: &Path) -> io::Result<()> {
 /// Raises the open file limit to the maximum. Each member needs several descriptors.
 ///
 /// # Errors
-/// None on Linux.
+/// Never fails on Linux.
 pub fn raise_fd_limit() -> io::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

@@ -17,7 +17,7 @@ use crate::state::{AllowedIps, InterfaceConfig, PrivateKey, PublicKey, private_k
 /// Protocol version of this build. Version 4 adds [`Request::SetKey`] and [`Request::ReplacePeers`] to version
 /// 3.
 pub(super) const VERSION: u16 = 4;
-/// The oldest engine that an agent of this build supports.
+/// The oldest protocol version that an agent of this build supports.
 pub(super) const OLDEST_VERSION: u16 = 3;
 
 const MAGIC: [u8; 14] = *b"warren-engine\0";

@@ -13,8 +13,8 @@ use super::vnet::{Gso, GsoKind, PartialChecksum, VnetHeader};
 /// Free bytes needed after the data, for padding the last packet.
 pub(super) const PADDING: usize = 16;
 
-/// Maximum packets per read. The kernel splits datagrams into at most 128 (UDP_MAX_SEGMENTS), and we set the
-/// same limit for TCP (IFLA_GSO_MAX_SEGS). Without it, a container could send 64 kB to be split into segments
+/// Maximum packets per read. The kernel splits datagrams into at most 128 segments (UDP_MAX_SEGMENTS), and we set the
+/// same limit for TCP (IFLA_GSO_MAX_SEGS). Without the limit, a container could send 64 kB to be split into segments
 /// of one byte, and block other members for milliseconds.
 pub(crate) const SEGMENTS_MAX: usize = 128;
 

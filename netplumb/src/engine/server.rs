@@ -54,7 +54,7 @@ impl EngineServer {
     /// Listens on the Unix socket at `path`, which only its owner may open.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AddrInUse`] if another engine is running there, and errors of the file system.
+    /// [`io::ErrorKind::AddrInUse`] if another engine is already running there. File system errors are also returned.
     pub fn bind(path: &Path) -> io::Result<EngineServer> {
         let lock = lock(path)?;
         match fs::remove_file(path) {
@@ -253,7 +253,7 @@ impl ServerState {
         }
     }
 
-    /// The socket for `wg show` of each interface.
+    /// Each interface's socket for `wg show`.
     fn uapi(&self) -> impl Iterator<Item = (&String, &OwnedFd)> {
         self.optional.iter().filter_map(|(id, fds)| Some((id, fds.uapi.as_ref()?)))
     }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::keys::KeyPair;
 use crate::state::PublicKey;
 
-/// Bits of a session's index on the wire that tell apart the sessions of a peer.
+/// The number of bits in the on-wire session index that distinguish the sessions with one peer.
 pub(super) const NUMBER_BITS: u32 = 3;
 /// Maximum number of sessions with a peer.
 const SESSIONS_MAX: usize = 1 << NUMBER_BITS;
@@ -34,13 +34,13 @@ pub(super) struct Sessions {
     queue: VecDeque<Vec<u8>>,
 }
 
-/// The session of a pair of keys, established or not. Takes 11 kB.
+/// The session for one pair of keys. It may not be established yet. Uses 11 kB of memory.
 struct Session {
     tunn: Tunn,
     own_key: x25519::PublicKey,
     peer_key: PublicKey,
     number: u32,
-    /// Packets can be sent.
+    /// Whether packets can be sent with this session.
     is_established: bool,
     /// We responded to an initiation. The next data message confirms the session.
     is_unconfirmed: bool,
@@ -146,7 +146,8 @@ impl Sessions {
         }
     }
 
-    /// We responded to an initiation: the session is established when the peer uses it.
+    /// Marks the session as unconfirmed after we respond to an initiation. It becomes established when the peer uses
+    /// it.
     pub(super) fn await_confirmation(&mut self, number: u32) {
         if let Some(session) = self.get(number) {
             session.is_unconfirmed = true;
@@ -158,7 +159,8 @@ impl Sessions {
         self.get(number).is_some_and(|session| std::mem::take(&mut session.is_unconfirmed))
     }
 
-    /// A handshake is complete: from now on, packets are sent with this session.
+    /// Marks the session as established after its handshake, and all others as replaced. From now on, packets are sent
+    /// with this session.
     pub(super) fn establish(&mut self, number: u32, now: Instant) {
         for session in &mut self.all {
             let is_new = session.number == number;

@@ -47,7 +47,7 @@ fn an_unanswered_first_initiation_is_repeated_three_times() {
     assert_eq!(a.tunnels.retry_due(), None);
 }
 
-/// A restored path must not stay unused until REKEY_TIMEOUT.
+/// When a broken path is restored, traffic must resume without waiting for REKEY_TIMEOUT.
 #[test]
 fn while_packets_are_sent_initiations_repeat_every_second() {
     let (mut a, mut b) = pair();
@@ -223,7 +223,7 @@ fn replayed_initiations_are_counted() {
     for _ in 0..50 {
         b.receives(endpoint(1), &initiation);
     }
-    // b initiates once, in case the peer's clock was set back.
+    // Host b starts one handshake itself, in case these only look like replays because the peer's clock was set back.
     assert_eq!((b.sent_of(INITIATION), b.counters().replayed), (1, 50));
 }
 

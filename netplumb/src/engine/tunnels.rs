@@ -26,13 +26,14 @@ use super::session::NUMBER_BITS;
 use super::{Counters, Interface, InterfaceState, PeerConfig, PeerState};
 use crate::state::{InterfaceConfig, PrivateKey, PublicKey};
 
-/// Reject-After-Messages of the whitepaper, 2^64 - 2^13 - 1. boringtun does not check it, and would overflow.
+/// The WireGuard whitepaper's Reject-After-Messages limit, 2^64 - 2^13 - 1. We enforce it because boringtun does not,
+/// and a higher counter could cause an overflow there.
 const REJECT_AFTER_MESSAGES: u64 = u64::MAX - (1 << 13);
 
 /// Maximum ICMP errors per second.
 const ERRORS_PER_SECOND: u32 = 100;
 
-/// Bits of an index on the wire that boringtun leaves to us.
+/// Number of bits in a session index that boringtun lets the caller choose.
 const INDEX_BITS: u32 = 24;
 /// Number of index bits that hold the peer's slot. The remaining bits hold the session number.
 const SLOT_BITS: u32 = INDEX_BITS - NUMBER_BITS;
@@ -344,8 +345,8 @@ impl Tunnels {
         }
     }
 
-    /// Handles data for a session that does not exist here. After this engine restarts, the peer would use the
-    /// old session for another 15 s unless we initiate.
+    /// Handles a data message for an unknown session by starting a handshake with its sender. Otherwise, after this
+    /// engine restarts, the peer would keep using the old session for another 15 s.
     fn handle_unknown_session(&mut self, from: SocketAddrV4, cx: &mut Context<'_>) {
         self.counters.no_session += 1;
         if let Some(slot) = self.by_endpoint.get(&from).copied() {

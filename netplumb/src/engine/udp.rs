@@ -46,7 +46,7 @@ fn enlarge_buffers(udp: &OwnedFd) {
     if !has_room(current::socket_recv_buffer_size(udp))
         && setsockopt(udp, sockopt::RcvBufForce, &size).is_err()
     {
-        // Smaller buffers work too.
+        // Fall back to the largest permitted size. The socket still works with a smaller buffer.
         let _ = setsockopt(udp, sockopt::RcvBuf, &size);
     }
     if !has_room(current::socket_send_buffer_size(udp))
@@ -81,7 +81,7 @@ impl WireguardSocket {
         let flags = rustix::fs::fcntl_getfl(&fd)?;
         rustix::fs::fcntl_setfl(&fd, flags | OFlags::NONBLOCK)?;
         enlarge_buffers(&fd);
-        // Without UDP_GRO, the kernel returns one datagram per read.
+        // Failure is harmless: without UDP_GRO, the kernel returns one datagram per read.
         let _ = setsockopt(&fd, sockopt::UdpGroSegment, &true);
         Ok(WireguardSocket { fd, gso_disabled_until: Cell::new(None) })
     }
@@ -113,7 +113,8 @@ impl WireguardSocket {
         }
     }
 
-    /// Clears the error queue. It exists if IP_RECVERR is set (ip(7)), and would trigger epoll over and over.
+    /// Drains the socket's error queue, which is used if IP_RECVERR is set (ip(7)). Unread errors would keep waking
+    /// epoll.
     pub(super) fn drain_error_queue(&self, buffer: &mut [u8]) {
         let flags = RecvFlags::ERRQUEUE | RecvFlags::DONTWAIT;
         while rustix::net::recv(&self.fd, &mut *buffer, flags).is_ok() {}
@@ -180,7 +181,7 @@ impl GsoBatch {
         GsoBatch { to, segment_bytes: length, messages: 1, length }
     }
 
-    /// The batch with another message. None if it does not fit.
+    /// Returns the batch extended by one message, or None if that message does not fit.
     pub(super) fn with(&self, to: SocketAddrV4, length: usize) -> Option<GsoBatch> {
         let is_open = self.length == self.segment_bytes * self.messages && self.messages < MESSAGES_MAX;
         let fits = self.to == to && length <= self.segment_bytes && self.length + length <= BYTES_MAX;

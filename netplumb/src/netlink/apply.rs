@@ -151,7 +151,7 @@ impl Host {
         let owned_names: BTreeSet<String> =
             owned.networks.keys().map(|name| fabric_name(name)).chain(members).collect();
         for name in self.namespaces.names()? {
-            // An agent that was killed before mounting the namespace leaves an empty file.
+            // Also remove the empty file that remains if an agent is killed before it mounts the namespace.
             let is_orphan =
                 !owned_names.contains(&name) || self.namespaces.open(&name).is_ok_and(|n| n.is_none());
             if is_orphan {
@@ -214,7 +214,7 @@ impl Host {
             })?;
             return self.with_socket(binding, "set the MAC address and MTU of eth0", |rtnl| {
                 let mut attributes = vec![LinkAttribute::Mtu(mtu)];
-                // Setting a MAC flushes the neighbours, even if it is the same one.
+                // Set the MAC only if it differs, because even setting the same MAC flushes the neighbour entries.
                 if inner.mac != Some(mac) {
                     attributes.push(LinkAttribute::Address(mac.0.to_vec()));
                 }

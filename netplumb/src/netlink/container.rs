@@ -63,7 +63,8 @@ pub(crate) fn apply_all(
         (Err(error), [change]) => {
             vec![if change.is_removal() { ignore_missing_netns(Err(error)) } else { Err(error) }]
         }
-        // Apply them one by one: removals succeed without the namespace, other changes fail.
+        // The namespace could not be entered. Apply the changes one by one, because removals still succeed if it is
+        // gone.
         (Err(_), _) => apply_in_order(changes, |change| apply(wireguard, member, interface, change)),
     }
 }
@@ -136,8 +137,8 @@ impl ContainerSession<'_> {
                 rtnl.delete_address(index, *address)
             }
             ContainerChange::InterfaceUp => {
-                // Disables the link-local address, which could be chosen as source. Has to be done before the
-                // interface is up.
+                // Disables the link-local address, which the kernel might choose as a source address. This must happen
+                // before the interface is up.
                 netns::write_sysctl(&format!("ipv6/conf/{}/addr_gen_mode", interface.ifname), NO_LINK_LOCAL)?;
                 let index = index(rtnl, member, interface)?;
                 rtnl.set_link(index, vec![], true)
@@ -288,7 +289,7 @@ const NO_LINK_LOCAL: &str = "1";
 /// Enables IPv6 on the interface, without a link-local address. When the MTU grows large enough for IPv6, the
 /// kernel resets these settings.
 fn enable_ipv6(ifname: &str, up: bool) -> io::Result<()> {
-    // Runtimes may apply `--sysctl` after the attach.
+    // Check again that the container allows IPv6, because runtimes may apply `--sysctl` after the attach.
     if !netns::allows_ipv6() {
         return Err(io::Error::from_raw_os_error(libc::EACCES));
     }
@@ -301,7 +302,7 @@ fn enable_ipv6(ifname: &str, up: bool) -> io::Result<()> {
     netns::write_sysctl(&disable, "0")
 }
 
-/// The member's own interface, not another one with the same name.
+/// Looks up the member's interface. Fails if the name now belongs to an unrelated interface.
 fn owned_link(rtnl: &mut Rtnl, member: &str, interface: &InterfaceRef) -> io::Result<Link> {
     let link = rtnl.link(&interface.ifname)?.filter(|link| link.group == interface_group(member));
     link.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))

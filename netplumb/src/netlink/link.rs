@@ -34,7 +34,7 @@ pub(crate) struct Link {
     pub(crate) name: String,
     pub(crate) up: bool,
     pub(crate) mtu: u32,
-    /// IFLA_GROUP. Marks our links: no other mark can be set when a link is created.
+    /// IFLA_GROUP. It identifies warren's links, because it is the only marker that can be set when a link is created.
     pub(crate) group: u32,
     pub(crate) mac: Option<Mac>,
     pub(crate) alias: String,
@@ -136,7 +136,7 @@ impl From<Vec<InfoVxlan>> for VxlanLink {
     }
 }
 
-/// Checks an interface name by the kernel's rules (dev_valid_name). Names become part of paths.
+/// Checks an interface name against the kernel's rules (dev_valid_name), because the name is later used in file paths.
 pub(crate) fn check_ifname(name: &str) -> Result<(), Error> {
     let allowed = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, '/' | ':');
     let good = (1..=15).contains(&name.len()) && name != "." && name != ".." && name.chars().all(allowed);
@@ -240,12 +240,12 @@ impl Rtnl {
     /// Changes the local address and the MTU of `vxlan0`. VNI and port cannot change in place.
     pub(crate) fn change_vxlan(&mut self, index: u32, local: IpAddr, mtu: u32) -> io::Result<()> {
         self.change_link(at(of_kind(InfoKind::Vxlan, index), local).learning(false))?;
-        // The kernel does not accept both changes in a single message (vxlan_nl2conf).
+        // Set the MTU separately, because the kernel does not accept both changes in one message (vxlan_nl2conf).
         self.set(LinkUnspec::new_with_index(index).mtu(mtu))
     }
 
-    /// Creates `vxlan0` in `target`. Its UDP socket stays in this socket's namespace. Not bound to a lower
-    /// interface, because it would be removed together with that interface.
+    /// Creates `vxlan0` in `target`. Its UDP socket stays in this socket's namespace. The device is not bound to a
+    /// lower interface, because removing that interface would then remove `vxlan0` too.
     pub(crate) fn create_vxlan(
         &mut self,
         target: BorrowedFd<'_>,
@@ -274,7 +274,8 @@ impl Rtnl {
     }
 }
 
-/// A change to an existing link. Omits the name: some kernels reject it while the link is up (6.1).
+/// A change to an existing link. Omits the link's name, because some kernels (such as 6.1) reject that attribute while
+/// the link is up.
 fn of_kind<T: Default>(kind: InfoKind, index: u32) -> LinkMessageBuilder<T> {
     LinkMessageBuilder::new_with_info_kind(kind).index(index)
 }

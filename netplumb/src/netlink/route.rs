@@ -18,7 +18,7 @@ use rtnetlink::RouteMessageBuilder;
 use crate::netlink::link::absent;
 use crate::netlink::socket::Rtnl;
 
-/// The protocol of our routes, which marks them as ours.
+/// The protocol number that identifies routes created by warren.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(87);
 /// Metric of our `unreachable` routes: the lowest priority apart from one reserved value.
 const UNREACHABLE_METRIC: u32 = u32::MAX - 1;
@@ -38,7 +38,7 @@ pub(crate) struct RouteEntry {
     pub(crate) mtu: Option<u32>,
 }
 
-/// Selects routes. Containers may have hundreds of thousands that are not ours.
+/// Selects which routes to read, because a container may have hundreds of thousands of routes that are not ours.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RouteFilter {
     All,

@@ -24,7 +24,7 @@ pub(crate) fn find(wireguard: &Wireguard, members: &BTreeMap<String, PublicKey>)
     }
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    // Mounts first: their paths stay valid when processes end.
+    // Search mounted namespaces first, because their paths stay valid when processes exit.
     for path in mounted().into_iter().chain(of_processes()) {
         let Ok(namespace) = netns::open(&path) else { continue };
         let Ok(inode) = rustix::fs::fstat(&namespace).map(|stat| stat.st_ino) else { continue };

@@ -1,6 +1,6 @@
 //! A route netlink socket (RFC 3549, rtnetlink(7)).
 //!
-//! The kernel replies within the system call that sends the request, so calls only ever wait for RTNL.
+//! The kernel replies within the system call that sends the request, so calls only ever wait for the RTNL lock.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -41,7 +41,7 @@ impl Rtnl {
         socket.connect(&SocketAddr::new(0, 0))?;
         // The reply is ready as soon as the request is sent. A read would block only if the reply had been lost.
         socket.set_non_blocking(true)?;
-        // Otherwise the kernel adds the request to each error.
+        // Stop the kernel from including a copy of the request in each error message.
         socket.set_cap_ack(true)?;
         Ok(Rtnl { socket, sequence: 0 })
     }
@@ -73,7 +73,7 @@ impl Rtnl {
 
     /// Sends a request with a single reply. None if there is no such object.
     pub(crate) fn get(&mut self, message: RouteNetlinkMessage) -> io::Result<Option<RouteNetlinkMessage>> {
-        // The acknowledgement ends the exchange even if the reply cannot be parsed.
+        // Request an acknowledgement, so that the exchange ends even if the reply cannot be parsed.
         let answers = self.ask([(message, NLM_F_ACK)])?;
         match answers.error {
             Some(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),

@@ -47,7 +47,7 @@ pub fn underlay_mtu(address: IpAddr) -> Result<u32, Error> {
     mtu_at(&mut rtnl, address)
 }
 
-/// As [`underlay_mtu`], with a socket of the host's namespace.
+/// Like [`underlay_mtu`], but uses an existing netlink socket in the host's namespace.
 pub(super) fn mtu_at(rtnl: &mut Rtnl, address: IpAddr) -> Result<u32, Error> {
     let failed = |error| Error::kernel("read the underlay's MTU", error);
     let owner = rtnl.addresses().map_err(failed)?.into_iter().find(|(_, net)| net.addr() == address);

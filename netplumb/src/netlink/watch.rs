@@ -79,7 +79,7 @@ impl NamespaceWatch {
                     _ = watched
                         .insert(path.clone(), WatchedNetns { inode, nsid, locations: locations.clone() })
                 }
-                // Either the namespace has just been removed, or the next audit will check it.
+                // The error is harmless: either the namespace was just removed, or the next audit will check it.
                 Err(error) => tracing::debug!(path = %path.display(), %error, "cannot watch a namespace"),
             }
         }
@@ -199,8 +199,8 @@ fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Opti
     Ok((length, nsid))
 }
 
-/// Whether a message is about a link, address, route or FDB entry. Ignores neighbour entries: those in containers
-/// change all the time, and reading ours is slow. Audits check them.
+/// Whether a message is about a link, address, route or FDB entry. Neighbour entries are left to the audits, because
+/// the entries in containers change constantly and warren's own entries are slow to read.
 fn is_relevant(message: &[u8]) -> bool {
     let is_neighbour = matches!(kind(message), libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH);
     // The address family follows the header.

@@ -1,4 +1,4 @@
-//! A member's WireGuard interface. It is in the container's namespace, its UDP socket in the binding
+//! A member's WireGuard interface. The interface is in the container's namespace, and its UDP socket is in the binding
 //! namespace.
 //!
 //! Interfaces carry the member's mark ([`interface_group`]) from their creation, so that another program's
@@ -82,8 +82,8 @@ impl Wireguard {
             Wireguard::Kernel => {
                 let exists = present.is_some_and(|seen| kernel::is_wireguard(&seen));
                 if is_owned && !exists {
-                    // The link is the engine's TUN device, left over from before the backend changed. Closing its
-                    // descriptors would remove it too, but not immediately.
+                    // The link is the engine's TUN device, left over from before the backend changed. Remove it
+                    // explicitly, because closing its descriptors does not remove it immediately.
                     self.remove(member, interface)?;
                 }
                 kernel::create(member, interface, container.as_fd(), binding, port, config, exists)

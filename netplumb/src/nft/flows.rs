@@ -237,7 +237,7 @@ impl FlowSet {
         expression("dynset", Expressions::Other { expression_type: "dynset".to_owned(), attributes })
     }
 
-    /// Reads the set's counters. Parses the reply by hand, because netlink-packet-netfilter discards them.
+    /// Reads the set's counters. Parses the reply by hand, because netlink-packet-netfilter discards the counters.
     fn read(&self, socket: &Socket, table: &str, family: &IpFamily) -> io::Result<FlowCounts> {
         const NFGENMSG_BYTES: usize = 4;
         const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;

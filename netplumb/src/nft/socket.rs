@@ -34,8 +34,8 @@ pub(super) enum BatchEnd {
     DryRun,
 }
 
-/// A socket in the namespace it was opened in. The kernel replies within the system call that sends the
-/// request, so calls never wait.
+/// A netfilter socket, tied to the namespace in which it was opened. The kernel replies within the system call that
+/// sends the request, so calls never wait.
 pub(super) struct NftSocket {
     socket: Socket,
     sequence: u32,
@@ -53,7 +53,7 @@ impl NftSocket {
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_non_blocking(true)?;
-        // Otherwise the kernel adds the request to each error.
+        // Stop the kernel from including a copy of the request in each error reply.
         socket.set_cap_ack(true)?;
         Ok(NftSocket { socket, sequence: 0 })
     }
@@ -66,8 +66,8 @@ impl NftSocket {
         NftSocket { socket, sequence: 0 }
     }
 
-    /// Reads all replies to `request`. Skips objects that cannot be decoded: they are not ours, or were
-    /// changed.
+    /// Reads all replies to `request`. Skips objects that cannot be decoded, because another program must have created
+    /// or modified them.
     pub(super) fn dump(&mut self, request: &NfTablesMessage) -> io::Result<Vec<NfTablesMessage>> {
         for _ in 0..DUMPS {
             if let Some(found) = self.dump_once(request)? {
@@ -146,7 +146,8 @@ impl NftSocket {
         self.acknowledged(first, last, self.sequence)
     }
 
-    /// Reads the acknowledgements of the messages after `first` up to `last`, and errors up to `end`.
+    /// Reads the acknowledgements for sequence numbers `first + 1..=last`. Fails if it encounters an error for any
+    /// message in `first..=end`.
     fn acknowledged(&self, first: u32, last: u32, end: u32) -> io::Result<()> {
         let mut missing = last - first;
         while missing > 0 {

@@ -9,8 +9,8 @@ use crate::state::PublicKey;
 
 /// Peers by public key. Each address belongs to the peer that it was last assigned to (cryptokey routing).
 ///
-/// A sorted vector of shared entries: all members of a network have the same peers, and a host with 50 members of 1,000
-/// peers each has 50,000 entries.
+/// The peers are stored as a sorted vector of shared entries to save memory. All members of a network have the same
+/// peers, so without sharing, a host with 50 members and 1,000 peers per member would store 50,000 entries.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PeerTable(Vec<SharedPeer>);
 

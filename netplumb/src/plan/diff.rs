@@ -135,7 +135,7 @@ impl NetworkDiff<'_> {
         for (mac, endpoints) in existing {
             match fabric.fdb.get(mac) {
                 Some(vtep) => {
-                    // Setting the entry replaces one endpoint. All others have to be removed first.
+                    // Setting an entry replaces only one endpoint, so remove any other stale endpoints first.
                     let stale = endpoints
                         .iter()
                         .filter(|endpoint| *endpoint != vtep)
@@ -235,7 +235,7 @@ impl MemberDiff<'_, '_> {
         if ethernet.is_none_or(|current| !current.up || current.addresses != BTreeSet::from([address])) {
             self.add_to_binding(BindingChange::Ethernet { address });
         }
-        // A new MAC flushes the neighbours.
+        // Changing the MAC address flushes the neighbour table, so treat the table as empty in that case.
         let empty = BTreeMap::new();
         let kept = ethernet.is_some_and(|current| current.mac == mac);
         self.neighbours(

@@ -21,11 +21,12 @@ pub(crate) const MEMBERS: u8 = 3;
 /// Random choices from which a network is built.
 #[derive(Debug, Clone)]
 pub(crate) struct Choice {
-    /// These three flags each select one of two values: for the VXLAN port, the MTU and the subnet.
+    /// `port`, `low` and `subnet` each choose between two values, for the VXLAN port, MTU and subnet respectively.
     pub(crate) port: bool,
     pub(crate) low: bool,
     pub(crate) subnet: bool,
-    /// Local and remote members: absent, or with one of two keys and addresses, with IPv6 or without.
+    /// The local and remote members. Each tuple selects one of two keys, one of two addresses, and whether the member
+    /// has IPv6. `None` means that the member is absent.
     pub(crate) members: [Option<(u8, u8, bool)>; 3],
     pub(crate) remotes: [Option<(u8, u8, bool)>; 3],
 }

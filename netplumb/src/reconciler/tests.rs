@@ -18,7 +18,7 @@ proptest! {
             owned.networks.remove(NETWORKS[0]);
             owned.networks.get_mut(NETWORKS[1]).unwrap().remove(&member_id(0));
             let before = kernel.state();
-            // Creating objects may fail, for example because a foreign network uses the VNI.
+            // Ignore the report: creating objects may fail, for example because a foreign network uses the VNI.
             let mut reconciler = Reconciler::new(kernel.clone());
             reconciler.reconcile(&desired, &owned, Prune::All).await;
             let after = kernel.state();
@@ -104,7 +104,7 @@ impl Handshakes {
         one_network(network)
     }
 
-    /// Reconciles. Returns for each peer that was written whether a handshake was initiated.
+    /// Runs one reconciliation. For each peer that was written, returns whether a handshake was initiated.
     fn reconcile(&mut self, remote: Remote) -> Vec<bool> {
         written_peers(&block_on(self.0.reconcile(&Self::desired(remote), &all_owned(), Prune::All)))
     }
@@ -141,7 +141,8 @@ fn a_peer_that_is_ready_when_it_appears_gets_a_handshake() {
     assert_eq!(member.reconcile(Remote::Initiate), [true]);
 }
 
-/// The peers have not added the new member yet, so they would drop its initiation. The kernel retries only after 5 s.
+/// A new member must not initiate handshakes. Its peers have not added it yet and would drop the initiation, and the
+/// kernel would then wait 5 s before retrying.
 #[test]
 fn a_new_interface_does_not_initiate_handshakes() {
     let mut member = Handshakes::new();

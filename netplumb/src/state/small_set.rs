@@ -1,4 +1,4 @@
-//! A sorted set for one or two items.
+//! A sorted set that is optimized for holding one or two items.
 
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// A sorted set whose clones share their items. A host with 50 members of 1,000 peers each stores 50,000 of these.
+/// A sorted set whose clones share their items. Sharing saves memory: a host with 50 members, each with 1,000 peers,
+/// stores 50,000 of these sets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(from = "Vec<T>", bound(deserialize = "T: Ord + Deserialize<'de>"))]
 pub struct SmallSet<T>(Arc<[T]>);
@@ -115,7 +116,7 @@ mod tests {
         assert_eq!(Vec::from_iter(addresses), [b, c]);
     }
 
-    /// The agent and the engine may run different versions, one of which encodes a `BTreeSet`.
+    /// The encodings must match, because the agent or the engine may run an older version that uses a `BTreeSet`.
     #[test]
     fn the_encoding_equals_that_of_a_btree_set() {
         let addresses = ["fd00::1".parse().unwrap(), "10.0.0.1".parse().unwrap()];

@@ -189,7 +189,7 @@ fn parse(packet: &[u8], is_outgoing: bool, at_us: u64) -> Option<CapturedSegment
     })
 }
 
-/// A classic BPF program. A load beyond the end of a packet rejects it.
+/// Builds the socket's classic BPF filter. The kernel rejects a packet if the filter reads past its end.
 fn filter(sample: RequestSample) -> Vec<SockFilter> {
     const FIN: u32 = 0x01;
     const RST: u32 = 0x04;

@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// Checks that nothing is left to do.
+    /// Checks that the kernel of host `i` matches its desired state.
     pub async fn assert_settled(&self, i: usize) {
         let desired = self.desired(i);
         assert_settled(&self.hosts[i].kernel, &desired, &owned_objects(&desired)).await;
@@ -125,7 +125,7 @@ async fn a_stream_of_small_segments_is_not_retransmitted() {
     client.write_all(&vec![7; BYTES]).unwrap();
     drop(client);
     assert_eq!(reading.join().unwrap(), BYTES as u64);
-    // A line of names, then one of values (proc(5)).
+    // The output has a line of counter names followed by a line of values (proc(5)).
     let counters = world.containers[0].run("grep ^Tcp: /proc/net/snmp");
     let [names, values] = [0, 1].map(|line| counters.lines().nth(line).unwrap().split(' '));
     let counters: BTreeMap<&str, &str> = names.zip(values).collect();
@@ -248,7 +248,7 @@ async fn detaching_restores_the_previous_state() {
     assert!(world.ping(56));
 }
 
-/// Simulates an agent that ended together with the engine, and lost its journal.
+/// Simulates a host on which both the agent and the engine have exited and the journal is lost.
 #[tokio::test]
 async fn objects_of_a_lost_journal_are_removed() {
     let mut world = World::new();
@@ -269,7 +269,8 @@ async fn objects_of_a_lost_journal_are_removed() {
     assert!(!kernel.inspect_container(&source).await.unwrap().has_leftovers);
 }
 
-/// The agent was restarted and lost one member's journal entry and container. The network's other member keeps running.
+/// Simulates an agent restart after which one member's journal entry and container are both gone. The host's other
+/// member keeps running.
 #[tokio::test]
 async fn objects_of_a_vanished_member_are_removed_without_affecting_others() {
     let mut world = World::new();
@@ -373,8 +374,8 @@ async fn a_restarted_agent_keeps_existing_objects() {
     assert!(world.ping(56));
 }
 
-/// Without agent and engine, TUN devices disappear. Everything else stays, including interfaces of the kernel's
-/// WireGuard.
+/// TUN devices disappear when both the agent and the engine exit. All other objects remain, including kernel WireGuard
+/// interfaces.
 #[tokio::test]
 async fn only_tun_devices_are_recreated_after_agent_and_engine_died() {
     let mut world = World::new();

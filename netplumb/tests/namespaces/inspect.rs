@@ -33,7 +33,8 @@ link set wg0 up
 route add 10.9.0.0/24 dev wg0
 END
 sleep 0.1; [ $i = 20 ] || ip link del wg0";
-    // The kernel lists routes in order. These come first, and slow the dump enough for the rename to happen during it.
+    // Add many routes that the kernel lists before the interface's route. They slow the dump enough for the rename to
+    // happen during it.
     space.run(
         "seq 0 49999 | awk '{ printf \"route add 10.8.%d.%d dev lo\\n\", $1 / 256, $1 % 256 }' | ip -batch -",
     );
@@ -42,7 +43,8 @@ sleep 0.1; [ $i = 20 ] || ip link del wg0";
         let run = scope.spawn(|| space.run(&format!("for i in $(seq 20); do {container}\ndone")));
         let mut is_last = false;
         while !is_last {
-            // On a busy machine, only the last inspection may find the interface with its route.
+            // Inspect once more after the script ends. On a busy machine, that may be the only inspection that finds
+            // the interface with its route.
             is_last = run.is_finished();
             let inspected = host.kernel.inspect_container(&source);
             let seen = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(inspected));

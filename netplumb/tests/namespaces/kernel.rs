@@ -166,7 +166,7 @@ async fn peers_are_added_and_removed_in_batches<T: Twin>() {
     assert_eq!(report.applied(), 3, "FDB entries, neighbours and peers, each in one batch");
     assert_eq!(pending_ops(&kernel, &many, &journal, Prune::All).await, [""; 0]);
 
-    // While the view is incomplete, peers stay.
+    // Peers are not removed while the view is incomplete.
     assert_eq!(reconciler.reconcile(&first, &journal, Prune::LocalOnly).await.applied(), 0);
     assert_eq!(pending_ops(&kernel, &first, &journal, Prune::LocalOnly).await, [""; 0]);
     assert_eq!(reconciler.reconcile(&first, &journal, Prune::All).await.applied(), 3);
@@ -445,7 +445,8 @@ contract!(
     missing_objects_are_errors,
 );
 
-/// A container with CAP_NET_ADMIN can add any number of routes, and its member is observed regularly.
+/// A container with CAP_NET_ADMIN can add any number of routes. They must not slow down the agent, which reads the
+/// member's kernel state regularly.
 #[tokio::test]
 async fn s12_many_routes_in_a_container_do_not_slow_down_observation() {
     let mut twin = Real::new();

@@ -87,8 +87,8 @@ pub struct Host {
 }
 
 impl Host {
-    /// Uses the kernel's WireGuard if available, like an agent without configuration. `make e2e-kernel`
-    /// requires it.
+    /// Creates a host that uses the kernel's WireGuard if available, as an agent does by default. Under
+    /// `make e2e-kernel`, the host never falls back to userspace WireGuard.
     pub fn new() -> Host {
         Host::with(std::env::var_os("WARREN_TEST_KERNEL").map_or(Backend::Auto, |_| Backend::Kernel))
     }
@@ -247,7 +247,7 @@ pub fn desired(network: Network) -> Desired {
     Desired { networks: BTreeMap::from([(NETWORK.to_owned(), Arc::new(network))]) }
 }
 
-/// The owned objects of everything that is desired.
+/// Lists every object in `desired` as owned.
 pub fn owned_objects(desired: &Desired) -> OwnedObjects {
     let members = |network: &Network| {
         let owned = |member: &Member| OwnedMember {

@@ -19,7 +19,7 @@ fn world() -> World {
     World::of([Host::with(Backend::Kernel), Host::with(Backend::Kernel)])
 }
 
-/// A peer with an IPv4 and an IPv6 address, so that dumps split it.
+/// A peer with an IPv4 and an IPv6 address, so that the kernel may split it across the messages of a dump.
 fn peer(number: u16) -> (PublicKey, Peer) {
     let mut key = [0; 32];
     key[..2].copy_from_slice(&number.to_be_bytes());
@@ -36,7 +36,7 @@ fn peer(number: u16) -> (PublicKey, Peer) {
     (key, peer)
 }
 
-/// One local member with peers of these numbers.
+/// The desired state for one local member that has a peer for each of `numbers`.
 fn with_peers(here: &Identity, container: &Space, numbers: impl Iterator<Item = u16>) -> Desired {
     let containers = BTreeMap::from([(here.id.clone(), container.netns())]);
     let mut network = network(HOSTS[0], std::slice::from_ref(here), &containers);
@@ -94,7 +94,7 @@ async fn a_thousand_peers_can_be_set_read_and_removed() {
     );
 }
 
-/// wireguard-control creates missing interfaces, in any namespace.
+/// wireguard-control creates an interface if it is missing, in any namespace. warren must prevent that.
 #[tokio::test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 async fn interfaces_that_are_not_owned_are_never_created_or_changed() {
@@ -118,7 +118,7 @@ async fn interfaces_that_are_not_owned_are_never_created_or_changed() {
         assert!(matches!(&error, Error::Missing { .. } | Error::Netlink { .. }), "{error:?}");
         assert!(!container.succeeds("ip link show wg0"), "after {op:?}");
     }
-    // Another program's WireGuard interface of the same name.
+    // Simulate another program creating a WireGuard interface with the same name.
     container.run("ip link add wg0 type wireguard");
     let before = container.run("wg show wg0 dump; ip -d link show wg0");
     for op in &ops {
@@ -146,7 +146,7 @@ async fn an_interface_is_recreated_with_its_binding_namespace() {
     let before = index(&world);
     rustix::mount::unmount(&binding, rustix::mount::UnmountFlags::DETACH).unwrap();
     let desired = world.desired(0);
-    // The reconciler's cached socket belongs to the old namespace.
+    // The audit must succeed even though the reconciler's cached socket still belongs to the old namespace.
     let report = world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await;
     assert_clean(&report);
     assert!(report.drift.iter().any(|op| op.kind() == "interface"), "{report:?}");

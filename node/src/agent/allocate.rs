@@ -83,8 +83,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
     }
 
-    /// The counter of a claim to these resources. If their last holder was on a removed host, the new claim gets a
-    /// lower counter than that holder's, so that it wins if the host returns.
+    /// Returns the counter for a new claim to these resources. If their last holder was on a removed host, the counter
+    /// is lower than that holder's, so that the new claim wins if the host returns.
     pub(super) fn claim_counter(
         &self,
         network: NetworkId,

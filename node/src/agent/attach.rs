@@ -108,7 +108,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         Ok(container)
     }
 
-    /// Refuses a kernel that cannot protect private addresses, unless the configuration allows it.
+    /// Fails if the kernel lacks nf_tables and so cannot protect private addresses, unless `unguarded` is set.
     pub(super) fn check_guard(&self, container: &Container) -> Result<(), Error> {
         if container.nf_tables || self.unguarded {
             return Ok(());

@@ -40,9 +40,9 @@ pub(super) enum Command {
     /// Replace a member's key if its public key still matches the given one. Replies with the kernel revision that
     /// contains the new key.
     ReplaceKey(MemberId, PublicKey, PrivateKey, oneshot::Sender<Result<u64, Error>>),
-    /// Publish the new keys that are already set on their interfaces. Replies whether there were any.
+    /// Publish the new keys that are already set on their interfaces. The reply says whether there were any.
     PublishKeys(oneshot::Sender<bool>),
-    /// Prevent the recovery of a member that has no journal entry. Replies whether recovery was still pending.
+    /// Prevent the recovery of a member that has no journal entry. The reply says whether recovery was still pending.
     DetachUnknown(MemberId, oneshot::Sender<bool>),
 
     /// Allocate an address for a member that will be identified later.
@@ -56,7 +56,7 @@ pub(super) enum Command {
     /// The runtime has moved the interface into the container. The flag says whether the container has IPv6.
     InterfaceMoved(Box<Entry>, bool, oneshot::Sender<()>),
 
-    /// Allocate new resources for a member that lost its own in a conflict.
+    /// Allocate new resources for a member whose claim lost a conflict.
     ResolveConflict(MemberId, Box<Attempt>, oneshot::Sender<Round<()>>),
     /// Ask a coordinator for a resource. Replies with `None` if the coordinator does not respond in time.
     AskCoordinator(HostId, AllocationRequest, oneshot::Sender<Option<AllocationResponse>>),

@@ -31,7 +31,7 @@ struct Confirmation {
     from: HostId,
     claim: PublishedClaim,
     deadline: Instant,
-    /// The kernel revision that contains the member; `None` until the member's record has arrived.
+    /// The revision of the desired kernel state that includes the member; `None` until the member's record has arrived.
     revision: Option<u64>,
     /// When to pull the record from the member's host; `None` after the pull.
     pull_at: Option<Instant>,
@@ -130,7 +130,8 @@ mod tests {
     use super::*;
     use crate::allocation::fixtures::{self, pn};
 
-    /// Pulling earlier would make every host of a network exchange digests with the attaching host.
+    /// A record is pulled only when it is overdue. Otherwise, every host in the network would send the attaching host a
+    /// needless request.
     #[tokio::test(start_paused = true)]
     async fn only_late_records_are_pulled_and_once_from_each_host() {
         let start = Instant::now();

@@ -52,7 +52,7 @@ impl Conflicts {
 impl<K: Kernel, S: Store> Handle<K, S> {
     /// Allocates new resources for a member that lost its own. The member keeps its key and its names.
     async fn resolve_conflict(self, member: MemberId) {
-        // The event loop logs errors.
+        // Ignore the result, because the event loop logs any error.
         let _ = self
             .allocate(None, |attempt, reply| Command::ResolveConflict(member.clone(), attempt, reply))
             .await;

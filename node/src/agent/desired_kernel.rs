@@ -29,7 +29,7 @@ pub(super) struct DesiredKernel {
     pub(super) revision: u64,
     /// Networks with ambiguous MACs: they cannot be updated member by member.
     ambiguous: BTreeSet<NetworkId>,
-    /// Members on other hosts that appeared a short while ago.
+    /// Members that recently appeared on other hosts.
     recent: BTreeMap<MemberKey, Instant>,
     reconciler: watch::Sender<Target>,
 }

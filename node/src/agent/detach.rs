@@ -48,7 +48,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// Detaches a member that is missing from the journal. If the journal was lost, and the region has not yet reported
-    /// which members this host had, this member will not be recovered. Returns whether recovery was still pending.
+    /// which members this host had, this call excludes the member from recovery. Returns whether recovery was still
+    /// pending.
     pub async fn detach_unknown(self, member: MemberId) -> Result<bool, Error> {
         let is_unknown = self.wait_for_recovery(&member).await?;
         if is_unknown {
@@ -71,7 +72,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// Publishes a member's release and waits for the disk, in this order: a full or hanging disk must not keep a
-    /// stopped container in DNS. Returns the kernel revision without the member.
+    /// stopped container in DNS. Returns the revision of the desired kernel state that omits the member.
     pub(super) async fn end(&self, member: MemberId) -> Result<u64, Error> {
         let revision = self.send(|reply| Command::RemoveMember(member.clone(), reply)).await?;
         self.wait_for_recovery(&member).await?;

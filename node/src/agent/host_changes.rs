@@ -22,8 +22,8 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Smallest jump between two readings that counts as a clock step, in seconds. NTP slews the clock far more slowly.
 const CLOCK_STEP_S: i64 = 2;
 
-/// Reads the facts regularly, and when the underlay or the region's trust changes. Ends when the last receiver is
-/// dropped.
+/// Reads the host's facts periodically, and whenever the underlay or the region's trust store changes. Returns when the
+/// last receiver is dropped.
 pub(super) async fn watch_host<K: Kernel>(
     kernel: Arc<K>,
     clock: WallClock,

@@ -71,18 +71,18 @@ pub(super) struct ConfirmationRequest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiagnosticRequest {
-    /// What your records, kernel and DNS say about the path from your member to another one: a
+    /// Report what your records, kernel and DNS say about the path from your member to another one, as a
     /// [`crate::explain::PathState`].
     Path(PathQuery),
-    /// Which pings from your member to another one are answered: [`crate::explain::ProbeResults`].
+    /// Ping another member from your member, and report the outcome as [`crate::explain::ProbeResults`].
     Probe(ProbeRequest),
-    /// The operations that would repair your kernel, as text.
+    /// List the operations that would repair your kernel, as text.
     Drift,
-    /// Your time in milliseconds since 1970.
+    /// Report your current time in milliseconds since 1970.
     Clock,
-    /// The traffic of your members in a network: a [`crate::traffic::HostReport`].
+    /// Report the traffic of your members in a network, as a [`crate::traffic::HostReport`].
     Traffic(NetworkId),
-    /// The latest HTTP requests to your members of an app: a [`crate::traffic::LogPage`].
+    /// List the latest HTTP requests to your members of an app, as a [`crate::traffic::LogPage`].
     Requests(LogQuery),
 }
 

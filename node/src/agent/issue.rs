@@ -138,7 +138,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
                 (host.host, host.key)
             }
         };
-        // Save before issuing, so that a crash cannot free the name or the invitation for another host.
+        // Save before issuing the certificate, so that another host cannot reuse the name or the invitation after a
+        // crash.
         self.wait_for_disk(ItemId::Invitations).await.map_err(failed)?;
         let chain = certificates.issue(&authority, &host, &key);
         let seeds = self.send(Command::ListSeeds).await.map_err(failed)?;

@@ -157,7 +157,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     /// Gives up addresses that a member of a live host now holds. This host's claim gets the highest counter, so that
     /// it loses in every view.
     fn yield_taken_addresses(&mut self) {
-        // A host that is known only from disk may be long gone.
+        // Ignore hosts that are known only from the stored view, because they may have left long ago.
         let is_live = |h: &Host| h.liveness.is_up() && h.source != RecordSource::Disk;
         let is_taken = |e: &&Entry| {
             let others = self.region.live_hosts().filter(|(_, h)| is_live(h));
@@ -166,7 +166,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 *network == e.network && r.state != MemberState::Released && r.address == e.address
             })
         };
-        // Counter 0 means that the other claim was rejected before this agent restarted.
+        // Entries with counter 0 keep their address: the competing claim was rejected before this agent restarted.
         let taken: Vec<Entry> =
             self.journal.live().filter(|e| e.counter > 0).filter(is_taken).cloned().collect();
         for entry in taken {

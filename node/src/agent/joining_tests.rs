@@ -55,8 +55,8 @@ struct Host {
 }
 
 impl Host {
-    /// Starts an agent whose certificate has this validity. An agent without seeds gets the CA key, so it can issue
-    /// certificates.
+    /// Starts an agent whose certificate has the given validity period. An agent without seeds gets the CA key, so it
+    /// can issue certificates.
     async fn start_with(
         ca: &Authority,
         (name, last): (&str, u8),
@@ -132,7 +132,7 @@ impl Host {
     }
 }
 
-/// The same token with other addresses.
+/// Returns a copy of the token with its addresses replaced.
 fn through(token: &Token, addresses: &[SocketAddr]) -> Token {
     let mut fields = serde_json::to_value(token).unwrap();
     fields["addresses"] = serde_json::to_value(addresses).unwrap();

@@ -21,7 +21,8 @@ use crate::state::EventKind;
 use crate::store::Store;
 use crate::text::count;
 
-/// Maximum number of networks created on one host: every host of the region keeps a record of each.
+/// Maximum number of networks created on one host. The limit exists because every host in the region stores a record of
+/// each network.
 const CREATED_MAX: usize = 512;
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {

@@ -91,7 +91,8 @@ pub(super) async fn reconcile<K: Kernel>(
             }
             () = changes.due() => Trigger::Changes(changes.take(Instant::now())),
         };
-        // Only a full reconciliation marks a new target as seen, so a check or an audit never causes one to be skipped.
+        // Only a full reconciliation marks a new target as seen, so checks and audits never cause a target to be
+        // skipped.
         let is_complete = matches!(trigger, Trigger::Target);
         let target = if is_complete { targets.borrow_and_update().clone() } else { targets.borrow().clone() };
         if target.revision == 0 {
@@ -116,7 +117,7 @@ pub(super) async fn reconcile<K: Kernel>(
         if is_complete {
             reached = target.revision;
         } else if retry.is_some() || reached != target.revision {
-            // The report does not cover the networks that still have to be reconciled.
+            // Do not publish this report, because it omits the networks that still have to be reconciled.
             continue;
         }
         let reported = KernelStatus { flushed: flushed.clone(), ..kernel_status(&target, &report) };

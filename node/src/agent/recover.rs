@@ -121,7 +121,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         // in the meantime.
         let is_kept = record.state == MemberState::Ready && !self.recovery.detached.contains(&member);
         let entry = Entry {
-            // The caller's name for the container is lost.
+            // The caller's name for the container was lost with the journal entry, so use the member id instead.
             container: member.to_string(),
             member,
             network,
@@ -140,7 +140,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             address6: record.address6,
             ipv6: record.address6.is_some(),
             public_key: record.key,
-            // The age of the key is lost.
+            // The key's age was lost with the journal entry, so treat the key as new.
             key_since_ms: self.events.now_ms(),
             private_key: found.private_key,
             ports: record.ports().collect(),

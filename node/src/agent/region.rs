@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::model::Journal;
 use crate::projection::LocalHost;
 
-/// Interval between two warnings that no seed responds.
+/// How often to repeat the warning that no other host is responding.
 const ISOLATION_WARNING: Duration = Duration::from_secs(60);
 
 /// This host's gossip state: its view of the region, and the records that it has published.
@@ -117,7 +117,7 @@ impl Region {
         self.published = Some(Published { journal: journal.clone(), records, host: new_host });
     }
 
-    /// Warns once a minute while no other host responds.
+    /// Warns once a minute for as long as no other host is responding.
     pub(super) fn warn_if_isolated(&mut self, hold: Duration) {
         let now = Instant::now();
         let has_others = self.view.hosts_up().any(|(host, _)| *host != self.own);

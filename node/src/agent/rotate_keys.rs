@@ -104,7 +104,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         if self.key_rotation.revisions.contains_key(member) {
             return Err(Error::conflict(format!("{} is already getting a new key", entry.container)));
         }
-        // The containers of a host whose agent is down may still be running.
+        // Refuse the rotation if a host is restarting or dead: it cannot confirm the key, but its containers may still
+        // be running.
         let mut hosts = Vec::new();
         for (host, h) in self.all_hosts_in(entry.network) {
             match h.liveness {
@@ -118,7 +119,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(KeyUsers { entry: entry.clone(), hosts, revision: self.desired.revision, pause })
     }
 
-    /// Replaces a member's key in its interface. Returns the kernel revision that contains the new one.
+    /// Sets a new key for a member's interface. Returns the revision of the desired kernel state that has the new key.
     pub(super) async fn replace_key(
         &mut self,
         member: &MemberId,

@@ -62,7 +62,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         let bound = match self.bind_once(&binding).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
-                // The agent has restarted since the address was reserved.
+                // Reserve the address again, because the reservation was lost when the agent restarted.
                 self.reserve_address(binding.network.clone(), None, Some(binding.address)).await?;
                 self.bind_once(&binding).await
             }
@@ -120,7 +120,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         }
     }
 
-    /// Finishes the attach if the runtime has moved the interface. Returns whether there is nothing left to wait for.
+    /// Finishes the attach if the runtime has moved the interface. Returns true if the caller can stop waiting.
     pub(super) async fn check_sandbox(&self, entry: &Entry) -> bool {
         let Some(RuntimeEndpoint::Created { id, sandbox }) = &entry.endpoint else { return true };
         let Ok(container) = self.kernel.inspect_container(&NetnsSource::Path(sandbox.clone())).await else {
@@ -166,8 +166,9 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 }
 
-/// The interface's name in the container, once the runtime has configured it. The runtime adds the route last, and
-/// fails if the address or routes are already set.
+/// The interface's name in the container, once the runtime has configured it. The subnet's route signals this, because
+/// the runtime adds it last. The agent must not configure the interface earlier: the runtime fails if the address or
+/// routes are already set.
 fn moved_interface(container: &Container, entry: &Entry) -> Option<String> {
     let has_address = container.addresses.iter().any(|net| net.addr() == entry.address);
     let subnet = IpNet::V4(entry.claim.subnet.trunc());

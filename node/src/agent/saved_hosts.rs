@@ -31,7 +31,8 @@ pub(super) struct SavedHosts<S> {
 struct SavedHost {
     generation: u64,
     version: u64,
-    /// How long the host has been silent, as a unit and a count: minutes until the host expires, then hours.
+    /// How long the host has been silent, as a unit and a count. The unit is a minute before the host expires, and an
+    /// hour afterwards.
     silent: Option<(Duration, u64)>,
 }
 

@@ -276,7 +276,7 @@ fn spawn_tasks<K: Kernel, S: Store + Clone>(
     Spawned { tasks, targets, kernel_status, journal_writer, journal_status, facts }
 }
 
-/// Closes the DNS sockets of containers that are no longer members, and starts to serve the others.
+/// Starts the DNS service. Keeps the sockets of containers that are ready members, and closes all other DNS sockets.
 fn start_dns(
     config: &Config,
     sockets: Arc<dyn DnsSockets>,

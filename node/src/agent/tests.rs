@@ -295,8 +295,8 @@ async fn old_keys_are_replaced_unless_a_host_might_miss_the_new_ones() {
     let rotations = shows(&host, published).await.events;
     assert_eq!(rotations.iter().filter(|event| event.kind == EventKind::KeyRotated).count(), 1);
 
-    // A new key would cut off the dead host's container, which may still be running. After 15 minutes it is cut off
-    // anyway.
+    // Rotation is postponed because a new key would cut off the dead host's container, which may still be running.
+    // After 15 minutes, that container is cut off anyway, so rotation resumes.
     drop(other);
     tokio::time::sleep(Duration::from_secs(12 * 60)).await;
     assert_eq!(key(&host.state.borrow()), second);

@@ -1,5 +1,5 @@
 //! Probes the tunnels to hosts that share a network with this one. Gossip routes around a broken path, so two agents
-//! may respond to each other while their containers are not connected.
+//! may respond to each other even though their containers cannot communicate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

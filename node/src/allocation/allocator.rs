@@ -100,7 +100,7 @@ impl Allocator<'_> {
     /// The claims that block a chosen resource. Claims of dead hosts do not block it, so that their members can be
     /// replaced.
     fn blocking<'c>(&self, claims: &'c [Claim]) -> impl Iterator<Item = &'c Claim> {
-        // To an isolated host, all others look dead.
+        // An isolated host honours the claims of dead hosts too, because all other hosts look dead to it.
         let isolated = self.coordinators.is_isolated();
         claims.iter().filter(move |claim| isolated || !claim.is_dead)
     }

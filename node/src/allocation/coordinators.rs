@@ -119,8 +119,8 @@ impl Coordinators {
                 (_, None) => _ = self.others.remove(*host),
             }
         }
-        // Without a live host, the view stays incomplete until the dead hosts expire. Attaches must not keep failing
-        // until then.
+        // Treat the view as complete if no other host is alive. Otherwise attaches would keep failing until the dead
+        // hosts expire.
         self.complete = changes.view.complete || !self.others.values().any(|candidate| candidate.eligible);
         self.alone = changes.view.complete && !changes.view.seeds_unreachable && self.others.is_empty();
         self.duplicate = changes.view.duplicate_host;

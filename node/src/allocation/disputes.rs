@@ -138,7 +138,8 @@ impl Disputes {
     pub fn tick(&mut self, now: Instant) -> bool {
         let has_stalled = now - std::mem::replace(&mut self.last_tick, now) > self.timings.silence_min;
         if has_stalled || self.view.hosts_up().all(|(host, _)| *host == self.local) {
-            // The others may have declared this host dead, and replaced its members.
+            // This host has stalled or is isolated, so discard its assumptions about which claims other hosts have
+            // seen. They may have declared it dead and replaced its members.
             self.seen_by.clear();
             self.sample = (now, Arc::default());
         }
@@ -251,8 +252,8 @@ impl Disputes {
         }
     }
 
-    /// If two hosts claim a resource with counter 0, one of the claims is forged. An agent that has not seen which
-    /// claim came first rejects both, except its own.
+    /// Records a claim with counter 0. If two hosts claim a resource with that counter, one of the claims is forged. An
+    /// agent that does not know which came first rejects both, but it never rejects its own host's claim.
     fn add_zero_claim(&mut self, member: &MemberKey, resource: Exclusive, before: &View) {
         let (host, network, id) = member;
         let hosts = self.at_zero.entry((*network, resource.clone())).or_default();

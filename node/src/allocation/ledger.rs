@@ -21,7 +21,8 @@ mod claims;
 
 pub use claims::{AddressCounts, Claim, ClaimState, Claims};
 
-/// The first counter of a region. Not 0, because a claim that replaces a dead host's claim needs a lower counter.
+/// The initial counter value in a region. It leaves room for lower values, because a claim that replaces a dead host's
+/// claim must have a lower counter than that claim.
 pub const COUNTER_FIRST: u64 = 1 << 20;
 
 /// The effects of applying a view change to the ledger.
@@ -157,7 +158,7 @@ impl Ledger {
 
     /// The counter for a new claim.
     pub fn next_counter(&self) -> u64 {
-        // Saturates one below the limit. Equal counters are ordered by host and member.
+        // The counter saturates one below the limit. Claims with equal counters are ordered by host and member.
         (self.counter_max + 1).min(COUNTER_MAX - 1)
     }
 

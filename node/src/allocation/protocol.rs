@@ -44,7 +44,7 @@ pub enum AllocationRequest {
         network: NetworkId,
         /// The requested VNI, which determines the coordinator.
         vni: u32,
-        /// The subnet that the network gets.
+        /// The subnet to assign to the network.
         #[serde(deserialize_with = "subnet")]
         subnet: Ipv4Net,
     },

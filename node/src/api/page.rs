@@ -49,8 +49,8 @@ const COLLECTIONS_MAX: usize = 8;
 /// How many requests are served at a time. The listener's other connections stay free for metrics and health checks.
 const VISITORS_MAX: usize = 32;
 
-/// Concurrency limits for the status page: the agent collects a few maps, renders one page and checks one path at a
-/// time. Separate tasks hold the locks, so that a client cannot release them by closing its connection.
+/// Concurrency limits for the status page: at most a few map collections, one page render and one path check run at
+/// once. Separate tasks hold the locks, so that a client cannot release them by closing its connection.
 #[derive(Clone)]
 pub(super) struct PageLimits {
     visitors: Arc<Semaphore>,

@@ -100,8 +100,8 @@ pub(super) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
     state.host.missing_underlay()
 }
 
-/// Why the agent is not ready although it has joined: it has seeds, and no other host has responded since its start.
-/// The rest of the region may be running, but unreachable from this host.
+/// Reports a problem if the agent has seeds but no other host has responded since the agent started. Such an agent has
+/// joined but is not ready, because the rest of the region may be running and unreachable from this host.
 pub(super) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<String> {
     let seeds = config.other_seeds().join(", ");
     state.view.seeds_unreachable.then(|| {

@@ -167,7 +167,8 @@ fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertif
         return Vec::new();
     }
     let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
-    // A host leaves the view after a day offline, long before its certificate expires.
+    // During a CA rotation, also include known hosts that are not in the view. A host leaves the view after a day
+    // offline, long before its certificate expires.
     let known = keys(state, trust, certificates).into_keys();
     hosts.extend(
         known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),

@@ -82,7 +82,7 @@ pub fn start(
 /// heap per thread, the agent needs 50 % more memory.
 fn tune_allocator() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: the calls only set numbers, before other threads start.
+    // SAFETY: the calls only set numeric allocator options, and they run before any other thread starts.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
         libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
@@ -202,7 +202,7 @@ fn start_integrations(
     let config = &api.config;
     let plugin = config.docker.plugin.as_deref().and_then(|path| {
         let plugin = Plugin::serve(api.clone(), inherited.listener(path), path, &config.docker.socket);
-        // Everything else works without the plugin.
+        // Only log a failure, because the rest of the agent works without the plugin.
         plugin.inspect_err(|error| tracing::error!("cannot start the Docker plugin: {error:#}")).ok()
     });
     let mut tasks = JoinSet::new();

@@ -39,7 +39,7 @@ pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
     Ok(validity.to)
 }
 
-/// Creates a directory for keys, which other users cannot read.
+/// Creates a directory for keys, with permissions that prevent other users from reading it.
 ///
 /// # Errors
 /// It cannot be created.
@@ -48,7 +48,7 @@ pub fn create_directory(dir: &Path) -> Result<(), Error> {
     created.map_err(|error| Error::failed(format!("cannot create {}: {error}", dir.display())))
 }
 
-/// The region of the CA whose certificate is in a file.
+/// Reads the region's name from the CA certificate at the path `ca`.
 pub fn region_of(ca: &Path) -> Option<Region> {
     let trust = Trust::new(vec![from_pem_file(ca).ok()?]).ok()?;
     Some(trust.region().clone())
@@ -91,7 +91,7 @@ pub fn issue(
 /// Reads the key from a file. Generates a key if the file is missing.
 ///
 /// # Errors
-/// The file holds something else, or cannot be written.
+/// The existing file cannot be read as a key, or the new file cannot be written.
 pub fn key_at(path: &Path) -> Result<SigningKey, Error> {
     if path.exists() {
         let key = SigningKey::from_pem_file(path);

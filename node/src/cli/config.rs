@@ -27,7 +27,7 @@ impl ConfigArgs {
         self.load_with(&address::find)
     }
 
-    /// As [`load`](Self::load), but uses a placeholder if no underlay address is configured. Works without a network.
+    /// Like [`load`](Self::load), but uses a placeholder if no underlay address is configured. Works without a network.
     pub fn load_offline(&self) -> Result<Config, Error> {
         self.load_with(&address::unused)
     }

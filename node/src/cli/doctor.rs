@@ -136,7 +136,7 @@ fn certificate(identity: &Result<Identity, Error>) -> Finding {
 }
 
 fn free_bytes(config: &Config) -> std::io::Result<u64> {
-    // The directory does not exist before the first start.
+    // Check the nearest existing directory, because the state directory does not exist before the first start.
     let there = config.state_dir.ancestors().find(|path| path.exists()).unwrap_or(&config.state_dir);
     let found = rustix::fs::statvfs(there)?;
     Ok(found.f_bavail * found.f_frsize)

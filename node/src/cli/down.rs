@@ -65,7 +65,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Describes the irreversible effects.
+/// Describes the irreversible effects of `warren down`, for the confirmation prompt.
 fn losses(config: &Config, Membership { members, other_hosts, .. }: &Membership) -> Vec<String> {
     let members = (*members > 0)
         .then(|| format!("{} would be cut off from private networks", count(*members, "container")));
@@ -83,7 +83,7 @@ fn confirm(losses: &[String]) -> Result<(), Error> {
     }
     if std::io::stdin().is_terminal() {
         let mut answer = String::new();
-        // A closed standard error is not an error.
+        // Ignore write errors, because stderr may be closed.
         let _ = write!(std::io::stderr(), "{}. Continue? [y/N] ", losses.join(", and "));
         let read = std::io::stdin().read_line(&mut answer);
         if read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {

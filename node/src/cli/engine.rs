@@ -34,7 +34,7 @@ pub struct EngineArgs {
 pub fn run(args: EngineArgs) -> Result<ExitCode, Error> {
     args.log.start()?;
     service::exit_on_panic();
-    // Detaches from the terminal, so that Ctrl-C stops only the agent. Fails if a service manager started this process.
+    // Detach from the terminal, so that Ctrl-C stops only the agent. This fails harmlessly under a service manager.
     let _ = rustix::process::setsid();
     let socket = &args.socket;
     let process = match Inherited::take_all().listener(socket) {

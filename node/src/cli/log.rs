@@ -36,14 +36,14 @@ impl LogArgs {
 
     /// Starts logging.
     pub fn start(&self) -> Result<(), Error> {
-        // boringtun logs the expiry of an idle session as an error.
+        // Turn off boringtun's logging, because it reports the normal expiry of an idle session as an error.
         let filter: Targets =
             self.log.parse().map_err(|e| Error::invalid(format!("--log {}: {e}", self.log)))?;
         let filter = filter.with_target("boringtun", LevelFilter::OFF);
         let log = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
         // Ignore write errors. If standard error is closed, reporting the failure there would end the process.
         let log = log.with_writer(|| Lines).log_internal_errors(false);
-        // journald adds timestamps itself.
+        // Omit timestamps when logging to journald, which adds its own.
         let journal = std::env::var_os("JOURNAL_STREAM").is_some();
         match self.log_format {
             LogFormat::Text if journal => log.with_ansi(false).without_time().finish().with(filter).init(),

@@ -132,7 +132,7 @@ pub fn call(client: &Client, what: What, container: FoundContainer) -> Result<At
 }
 
 impl NetnsArgs {
-    /// The namespace, and a default name for its container, which is the same for every attach.
+    /// Finds the container's network namespace and default name. Repeated attaches of a container get the same name.
     fn resolve(&self) -> Result<FoundContainer, Error> {
         let inode = |path: &PathBuf| std::fs::metadata(path).map(|m| m.ino());
         match &self.which {

@@ -126,7 +126,7 @@ impl Output {
         }
     }
 
-    /// Prints one value as `text`, as JSON, or its name.
+    /// Prints one value. Depending on the format, the output is `text`, the value as JSON, or `name`.
     pub fn one<T: Serialize, L: Into<Line>>(&self, value: &T, name: &str, text: impl FnOnce() -> Vec<L>) {
         self.lines(value, name, text).iter().for_each(|line| print(line));
     }
@@ -161,7 +161,7 @@ impl Output {
 }
 
 fn print(line: &str) {
-    // A reader that closes the pipe is not an error.
+    // Ignore write errors: the reader may have closed the pipe.
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
@@ -195,7 +195,7 @@ fn no_color() -> bool {
 pub fn note(text: &str) {
     let colours = std::io::stderr().is_terminal() && !no_color();
     let word = if colours { Colour::Cyan.paint("note") } else { "note".to_owned() };
-    // A closed standard error is not an error.
+    // Ignore write errors: standard error may be closed.
     let _ = writeln!(std::io::stderr(), "{word}: {}", printable(text));
 }
 

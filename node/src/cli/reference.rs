@@ -1,4 +1,4 @@
-//! `docs/reference/cli.md`.
+//! Generates `docs/reference/cli.md` from the command definitions.
 
 use std::fmt::Write as _;
 

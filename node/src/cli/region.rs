@@ -102,7 +102,7 @@ fn issue(args: &Issue) -> Result<Written, Error> {
     }
     let ca = certificate::open_ca(&args.dir)?;
     let [path, key_path] = ["pem", "key"].map(|end| args.dir.join(format!("{}.{end}", args.host)));
-    // With the same key, a running agent uses the new certificate at once.
+    // With `--force`, keep the existing key, so that a running agent can use the new certificate immediately.
     let key = if args.force { certificate::key_at(&key_path) } else { certificate::new_key(&key_path) }?;
     let lifetime = Duration::from_secs(u64::from(args.days) * 86_400);
     let expires = certificate::issue(&ca, &args.host, &key, lifetime, &path, args.force)?;

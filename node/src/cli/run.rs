@@ -24,7 +24,7 @@ use crate::client::{Client, member_path};
 use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
-// A one-off command must not get the requests for its app.
+// Default to the process type `run`, so that a one-off command does not receive requests meant for its app.
 #[command(mut_arg("process", |process| process.default_value("run")))]
 pub struct RunArgs {
     #[command(flatten)]
@@ -112,7 +112,7 @@ fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, 
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {
                     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
-                        // The child may have exited.
+                        // Ignore errors, because the child may have exited already.
                         let _ = kill_process(pid, Signal::TERM);
                     }
                 }

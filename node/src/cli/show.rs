@@ -47,13 +47,13 @@ pub struct EventsArgs {
 }
 
 pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCode, Error> {
-    // The columns are wide enough for later events.
+    // Pad the headers, so that the columns are wide enough for events that are printed later.
     let head: [&str; 4] = ["NUMBER", &format!("{:<25}", "TIME"), &format!("{:<14}", "KIND"), "DETAIL"];
     let mut shown = None;
     loop {
         let mut events: Vec<Event> = client.get("/v1/events")?;
         let last = events.last().map_or(0, |event| event.number);
-        // An agent that lost its state directory counts from 1 again.
+        // Skip events that were already shown, unless the numbering restarted because the agent lost its state.
         events.retain(|event| shown.is_none_or(|shown| event.number > shown || last < shown));
         if shown.is_none() || !events.is_empty() {
             out.rows_below(&events, &head, shown.is_none(), |e| {
@@ -68,7 +68,7 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
     }
 }
 
-/// A time in milliseconds since 1970 in the local time zone, to the second.
+/// Formats a timestamp (milliseconds since 1970) as local time, to the second.
 fn local(at_ms: u64) -> String {
     rfc3339(at_ms / 1000 * 1000, local_offset(at_ms))
 }

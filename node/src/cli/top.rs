@@ -111,7 +111,7 @@ fn frame(last: &TrafficCounters, next: &TrafficCounters, time: Duration) -> Fram
 }
 
 fn text(frame: &Frame) -> Vec<String> {
-    // Convert to an integer: an empty sum is -0.0, which prints its sign.
+    // Convert to an integer, because an empty sum is -0.0 and would be printed with a minus sign.
     let queries = frame.dns_queries_per_s.values().sum::<f64>().round() as u64;
     let summary = format!(
         "{}: {}, rx {}, tx {}, {queries} DNS queries/s",
@@ -140,7 +140,7 @@ fn row(MemberRate { member: m, received_bytes_per_s, sent_bytes_per_s }: &Member
     ]
 }
 
-/// A name, or the beginning of an id, so that a row fits the terminal.
+/// Returns the name, or a prefix of the id that is short enough for the row to fit in the terminal.
 fn short<Id: Display>(written: &IdOrName<Id>) -> String {
     match written {
         IdOrName::Id(id) => format!("{:.11}", id.to_string()),

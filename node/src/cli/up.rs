@@ -199,7 +199,7 @@ fn check_ports(config: &Config) -> Result<(), Error> {
 /// whether the certificate is new.
 ///
 /// # Errors
-/// The certificate must come from another host or from an operator.
+/// This host cannot issue the certificate itself: it must come from another host or from an operator.
 fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool, Error> {
     let Err(error) = certificates::load_valid(config) else { return Ok(false) };
     if has_operators_certificate(settings) {
@@ -303,7 +303,7 @@ fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<Status, 
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
             return Err(Error::unavailable(message).hint("the agent will keep trying; see `warren status`"));
         }
-        // Every agent reports problems while it joins. They matter only if they persist.
+        // Show the reason only after a few seconds, because every agent briefly reports problems while it joins.
         let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
         progress.waits_for(&format!("waiting for the region{reason}"));
         pause(Duration::from_millis(20));

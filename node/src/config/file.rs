@@ -350,7 +350,8 @@ impl GossipSection {
 }
 
 impl DnsSection {
-    /// With `unguarded`, no rule redirects port 53, so the server has to listen on that port.
+    /// Validates the DNS settings. With `unguarded`, no rule redirects port 53, so the server has to listen on that
+    /// port.
     fn check(self, unguarded: bool) -> anyhow::Result<Dns> {
         let dns = Dns {
             zone: self.zone,

@@ -1,4 +1,4 @@
-//! `docs/reference/config.md`.
+//! Generates `docs/reference/config.md`.
 
 use std::fmt::Write as _;
 

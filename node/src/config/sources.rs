@@ -38,7 +38,8 @@ pub(super) fn key_of_variable(rest: &str) -> Option<&'static str> {
     KEYS.iter().find(|key| key.replace('.', "_").to_uppercase() == rest).copied()
 }
 
-/// Sets a key to a value in text form: TOML if it parses, else a comma-separated list or a string.
+/// Sets a key from `text`. The text is parsed as TOML if possible, and is otherwise treated as a comma-separated list
+/// or a string.
 pub(super) fn set(table: &mut toml::Table, key: &str, text: &str) -> anyhow::Result<()> {
     let value = match text.parse::<toml::Value>() {
         Ok(value) => value,
@@ -67,7 +68,7 @@ pub(super) fn set(table: &mut toml::Table, key: &str, text: &str) -> anyhow::Res
     Ok(())
 }
 
-/// serde's message, with the key and its value. An unknown key gets a suggestion.
+/// Adds the key and its value to serde's error message. If the key is unknown, suggests a similar one.
 pub(super) fn explain(error: &toml::de::Error, table: &toml::Table) -> String {
     let message = explain_unknown(error.message());
     let text = error.to_string();

@@ -24,8 +24,8 @@ impl FdStore {
         FdStore(engine)
     }
 
-    /// The sockets that the last run of the agent stored, and `N` more descriptors. Closes the stored sockets if they
-    /// are not bound to `listener`.
+    /// Returns the sockets and the `N` additional descriptors that the agent's previous run stored under `name`. If the
+    /// sockets are not bound to `listener`, closes them and returns None.
     fn restore<const N: usize>(
         &self,
         name: &str,

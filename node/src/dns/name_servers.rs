@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// Resolvers use the first three name servers, and ours is one of them.
+/// Maximum number of fallback servers. Resolvers use only the first three name servers, and ours is one of them.
 const FALLBACKS_MAX: usize = 2;
 /// The prefix of a temporarily disabled line. Resolvers treat such a line as a comment.
 pub(super) const DISABLED: &str = "# disabled by warren: ";
@@ -13,7 +13,7 @@ const INHERITED: &str = "# from the host: ";
 /// Which name servers a container asks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum ServerOrder {
-    /// Our server first, then the others, which answer while no agent is running.
+    /// Our server first, then the others, which answer when the agent is not running.
     OursFirst,
     /// Only our server. Used if forwarding is off, or if there is no guard to drop musl's parallel queries to the other
     /// servers.
@@ -52,7 +52,7 @@ pub(super) fn rewrite(text: &str, ours: IpAddr, others: &[IpAddr], order: Server
     let others = others.iter().map(IpAddr::to_string).chain(scoped.map(str::to_owned));
     let others = others.map(|server| format!("{prefix}nameserver {server}\n"));
     let is_kept = |line: &&str| address(line).is_none() && !line.is_empty() && !line.starts_with(INHERITED);
-    // With `rotate`, glibc would ask the other servers for private names.
+    // Remove the `rotate` option, because it makes glibc send queries for private names to the other servers.
     let rest = text.lines().filter(is_kept).map(|line| {
         line.split_whitespace().filter(|word| *word != "rotate").collect::<Vec<_>>().join(" ") + "\n"
     });

@@ -25,7 +25,7 @@ pub struct Redirect {
     /// Queries wait here until they are served.
     sockets: Option<Sockets>,
     listener: Option<Listener>,
-    /// Whether the container may resolve public names. None removes the rules.
+    /// Whether the container may resolve public names. Sending `None` removes the redirect's rules.
     forward: watch::Sender<Option<bool>>,
 }
 

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::name_servers::{self, ServerOrder};
 
-/// Longer than any real resolv.conf.
+/// The size limit for a resolv.conf, well above the size of any real one.
 const FILE_BYTES_MAX: u64 = 8 * 1024;
 /// Maximum number of updates per file in one [`PERIOD`], in case a container writes its file in a loop. Further updates
 /// wait for the next period.
@@ -27,7 +27,7 @@ const UPDATES_MAX: u32 = 20;
 const PERIOD: Duration = Duration::from_secs(1);
 /// The pause between reads from inotify, so that events are handled in batches.
 const PAUSE: Duration = Duration::from_millis(2);
-/// How long the event loop waits for an update. A container can block access to its file.
+/// How long the event loop waits for an update. The wait is bounded because a container can block access to its file.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The files from which Podman copies name servers.
 const HOST_FILES: [&str; 3] =
@@ -81,7 +81,8 @@ impl ResolvConfs {
         let watcher = self.watcher.insert(watcher);
         let directory = path.parent().unwrap_or(path);
         let descriptor = inotify::add_watch(&watcher.inotify, directory, inotify::WatchFlags::CLOSE_WRITE)?;
-        // A restarted container has the same file, and its previous member may not be released yet.
+        // Drop any existing entry for this file: a restarted container reuses the file, and its previous member may not
+        // have been released yet.
         self.files.retain(|_, (other, _)| *other != descriptor);
         let file = ContainerFile::new(path, self.ours, order);
         watcher.apply(descriptor, file.clone());
@@ -103,7 +104,7 @@ impl ResolvConfs {
     pub(super) fn retain(&mut self, is_served: impl Fn(&u64) -> bool) {
         let Some(watcher) = &self.watcher else { return };
         for (_, (descriptor, file)) in self.files.extract_if(.., |cookie, _| !is_served(cookie)) {
-            // The kernel has removed the watch if the directory is gone.
+            // Ignore errors: if the directory is gone, the kernel has already removed the watch.
             let _ = inotify::remove_watch(&watcher.inotify, descriptor);
             watcher.apply(descriptor, ContainerFile { order: ServerOrder::OthersOnly, ..file });
         }

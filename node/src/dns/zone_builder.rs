@@ -19,7 +19,7 @@ pub(super) struct ZoneBuilder {
 }
 
 impl ZoneBuilder {
-    /// A zone without members. Fails as [`MutableZone::new`] does.
+    /// Creates a builder for an empty zone. Returns the same errors as [`MutableZone::new`].
     pub(super) fn new(
         network: NetworkId,
         domain: &str,

@@ -14,7 +14,8 @@ use crate::allocation::{ChangedMembers, ChangedNetworks, DEFAULT_SUBNET, Ledger}
 use crate::config::Dns;
 use crate::model::Journal;
 
-/// How long a network counts as recently changed. More changes are likely then, because a redeploy takes time.
+/// How long a network counts as recently changed. Further changes are likely during this period, because a redeploy
+/// takes time.
 pub(super) const RECENT: Duration = Duration::from_secs(60);
 /// The TTL of a recently changed network, in seconds.
 pub(super) const RECENT_TTL_S: u32 = 5;

@@ -23,7 +23,7 @@ pub struct PathInputs {
     pub other: Option<RemoteMember>,
     /// The other member's public key.
     pub key: Option<PublicKey>,
-    /// The addresses of the name in the query.
+    /// The addresses that the queried name resolves to.
     pub resolved: Option<Vec<std::net::IpAddr>>,
     /// The desired state of the network.
     pub network: Option<Arc<Network>>,

@@ -45,12 +45,13 @@ struct NetworkConfig {
     socket: Option<PathBuf>,
     prev_result: Option<Value>,
     runtime_config: RuntimeConfig,
-    /// The attachments to keep in GC; none if the runtime did not list them.
+    /// The attachments that the GC command must keep. `None` if the runtime did not send a list.
     #[serde(rename = "cni.dev/valid-attachments", deserialize_with = "present")]
     valid: Option<Vec<Attachment>>,
 }
 
-/// Reads `null` as an empty list, which is how runtimes written in Go encode it. Only a missing field is None.
+/// Reads `null` as an empty list, because runtimes written in Go encode empty lists that way. Only a missing field
+/// yields `None`.
 fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Attachment>>, D::Error> {
     Option::deserialize(from).map(|list| Some(list.unwrap_or_default()))
 }
@@ -199,7 +200,7 @@ impl Invocation {
         let (client, path, name) = (self.client(), self.member()?, self.attachment()?);
         let attached: Result<AttachResponse, Error> = client.put(&path, &request);
         let attached = match attached {
-            // The container that this one replaces may still have the ordinal.
+            // Retry without the preferred ordinal: the container that this one replaces may still hold it.
             Err(Error { kind: ErrorKind::Conflict, .. })
                 if options.ordinal.is_none() && options.index.is_some() =>
             {

@@ -69,7 +69,8 @@ impl<K, S: Clone> Clone for Driver<K, S> {
 }
 
 impl Plugin {
-    /// Serves on `inherited`, or on `socket`, whose file name is the driver's name. `engine` is Docker's own socket.
+    /// Starts the plugin on the `inherited` listener if there is one, and otherwise binds `socket`. Docker uses the
+    /// socket's file name as the driver's name. `engine` is the path of Docker's own API socket.
     ///
     /// # Errors
     /// The socket cannot be created, or another agent uses it.
@@ -108,7 +109,7 @@ impl Plugin {
     }
 }
 
-/// Handles a call from Docker. Calls of later protocol versions get 404, which the protocol allows.
+/// Handles a call from Docker. Responds with 404 to methods from later protocol versions, as the protocol allows.
 async fn call<K: netplumb::Kernel, S: Store + Clone>(
     State(driver): State<Driver<K, S>>,
     UrlPath(method): UrlPath<String>,

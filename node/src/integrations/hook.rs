@@ -95,7 +95,7 @@ pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Detaching a container that was never attached succeeds.
+/// Detaches the container. Succeeds even if the container was never attached.
 fn detach(client: &Client, args: &HookArgs, state: &State) -> Result<ExitCode, Error> {
     let named = || state.annotations.get("warren.network")?.parse().ok();
     if let Some(network) = args.network.clone().or_else(named) {

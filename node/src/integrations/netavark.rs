@@ -1,6 +1,6 @@
-//! The netavark plugin for Podman networks (`podman network create --driver warren`). Netavark runs `warren` with
-//! arguments and JSON on standard input (netavark's `plugin-API.md`), which contains a container's name and aliases,
-//! but no labels.
+//! The netavark plugin for Podman networks (`podman network create --driver warren`). Netavark runs `warren` with a
+//! subcommand and passes JSON on standard input (see netavark's `plugin-API.md`). The JSON contains a container's name
+//! and aliases, but no labels.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -109,7 +109,8 @@ fn read<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Error> {
     serde_json::from_str(text).map_err(|e| Error::invalid(format!("invalid netavark request: {e}")))
 }
 
-/// The network for Podman to store. Podman must not manage addresses and DNS, because the region does.
+/// Returns the network definition for Podman to store. Disables Podman's address management and DNS, because warren
+/// provides both.
 fn create(mut whole: Map<String, Value>) -> Result<Value, Error> {
     let network: PodmanNetwork = serde_json::from_value(whole.clone().into())
         .map_err(|e| Error::invalid(format!("invalid Podman network: {e}")))?;
@@ -187,7 +188,7 @@ fn of_options(network: &PodmanNetwork) -> Result<MemberIdentity, Error> {
 fn identity(exec: &SetupRequest) -> Result<MemberIdentity, Error> {
     let general = of_options(&exec.network)?;
     let aliases = exec.network_options.aliases.iter().flatten();
-    // Podman adds an alias of its own: a prefix of the container's id.
+    // Skip the alias that Podman adds automatically, which is a prefix of the container's id.
     let mut own = aliases.filter(|alias| !exec.container_id.starts_with(*alias)).filter_map(|a| of_alias(a));
     Ok(match own.next() {
         Some(own) => MemberIdentity { process: own.process.or(general.process), ..own },

@@ -1,8 +1,8 @@
 //! Creates a network in Docker and Podman for each named network of the region.
 //!
 //! A stopped container cannot start again once its network has been removed. The agent therefore does not remove a
-//! network just because its record is missing; that takes `warren network rm` or `warren down`. Networks that the user
-//! created are never changed.
+//! network just because its record is missing: the user has to run `warren network rm` or `warren down`. Networks that
+//! the user created are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -185,7 +185,7 @@ impl ContainerRuntime {
         if self.is_docker { name.as_str() } else { podman::network_name(name.as_str()) }
     }
 
-    /// Removes a network. Only `warren down` on this host removes one that stopped containers still use.
+    /// Removes a network. If stopped containers still use it, it is removed only during `warren down` on this host.
     async fn remove(&self, name: &str, is_leaving: bool) -> Result<(), Error> {
         if !is_leaving && self.engine.has_containers(name).await? {
             return Err(Error::conflict("it is in use"));

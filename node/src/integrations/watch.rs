@@ -61,8 +61,8 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
 
     /// Handles running containers, then new ones, until the runtime stops.
     async fn follow(&mut self) -> Result<(), Error> {
-        // Subscribing from this time on covers containers that start while the list is read. Attaching twice is
-        // harmless.
+        // Request all events from this moment on, so that containers that start while the list is being read are not
+        // missed. Attaching twice is harmless.
         let since = gossip::unix_ns() / 1_000_000_000;
         for id in self.engine.running().await? {
             self.adopt(&id, true).await;
@@ -120,7 +120,8 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         self.failed.insert(id.to_owned(), Failed { is_new, why, pause, next: Instant::now() + pause });
     }
 
-    /// Only a new container is attached: one that was detached by hand stays detached.
+    /// Updates the names and health of a container's members. Attaches a labelled container only if it is new, so that
+    /// a container that was detached by hand stays detached.
     async fn update(&self, id: &str, is_new: bool) -> Result<(), Error> {
         let container = self.engine.container(id).await?;
         let has_label = container.config.labels.as_ref().is_some_and(|all| all.contains_key(NETWORK));
@@ -185,7 +186,7 @@ fn current_spec(
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
     }
-    // For any other member, the caller chose the app and detaches the member by its original name.
+    // Otherwise, keep the member's identity: the caller chose the app and detaches the member by its original name.
     let Entry { container, process, ordinal, ordinal_chosen, ports, .. } = entry.clone();
     Ok(MemberSpec {
         container,
@@ -198,7 +199,8 @@ fn current_spec(
     })
 }
 
-/// The attach request in a container's labels; none if it has no such labels or has stopped.
+/// Builds an attach request from a container's labels. Returns `None` if the container has no such labels or has
+/// stopped.
 fn request(container: &Container, labels: &BTreeMap<String, String>) -> Result<Option<AttachRequest>, Error> {
     let name = container.name.trim_start_matches('/');
     if container.state.pid == 0 {

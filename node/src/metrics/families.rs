@@ -180,7 +180,7 @@ pub(crate) const FAMILIES: &[Family] = &[
     family("wireguard_transmit_bytes_total", Counter, &["network"], "Bytes sent to WireGuard peers"),
 ];
 
-/// The metric of this name; an unlisted one has no help text, which tests detect.
+/// Looks up a metric by name. An unlisted metric has no help text and fails a debug assertion.
 pub(super) fn by_name(name: &str) -> &'static Family {
     static UNKNOWN: Family = family("unknown", Gauge, &[], "");
     let found = FAMILIES.iter().find(|family| family.name == name);

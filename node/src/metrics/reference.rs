@@ -1,4 +1,4 @@
-//! `docs/reference/metrics.md`.
+//! Generates `docs/reference/metrics.md`.
 
 use std::fmt::Write as _;
 

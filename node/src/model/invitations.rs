@@ -62,8 +62,8 @@ impl Invitations {
         self.names.remove(host);
     }
 
-    /// Accepts or refuses a request, and counts it as a use of its invitation unless it is a repeated one. `here` is
-    /// this host, `owner` the key that the name currently belongs to.
+    /// Accepts or refuses a join request. An accepted request counts as one use of its invitation, unless it repeats an
+    /// earlier request. `here` is this host, and `owner` is the key that currently owns the requested name.
     ///
     /// # Errors
     /// The host may not join.

@@ -1,5 +1,5 @@
 //! This host's own members, and the networks that were created on it. Everything else that the agent does follows from
-//! the journal and the view. Pure: the store writes it.
+//! the journal and the view. This module is pure; the store writes the journal to disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -130,7 +130,7 @@ impl Journal {
         self.entries.insert(entry.member.clone(), entry);
     }
 
-    /// Changes a live member. Returns None if there is none.
+    /// Changes a live member. Returns None if no live member has this id.
     pub fn change(&mut self, member: &MemberId, change: impl FnOnce(&mut Entry)) -> Option<&Entry> {
         let entry = self.entries.get_mut(member).filter(|e| e.state != MemberState::Released)?;
         change(entry);
@@ -221,8 +221,8 @@ impl Journal {
         self.created.insert(network, record);
     }
 
-    /// Removes a network that was created on this host. Returns whether there was one. The network exists as long as it
-    /// has members.
+    /// Removes a network that was created on this host. Returns false if it was not created here. The network continues
+    /// to exist as long as it has members.
     pub fn remove_network(&mut self, network: NetworkId) -> bool {
         self.changed.insert(network);
         self.drop_removed_network(network);
@@ -231,7 +231,7 @@ impl Journal {
         self.created.remove(&network).is_some()
     }
 
-    /// The networks that were last removed through this host, as many as fit into its record.
+    /// The networks most recently removed through this host, limited to the number that fit in the host's record.
     pub fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {
         self.removed_networks
             .iter()
@@ -393,7 +393,7 @@ mod tests {
         };
         let mut journal = Journal::default();
         let entries = [
-            // Its address is not in the subnet that its network has now.
+            // This member's address is outside its network's current subnet.
             member(1, 1, "10.1.0.0/24", [10, 9, 0, 1]),
             member(2, 1, "10.1.0.0/16", [10, 1, 0, 2]),
             // These two subnets overlap, so the member with the newer claim is shadowed.

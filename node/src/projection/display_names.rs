@@ -19,7 +19,7 @@ impl DisplayNames {
         DisplayNames(entries.into_iter().flat_map(names).collect())
     }
 
-    /// The name for an id, or else the id.
+    /// Returns the name for `id`, or `id` itself if no name is known.
     pub fn of<'a>(&'a self, id: &'a str) -> &'a str {
         self.0.get(id).map_or(id, String::as_str)
     }

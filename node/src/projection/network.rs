@@ -58,7 +58,7 @@ struct AddressedPeer {
     vtep: Option<Vtep>,
 }
 
-/// Projects a network from all its members. None if this host has no member in it. `own` are this host's members.
+/// Projects a network from all its members. None if this host has no member in it. `own` lists this host's members.
 ///
 /// A member that lost its address is not a peer of any member, so an address has one key in any view. A local member
 /// that lost its address keeps its interface, without peers, until it has a new address.
@@ -154,8 +154,8 @@ impl AddressedPeer {
     }
 }
 
-/// The peer for the holder of an address. None if the holder's host has expired, and for a local member that is not on
-/// disk yet.
+/// The peer for the holder of an address. None if the holder's host has expired, or if the holder is a local member
+/// that is not on disk yet.
 fn addressed_peer(
     inputs: &Inputs<'_>,
     id: NetworkId,

@@ -124,7 +124,7 @@ fn a_joining_member_is_in_the_datapath_but_not_in_dns() {
     assert_eq!(zone_members(&view, &ledger, pn()).len(), 1);
 }
 
-/// Kernel WireGuard retries a lost handshake only after 5 s.
+/// The new member's own handshake may have been dropped, and kernel WireGuard would wait 5 s before retrying it.
 #[test]
 fn a_host_initiates_handshakes_with_recent_members_that_are_ready() {
     let own = [entry(1, MemberState::Ready)];

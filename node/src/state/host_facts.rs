@@ -9,7 +9,7 @@ pub struct HostFacts {
     pub address: IpAddr,
     /// The configuration key that sets the address. If none, the agent follows changes to the host's address.
     pub address_key: Option<&'static str>,
-    /// MTU of the underlay in bytes; none while no interface has the underlay address.
+    /// MTU of the underlay in bytes; `None` if no interface has the underlay address.
     pub mtu: Option<u32>,
     /// What is wrong with the certificate's files, and what to do.
     pub certificate: Option<String>,

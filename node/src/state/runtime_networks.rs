@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RuntimeNetworks {
     /// Requests an update. The task replies when it is done.
     pub requests: mpsc::Sender<oneshot::Sender<()>>,
-    /// Why networks are missing, each with what to do about it.
+    /// The reasons why networks are missing from the runtimes, each with a suggested fix.
     pub problems: watch::Receiver<Vec<String>>,
 }
 

@@ -131,8 +131,8 @@ pub fn known_hosts(dir: &Path) -> io::Result<Vec<KnownHost>> {
     }
 }
 
-/// Forgets the region that the agent with this state directory was in. Only networks without a name stay: in another
-/// region, a name stands for another id.
+/// Removes the region's state from this state directory. Only unnamed networks are kept, because in another
+/// region, the same name maps to a different id.
 ///
 /// # Errors
 /// A file cannot be removed.
@@ -200,7 +200,7 @@ impl Store for DirStore {
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
         let draining = self.dir.join(DRAINING).try_exists()?;
         let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
-        // Not reported as damaged, which would start a search for lost members.
+        // Do not report a damaged events file: that would start a search for lost members.
         let events: Vec<serde_json::Value> =
             read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default();
         // After a downgrade, some events may be of an unknown kind.
@@ -231,7 +231,7 @@ impl Store for DirStore {
         };
         let (path, is_member) = (self.path_of(&item.id()), matches!(item, Item::Member(_)));
         blocking(move || {
-            // After a reboot, the agent releases the member whichever state is on disk.
+            // Skip the directory sync when replacing a member: after a reboot, the agent releases it anyway.
             let is_replaced = is_member && path.exists();
             let durability = if is_replaced { Durability::Content } else { Durability::ContentAndName };
             replace(&path, &bytes, durability)

@@ -27,7 +27,7 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// The file cannot be written. `AlreadyExists` if the file exists and `replace` is false.
 pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::Result<()> {
     let new = path.with_added_extension("new");
-    // A file left by a crash may have another mode.
+    // Remove any temporary file left by a crash instead of reusing it, because its permissions may differ from `mode`.
     remove(&new)?;
     let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
     let write = || {
@@ -50,8 +50,8 @@ pub(super) enum Durability {
     ContentAndName,
 }
 
-/// The maximum size of a file that is overwritten in place on a full disk. A process writes one page completely or not
-/// at all.
+/// The maximum size of a file that is overwritten in place on a full disk. The limit is one page, because a process
+/// writes a single page either completely or not at all.
 const IN_PLACE_BYTES_MAX: usize = 4096;
 
 /// Creates a directory that only its owner can read, unless it exists.

@@ -26,7 +26,8 @@ struct Contents {
     starts: Vec<u64>,
     journal: BTreeMap<ItemId, Item>,
     docker_networks: BTreeMap<String, IdOrName<NetworkId>>,
-    /// The owner of the store, its last view, and when it was written. Encoded only when it is loaded.
+    /// The host that owns the store, its last view, and the time when that view was saved. The view is not encoded
+    /// until it is loaded.
     known_hosts: Option<(HostId, Arc<View>, Instant)>,
     statements: Statements,
     events: Arc<VecDeque<Event>>,
@@ -84,7 +85,7 @@ impl MemoryStore {
         work(&mut self.contents.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces something that exists, or adds it if the disk is not full.
+    /// Applies `work` to the contents. Fails if the disk is full and the item being written does not exist yet.
     fn write(&self, exists: impl Fn(&Contents) -> bool, work: impl FnOnce(&mut Contents)) -> io::Result<()> {
         self.with(|contents| {
             if contents.full && !exists(contents) {
@@ -187,7 +188,7 @@ impl Store for MemoryStore {
     }
 
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {
-        // The file is too large to be overwritten in place.
+        // This write always fails on a full disk, because the real file is too large to be overwritten in place.
         let known_hosts = Some((own.clone(), view, Instant::now()));
         self.write(|_| false, |contents| contents.known_hosts = known_hosts)
     }

@@ -193,7 +193,7 @@ fn private_keys_are_readable_by_root_alone_and_not_printed() {
     assert!(!format!("{:?}", entry("00000000000000aa")).contains("7, 7"));
 }
 
-/// Without a third host, no other agent knows of the removal.
+/// The region has only two hosts, so the restarted agent can learn of the removal only from its own store.
 #[tokio::test(start_paused = true)]
 async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() {
     let (network, kernel, store) = (MemoryNetwork::new(), kernel(1), MemoryStore::default());

@@ -69,7 +69,7 @@ impl Directory {
         live.map(|party| &party.host).collect()
     }
 
-    /// The member with this address. Its IPv6 address ends in its IPv4 address.
+    /// Finds a member by its IPv4 or IPv6 address. A member's IPv6 address ends in its IPv4 address.
     pub(super) fn find(&self, address: impl Into<IpAddr>) -> Option<&Arc<Party>> {
         self.parties.get(&match address.into() {
             IpAddr::V4(address) => address,

@@ -1,7 +1,7 @@
 //! Pairs the HTTP/1.x requests to one member with its responses. Pure.
 //!
 //! Only the first segment of each message is captured. A request acknowledges all that the server has sent so far, so
-//! its response is the segment that starts at that sequence number.
+//! its response is the segment whose sequence number equals the request's acknowledgement number.
 
 #[cfg(test)]
 mod tests;
@@ -221,7 +221,7 @@ fn parse_status(payload: &[u8], follows_version: bool) -> Option<u16> {
         str::from_utf8(payload.get(..3)?).ok()?.parse().ok()
     } else {
         let mut response = httparse::Response::new(&mut []);
-        // The status is set even though there is no room for headers.
+        // Ignore the result: the parser sets the status code even though it has no room to store the headers.
         let _ = response.parse(payload);
         response.code
     };

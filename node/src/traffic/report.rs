@@ -43,7 +43,7 @@ pub(super) struct EdgeReport {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct EdgeState {
-    /// An example client and server; a pair with failing connections, if there is one.
+    /// An example client and server of this edge. A pair with failing connections is preferred.
     pub example: Option<(MemberId, MemberId)>,
     pub tcp_ports: PortSet,
     pub udp_ports: PortSet,
@@ -95,8 +95,8 @@ impl EdgeReport {
     }
 }
 
-/// Adds up the reports of a network's hosts. A host may report only on edges of its own members. All names come
-/// from the view.
+/// Adds up the reports of a network's hosts. A host may report only on edges of its own members. Workloads and members
+/// that a report names are accepted only if they are in the view.
 pub fn merge(
     directory: &Directory,
     reports: Vec<(HostId, Result<HostReport, String>)>,

@@ -38,7 +38,8 @@ impl Sampling {
             let one_in = if per_s <= EXACT_PER_S { 1 } else { (per_s / SAMPLED_PER_S).ceil() as u32 };
             one_in.min(ONE_IN_MAX).next_power_of_two()
         };
-        // Raise the sampling rate only if it could handle twice the load, so that it does not flap under steady load.
+        // Raise the sampling rate only if the new rate would stay within the limits at twice the current load. This
+        // margin keeps the rate from flapping under steady load.
         let before = self.one_in;
         *self = Sampling { one_in: before.min(needed(2.0 * per_s)).max(needed(per_s)), ..Sampling::new(now) };
         self.one_in != before

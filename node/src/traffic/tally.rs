@@ -250,7 +250,7 @@ impl Tally {
         self.servers.get(workload).is_some_and(|server| is_recent(server.loss_at, now))
     }
 
-    /// Begins a new period if it is due, and then expires edges.
+    /// If the current period has ended, begins a new one and removes expired edges.
     fn advance(&mut self, now: Instant) {
         let periods = ((now - self.period_start).as_secs() / PERIOD.as_secs()) as u32;
         if periods == 0 {

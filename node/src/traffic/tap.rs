@@ -86,7 +86,7 @@ impl Tap {
         let mut offset = clock_offset_us(started);
         *sampling = Sampling::new(started);
         exchanges.set_sample(RequestSample::default());
-        // Keeps clients from choosing whether they are sampled.
+        // Use a random secret for sampling, so that clients cannot control which of their requests are sampled.
         let secret = rand::random();
         loop {
             let ready = tokio::select! {

@@ -1,4 +1,4 @@
-//! Answers arbitrary bytes from several scopes.
+//! Passes arbitrary bytes to the resolver as a query, in several scopes, and checks the replies.
 
 #![no_main]
 

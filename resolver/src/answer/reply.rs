@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 /// TTL of negative answers (RFC 2308 §5) and of SOA and NS records. With 30 s, a client that asks too early would miss
 /// a new container for too long. With 0, dual-stack clients would ask for AAAA before every connection.
 const NEGATIVE_TTL_S: u32 = 5;
-/// Refresh, retry and expire of the SOA record, which only secondaries use, and the negative TTL.
+/// The SOA record's timers: refresh, retry, expire and negative TTL. Only secondary servers use the first three.
 const SOA_TIMERS_S: [u32; 4] = [3600, 600, 86_400, NEGATIVE_TTL_S];
 /// First label of the SOA record's mailbox. The scope's suffix follows.
 const MAILBOX_LABEL: &[u8] = b"\x0ahostmaster";

@@ -24,7 +24,7 @@ fn network(id: &str, name: Option<&str>, members: &[ZoneMember]) -> MutableZone 
     zone
 }
 
-/// The answer for a container in these networks, which is the same over UDP and TCP.
+/// Returns the answer that a container in these networks gets. It must be the same over UDP and TCP.
 fn ask(zones: &mut [MutableZone], name: &str, rtype: u16) -> String {
     let scope =
         scope(ScopeZones::Ready(zones.iter_mut().map(|zone| Arc::new(zone.build(7))).collect()), true);

@@ -16,7 +16,8 @@ pub(super) struct Cached<T> {
 }
 
 impl<T: Clone> Cached<T> {
-    /// Reads the value without waiting. None if the caller has to [`get`](Self::get) it.
+    /// Passes the cached value to `look` without waiting. Returns `None` if there is no usable value; the caller must
+    /// then call [`get`](Self::get).
     pub(super) fn peek<R>(&self, look: impl FnOnce(&T) -> R) -> Option<R> {
         let (current, now) = (self.value.borrow(), Instant::now());
         let (value, expiry) = current.as_ref()?;

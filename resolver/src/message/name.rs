@@ -133,7 +133,7 @@ pub(crate) fn push_label(wire: &mut Vec<u8>, label: &str) -> Option<()> {
     Some(())
 }
 
-/// Splits labels in wire format before the last one.
+/// Splits wire-format labels into the leading labels and the last label.
 pub(crate) fn split_last(labels: &[u8]) -> (&[u8], &[u8]) {
     let next = |start: &usize| Some(start + 1 + usize::from(*labels.get(*start)?));
     let starts = std::iter::successors(Some(0), next).take_while(|start| *start < labels.len());
@@ -193,7 +193,7 @@ mod tests {
         check("xprivate-network.internal", None);
         check("internal", None);
         check("private-network.internal.example", None);
-        // The suffix's bytes inside a longer label are not the suffix.
+        // The suffix must not match when its bytes appear inside a longer label.
         let inside = [&[26u8][..], zone.wire()].concat();
         let name = QuestionName::parse(&[&inside[..26], b"x", b"\0"].concat()).unwrap();
         assert_eq!(name.strip(&zone), None);

@@ -58,7 +58,7 @@ impl RateLimiter {
         let _ = self.spent_ns.fetch_update(Relaxed, Relaxed, |spent| Some(spent.max(now_ns) + cost_ns));
     }
 
-    /// Returns when the next query may be received. `None` if immediately.
+    /// Returns the earliest time at which the next query may be received, or `None` if there is no need to wait.
     pub(super) fn next_query_at(&self, now: Instant) -> Option<Instant> {
         let next = self.origin + Duration::from_nanos(self.spent_ns.load(Relaxed)).saturating_sub(BURST);
         (next > now).then_some(next)

@@ -34,8 +34,8 @@ impl Listener {
         Listener::start(sockets, context.limits.clone(), QueryHandler::new(scope, context))
     }
 
-    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. Docker answers for other names and
-    /// for short names that exist in the container's other networks.
+    /// Like [`serve`](Self::serve), for queries that were sent to Docker's resolver. Docker still answers for
+    /// non-private names and for short names that exist in the container's other networks.
     ///
     /// # Errors
     /// A socket cannot be registered with the runtime.

@@ -7,7 +7,8 @@ thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic on this thread would be caught and cost only one query. For panic hooks that end the process.
+/// Whether a panic on this thread would be caught and cost only one query. A panic hook should check this before it
+/// terminates the process.
 pub fn is_panic_contained() -> bool {
     CONTAINED.get()
 }

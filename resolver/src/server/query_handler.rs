@@ -135,7 +135,7 @@ impl QueryHandler {
         self.zone_counters = networks.map(|network| self.counters.network(network)).collect();
     }
 
-    /// Handles one query of a batch. Writes the reply to `out`, if there is one already.
+    /// Handles one query of a batch. If the query can be answered immediately, writes the reply to `out`.
     pub(super) fn handle(
         &mut self,
         batch: &QueryBatch,

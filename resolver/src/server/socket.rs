@@ -56,7 +56,7 @@ fn bind(listen: SocketAddrV4) -> io::Result<Sockets> {
     udp.set_nonblocking(true)?;
     udp.bind(&listen.into())?;
     let tcp = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
-    // Connections of a previous agent may still be in TIME_WAIT.
+    // Allow address reuse, because a previous agent's connections may still be in TIME_WAIT.
     tcp.set_reuse_address(true)?;
     tcp.set_nonblocking(true)?;
     // With port 0 the kernel has chosen a port for UDP. TCP uses the same one.

@@ -44,7 +44,7 @@ pub(super) async fn accept(listener: TrackedSocket<TcpListener>, handler: QueryH
         if connections.len() >= CONNECTIONS_MAX {
             evict(&mut connections);
         }
-        // Above the host's limit the connection is closed, and the client retries.
+        // If the host-wide connection limit has been reached, close the new connection. The client will retry.
         let Ok(permit) = Arc::clone(&limits.connections).try_acquire_owned() else { continue };
         let activity = Activity { started, last_ms: Arc::default() };
         activity.mark();

@@ -11,7 +11,7 @@ pub(super) struct AppNames(Arc<BTreeMap<Labels, NamedApp>>);
 #[derive(Clone, Debug)]
 struct NamedApp {
     id: Labels,
-    /// The number of members that have the name.
+    /// The number of members whose app has this name.
     members: usize,
 }
 

@@ -27,7 +27,7 @@ pub struct MutableZone {
     ttl_s: u32,
     subnet: Ipv4Net,
     members: BTreeMap<Ipv4Addr, Box<MemberNames>>,
-    /// The uses of each name, by its labels before the suffix: sorted and never empty.
+    /// The uses of each name, keyed by the labels before the suffix. Each list is sorted and never empty.
     uses: BTreeMap<Labels, Vec<(Ipv4Addr, NameUse)>>,
     /// Names whose records in `names` are outdated.
     changed: BTreeSet<Labels>,
@@ -281,7 +281,8 @@ impl MutableZone {
 /// Labels and port of a service's target.
 type Target<'m> = (&'m [u8], u16);
 
-/// The content of a name. The booleans tell whether all members behind an address or target are on suspect hosts.
+/// The data for a name's records. In the maps, a boolean is true if all members behind that address or target are on
+/// suspect hosts.
 #[derive(Default)]
 struct NameContent<'m> {
     is_unlisted: bool,

@@ -13,17 +13,18 @@ use std::sync::Arc;
 pub(crate) struct ReverseZone {
     subnet: Ipv4Net,
     apex_octets: usize,
-    /// The name of each address, by its labels before the network's suffix. Copies share the map until one changes.
+    /// Maps each address to its name, stored without the network's suffix. Clones share the map until one of them
+    /// modifies it.
     pointers: Arc<BTreeMap<Ipv4Addr, Labels>>,
 }
 
-/// The content of a reverse name.
+/// The result of looking up a reverse name.
 pub(crate) enum ReverseLookup<'r> {
     /// The name of a zone.
     Apex,
     /// The name has no records, but there are names below it.
     Empty,
-    /// An address. It points to the name with these labels before the network's suffix.
+    /// The name has a PTR record, whose target is these labels followed by the network's suffix.
     Pointer(&'r [u8]),
     /// The name does not exist.
     Missing,

@@ -17,7 +17,7 @@ pub struct PublishedPort {
 
 /// The target of an SRV record.
 pub(crate) struct SrvTarget {
-    /// Its host is suspect, so clients should try the other targets first.
+    /// Whether the target's host is suspect. If so, clients should try the other targets first.
     pub(crate) suspect: bool,
     /// The target's complete name in wire format.
     pub(crate) name: Vec<u8>,

@@ -10,10 +10,11 @@ use std::process::Command;
 /// The SOA record. RA is set because Go rejects servers that neither recurse nor answer.
 const SOA: &str = "NOERROR qr aa ra, 1+0";
 const SOA_EDNS: &str = "NOERROR qr aa ra, 1+0, EDNS 0";
-/// The name exists without such a record: the authority section has the SOA record (RFC 2308 §2.2).
+/// The name exists but has no record of the requested type. The authority section has the SOA record (RFC 2308 §2.2).
 const NODATA: &str = "NOERROR qr aa ra, 0+1";
 const NODATA_EDNS: &str = "NOERROR qr aa ra, 0+1, EDNS 0";
-/// Neither AA nor an answer, and the supported EDNS version (RFC 6891 §6.1.3).
+/// The reply to an unsupported EDNS version. It has no AA flag and no answer, and it states the version that the server
+/// supports (RFC 6891 §6.1.3).
 const BADVERS: &str = "BADVERS qr ra, 0+0, EDNS 0";
 
 /// The probe's number in RFC 8906 or name in genreport, dig's options, and the expected output.
@@ -44,8 +45,8 @@ const PROBES: &[(&str, &str, &str)] = &[
     ("ednsflags", "+nocookie +edns=0 +noad +norec +ednsflags=0x80 SOA ZONE", SOA_EDNS),
     ("8.2.5", "+nocookie +edns=1 +noednsneg +noad +norec +ednsflags=0x40 SOA ZONE", BADVERS),
     ("8.2.6, edns1opt", "+nocookie +edns=1 +noednsneg +noad +norec +ednsopt=100 SOA ZONE", BADVERS),
-    // These two query DNSKEY because its reply is large for signed zones. Ours is not signed; large replies follow
-    // below.
+    // The next two probes query DNSKEY to get a large reply from a signed zone. Our zones are unsigned, so separate
+    // probes below cover large replies.
     (
         "8.2.7, edns@512",
         "+nocookie +norec +noad +dnssec +bufsize=512 +ignore DNSKEY ZONE",
@@ -143,13 +144,13 @@ impl Dig {
     }
 }
 
-/// `CODE flags, answers+authorities`, and the content of the OPT record.
+/// Summarizes a reply as `CODE flags, answers+authorities`, followed by the content of the OPT record.
 fn summary(reply: &str) -> String {
     let line = |start: &str| reply.lines().find_map(|line| line.split_once(start)).map(|(_, rest)| rest);
     let field = |start: &str| reply.split_once(start).unwrap().1.split([',', ';']).next().unwrap().trim();
     let flags = line(";; flags: ").unwrap().split("; QUERY").next().unwrap();
     let edns = line("; EDNS: version: ").map(|opt| {
-        // `0, flags: do; MBZ: 0x0040, udp: 1232`: the size is always the same.
+        // `opt` looks like `0, flags: do; MBZ: 0x0040, udp: 1232`. Strip the UDP size, which never varies.
         let opt = opt.strip_suffix("udp: 1232").unwrap_or(opt).replace([',', ';'], "").replace("flags:", "");
         format!(", EDNS {}", opt.split_whitespace().collect::<Vec<_>>().join(" "))
     });

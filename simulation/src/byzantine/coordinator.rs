@@ -26,8 +26,8 @@ enum Lie {
 
 const LIES: [Lie; 5] = [Lie::Held, Lie::Invalid, Lie::Taken, Lie::Redirect, Lie::Stall];
 
-/// Sends false responses to allocation requests, and random bytes to all others. Repeated requests from one host about
-/// one network get the same kind of response.
+/// Sends false responses to allocation requests, and answers all other requests with random bytes. Repeated requests
+/// from one host about one network get the same kind of response.
 pub(super) async fn lie(mut requests: mpsc::Receiver<NodeRequest>, views: watch::Receiver<Arc<View>>) {
     let mut lies = BTreeMap::new();
     while let Some(NodeRequest { from, body, reply }) = requests.recv().await {

@@ -46,7 +46,7 @@ pub struct Host {
     pub clock: Clock,
     /// Whether the agent is running.
     pub state: HostState,
-    /// All starts of the agent.
+    /// The times at which the agent was started.
     pub starts: Vec<Instant>,
     /// Whether the agent has run long enough to discover all other hosts.
     pub knows_region: bool,

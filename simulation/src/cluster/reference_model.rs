@@ -111,7 +111,7 @@ pub struct Origin {
     pub process: ProcessType,
 }
 
-/// What observers and calls report from their tasks.
+/// The data reported by the tasks that observe agents or make calls to them.
 #[derive(Default)]
 pub struct Observations {
     /// Results of calls by shard, with the call's number and the time.
@@ -122,7 +122,7 @@ pub struct Observations {
     pub(super) last_host_down: Option<Instant>,
     /// When each host's agent joined.
     pub(super) joined: BTreeMap<String, Instant>,
-    /// Every address with a conflict in some view, or that a member has moved away from.
+    /// Every address that was in conflict in any view, and every address that a member has given up for another.
     pub(crate) conflicts: BTreeMap<(NetworkId, Ipv4Addr), Conflict>,
     /// Fingerprints of views whose zones were checked.
     pub(super) checked_views: BTreeSet<u64>,

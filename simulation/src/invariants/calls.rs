@@ -22,8 +22,8 @@ const WRITES: u32 = 4;
 /// Time limit for a detach, allowing for a failing kernel and a slow disk.
 const DETACH: Duration = Duration::from_secs(17);
 
-/// Attaches finish within their time limit. Unless there was a recent fault, no attach fails because of an unresponsive
-/// host.
+/// Checks that attaches finish within their time limit. Unless there was a recent fault, no attach may fail because of
+/// an unresponsive host.
 pub fn check_attaches(cluster: &mut Cluster) -> anyhow::Result<()> {
     for attach in std::mem::take(&mut cluster.model.finished_attaches) {
         let label = cluster.hosts[attach.host].label();
@@ -62,7 +62,7 @@ fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {
     joined && was_undisturbed(cluster, attach.began) && !host.kernel_may_be_faulty(attach.began)
 }
 
-/// Detaches end within their time limit.
+/// Checks that detaches finish within their time limit.
 pub fn check_detaches(cluster: &Cluster) -> anyhow::Result<()> {
     for (host, began) in cluster.model.pending_detaches() {
         let label = cluster.hosts[host].label();

@@ -222,7 +222,7 @@ pub fn check_holders_live(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long conflicts may last after the last fault: ten gossip intervals, and the time to transfer the missed records
+/// How long conflicts may last after the last fault: ten gossip intervals plus the time to transfer all member records
 /// at 0.4 MB/s.
 pub fn convergence_time(cluster: &Cluster) -> Duration {
     const RECORD_BYTES: u64 = 400;

@@ -12,12 +12,14 @@ use super::check_each_agent;
 use crate::cluster::{Cluster, HostState};
 use crate::oracle::{Names, ServedNames, add_names, check_zones, served_names};
 
-/// No observer has found an incorrect zone. In small regions, observers check zones whenever a view changes.
+/// Checks that no observer has found an incorrect zone. In small regions, observers check zones whenever a view
+/// changes.
 pub fn check_observed_zones(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.model.take_wrong_zone().map_or(Ok(()), |(host, error)| Err(error.context(host)))
 }
 
-/// Agents serve exactly the names derived from their views. Skips agents whose view and zones have not changed.
+/// Checks that agents serve exactly the names derived from their views. Skips agents whose view and zones have not
+/// changed.
 pub fn check_served_names(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |(), number, _, now| {
         let is_same =
@@ -33,7 +35,7 @@ pub fn check_served_names(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Agents serve exactly the names of the expected members on hosts that are up and not drained.
+/// Checks that agents serve exactly the names of the expected members on hosts that are up and not drained.
 pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
     let mut entries = Vec::new();
     for (id, member) in &cluster.model.members {

@@ -4,8 +4,8 @@ use anyhow::{Context as _, ensure};
 
 use crate::cluster::Cluster;
 
-/// No view has an invented host, or records that differ from their owner's copy of the same version. No honest
-/// host is named as a forger.
+/// Checks that no view contains an invented host, or records that differ from their owner's copy of the same version.
+/// Also checks that no honest host is reported as a forger.
 pub fn check_views(cluster: &Cluster) -> anyhow::Result<()> {
     let Some(attacker) = cluster.byzantine_host.as_ref().map(|host| host.id()) else { return Ok(()) };
     for (_, host, state) in cluster.agents() {

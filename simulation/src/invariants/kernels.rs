@@ -21,7 +21,7 @@ use crate::oracle::{LiveMember, address_holders, are_equal};
 
 const WIREGUARD_PORT: u16 = 51820;
 
-/// The reconciler has nothing to do.
+/// Checks that the reconciler has nothing left to do.
 pub fn check_plans(cluster: &Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |last: &mut Option<(Arc<View>, Ledger)>, _, host, state| {
         let same_view = last.take().filter(|(view, _)| are_equal(view, &state.view));
@@ -42,8 +42,8 @@ pub fn check_plans(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-/// FDB entries, neighbours and peers are exactly those of the members that hold their address. Derived from records,
-/// not from the projection.
+/// Checks that FDB entries, neighbours and peers exist for exactly those members that hold their addresses. The
+/// expected entries are derived from the records, not from the projection.
 pub fn check_entries(cluster: &Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |(), _, host, state| {
         if state.view.stale || state.view.seeds_unreachable {
@@ -105,7 +105,7 @@ fn check_network(
     Ok(())
 }
 
-/// Kernels have no objects of former members and networks.
+/// Checks that no kernel still has objects that belonged to a removed member or network.
 pub fn check_leftovers(cluster: &Cluster) -> anyhow::Result<()> {
     for (number, host, _) in cluster.agents() {
         let expected = cluster.model.members.iter().filter(|(_, member)| member.host == number);

@@ -101,7 +101,7 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
         let since = Some(joined).max(cluster.conditions.last_late_delivery());
         for (number, other) in down.iter().copied() {
             let Some(dead_since) = dead_since(cluster, host, other) else { continue };
-            // Over bad links, or through other hosts, heartbeats arrive irregularly.
+            // Allow twice the detection time if heartbeats arrive irregularly: over bad links or through other hosts.
             let is_irregular =
                 cluster.conditions.have_bad_links() || !cluster.conditions.is_connected(observer, number);
             // The last heartbeat circulates for 4 intervals in a region of 40 hosts, and longer if a single host
@@ -154,7 +154,7 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         let mut revoked = cluster.hosts.iter().filter(|other| other.revoked_at.is_some());
         ensure!(!revoked.any(|other| view.hosts.contains_key(&other.id)), "{label} lists a revoked host");
         ensure!(view.complete, "{label} has an incomplete view");
-        // The records of a dead host may exist only on this agent's disk.
+        // Allow a stale view if it contains a dead host, whose records may exist only on this agent's disk.
         let knows_dead_host = view.hosts.values().any(|other| !other.liveness.is_up());
         let from_disk = view.hosts.iter().find(|(_, other)| other.source == RecordSource::Disk);
         let from_disk = from_disk.map(|(id, other)| (id.as_str(), other.generation, other.version));

@@ -24,7 +24,8 @@ const RECOVERY: Duration = Duration::from_secs(10);
 /// How long earlier conflicts may still move members after the last fault.
 const CONFLICT_RESOLUTION: Duration = Duration::from_secs(10);
 
-/// Addresses and ordinals change only after faults, which may cause conflicts. Updates the reference model.
+/// Checks that addresses and ordinals change only after a fault that could have caused a conflict. Records the changes
+/// in the reference model.
 pub fn check_moves(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut moved = Vec::new();
     for (id, member) in &cluster.model.members {
@@ -50,7 +51,7 @@ pub fn check_moves(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keys change only on request. Updates the reference model.
+/// Checks that keys change only on request, and records the changes in the reference model.
 pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
     for (id, member) in &mut cluster.model.members {
         let Some(state) = cluster.hosts[member.host].agent_state() else { continue };
@@ -68,7 +69,7 @@ pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Every member is always in its host's journal and kernel.
+/// Checks that every member is in its host's journal and kernel.
 pub fn check_local_members(cluster: &Cluster) -> anyhow::Result<()> {
     let mut by_host: BTreeMap<usize, Vec<(&MemberId, &ExpectedMember)>> = BTreeMap::new();
     for (id, member) in cluster.model.members.iter().filter(|(_, member)| !member.leaving) {
@@ -102,7 +103,7 @@ fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::
     Ok(())
 }
 
-/// Whether a host may not have recovered its lost state directory yet.
+/// Whether a host might still be recovering its lost state directory.
 fn is_recovering(cluster: &Cluster, number: usize) -> bool {
     let host = &cluster.hosts[number];
     let Some(lost) = host.state_lost_at else { return false };
@@ -145,8 +146,8 @@ fn check_kernel(
     Ok(())
 }
 
-/// Every journal is on disk, and all of its records are published. A restart therefore loses nothing, and detached
-/// members do not return.
+/// Checks that every journal is saved to disk and that all of its records are published. This ensures that a restart
+/// loses nothing and does not bring back detached members.
 pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     for (_, host, state) in cluster.agents() {
         let stored = host.store.items();
@@ -162,7 +163,7 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Every view contains each member with its key and address, unless the member's host is down.
+/// Checks that every view contains each member with its key and address, unless the member's host is down.
 pub fn check_records(cluster: &Cluster) -> anyhow::Result<()> {
     let mut last: Option<Arc<View>> = None;
     for (_, host, state) in cluster.agents() {

@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 
 /// No agent has a revoked host in its view once the revocation has had time to reach it.
 pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
-    // A revocation may not reach hosts that are cut off.
+    // Skip the check while any host is cut off, because the revocation may not have reached that host.
     let Some(connected) = cluster.conditions.connected_since() else { return Ok(()) };
     let bad_links = cluster.conditions.have_bad_links();
     // Most hosts receive the revocation within milliseconds. Each also syncs with another host every two intervals.

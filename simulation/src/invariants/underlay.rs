@@ -1,5 +1,5 @@
-//! Traces packets between kernels by routes, neighbours, FDB entries and keys. It uses no view, so it finds a wrong
-//! entry even if all agents agree on it.
+//! Traces packets between kernels by following routes, neighbours, FDB entries and keys. Tracing does not use any
+//! agent's view, so it finds a wrong entry even if all agents agree on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};

@@ -32,7 +32,8 @@ struct ServedZone {
 }
 
 impl ServedNames {
-    /// Reads the zones that are new. In a large region it keeps only their fingerprints.
+    /// Reads the zones that were added or replaced since the last call. In a large region, keeps only their
+    /// fingerprints.
     pub fn update(&mut self, zones: &BTreeMap<NetworkId, Arc<Zone>>, is_large: bool) {
         self.0.retain(|network, served| {
             let same = zones.get(network).is_some_and(|now| Arc::ptr_eq(now, &served.zone));

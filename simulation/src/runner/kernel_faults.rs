@@ -9,7 +9,7 @@ use super::Runner;
 use crate::operation::KernelFault;
 
 impl Runner {
-    /// Changes all networks in a host's kernel.
+    /// Applies `fault` to every network in a host's kernel.
     pub(super) fn change_kernel(&mut self, host: usize, fault: KernelFault) -> anyhow::Result<()> {
         let mut others = self.cluster.hosts.iter().enumerate().filter(|(number, _)| *number != host);
         let (_, other) = others.next().context("there is only one host")?;

@@ -42,7 +42,7 @@ static ORIGINAL: AtomicPtr<c_void> = AtomicPtr::new(look_up as *mut c_void);
 
 #[cold]
 unsafe extern "C" fn look_up(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
-    // dlsym may read the clock itself.
+    // Use the system call during the lookup to avoid recursion, because dlsym may read the clock itself.
     ORIGINAL.store(system_call as *mut c_void, Ordering::Relaxed);
     // SAFETY: RTLD_NEXT is always valid and skips this program. The name ends with a zero byte.
     let next = unsafe { libc::dlsym(libc::RTLD_NEXT, c"clock_gettime".as_ptr()) };

@@ -1,9 +1,9 @@
 //! Runs the hosts of a large region on several threads, with the same trace in every run.
 //!
-//! Each shard runs some of the hosts. Virtual time advances by a millisecond, the tick of tokio's timers, in all
-//! shards at once, and every message takes at least as long. So within a tick the shards are independent. Between two
-//! ticks all of them are idle: then messages between shards are delivered in a fixed order, and the runner performs its
-//! operations.
+//! Each shard runs some of the hosts. Virtual time advances in all shards at once, in ticks of one millisecond (the
+//! resolution of tokio's timers). Every message takes at least one tick to arrive, so the shards are independent within
+//! a tick. Between ticks, while all shards are idle, messages between shards are delivered in a fixed order and the
+//! runner performs its operations.
 //!
 //! The trace depends on the number of shards, but not on the number of cores.
 
@@ -141,8 +141,8 @@ pub fn driver() -> anyhow::Result<Runtime> {
     })
 }
 
-/// Creates a runtime with a paused clock and without IO, which would cost a system call whenever it is idle. `on_idle`
-/// runs when no task is ready.
+/// Creates a runtime with a paused clock. IO is disabled to avoid a system call each time the runtime becomes idle.
+/// `on_idle` runs when no task is ready.
 fn runtime(on_idle: impl Fn() + Send + Sync + 'static) -> anyhow::Result<Runtime> {
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true).on_thread_park(on_idle);

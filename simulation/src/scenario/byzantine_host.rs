@@ -41,7 +41,8 @@ pub(super) fn operations(Size { hosts, .. }: Size) -> Vec<Operation> {
             .map(Byzantine),
     );
     operations.extend([Byzantine(ExpectInViews), seconds(3), Settle, ExpectNoMoves]);
-    // An agent that restarts during a theft cannot tell the thief from the victim.
+    // Withdraw the stolen claims before any further fault rounds: an agent that restarts during a theft cannot tell the
+    // thief from the victim.
     if before_theft < FAULT_ROUNDS {
         operations.extend([WithdrawThefts, ExpectInViews].map(Byzantine));
     }

@@ -59,7 +59,7 @@ pub async fn run(runner: &mut Runner, rng: &mut SmallRng, duration: Duration) ->
     runner.run(&Operation::CoolDown).await
 }
 
-/// A host expires, and other hosts attach the same workload.
+/// Crashes a host, waits for it to expire, and then attaches members of its workload on other hosts.
 async fn expire_host(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
     let Some(host) = with_member(runner, rng) else { return Ok(()) };
     runner
@@ -91,7 +91,8 @@ async fn join_during_attaches(runner: &mut Runner, rng: &mut SmallRng) -> anyhow
         .await
 }
 
-/// Two halves declare each other dead and allocate the same addresses and ordinals. Then the partition ends.
+/// Partitions the region, so that the two halves declare each other dead and allocate the same addresses and ordinals.
+/// Then the partition ends.
 async fn cause_conflicts(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
     let mut hosts: Vec<usize> = (0..runner.cluster.hosts.len()).collect();
     hosts.shuffle(rng);
@@ -254,7 +255,7 @@ fn recoverable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     let conditions = &cluster.conditions;
     let is_undisturbed = conditions.are_normal() && conditions.last_disturbance().elapsed() > SPREAD;
     let fits = |host: usize| cluster.hosts[host].is_running() && is_spread(host) && others(host) > 1;
-    // Recovery reads the keys from the members' interfaces.
+    // The members' interfaces must be intact, because recovery reads the keys from them.
     let has_interfaces = |host: usize| !cluster.hosts[host].kernel_may_be_faulty(tokio::time::Instant::now());
     choose(runner, rng, |host| is_undisturbed && fits(host) && has_interfaces(host))
 }
@@ -271,8 +272,8 @@ fn cloneable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| runner.cluster.hosts[host].is_running() && is_unique(host))
 }
 
-/// Picks a host whose certificate is in the view of `by`, so that `by` can revoke it. Excludes seeds, which starting
-/// hosts need.
+/// Picks a host whose certificate is in the view of `by`, so that `by` can revoke it. Excludes the seeds, because other
+/// hosts need them to join.
 fn revocable(runner: &Runner, rng: &mut SmallRng, by: usize) -> Option<usize> {
     let view = runner.cluster.hosts[by].agent_state()?.view;
     cloneable(runner, rng).filter(|host| {

@@ -138,7 +138,7 @@ fn region(dir: &Path, baseline: f64) -> Vec<Row> {
         serial.iter().chain(&batch).chain(residents.iter().map(|r| &r.1)).collect();
     let gone = until_gone(&hosts, &all_containers);
     rows.push(Row::millis("cleanup after the last detach", ms(gone)).at_most(1000.0));
-    // Also checks tables and routes, which are too slow to list during the measurement.
+    // This final check also covers tables and routes, which are too slow to list during the measurement.
     lab.assert_clean();
     rows
 }

@@ -26,7 +26,7 @@ use tests::wait::{eventually, seconds};
 
 use crate::report::{Row, Samples};
 
-/// The first argument of this benchmark's child processes. A name and a number follow it.
+/// The first argument of this benchmark's child processes. The arguments of [`serve`] follow it.
 pub const SERVE: &str = "dns-server";
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;

@@ -13,7 +13,7 @@ pub struct Row {
     pub metric: String,
     /// The measured value.
     pub value: f64,
-    /// Half the width of its 95 % confidence interval. A target is met only if the whole interval meets it.
+    /// Half the width of the value's 95 % confidence interval. A target is met only if the whole interval meets it.
     pub margin: Option<f64>,
     /// Its unit.
     pub unit: String,

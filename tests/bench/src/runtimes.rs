@@ -126,7 +126,8 @@ impl Side {
         run_docker(docker, &[&run[..], &labels, &[IMAGE, "sh", "-c", command]].concat()).map(|_| ())
     }
 
-    /// Runs a container on the second host: returns the times until its first byte and until `docker run` returns.
+    /// Runs a container on the second host. Returns how long the client waited for the first byte, and how long `docker
+    /// run` took.
     fn round(&self, round: usize) -> io::Result<(Duration, Duration)> {
         let container = format!("server{round}");
         let (server, name) = match self.private {

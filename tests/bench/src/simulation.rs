@@ -15,7 +15,7 @@ use crate::report::{Row, Target};
 const HOSTS: usize = 100;
 /// The number of hosts that the targets apply to.
 const LARGE: usize = 1000;
-/// Members per host, wall-time target for one virtual minute in seconds, and memory target in MB.
+/// The regions to measure: (members per host, target wall-clock seconds per virtual minute, memory target in MB).
 const REGIONS: [(usize, f64, Option<f64>); 2] = [(5, 480.0, None), (20, 900.0, Some(14.0 * 1024.0))];
 const SEEDS: &str = "1..200";
 const SEEDS_HOSTS: usize = 25;

@@ -44,7 +44,8 @@ pub(super) fn forge(frame: &[u8], forger: &Identity) -> Option<Bytes> {
             2 => delta.owner.generation_id += AHEAD,
             3 => delta.owner.node_id = "invented".into(),
             4 => set(&mut delta, CERTIFICATE_KEY, &certificate),
-            // The receiver cannot tell which state is wrong, and asks the forger for the whole state.
+            // Send the forgery as a partial update. The receiver cannot tell whether the update or its own copy is
+            // wrong, so it asks the forger for the whole state.
             5 => delta.range.from = version,
             _ => {}
         }

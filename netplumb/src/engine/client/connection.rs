@@ -47,7 +47,7 @@ impl Connection {
         Ok(Connection { channel, pid, version: theirs, since: Instant::now() })
     }
 
-    /// Sends a request with a single reply.
+    /// Sends a request that expects a single reply.
     pub(super) fn request(
         &mut self,
         request: &Request,
@@ -109,7 +109,7 @@ impl Connection {
         self.channel.as_fd().try_clone_to_owned()
     }
 
-    /// Closes the connection, including all copies.
+    /// Shuts down the connection, even if duplicates of its socket are still open.
     pub(super) fn disconnect(&self) {
         // The other side may have closed it already.
         let _ = rustix::net::shutdown(&self.channel, Shutdown::Both);

@@ -27,7 +27,7 @@ pub(super) struct InterfaceRecord {
 }
 
 impl Inventory {
-    /// Adds an item of the engine's inventory.
+    /// Records an interface or a set of stored descriptors that the engine has reported.
     pub(super) fn add(&mut self, reply: Reply, descriptors: Vec<OwnedFd>) -> Result<(), EngineError> {
         match reply {
             Reply::Interface { id, config, peers } => {

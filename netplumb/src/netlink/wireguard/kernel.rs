@@ -25,11 +25,11 @@ use crate::netns;
 use crate::observed::ObservedPeer;
 use crate::state::{AllowedIps, InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
-/// Keepalive interval in seconds. Setting one makes the kernel initiate a handshake; it is disabled right
-/// after.
+/// Keepalive interval in seconds, used only to trigger a handshake. The kernel initiates one when a keepalive is set,
+/// and the keepalive is disabled again immediately afterwards.
 const HANDSHAKE_KEEPALIVE_S: u16 = 25;
 
-/// Whether the kernel supports WireGuard. Tries it in a temporary namespace.
+/// Checks whether the kernel supports WireGuard by creating an interface in a temporary namespace.
 pub(crate) fn kernel_has_wireguard() -> bool {
     let created = netns::enter_new(|| Rtnl::open()?.create_link(LinkWireguard::new("wg0")));
     matches!(created, Ok(Ok(())))
@@ -155,7 +155,7 @@ fn apply(member: &str, interface: &InterfaceRef, update: DeviceUpdate) -> Result
     done.map_err(|error| refused("configure", interface, error))
 }
 
-/// Fails unless the member's interface exists. `DeviceUpdate::apply` would create it.
+/// Fails unless the member's interface exists. Without this check, `DeviceUpdate::apply` would create a missing one.
 fn require_owned(member: &str, ifname: &str) -> io::Result<()> {
     let link = Rtnl::open()?.link(ifname)?;
     let is_owned = |link: &Link| link.group == interface_group(member) && is_wireguard(link);
@@ -166,7 +166,8 @@ fn read(ifname: &str) -> io::Result<Device> {
     Device::get(&ifname.parse::<InterfaceName>()?, Backend::Kernel).map_err(without_keys)
 }
 
-/// Drops the text of errors without an errno: it contains the whole netlink message, with the private key.
+/// Strips an error's message. If the error has no errno, its message contains the whole netlink message, including the
+/// private key.
 fn without_keys(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(errno) => io::Error::from_raw_os_error(errno),

@@ -1,4 +1,4 @@
-//! WireGuard in the engine. The agent opens the descriptors, the engine uses them.
+//! Userspace WireGuard, which runs in the engine. The agent opens the file descriptors and passes them to the engine.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,8 +38,8 @@ pub(super) fn create(
     port: u16,
     config: &InterfaceConfig,
 ) -> Result<(), Error> {
-    // Docker takes its interfaces from the host's namespace. The engine must not get a TUN descriptor of that namespace,
-    // because it could attach the descriptor to other TUN devices there.
+    // Docker picks up its interfaces from the host's namespace, but do not create the device there. With a TUN
+    // descriptor opened in that namespace, the engine could attach to the host's other TUN devices.
     let is_host = netns::cookie().is_ok_and(|host| host == interface.netns.cookie);
     let owner = if is_host { None } else { netns_owner::open(&interface.netns.path) };
     let (origin, name) = if owner.is_some() {

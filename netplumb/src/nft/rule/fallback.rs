@@ -1,4 +1,4 @@
-//! Rules that let a container list other name servers after ours, as a fallback while no agent is running. Pure.
+//! Rules that let a container list other name servers after ours, as a fallback when the agent is not running. Pure.
 //!
 //! glibc and Go query one server after another, and move on without a timeout only if the query is refused. musl sends
 //! each query to all servers at once and takes the first reply, so the rules drop the copies sent to other servers

@@ -86,7 +86,7 @@ impl Attempt {
     }
 
     /// The time of the final request to the coordinator of an ordinal or a VNI. If the coordinator still grants
-    /// nothing, the request counts as timed out. Otherwise a coordinator could make the attach fail by stalling.
+    /// nothing, the request counts as timed out. This keeps a stalling coordinator from making the attach fail.
     fn last_call(&self) -> Option<Instant> {
         self.deadline.map(|deadline| deadline - 2 * Self::RESPONSE_TIMEOUT)
     }
@@ -241,7 +241,8 @@ mod tests {
     use crate::allocation::DEFAULT_SUBNET;
     use crate::allocation::fixtures::pn;
 
-    /// A mismatched address could put the container in the wrong subnet, or shadow a server that it uses.
+    /// A granted address that does not match the request must be rejected. It could put the container in the wrong
+    /// subnet, or shadow a server that the container uses.
     #[tokio::test(start_paused = true)]
     async fn s37_a_grant_must_match_the_request() {
         let preferred = Ipv4Addr::new(10, 240, 0, 7);

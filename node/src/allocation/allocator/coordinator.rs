@@ -47,7 +47,8 @@ impl Allocator<'_> {
 
     fn redirect(&self, resource: &Resource) -> AllocationResponse {
         let coordinator = self.coordinators.coordinator_of(resource);
-        // This host ranks highest among the live hosts, but its predecessor may have granted the resource recently.
+        // If this host is the new coordinator, ask the requester to retry later: the previous coordinator may have
+        // granted the resource recently.
         if coordinator == self.coordinators.local() {
             AllocationResponse::RetryAfter(millis(self.coordinators.stabilization_period()))
         } else {

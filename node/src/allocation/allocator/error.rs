@@ -14,7 +14,7 @@ pub enum AllocationError {
     /// The chosen address is outside the subnet, or is the subnet's network or broadcast address.
     #[error("{0} is not a member address in {1}")]
     OutsideSubnet(Ipv4Addr, Ipv4Net),
-    /// The chosen address has a holder.
+    /// The requested address is already held.
     #[error("{address} is held by {holder}")]
     AddressHeld {
         /// The address.
@@ -22,7 +22,7 @@ pub enum AllocationError {
         /// The holder.
         holder: ResourceHolder,
     },
-    /// The chosen ordinal has a holder.
+    /// The requested ordinal is already held.
     #[error("ordinal {ordinal} of {process} is held by {holder}")]
     OrdinalHeld {
         /// The ordinal.

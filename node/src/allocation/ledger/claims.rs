@@ -17,7 +17,7 @@ pub enum ClaimState {
     Live,
     /// The member was released. Its address is in cool-down, because clients may still have its DNS name cached.
     Released,
-    /// The member vanished without a release, at this time.
+    /// The member vanished at the given time without releasing its resources.
     Retained(Instant),
 }
 

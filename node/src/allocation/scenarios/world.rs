@@ -35,7 +35,7 @@ pub struct World {
 }
 
 impl World {
-    /// Hosts that are ready, with a view of this region.
+    /// Starts the named hosts with a view of `region`, and advances the clock until they are ready.
     pub fn settled(names: &[&str], region: &TestRegion) -> World {
         let mut world = World::empty();
         for name in names {

@@ -1,4 +1,4 @@
-//! The whole page, and its sections about the region and this host. The page loads no other files. Pure.
+//! Renders the status page, including its sections on the region and this host. The page loads no other files. Pure.
 
 use std::collections::BTreeMap;
 

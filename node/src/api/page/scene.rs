@@ -71,7 +71,7 @@ impl<'a> Scene<'a> {
             (self.selected.iter().collect(), Vec::new());
         let matters = |edge: &Edge| edge.failing || !is_idle(edge);
         let between_apps = self.edges.iter().filter(|edge| edge.from != edge.to);
-        // In a large network, an arbitrary choice of idle edges would distract from the others.
+        // Omit idle edges in a large network: an arbitrary subset of them would distract from the active edges.
         let omits_idle = self.selected.is_none()
             && self.apps.len() > apps_max
             && between_apps.clone().any(|edge| matters(edge));

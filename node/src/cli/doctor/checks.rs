@@ -91,7 +91,7 @@ pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> Finding {
         None => finding(name, Health::Ok, "available"),
         Some(why) if needed => {
             let module = format!("load the kernel module: `modprobe {name}`");
-            // Namespaces are not a module.
+            // Namespaces need a different hint, because they are not provided by a kernel module.
             let hint = if name == "namespaces" {
                 "run the agent and this command as root".to_owned()
             } else {

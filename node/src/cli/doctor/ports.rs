@@ -1,4 +1,4 @@
-//! The owner of a UDP port, from `/proc/net/udp` (proc(5)). Pure.
+//! Finds the owner of a UDP port using `/proc/net/udp` (proc(5)). Pure.
 
 use std::collections::BTreeSet;
 use std::fmt;

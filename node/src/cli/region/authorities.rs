@@ -25,9 +25,10 @@ use crate::error::Error;
 use crate::region::{add_issuer, drop_retiring, retire_issuer, start_rotation};
 use crate::text::count;
 
-/// Time between two checks of the renewals.
+/// How often to check whether the hosts have renewed their certificates.
 const POLL: Duration = Duration::from_millis(500);
-/// Time for the last new certificate to reach all hosts. Agents remove any host whose certificate they cannot verify.
+/// How long to wait for the last new certificate to reach all hosts. Agents remove any host whose certificate they
+/// cannot verify.
 const SPREAD: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]

@@ -1,4 +1,4 @@
-//! A panic anywhere ends the process. Each case runs this test again in its own process.
+//! Checks that a panic in any component terminates the process. Each case reruns this test in a child process.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -127,7 +127,7 @@ impl io::Write for Log {
     }
 }
 
-/// Serves a container with a socket that accepts no connections.
+/// Starts a name server on a TCP socket that is not listening, so that every `accept` call fails.
 async fn break_name_server() {
     let dns = Dns { forward: false, ..Dns::default() };
     let mut service = DnsService::new(&dns, Arc::new(NotAccepting));
@@ -151,7 +151,7 @@ impl DnsSockets for NotAccepting {
     fn retain(&self, _cookies: &BTreeSet<u64>) {}
 }
 
-/// Attaches a container to an agent with a part that panics.
+/// Attaches a container to an agent in which the component named by `part` is set up to panic.
 async fn break_agent(part: &str) {
     let kernel = fixtures::kernel(1);
     if part == "the reconciler" {

@@ -22,7 +22,7 @@ pub struct ConfigDocument {
 }
 
 impl ConfigDocument {
-    /// Reads the file. It may be missing.
+    /// Reads the file. A missing file is not an error.
     ///
     /// # Errors
     /// It cannot be read, or is not TOML.
@@ -83,7 +83,7 @@ impl ConfigDocument {
         Ok(())
     }
 
-    /// Removes what [`set`](Self::set) has set, now or in an earlier run.
+    /// Removes the values written by [`set`](Self::set), in this run or an earlier one.
     pub fn remove_own(&mut self) {
         let sections = self.document.iter_mut().filter_map(|(name, item)| {
             let table = item.as_table_mut().filter(|table| !table.is_empty())?;

@@ -68,7 +68,7 @@ impl InstalledFiles {
         path.parent().map_or(Ok(()), fs::create_dir_all)
     }
 
-    /// Removes all files, and the list.
+    /// Removes all listed files, and then the list itself.
     ///
     /// # Errors
     /// A file cannot be removed.

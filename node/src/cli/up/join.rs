@@ -37,8 +37,8 @@ pub fn read_token(text: &str) -> Result<Token, Error> {
 }
 
 /// Gets a certificate for this host, unless it belongs to the token's region already. If this host is the only host of
-/// another region, it leaves that region: many users first run `warren up` on every host. Returns whether the
-/// certificate is new.
+/// another region, it leaves that region, because many users create such regions by first running `warren up` without a
+/// token on every host. Returns whether the certificate is new.
 ///
 /// # Errors
 /// The token is refused, or this host's current region has other hosts or containers.

@@ -11,7 +11,7 @@ use super::runtimes;
 use crate::cli::pause;
 use crate::error::Error;
 
-/// The units in `node/dist`, which packages install too.
+/// The unit files from `node/dist`. The packages install the same files.
 const UNITS: [(&str, &str); 4] = [
     ("warren.service", include_str!("../../../dist/warren.service")),
     ("warren.socket", include_str!("../../../dist/warren.socket")),
@@ -22,8 +22,8 @@ const UNITS: [(&str, &str); 4] = [
 const OWN_UNITS: &str = "/etc/systemd/system";
 /// Where packages install units.
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
-/// Directories from which a service may run programs. Elsewhere a file may belong to a user, be gone after a reboot, or
-/// be denied to systemd by SELinux.
+/// Directories from which a service may run programs. A binary in any other directory might belong to a user or
+/// disappear on reboot, or SELinux might prevent systemd from running it.
 const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
 const PROGRAM_COPY: &str = "/usr/local/bin/warren";
 
@@ -44,8 +44,8 @@ pub fn is_installed() -> bool {
     services().iter().any(|service| service.exists())
 }
 
-/// Installs the units and, if systemd cannot run this binary where it is, a copy of it. Changes nothing if a package or
-/// `make install` has installed units. Returns whether anything has changed.
+/// Installs the units. Also installs a copy of this binary if systemd cannot run it from its current location. Does
+/// nothing if a package or `make install` has already installed units. Returns whether anything changed.
 ///
 /// # Errors
 /// A file cannot be written, or another version of warren is already installed at the copy's destination.
@@ -66,7 +66,7 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
     Ok(has_changed)
 }
 
-/// The binary for the services, and whether it is new.
+/// Returns the path of the binary that the services should run, and whether this call installed or updated that binary.
 fn program(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
     let failed = |error| Error::failed(format!("cannot read the warren binary: {error}"));
     let own = std::env::current_exe().map_err(failed)?;
@@ -102,10 +102,10 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
     systemctl(&[verb, "warren.service"], progress, STARTING).map_err(|error| last_error().unwrap_or(error))
 }
 
-/// Stops an agent that is in a restart loop, because it would not answer any request.
+/// Stops the agent's service unless it is active. This ends a restart loop, in which the agent cannot answer requests.
 ///
 /// # Errors
-/// systemd does not stop it.
+/// systemd fails to stop the agent.
 pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
     let is_active = || systemctl(&["is-active", "warren.service"], &mut Progress::new(), STOPPING).is_ok();
     if is_running() && is_installed() && !is_active() { stop(progress) } else { Ok(()) }
@@ -114,7 +114,7 @@ pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
 /// Stops the agent. The engine and its socket stay active.
 ///
 /// # Errors
-/// systemd does not stop it.
+/// systemd fails to stop the agent.
 pub fn stop(progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["stop", "warren.service", "warren.socket"], progress, STOPPING)
 }
@@ -122,7 +122,7 @@ pub fn stop(progress: &mut Progress) -> Result<(), Error> {
 /// Disables the units, and removes the files that [`install`] has created.
 ///
 /// # Errors
-/// systemd refuses, or a file cannot be removed.
+/// A systemctl command fails, or a file cannot be removed.
 pub fn uninstall(files: &InstalledFiles, progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["disable", "--quiet", "--now", "warren.service"], progress, STOPPING)?;
     systemctl(&["stop", "warren-engine.socket"], progress, STOPPING)?;

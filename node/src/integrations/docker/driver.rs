@@ -38,7 +38,8 @@ fn requested_network(asked: &wire::CreateNetwork) -> Result<IdOrName<NetworkId>,
 }
 
 impl<K: Kernel, S: Store + Clone> Driver<K, S> {
-    /// Saves the private network, because Docker's API is not available when Docker restarts its containers.
+    /// Saves which private network the Docker network maps to. The driver cannot rely on looking this up later, because
+    /// Docker's API is unavailable while Docker restarts its containers.
     pub(super) async fn create_network(&self, asked: wire::CreateNetwork) -> Result<Value, Error> {
         let network = requested_network(&asked)?;
         self.save_network(&asked.network, &network).await?;
@@ -152,7 +153,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
     }
 }
 
-/// Whether Docker did not respond, as opposed to an error response.
+/// Whether Docker failed to respond at all, rather than responding with an error.
 fn is_no_response(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Timeout | ErrorKind::Failed)
 }

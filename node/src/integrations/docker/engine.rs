@@ -1,4 +1,4 @@
-//! A client of Docker's API, for the plugin, for labelled containers and for commands.
+//! A client for Docker's API. It is used by the plugin, the watcher for labelled containers, and CLI commands.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -166,7 +166,7 @@ pub struct ContainerState {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct HostConfig {
-    /// Its network: `host`, `container:<id>`, a network's name.
+    /// Its network mode: `host`, `container:<id>` or a network's name.
     #[serde(default)]
     pub network_mode: String,
 }
@@ -389,7 +389,8 @@ pub struct ContainerEvents {
 }
 
 impl ContainerEvents {
-    /// The ID of the next container, and whether it has just started; none if the runtime stopped. Cancel safe.
+    /// Waits for the next event. Returns the container's ID and whether it has just started, or `None` if the runtime
+    /// has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<(String, bool)> {
         loop {
             while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {

@@ -106,8 +106,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(json!({ "Address": format!("{address}/32"), "Data": {} }))
     }
 
-    /// Whether an endpoint on this host has the address. After a restart, Docker requests the addresses of its
-    /// containers again.
+    /// Whether an endpoint on this host already has the address. This happens after a restart, when Docker requests the
+    /// addresses of its containers again.
     fn has(&self, network: &IdOrName<NetworkId>, address: Ipv4Addr) -> bool {
         let network = network.id(&self.api.config.region);
         let state = self.api.state.borrow();
@@ -115,7 +115,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         here.any(|e| e.endpoint.is_some())
     }
 
-    /// Releases reserved addresses. A running container's address is released with its endpoint.
+    /// Releases the address if it is only reserved. A running container's address is released with its endpoint.
     pub(super) async fn release_address(&self, asked: wire::Address) -> Result<Value, Error> {
         let pool: PoolId = asked.pool.parse()?;
         let address: Ipv4Addr = asked.address.parse().map_err(|e| Error::invalid(format!("address: {e}")))?;

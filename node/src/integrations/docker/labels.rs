@@ -43,7 +43,7 @@ fn escaped(name: &str) -> String {
     if name.len() <= 61 {
         return format!("x{name}x");
     }
-    // The hash keeps long names with the same beginning apart.
+    // Include a hash, so that long names with a common prefix remain distinct after truncation.
     let hash = <blake2::Blake2s256 as blake2::Digest>::digest(name);
     format!("x{name:.53}-{:08x}", u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
 }
@@ -72,7 +72,8 @@ pub(in crate::integrations) fn naming(
             app_of_container(name).or_else(|_| app_of_container(&escaped(name)))?
         }
     };
-    // A one-off container has the labels of its service, but must not get its requests.
+    // A one-off container inherits its service's labels. Give it the process type `run`, so that it does not receive
+    // requests meant for the service.
     let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
     let process = if is_one_off { "run" } else { label("type").unwrap_or("web") };
     let ordinal = label("ordinal")

@@ -54,7 +54,8 @@ pub(super) fn container_name(bundle: &Path, id: &str) -> Option<String> {
     lists.flatten().find(|container| container.id == id)?.names.into_iter().next()
 }
 
-/// The bundle is `<root>/<driver>-containers/<id>/userdata`, the image is in `<root>/<driver>-images/<image>`.
+/// Reads the image's annotations from Podman's storage. The bundle is `<root>/<driver>-containers/<id>/userdata`, and
+/// the image is in `<root>/<driver>-images/<image>`.
 fn of_podman(bundle: &Path, id: &str) -> io::Result<Pairs> {
     let containers = bundle.ancestors().nth(2).unwrap_or(bundle);
     let lists = LISTS.map(|list| containers.join(list)).into_iter().filter(|list| list.exists());

@@ -102,7 +102,7 @@ impl Tally {
                 member.loss_at = Some(now);
             }
             let before = mem::replace(&mut member.flows, flows.unwrap_or_default());
-            // If a peer has sent nothing, the counters are those of an earlier holder of its address.
+            // Do not attribute flows to a peer that has sent nothing: they belong to an earlier holder of its address.
             let is_silent =
                 |party: &Party| reading.bytes.get(&party.key).is_some_and(|(received, _)| *received == 0);
             let client = |flow: &SocketAddr| {
@@ -113,7 +113,8 @@ impl Tally {
         if let Some(sockets) = reading.sockets {
             member.sockets = sockets;
         }
-        // An autoscaler must be able to tell an idle server from one that cannot be observed.
+        // List the server even if it has no traffic, so that an autoscaler can tell an idle server from one that cannot
+        // be observed.
         if member.sockets.listens || self.problem_of(member).is_some() {
             self.server(&own);
         }
@@ -126,7 +127,7 @@ impl Tally {
                 self.edge(Some(&own), server, now).state.add(state.clone());
             }
         }
-        // There are no peers while the engine is restarting.
+        // Keep the previous byte counts if the reading has no peers, as happens while the engine is restarting.
         if !reading.bytes.is_empty() {
             reading.bytes.retain(|_, bytes| *bytes != (0, 0));
             self.add_bytes(member, &reading.bytes, now);

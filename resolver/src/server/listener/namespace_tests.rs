@@ -66,7 +66,7 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // The test may have deleted it already.
+        // Ignore errors, because the test may have deleted the namespace already.
         let _ = Command::new("ip").args(["netns", "del", &self.0]).output();
     }
 }
@@ -80,7 +80,8 @@ fn run(program: &str, args: &[&str]) -> Output {
 #[tokio::test(flavor = "multi_thread")]
 async fn dig_accepts_replies_of_all_sizes() {
     let namespace = Namespace::new("dig");
-    // Members, options, flags, addresses, bytes. Without +ignore, dig repeats truncated queries over TCP.
+    // Each case lists the number of members, dig's options, and the reply's expected flags, address count and size.
+    // Without +ignore, dig retries over TCP if the reply is truncated.
     let cases = [
         (23, "+noedns +ignore", "qr aa rd ra", 23, 497),
         (24, "+noedns +ignore", "qr aa tc rd ra", 23, 497),

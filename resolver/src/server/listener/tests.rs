@@ -226,8 +226,8 @@ async fn a_slow_upstream_is_still_waited_for() {
     assert_eq!(replies.join_all().await, vec![response(&query_for_other_name(), 0, 0x80); 3]);
 }
 
-/// Go repeats a query from another socket with another id. Without a shared reply it could never resolve a name that
-/// takes the upstream longer than `timeout:2`.
+/// Go's resolver retries a query from a new socket with a new id. The retry must get the reply to the first query;
+/// otherwise Go could never resolve a name whose upstream lookup exceeds the 2 s timeout (`timeout:2`).
 #[tokio::test]
 async fn a_repeated_query_gets_the_reply_to_the_first_one() {
     let (slow, asked) = slow_upstream(Duration::from_millis(2500)).await;
@@ -328,7 +328,7 @@ async fn above_the_limit_the_idlest_connections_are_closed() {
         stream.write_all(&tcp::framed(&query_for_member())).await.unwrap();
         assert!(receive_framed(&mut stream).await.is_some());
         streams.push(stream);
-        // Idle times are measured in milliseconds.
+        // Pause so that each connection has a distinct idle time, which the server measures in milliseconds.
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
     for (n, stream) in streams.iter_mut().enumerate() {

@@ -63,7 +63,7 @@ proptest! {
     }
 }
 
-/// Members are replaced whenever their host becomes suspect or alive again.
+/// Replacing a member is common: it happens whenever the member's host becomes suspect or alive again.
 #[test]
 fn replacing_a_member_keeps_its_interned_labels() {
     let member = |suspect| ZoneMember {

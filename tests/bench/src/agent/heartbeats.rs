@@ -135,7 +135,7 @@ fn advance_heartbeats(syn: &mut [u8], subject: SocketAddr) -> Result<(BTreeSet<S
     Ok((known, at))
 }
 
-/// The messages that the stubs send for each round of the subject.
+/// The messages that the stubs send for each gossip round that the agent under test starts.
 pub struct StubRound {
     /// The reply.
     pub syn_ack: ChitchatEnvelope,

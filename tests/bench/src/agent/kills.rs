@@ -41,7 +41,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     for kill in 0..KILLS {
         eprint!("\rkilling the agent: {} of {KILLS}  ", kill + 1);
         hosts[0].kill_agent();
-        // Many starts within a minute would delay the agent's join.
+        // Delete the record of recent starts, so that the crash-loop backoff does not delay the agent's join.
         let _ = fs::remove_file(hosts[0].dir().join("state/starts"));
         hosts[0].start_agent();
         hosts[0].wait_ready();

@@ -80,8 +80,8 @@ impl Daemons {
             children.push(daemon(program, &binding, &device)?);
             let up = || binding.try_run(&format!("ip link show {device}")).status.success();
             eventually(seconds(10), "the daemon's device exists", || want(up(), program));
-            // Set the MTU before moving the device, because wireguard-go misses MTU changes in other namespaces. It
-            // would then pad packets beyond the path's MTU, and the kernel would reject its batches.
+            // Set the MTU before moving the device, because wireguard-go misses MTU changes in other namespaces.
+            // Otherwise it would pad packets beyond the path's MTU, and the kernel would reject its batches.
             binding.run(&format!("ip link set {device} mtu {MTU}"));
             pause(seconds(1));
             let inside = containers[n].netns();
@@ -119,7 +119,7 @@ fn daemon(program: &str, binding: &Netns, device: &str) -> io::Result<Child> {
     let mut command = binding.command(program);
     command.arg("-f").stdout(Stdio::null()).stderr(Stdio::null()).env("LOG_LEVEL", "error");
     if program.ends_with(BORINGTUN) {
-        // Otherwise the daemon exits when run as root without a login session.
+        // Without this flag, the daemon exits when run as root without a login session.
         command.arg("--disable-drop-privileges");
     }
     process::spawn({

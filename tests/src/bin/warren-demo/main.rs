@@ -30,7 +30,7 @@ fn main() -> ExitCode {
 }
 
 fn run(steps: usize, lacks: Option<&str>, run_steps: fn(&mut Reporter) -> Option<()>) -> ExitCode {
-    // A failed step panics with the expected and actual values. The reporter prints them.
+    // Silence the default panic output: a failed step panics, and the reporter prints the message itself.
     std::panic::set_hook(Box::new(|_| {}));
     let mut reporter = Reporter::new(steps, lacks);
     run_steps(&mut reporter);

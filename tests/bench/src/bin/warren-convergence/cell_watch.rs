@@ -77,7 +77,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Starts beside a host's gossip instance, and runs until [`crash`](Self::crash).
+    /// Starts a watcher alongside a host's gossip instance. The watcher runs until [`crash`](Self::crash) is called.
     pub fn start(cluster: &GossipCluster, host: usize) -> anyhow::Result<Arc<Watcher>> {
         let instance = cluster.instance(host)?;
         let wire = cluster.network.wire(&instance.identity.region, &instance.id, watch_address(host));

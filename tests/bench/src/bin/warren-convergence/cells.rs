@@ -131,7 +131,8 @@ impl CellRegion {
         self.arrivals("new member", self.pairs(|(_, owner)| owners.contains(&owner))).await
     }
 
-    /// Hosts join new networks. Each must discover the network's other hosts, and be discovered by them.
+    /// Measures how long a host that joins another network takes to discover that network's hosts, and to be discovered
+    /// by them.
     async fn first_members(&mut self) -> anyhow::Result<Metric> {
         let before = self.pairs(|_| true);
         for _ in 0..CHANGES {
@@ -170,7 +171,7 @@ impl CellRegion {
         Ok([down, self.arrivals("healed partition", self.pairs(is_cut)).await?])
     }
 
-    /// A relay crashes just before a change that it would have passed on.
+    /// Measures recovery when a relay crashes just before a change that it should pass on.
     async fn crash(&mut self) -> anyhow::Result<[Metric; 2]> {
         let relayed = self.pairs(|_| true).into_iter().filter_map(|(reader, owner)| {
             let relay = self.watchers[reader].as_ref()?.relay(self.cell(owner))?;

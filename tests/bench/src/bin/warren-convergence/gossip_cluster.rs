@@ -1,5 +1,5 @@
-//! A region with gossip but without agents, which would only read the resulting view. NetworkDB's test leaves out its
-//! network driver too.
+//! A region that runs only gossip. Agents are omitted because they would only read the resulting view. This keeps the
+//! results comparable with Docker's NetworkDB test, which omits the network driver.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -183,7 +183,7 @@ pub fn member_id(host: usize, number: usize) -> MemberId {
 pub fn member(host: usize, number: usize, counter: u64, state: MemberState) -> Record {
     let app: AppId = "ap-00000000-0000-4000-8000-000000000002".parse().expect("an app id");
     let mut key = [0; 32];
-    // Random like real keys, so that records hardly compress.
+    // Use a random key, so that the record compresses as poorly as a real one.
     rand::fill(&mut key);
     let record = MemberRecord {
         counter,

@@ -1,5 +1,5 @@
-//! `warren-convergence`: measures how fast a change reaches all hosts, with the changes, region sizes and columns of
-//! NetworkDB's own test. `make bench ONLY=convergence` runs it.
+//! `warren-convergence`: measures how fast a change reaches all hosts, using the same changes, region sizes and CSV
+//! columns as NetworkDB's test. `make bench ONLY=convergence` runs it.
 //!
 //! NetworkDB's test uses zero-delay links and gossips every 200 ms, so the main model also uses zero-delay links. The
 //! other models add link delays of 0.3 to 1.5 ms, disable eager push, or both. Without eager push, a change spreads
@@ -38,7 +38,7 @@ use sample::COLUMNS;
 use samples::SampleSet;
 use statistics::percentile;
 
-/// Simulated hosts allocate heavily. With libc's allocator, allocation took a fifth of the run time.
+/// Replaces libc's allocator, because simulated hosts allocate so heavily that it took a fifth of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -113,7 +113,7 @@ pub async fn settle(cluster: &GossipCluster, step: Duration) -> anyhow::Result<(
     Ok(())
 }
 
-/// Whether every view has the newest version of each host, and sees it as up.
+/// Whether every view has the newest version of each host's records and shows that host as up.
 pub fn have_equal_views(cluster: &GossipCluster) -> bool {
     let own = |instance: &GossipInstance| {
         let view = instance.view();

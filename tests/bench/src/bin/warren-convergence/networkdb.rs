@@ -17,7 +17,7 @@ pub fn row(change: TrackedChange, nodes: usize) -> anyhow::Result<Vec<f64>> {
     Ok(sorted(samples.iter().filter(of_row).map(|sample| ms(sample.elapsed))))
 }
 
-/// Whether our values are lower at p50, p90 and max, or both are 0.
+/// Whether `ours` is lower than `peer` at p50, p90 and the maximum. A tie at 0 counts as lower.
 pub fn is_faster(ours: &[f64], peer: &[f64]) -> bool {
     [50, 90, 100].iter().all(|&at| {
         let (ours, peer) = (percentile(ours, at), percentile(peer, at));

@@ -113,7 +113,8 @@ impl CpuTime {
 }
 
 impl RegionMeasurement {
-    /// Measures everything. Calls `report` for each metric as soon as it is complete, because large regions are slow.
+    /// Runs all measurements. Calls `report` as soon as each metric is ready, because a large region takes a long time
+    /// to simulate.
     ///
     /// # Errors
     /// A step takes too long, or `report` fails.
@@ -317,7 +318,7 @@ async fn crashes(cluster: &mut GossipCluster) -> anyhow::Result<Metric> {
     wait_for_equal_views(cluster).await?;
     let mut times = Vec::new();
     for _ in 0..CRASHES {
-        // chitchat needs some heartbeats before it can detect a failure.
+        // Wait before the crash, because chitchat must see several heartbeats before it can detect a failure.
         sleep(Duration::from_secs(10)).await;
         let number = cluster.running().map(|(number, _)| number).choose(&mut rand::rng());
         let instance =

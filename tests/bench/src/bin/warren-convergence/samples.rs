@@ -62,7 +62,7 @@ impl SampleSet {
         sorted(self.taken.iter().filter(of_row).map(|taken| ms(taken.sample.elapsed)))
     }
 
-    /// Average number of bytes that a host sent until all hosts had the change.
+    /// Average number of bytes that a host had sent by the time the change reached all hosts.
     pub fn bytes_per_host(&self, change: TrackedChange, nodes: usize, model: Model) -> f64 {
         let bytes: Vec<f64> = self
             .taken

@@ -16,7 +16,7 @@ use tests::{eventually, seconds, want};
 
 use crate::datapath::{SMALL, TestPath};
 
-/// Limits the data in flight, which would otherwise carry the work of one slice into the next.
+/// Limits the data in flight, so that work from one time slice is not counted in the next.
 const BUFFER_BYTES: usize = 128 << 10;
 const DATAGRAMS_IN_FLIGHT: usize = 64;
 /// The nginx configuration. Its access log grows by one byte per request, so the log's size counts the requests.
