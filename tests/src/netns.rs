@@ -56,7 +56,7 @@ impl Netns {
         fs::metadata(&self.path).unwrap_or_else(|e| panic!("{}: {e}", self.path.display())).ino()
     }
 
-    /// Unmounts the namespace and leaves the empty file, as a runtime does.
+    /// Unmounts the namespace and leaves the empty file.
     pub fn unmount(&self) {
         unmount(&self.path, UnmountFlags::DETACH)
             .unwrap_or_else(|e| panic!("unmount {}: {e}", self.path.display()));

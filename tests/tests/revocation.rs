@@ -77,7 +77,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     let revoke = |host: &Host, name: &str| host.warren(&["region", "revoke", name, "--dir", &ca]);
     revoke(a, "x").refused(4, &["no host x"]);
     revoke(a, "a").refused(6, &["another host"]);
-    a.warren(&["region", "revoke", "c"]).refused(5, &["no key", "--dir"]);
+    a.warren(&["region", "revoke", "c"]).refused(5, &["no signing key", "--dir"]);
 
     // One host is offline and receives the revocation later.
     d.cut();

@@ -263,6 +263,8 @@ fn the_namespace_of_an_ended_container_is_freed_with_or_without_an_agent() {
     // The host's end of the veth disappears only when the kernel destroys the namespace.
     let end = |pair: [Container; 2]| {
         pair.iter().for_each(Container::destroy);
+        // Like `ip netns delete`, also delete the mount point. The engine cannot detect an unmount alone.
+        std::fs::remove_file(pair[0].netns().path()).unwrap();
         eventually(seconds(10), "the namespaces are freed", || {
             let links = host.netns().run("ip -br link");
             want(pair.iter().all(|container| !links.contains(container.name())), links)
