@@ -353,6 +353,11 @@ impl GossipTask {
     }
 
     async fn leave(&mut self, restart_window_s: Option<u32>) {
+        // Forward a revocation that was just added here. Otherwise it would not spread until this agent returns.
+        let trust = self.trust().current();
+        if !Arc::ptr_eq(&trust, &self.trust) {
+            self.apply_trust(trust);
+        }
         if let Some(host) = self.own.host() {
             let mut compared = self.gate.compared();
             let before = *compared.borrow_and_update();

@@ -177,3 +177,16 @@ async fn a_forged_statement_is_rejected_and_its_sender_reported() {
     sleep(Duration::from_secs(5)).await;
     assert!(hosts.iter().all(|host| host.identity.trust.current().revoked().is_empty()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_spreads_even_if_the_revoking_agent_stops_immediately() {
+    // The gossip task handles the two events in random order.
+    for _ in 0..10 {
+        let network = MemoryNetwork::new();
+        let hosts = region(&network, 3).await;
+        hosts[0].identity.trust.merge(&revocation(&hosts, 2)).unwrap();
+        hosts[0].gossip.clone().leave(None).await;
+        sleep(Duration::from_secs(1)).await;
+        assert!(!hosts[1].knows(2));
+    }
+}

@@ -246,7 +246,12 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 () = sleep_until(pull_at.unwrap_or_else(Instant::now)), if pull_at.is_some() => {
                     self.pull_missing_records();
                 }
-                _ = tick.tick() => self.on_tick().await,
+                _ = tick.tick() => {
+                    // Releasing a member that was never built does not produce a new kernel status.
+                    let status = receive.kernel_status.borrow().clone();
+                    self.finish_teardown(&status).await;
+                    self.on_tick().await;
+                }
                 _ = save_hosts.tick() => self.save_hosts(),
                 Some(_) = self.tasks.join_next(), if !self.tasks.is_empty() => {}
             }

@@ -100,7 +100,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Marks released members as torn down once their kernel objects have been removed.
     pub(super) async fn finish_teardown(&mut self, status: &KernelStatus) {
-        if status.revision < self.desired.revision {
+        if status.revision == 0 || status.revision < self.desired.revision {
             return;
         }
         let gone: Vec<MemberId> =

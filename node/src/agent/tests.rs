@@ -116,6 +116,8 @@ async fn on_a_full_disk_an_agent_joins_and_its_dead_containers_end() {
     assert_eq!(live.iter().map(|entry| &entry.member).collect::<Vec<_>>(), [&members[1].member]);
     let refusal = again.handle.clone().attach(call(&kernel, private, "new")).await.unwrap_err();
     assert!(refusal.message.contains("journal cannot be written"), "{refusal}");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(again.state.borrow().journal.to_tear_down(), [], "teardown does not wait for an audit");
     store.set_full(false);
     again.handle.clone().attach(call(&kernel, private, "newer")).await.unwrap();
 }
