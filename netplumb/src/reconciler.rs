@@ -12,7 +12,7 @@ use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 
 /// An audit checks members until it has compared this many peers, which takes about 10 ms.
 const AUDIT_PEERS: usize = 1000;
-/// Maximum number of audits needed to cover all members. Each audit exceeds [`AUDIT_PEERS`] if necessary.
+/// Maximum number of audits needed to cover all members. An audit may exceed [`AUDIT_PEERS`] to meet this limit.
 const AUDITS_PER_CYCLE_MAX: usize = 30;
 /// The audit cost of a member's objects other than its peers, expressed as a number of peers.
 const AUDIT_PEERS_PER_MEMBER: usize = 20;
@@ -389,7 +389,7 @@ impl Report {
         self.results.iter().filter(|result| matches!(result.outcome, Outcome::Done)).count()
     }
 
-    /// The first error that affects this member: its own, or one of an object it shares with the network's
+    /// The first error that affects this member: on one of its own objects, or on one it shares with the network's
     /// other members. Ignores a missing IPv6 address, see [`Report::lacks_ipv6`].
     pub fn member_error(&self, network: &str, member: &str) -> Option<&Error> {
         let unobserved = self.unobserved.iter().find(|(name, _)| name == network).map(|(_, error)| error);

@@ -1,7 +1,7 @@
 //! Compares answers with NSD's: both serve the same names and get tens of thousands of random queries.
 //!
 //! The master files are generated from the members, not from the zone under test. Two differences are intended: our
-//! replies always have the RA flag, because Go rejects servers that neither recurse nor answer, and our truncated
+//! replies always have the RA flag, because Go rejects empty replies that lack both AA and RA, and our truncated
 //! replies hold as many records as fit, because old musl fails on empty ones. Names that NSD refuses are forwarded.
 
 #![allow(clippy::unwrap_used, reason = "test helpers panic too")]

@@ -11,7 +11,7 @@ use super::{AppId, MalformedId, Name, NetworkId, Region};
 /// The prefixes of ids.
 const PREFIXES: [&str; 2] = ["pn-", "ap-"];
 
-/// A network or an app as people write it: by its id, or by a name that stands for the id.
+/// A user-supplied reference to a network or an app: its id, or the name from which the id is derived.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[serde(bound(serialize = "Id: Clone + fmt::Display", deserialize = "Id: FromStr<Err = MalformedId>"))]

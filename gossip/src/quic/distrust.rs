@@ -14,7 +14,7 @@ use crate::trust::certificate::HostCertificate;
 use crate::trust::{Statements, Trust, TrustStore, Untrusted};
 use crate::wire::Rejection;
 
-/// Time limit for the proof to arrive.
+/// Timeout for delivering the proof of revocation to a revoked host.
 const PROOF_BOUND: Duration = Duration::from_secs(1);
 
 /// Verifies the certificate of an open connection again, because the TLS handshake accepts revoked hosts.

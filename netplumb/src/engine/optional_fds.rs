@@ -7,7 +7,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 pub(super) struct OptionalFds {
     /// The socket for `wg show`.
     pub(super) uapi: Option<OwnedFd>,
-    /// The owner of the container's namespace, if the TUN device keeps that namespace alive.
+    /// The process or mount that owns the container's namespace, if the TUN device keeps that namespace alive.
     pub(super) netns_owner: Option<OwnedFd>,
 }
 

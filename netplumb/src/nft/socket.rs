@@ -15,7 +15,7 @@ use netlink_packet_netfilter::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
-/// The subsystem of a batch, in its first and last message.
+/// The nftables subsystem id, sent in a batch's begin and end messages.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// The dump is incomplete because the table changed (include/uapi/linux/netlink.h).

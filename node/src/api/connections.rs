@@ -26,7 +26,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Limit {
     /// A new connection replaces the oldest. For listeners that anybody can connect to: responses are quick, so the
-    /// oldest connection is one that a client merely keeps open.
+    /// oldest connection is most likely idle.
     CloseOldest(usize),
     /// A new connection waits until another one ends.
     Wait(usize),

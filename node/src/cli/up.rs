@@ -1,4 +1,4 @@
-//! `warren up`: makes this machine a host of a region, or repairs what is missing.
+//! `warren up`: sets up this machine as a host in a region, or completes a partial setup.
 
 mod config_document;
 mod files;

@@ -7,7 +7,7 @@ use crate::{APP, NETWORK, SUFFIX, member, serve, zone};
 use std::net::SocketAddr;
 use std::process::Command;
 
-/// The SOA record. RA is set because Go rejects servers that neither recurse nor answer.
+/// A reply with the SOA record. RA is always set: Go's resolver treats an empty reply without AA or RA as an error.
 const SOA: &str = "NOERROR qr aa ra, 1+0";
 const SOA_EDNS: &str = "NOERROR qr aa ra, 1+0, EDNS 0";
 /// The name exists but has no record of the requested type. The authority section has the SOA record (RFC 2308 §2.2).

@@ -36,7 +36,7 @@ pub fn check_plans(cluster: &Cluster) -> anyhow::Result<()> {
         let is_outdated = state.view.stale || state.view.seeds_unreachable;
         let prune = if is_outdated { Prune::LocalOnly } else { Prune::All };
         let plan = diff(&observed, &desired, &owned, prune);
-        ensure!(plan.ops.is_empty(), "the reconciler still has to do {:#?}", plan.ops);
+        ensure!(plan.ops.is_empty(), "the reconciler has pending operations: {:#?}", plan.ops);
         *last = Some((state.view.clone(), ledger));
         Ok(())
     })

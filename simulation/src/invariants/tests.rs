@@ -198,7 +198,7 @@ async fn missing_fdb_entries_are_detected_by_plan_records_and_packets() {
     let cluster = region().await;
     clear_fdb(&cluster);
     let error = kernels::check_plans(&cluster).unwrap_err();
-    assert!(format!("{error:#}").contains("still has to do"), "{error:#}");
+    assert!(format!("{error:#}").contains("pending operations"), "{error:#}");
     let error = kernels::check_entries(&cluster).unwrap_err();
     assert!(format!("{error:#}").contains("the FDB has"), "{error:#}");
     let error = packets::check_all_reachable(&cluster).unwrap_err();

@@ -116,7 +116,7 @@ fn cost(server: &Server, address: SocketAddr, kind: Kind, questions: &[Vec<u8>])
     Ok((server.cpu_ns() - before) as f64 / answered as f64)
 }
 
-/// Measures short names as a Docker container queries them, compared with NSD returning the same addresses.
+/// Measures CPU time per short-name query on the Docker listener, compared with NSD returning the same addresses.
 fn short_names(warren: &Server, nsd: &Server) -> io::Result<Row> {
     let (kind, most) = TARGETS[1];
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());

@@ -38,7 +38,7 @@ pub(super) fn create(
     port: u16,
     config: &InterfaceConfig,
 ) -> Result<(), Error> {
-    // Docker picks up its interfaces from the host's namespace, but do not create the device there. With a TUN
+    // Docker picks up its interfaces from the host's namespace, but we must not create the device there. With a TUN
     // descriptor opened in that namespace, the engine could attach to the host's other TUN devices.
     let is_host = netns::cookie().is_ok_and(|host| host == interface.netns.cookie);
     let owner = if is_host { None } else { netns_owner::open(&interface.netns.path) };
