@@ -1,4 +1,4 @@
-//! Network namespaces: entering them, recognizing them, and keeping our own as mounts.
+//! Network namespaces: entering and identifying them, and mounting the agent's own so that they persist.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};

@@ -53,14 +53,14 @@ pub struct OwnedObjects {
     pub networks: BTreeMap<String, BTreeMap<String, OwnedMember>>,
 }
 
-/// Where to find a member's objects in its container. Matches the [`Member`] as long as that member is in the desired
-/// state.
+/// Where to find a member's objects in its container. While the member is in the desired state, the namespace and
+/// interface name are the same as in its [`Member`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnedMember {
     /// Its WireGuard interface, in the container's namespace.
     pub interface: InterfaceRef,
-    /// Prefixes of other networks that the container belongs to. Their `unreachable` routes are not this
-    /// member's.
+    /// Prefixes of other networks that the container belongs to. This member does not own the `unreachable` routes
+    /// for these prefixes.
     pub other_prefixes: BTreeSet<IpNet>,
 }
 

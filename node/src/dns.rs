@@ -87,7 +87,7 @@ pub struct DnsService {
     /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
     redirects: BTreeMap<u64, Redirect>,
     resolv_confs: ResolvConfs,
-    /// Members that Docker is adding to a container, with the cookie of its namespace.
+    /// Members whose interface Docker is moving into a container, each with that container's namespace cookie.
     expected: BTreeMap<MemberId, u64>,
     /// Whether a view has arrived. Until then, containers get SERVFAIL.
     is_synced: bool,
@@ -98,7 +98,7 @@ pub struct DnsService {
 struct ServedContainer {
     visible: Visible,
     scope: watch::Sender<Arc<Scope>>,
-    // Dropped with the last membership: an open socket keeps the container's namespace alive.
+    // Dropped when the container leaves its last network, because an open socket keeps its namespace alive.
     _listener: Option<Listener>,
 }
 
@@ -278,7 +278,7 @@ impl DnsService {
     fn update_containers(&mut self, journal: &Journal, changed: &BTreeSet<NetworkId>, is_first_view: bool) {
         self.expected
             .retain(|member, _| journal.get(member).is_some_and(|e| e.state == MemberState::Joining));
-        // A container can resolve names before its runtime has identified it.
+        // Include unfinished members: a container needs DNS even before its runtime has reported its app.
         let inside = journal.active().filter(|e| e.state == MemberState::Ready || e.is_unfinished());
         let expected =
             self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));

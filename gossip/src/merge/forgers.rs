@@ -10,7 +10,7 @@ use crate::id::HostId;
 
 /// How long a forger's frames are ignored. Other hosts deliver the genuine records meanwhile.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
-/// How long the view lists a forger.
+/// How long a host stays marked as a forger in the view.
 const NAMED_FOR: Duration = Duration::from_secs(3600);
 
 impl ViewBuilder {

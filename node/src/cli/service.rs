@@ -8,7 +8,7 @@ use std::time::Duration;
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
 
-/// Listeners from the service manager. Clients that connected before this process started are still waiting.
+/// Listeners from the service manager. Connections made before this process started wait in the backlog.
 pub struct Inherited(Vec<UnixListener>);
 
 impl Inherited {

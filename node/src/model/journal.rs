@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{Entry, Invitations, Item, ItemId, RuntimeEndpoint};
 
-/// This host's members, from the claim of their address until the end of its cool-down.
+/// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
 pub struct Journal {
     entries: BTreeMap<MemberId, Entry>,
@@ -259,7 +259,7 @@ impl Journal {
         &self.removed_hosts
     }
 
-    /// Removes a host from the region, up to a generation.
+    /// Removes a host from the region. The removal applies to `generation` and all earlier generations.
     pub fn remove_host(&mut self, node_id: String, generation: u64) {
         self.removed_hosts.insert(node_id, generation);
     }

@@ -62,7 +62,7 @@ pub struct LogPage {
     pub end: LogPosition,
     /// The number of unread requests that the log has evicted since the previous page.
     pub skipped: u64,
-    /// Why requests may not have been observed.
+    /// The reason why some requests may be missing from the log.
     pub problem: Option<String>,
 }
 

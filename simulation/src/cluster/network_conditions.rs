@@ -65,7 +65,7 @@ impl NetworkConditions {
         !self.have_bad_links() && self.cuts.is_empty()
     }
 
-    /// Whether messages are lost, delayed or out of order, apart from cuts.
+    /// Whether any link loses, delays or reorders messages. Cut links do not count.
     pub fn have_bad_links(&self) -> bool {
         self.links != Link::default() || !self.delayed.is_empty()
     }
