@@ -71,8 +71,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.subnet_check(&container).check(&written, network, allocation.network.subnet)?;
         let private_key = netplumb::state::PrivateKey::generate();
         let ordinal = allocation.ordinal.map(|ordinal| (app_id, &options.process, ordinal));
-        let counter = self.claim_counter(network, Some(address), ordinal);
         let entry = Entry {
+            counter: self.claim_counter(network, Some(address), ordinal),
             member: MemberId::random(),
             container: name,
             network,
@@ -95,7 +95,6 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             ports: options.ports,
             discovery: Default::default(),
             state: MemberState::Joining,
-            counter,
             endpoint: None,
             resolv_conf: options.resolv_conf.filter(|path| path.ends_with(PODMAN_RESOLV_CONF)),
         };

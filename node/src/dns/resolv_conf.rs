@@ -152,7 +152,7 @@ fn report_writes(inotify: &OwnedFd, changes: &mpsc::Sender<FileChange>) {
             let (done, finished) = mpsc::channel();
             let _ = changes.send(FileChange::Written(std::mem::take(&mut written), done));
             let _ = finished.recv();
-            std::thread::sleep(PAUSE);
+            std::thread::park_timeout(PAUSE);
         }
     }
 }
