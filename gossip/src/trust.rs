@@ -416,7 +416,7 @@ impl Trust {
         !self.is_ca(key) && (self.is_ca(signer) || is_valid_issuer && !self.is_issuer(key))
     }
 
-    /// Whether a revocation is so much older than all CAs that none of them can have certified its key.
+    /// Whether a revocation predates every current CA by so long that none of them could have certified the key.
     fn is_obsolete(&self, revocation: &Revocation) -> bool {
         self.cas.iter().all(|ca| revocation.at < ca.validity.from - REVOCATION_DELAY_S)
     }

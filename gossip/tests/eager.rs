@@ -255,7 +255,7 @@ async fn s20_forged_frames_change_nothing() {
     forge(frame("h1", other - 1, address(1), (0, 99, 0), "host", &host), "old").await;
     forge(frame("h1", other, address(1), (0, 1, 0), "host", &host), "duplicate").await;
     forge(frame("h1", other, address(1), (50, 99, 0), "host", &host), "gap").await;
-    // This counts as a gap, because the receiver's records may come from a different history than the sender's.
+    // A delta that fails its seal counts as a gap, not a forgery: the receiver's earlier records may differ.
     forge(frame("h1", other, address(1), (1, 99, 0), "host", &host), "gap").await;
     forge(frame("h1", other, address(1), (1, 99, 0), "h\u{f6}st", &host), "malformed").await;
     forge(frame("h1", other, address(1), (1, 99, 0), "host", &"x".repeat(2000)), "malformed").await;

@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::state::{GuardRules, InterfaceConfig, InterfaceRef, Mac, Peer, PrivateKey, PublicKey, Vtep};
 
-/// An idempotent operation on one kernel object. Creates the object or changes it, whatever its current
+/// An idempotent operation on one kernel object. Creates, changes or removes the object, whatever its current
 /// state.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Op {

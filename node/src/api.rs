@@ -172,7 +172,7 @@ pub(crate) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
         UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     std::fs::set_permissions(path, owner_only)
-        .with_context(|| format!("cannot protect {}", path.display()))?;
+        .with_context(|| format!("cannot set permissions on {}", path.display()))?;
     Ok(listener)
 }
 

@@ -31,7 +31,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Creates a report with a title and the command that repeats it.
+    /// Creates a report with a title and the command that reproduces the run.
     pub fn new(title: &str, command: &str) -> Page {
         let mut body = format!("<h1>{}</h1>\n<p class=\"how\">", escape(title));
         for (name, value) in [("command", command), ("commit", COMMIT), ("binary", &binary_hash())] {

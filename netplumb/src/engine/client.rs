@@ -100,8 +100,8 @@ impl EngineClient {
         Ok(EngineClient { shared, stop, watcher: Some(watcher) })
     }
 
-    /// Adds an interface named `id`, without peers. `owner` refers to the owner of the container's namespace. If that
-    /// owner is gone and the agent is not connected, the engine removes the interface itself.
+    /// Adds an interface named `id`, without peers. `owner` is the process or mount that owns the container's
+    /// namespace. If it is gone and the agent is not connected, the engine removes the interface itself.
     ///
     /// # Errors
     /// As [`super::Engine::add`], and [`EngineError::Unreachable`].

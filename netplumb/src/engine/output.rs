@@ -1,4 +1,4 @@
-//! Where the engine writes what it sends: encrypted messages to the network, decrypted packets to this host.
+//! The engine's output: encrypted messages to the network, decrypted packets to this host.
 
 use std::net::SocketAddrV4;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub(super) const BUFFER_BYTES: usize = 65_536 + 64;
 
 /// Receives the output of one event. Output is produced in place, without a copy: ask for a buffer, write to
-/// it, then commit its first bytes.
+/// it, then commit the bytes that were written.
 pub(super) trait Output {
     /// Buffer for the next message, at least [`BUFFER_BYTES`] long.
     fn message_buffer(&mut self) -> &mut [u8];

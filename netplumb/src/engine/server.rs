@@ -258,7 +258,7 @@ impl ServerState {
         self.optional.iter().filter_map(|(id, fds)| Some((id, fds.uapi.as_ref()?)))
     }
 
-    /// Removes the interfaces of containers that have ended, so that the kernel can free their namespaces.
+    /// Removes the interfaces of containers that have exited, so that the kernel can free their namespaces.
     fn remove_ended_containers(&mut self) {
         self.optional.retain(|id, fds| {
             let has_ended = fds.netns_owner.as_ref().is_some_and(netns_owner::is_gone);

@@ -59,8 +59,8 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         results
     }
 
-    /// Rotates one member's key. `silent` holds the hosts that failed to confirm an earlier member's key; they are not
-    /// queried again.
+    /// Rotates one member's key. `silent` holds the hosts that failed to confirm a key earlier in this batch; they are
+    /// not queried again.
     async fn rotate_key(&self, member: &MemberId, silent: &mut BTreeSet<HostId>) -> Result<PublicKey, Error> {
         // Save the current key first. After a crash, the agent then restores either that key or the new one, and both
         // are valid.
@@ -81,7 +81,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let public_key = PublicKey(key.public().0);
         let current = entry.public_key;
         let revision = self.send(|reply| Command::ReplaceKey(member.clone(), current, key, reply)).await??;
-        // If the kernel takes longer, the event loop publishes the key as soon as the interface has it.
+        // If this wait times out, the event loop still publishes the key as soon as the interface has it.
         let status = self.wait_for_kernel(revision, Instant::now() + TIMEOUT).await?;
         if let Some(error) = status.failed.get(member) {
             return Err(error.clone());

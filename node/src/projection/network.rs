@@ -54,7 +54,7 @@ pub enum NetworkUpdate {
 struct AddressedPeer {
     key: PublicKey,
     peer: Peer,
-    /// The tunnel endpoint of the peer's host, if that is another host that this one can reach.
+    /// The tunnel endpoint of the peer's host, if that host is remote and reachable.
     vtep: Option<Vtep>,
 }
 

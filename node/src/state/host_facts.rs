@@ -15,7 +15,7 @@ pub struct HostFacts {
     pub certificate: Option<String>,
     /// Whether this host has a key to issue certificates.
     pub issues: bool,
-    /// By how many seconds the clock was set forward since the agent started; negative if it was set back.
+    /// Net clock adjustment since the agent started, in seconds; negative if the clock was set back.
     pub clock_set_s: i64,
 }
 

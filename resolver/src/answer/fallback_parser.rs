@@ -34,7 +34,7 @@ pub(crate) fn parse(query: &[u8]) -> Result<Question<'_>, ParseError> {
     let reject = |rcode, has_question| Err(ParseError { rcode, edns, has_question });
     let opcode = OpCode::from_u8(query[2] >> 3 & 0xf);
     match (opcode, question) {
-        // Clients cannot change or announce a zone. REFUSED makes them stop at once.
+        // UPDATE and NOTIFY are not supported. REFUSED makes clients give up immediately.
         (OpCode::Notify | OpCode::Update, question) => reject(rcode::REFUSED, question.is_some()),
         (OpCode::Query, Some(question)) if request.is_some() => Ok(Question { edns, ..question }),
         (OpCode::Query, question) => reject(rcode::FORMERR, question.is_some()),

@@ -17,7 +17,7 @@ use crate::text::duration;
 const KERNEL_MIN: (u32, u32) = (5, 14);
 /// Warn when the state directory has fewer free bytes than this.
 const DISK_BYTES_MIN: u64 = 64 << 20;
-/// Warn when clocks differ by more milliseconds than this. Generations and certificates tolerate the skew, but it makes
+/// Clock skew that triggers a warning, in milliseconds. Generations and certificates tolerate the skew, but it makes
 /// logs hard to compare.
 const CLOCK_MS_MAX: i64 = 2_000;
 /// The smallest underlay MTU that carries IPv6 in containers: 1280 (RFC 8200 §5) + 60 for WireGuard + 50 for VXLAN.

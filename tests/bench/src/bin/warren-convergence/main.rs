@@ -38,7 +38,7 @@ use sample::COLUMNS;
 use samples::SampleSet;
 use statistics::percentile;
 
-/// Replaces libc's allocator, because simulated hosts allocate so heavily that it took a fifth of the run time.
+/// Replaces libc's allocator, which took a fifth of the run time because simulated hosts allocate heavily.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
