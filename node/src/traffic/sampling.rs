@@ -1,4 +1,4 @@
-//! Decides what fraction of a member's requests is captured, so that a flood costs no more than moderate load. Pure.
+//! Decides what fraction of a member's requests is captured, to limit the agent's work during a flood. Pure.
 
 use std::time::Duration;
 
