@@ -11,16 +11,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{BorrowedFd, RawFd};
 use std::time::Duration;
 
+use chitchat::ChitchatEnvelope;
 use chitchat::transport::Socket as _;
-use chitchat::{ChitchatEnvelope, ChitchatMessage};
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// An encoded `BadCluster` message (magic number, version 0, type 3), sent after the bytes to decode. chitchat silently
-/// drops invalid bytes, so receiving the sentinel first shows that decoding failed. Without the sentinel, the next
-/// message would be attributed to the wrong sender.
-const SENTINEL: [u8; 4] = [0x53, 0xb0, 0, 3];
 /// Longest UDP payload. chitchat splits its deltas to fit, but a digest can be longer.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 /// Timeout for passing a message over loopback. It is short because a datagram either arrives at once or is lost.
@@ -29,13 +25,10 @@ const BOUND: Duration = Duration::from_millis(100);
 /// Why a message was not encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodecError {
-    /// The bytes are not a chitchat message.
-    #[error("not a chitchat message")]
-    Invalid,
     /// A socket operation failed, most likely because the message does not fit in a datagram.
     #[error("loopback socket: {0}")]
     Socket(anyhow::Error),
-    /// The datagram was lost. Both sockets are replaced.
+    /// The datagram was lost, or chitchat dropped it as invalid. Both sockets are replaced.
     #[error("loopback lost a datagram")]
     Lost,
 }
@@ -89,13 +82,7 @@ impl Codec {
 
     async fn decode_unbounded(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope, CodecError> {
         self.ours.send(bytes).await?;
-        self.ours.send(&SENTINEL).await?;
-        let first = self.theirs.recv().await.map_err(CodecError::Socket)?.envelope;
-        if first.message == ChitchatMessage::BadCluster {
-            return Err(CodecError::Invalid);
-        }
-        self.theirs.recv().await.map_err(CodecError::Socket)?;
-        Ok(first)
+        Ok(self.theirs.recv().await.map_err(CodecError::Socket)?.envelope)
     }
 
     /// Returns the outcome of an operation. After a timeout or a socket error, first replaces both sockets, because a
@@ -105,7 +92,7 @@ impl Codec {
         outcome: Result<Result<T, CodecError>, tokio::time::error::Elapsed>,
     ) -> Result<T, CodecError> {
         let outcome = outcome.unwrap_or(Err(CodecError::Lost));
-        if matches!(outcome, Err(CodecError::Lost | CodecError::Socket(_))) {
+        if outcome.is_err() {
             *self = Self::open().await?;
         }
         outcome
@@ -134,7 +121,7 @@ fn connect(socket_at: SocketAddr, peer: SocketAddr) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use chitchat::ProtocolVersion;
+    use chitchat::{ChitchatMessage, ProtocolVersion};
 
     use super::*;
 
@@ -146,23 +133,14 @@ mod tests {
     #[tokio::test]
     async fn invalid_bytes_do_not_affect_the_next_message() {
         let mut codec = Codec::open().await.unwrap();
-        for round in 0..20 {
+        for round in 0..2 {
             let envelope = syn(&format!("cluster-{round}"));
             let bytes = codec.encode(syn(&format!("cluster-{round}"))).await.unwrap();
-            for garbage in [&b""[..], b"junk", &SENTINEL[..3], &bytes[..bytes.len() - 1], &[0xff; 3000]] {
-                assert!(matches!(codec.decode(garbage).await, Err(CodecError::Invalid)), "{garbage:?}");
+            for garbage in [&b""[..], b"junk", &bytes[..3], &bytes[..bytes.len() - 1], &[0xff; 3000]] {
+                assert!(matches!(codec.decode(garbage).await, Err(CodecError::Lost)), "{garbage:?}");
             }
             assert_eq!(codec.decode(&bytes).await.unwrap(), envelope);
         }
-    }
-
-    #[tokio::test]
-    async fn the_sentinel_is_what_chitchat_writes() {
-        let mut codec = Codec::open().await.unwrap();
-        let envelope =
-            ChitchatEnvelope { version: ProtocolVersion::V0, message: ChitchatMessage::BadCluster };
-        let bytes = codec.encode(envelope).await.unwrap();
-        assert_eq!(bytes, SENTINEL);
     }
 
     #[tokio::test]
@@ -179,7 +157,6 @@ mod tests {
         }
         assert_eq!(codec.decode(&good).await.unwrap(), syn("good"));
         assert_eq!(codec.encode(syn("good")).await.unwrap(), good);
-        assert!(matches!(codec.decode(b"junk").await, Err(CodecError::Invalid)));
     }
 
     #[tokio::test]

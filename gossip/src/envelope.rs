@@ -5,13 +5,14 @@
 //! whose records this host has verified. The format follows chitchat's `message_serialize`, `digest` and `delta`; the
 //! tests check it against chitchat's output.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use chitchat::ChitchatId;
+use chitchat::{ChitchatId, Serializable as _};
 
 use crate::delta::{MalformedDelta, VersionRange};
 use crate::packed::{compressed, decompressed};
-use crate::wire::{OwnHeartbeat, VerifiedGenerations};
+use crate::wire::OwnHeartbeat;
 
 /// chitchat's magic number, followed by the protocol version that supports compressed digests.
 const HEADER: [u8; 3] = [0x53, 0xb0, 1];
@@ -26,6 +27,8 @@ const BLOCK_BYTES: usize = 16 * 1024;
 const PLAIN_BYTES_MAX: usize = 60_000;
 /// Maximum number of hosts in a digest.
 const HOSTS_MAX: usize = 4096;
+/// Longest region name in a message. Valid names are much shorter.
+const REGION_BYTES_MAX: usize = 255;
 
 /// Why a message is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +51,18 @@ pub(crate) struct Rewritten {
     pub(crate) heartbeats: Vec<OwnHeartbeat>,
 }
 
-/// Rewrites a received message. `own` is this host's node id.
+/// The generations of hosts whose records this host has verified: their encoded ids, sorted like a digest.
+#[derive(Debug, Default)]
+pub(crate) struct VerifiedGenerations(Vec<u8>);
+
+impl FromIterator<ChitchatId> for VerifiedGenerations {
+    fn from_iter<I: IntoIterator<Item = ChitchatId>>(ids: I) -> Self {
+        Self(BTreeSet::from_iter(ids).iter().flat_map(ChitchatId::serialize_to_vec).collect())
+    }
+}
+
+/// Rewrites a received message. `own` is this host's node id. chitchat sorts its digests, so entries that are out of
+/// order or repeated are left out.
 pub(crate) fn rewrite(
     message: &[u8],
     own: &str,
@@ -71,21 +85,28 @@ pub(crate) fn rewrite(
         }
         _ => return Err(MalformedEnvelope::Format),
     };
-    let (mut digest, mut heartbeats) = (Vec::new(), Vec::new());
-    while let Some(Entry { id, node_id, generation, heartbeat, bytes }) = entries.next()? {
+    let (mut digest, mut heartbeats) = (Vec::with_capacity(entries.reader.0.len()), Vec::new());
+    let mut verified = Reader(&verified.0);
+    while let Some(Entry { id, owner: owner @ (node_id, generation, _), heartbeat, bytes }) =
+        entries.next()?
+    {
         if node_id == own {
             heartbeats.push(OwnHeartbeat { generation, heartbeat });
         }
-        if verified.contains(id) {
+        if verified.skip_past(id, owner) {
             digest.extend_from_slice(bytes);
         }
     }
-    let mut message = [&HEADER[..], &[kind]].concat();
+    let mut message = Vec::with_capacity(digest.len() + 2 * REGION_BYTES_MAX);
+    message.extend(HEADER.into_iter().chain([kind]));
     write_stream(&digest, &mut message);
     match kind {
         // In a SYN, the region's name follows the digest.
         0 => {
             let region = reader.text()?;
+            if region.len() > REGION_BYTES_MAX {
+                return Err(MalformedEnvelope::Format);
+            }
             message.extend_from_slice(&(region.len() as u16).to_le_bytes());
             message.extend_from_slice(region.as_bytes());
         }
@@ -96,12 +117,14 @@ pub(crate) fn rewrite(
     Ok(Rewritten { message, heartbeats })
 }
 
+/// The node id, generation and address of a [`ChitchatId`].
+type Owner<'a> = (&'a str, u64, SocketAddr);
+
 /// One host in a digest.
 struct Entry<'a> {
     /// Its encoded [`ChitchatId`].
     id: &'a [u8],
-    node_id: &'a str,
-    generation: u64,
+    owner: Owner<'a>,
     heartbeat: u64,
     /// The whole entry.
     bytes: &'a [u8],
@@ -125,13 +148,13 @@ impl<'a> Entries<'_, 'a> {
             return Err(MalformedEnvelope::Hosts);
         }
         let start = self.reader.0;
-        let (node_id, generation, _) = self.reader.owner()?;
+        let owner = self.reader.owner()?;
         let id = &start[..start.len() - self.reader.0.len()];
         let [heartbeat, gc, to] = [self.reader.number()?, self.reader.number()?, self.reader.number()?];
         let range = VersionRange { from: 0, to, gc };
-        range.check().map_err(|error| MalformedEnvelope::Versions { node_id: node_id.to_owned(), error })?;
+        range.check().map_err(|error| MalformedEnvelope::Versions { node_id: owner.0.to_owned(), error })?;
         let bytes = &start[..start.len() - self.reader.0.len()];
-        Ok(Some(Entry { id, node_id, generation, heartbeat, bytes }))
+        Ok(Some(Entry { id, owner, heartbeat, bytes }))
     }
 }
 
@@ -204,8 +227,21 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.counted()?).map_err(|_| MalformedEnvelope::Format)
     }
 
-    /// Node id, generation and address.
-    fn owner(&mut self) -> Result<(&'a str, u64, SocketAddr), MalformedEnvelope> {
+    /// In a sorted list of ids, skips all ids up to and including `id`, which is the encoding of `owner`. Returns whether
+    /// the list contained it.
+    fn skip_past(&mut self, id: &[u8], owner: Owner<'_>) -> bool {
+        while !self.0.starts_with(id) {
+            let mut rest = Reader(self.0);
+            if !rest.owner().is_ok_and(|next| next < owner) {
+                return false;
+            }
+            *self = rest;
+        }
+        self.0 = &self.0[id.len()..];
+        true
+    }
+
+    fn owner(&mut self) -> Result<Owner<'a>, MalformedEnvelope> {
         let (node_id, generation) = (self.text()?, self.number()?);
         let address: IpAddr = match self.array()? {
             [4] => Ipv4Addr::from(self.array::<4>()?).into(),

@@ -22,12 +22,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::{ChitchatEnvelope, ChitchatId};
+use futures::FutureExt as _;
 use quinn::{ConnectionError, Endpoint, TokioRuntime};
 use tokio::task::JoinSet;
 use tokio::time;
 
 use crate::codec::Codec;
 use crate::counters::Counters;
+use crate::envelope::VerifiedGenerations;
 use crate::identity::Identity;
 use crate::queue::Queue;
 use crate::spread;
@@ -35,7 +37,7 @@ use crate::trust::TrustStore;
 use crate::trust::certificate::SERVER_NAME;
 use crate::wire::{
     FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Rejection,
-    Request, RequestError, VerifiedGenerations, Wire,
+    Request, RequestError, Wire,
 };
 use admission::OpenJoins;
 use hello::{DONE, Ended, Hello, REFUSED};
@@ -51,8 +53,7 @@ const ENVELOPES_WAITING_MAX: usize = 256;
 /// Capacity of the queue of received frames. 256 frames take at most 10 MB.
 const FRAMES_WAITING_MAX: usize = 256;
 const QUESTIONS_WAITING_MAX: usize = 256;
-/// Delay before the redundant connection is closed when two agents connect to each other at once. It lets messages in
-/// flight arrive.
+/// Delay before a second connection to the same address is closed. It lets messages in flight arrive.
 const DUPLICATE_PAUSE: Duration = Duration::from_secs(2);
 /// Time for the last messages to arrive before the endpoint closes.
 const FLUSH_PAUSE: Duration = Duration::from_millis(100);
@@ -245,6 +246,7 @@ impl Quic {
         send.write_all(body).await?;
         // Ignore the result: if the connection is gone, the read below reports the error.
         _ = send.finish();
+        self.shared.spawn(established.acknowledged(&send).map(drop));
         self.shared.counters.message("out", "request", body.len());
         let answer = recv.read_to_end(RESPONSE_BYTES_MAX).await?;
         self.shared.counters.message("in", "response", answer.len());
@@ -317,7 +319,12 @@ impl Shared {
     ) -> Result<Established, Ended> {
         let outcome = match self.identify(&connection).await {
             Ok(hello) => self
-                .register(Established { connection: connection.clone(), hello, dialled })
+                .register(Established {
+                    connection: connection.clone(),
+                    hello,
+                    dialled,
+                    opened_at: time::Instant::now(),
+                })
                 .await
                 .map_err(Ended::ByUs),
             Err(ended) => Err(ended),
@@ -383,13 +390,12 @@ impl Shared {
             return Ok(new);
         }
         let peer = self.peer(address);
-        let old = peer.established().filter(|old| old.hello.incarnation == new.hello.incarnation);
-        let (kept, spare) = match old {
+        let (kept, spare) = match peer.established() {
             Some(old) if self.prefers(&old, &new) => (old, Some(new.clone())),
             old => (new.clone(), old),
         };
         peer.set(ConnectionState::Up(kept));
-        if let Some(spare) = spare.filter(|spare| spare.dialled) {
+        if let Some(spare) = spare {
             self.spawn(async move {
                 time::sleep(DUPLICATE_PAUSE).await;
                 spare.connection.close(DONE, b"duplicate");
@@ -415,10 +421,12 @@ impl Shared {
     }
 
     /// Whether to keep `old` rather than `new`. If two agents connect to each other at once, both keep the connection
-    /// opened by the agent with the lower address.
+    /// opened by the agent with the lower address. Otherwise, `new` replaces a connection that the other agent has lost.
     fn prefers(&self, old: &Established, new: &Established) -> bool {
         let own_is_lower = self.own.advertise < new.hello.advertise;
-        old.dialled != new.dialled && old.dialled == own_is_lower
+        let is_simultaneous = old.hello.incarnation == new.hello.incarnation
+            && new.opened_at < old.opened_at + 2 * HANDSHAKE_BOUND;
+        is_simultaneous && old.dialled != new.dialled && old.dialled == own_is_lower
     }
 
     /// Counts a rejection, and logs it unless it was logged recently.

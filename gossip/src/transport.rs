@@ -168,6 +168,7 @@ impl Socket for WireSocket {
         if to != self.wire.advertise() {
             if let ChitchatMessage::SynAck { delta, .. } | ChitchatMessage::Ack { delta } =
                 &mut envelope.message
+                && *delta != Default::default()
             {
                 self.gate.repair(to, &std::mem::take(delta).serialize_to_vec());
             }

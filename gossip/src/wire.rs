@@ -3,13 +3,12 @@
 //! [`quic`](crate::quic) is the real transport. [`memory`](crate::memory) simulates it for tests. Both pass the
 //! contract tests in `tests/wire.rs`.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::{ChitchatEnvelope, ChitchatId, Serializable as _};
+use chitchat::{ChitchatEnvelope, ChitchatId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -45,23 +44,6 @@ pub struct OwnHeartbeat {
     pub generation: u64,
     /// Its heartbeat.
     pub heartbeat: u64,
-}
-
-/// Generations of hosts whose records this host has verified.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct VerifiedGenerations(BTreeSet<Vec<u8>>);
-
-impl VerifiedGenerations {
-    /// Whether the set contains the generation with this id, given in chitchat's encoding.
-    pub(crate) fn contains(&self, id: &[u8]) -> bool {
-        self.0.contains(id)
-    }
-}
-
-impl FromIterator<ChitchatId> for VerifiedGenerations {
-    fn from_iter<I: IntoIterator<Item = ChitchatId>>(ids: I) -> Self {
-        Self(ids.into_iter().map(|id| id.serialize_to_vec()).collect())
-    }
 }
 
 /// A received frame.

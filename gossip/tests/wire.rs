@@ -397,3 +397,24 @@ async fn a_request_is_delivered_after_its_sender_gives_up() {
     let (answer, ()) = tokio::join!(timeout(BOUND, a.request(address, vec![3])), crash);
     assert!(answer.is_err());
 }
+
+#[test]
+fn a_frame_reaches_an_agent_that_was_killed_and_restarted() {
+    let runtime =
+        || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let (authority, sender) = (Authority::new(), runtime());
+    let a = sender.block_on(bind(anywhere(), &authority.identity("a")));
+    let (identity, mut address) = (authority.identity("b"), anywhere());
+    for frame in [[1; 100], [2; 100]].map(|frame| Bytes::copy_from_slice(&frame)) {
+        let receiver = runtime();
+        let b = receiver.block_on(bind(address, &identity));
+        address = b.advertise();
+        let delivery = async {
+            a.push(address, frame.clone());
+            while b.recv_frame().await.unwrap().frame != frame {}
+        };
+        sender.block_on(async { timeout(BOUND, delivery).await }).unwrap();
+        // Stop the runtime first, so that `b` cannot close its connection.
+        receiver.shutdown_timeout(BOUND);
+    }
+}

@@ -104,14 +104,17 @@ fn s19_only_verified_hosts_stay_in_a_digest() {
     let entries = [
         entry("a", 1, [5, 0, 1]),
         entry("a", 2, [5, 0, 1]),
-        entry("invented", 1, [5, 0, 1]),
+        entry("an-invented", 1, [5, 0, 1]),
         entry("b", 1, [6, 0, 1]),
     ];
     let kept = rewritten(&syn(&entries.concat())).unwrap().message;
     let expected = rewritten(&syn(&[&*entries[0], &*entries[3]].concat())).unwrap().message;
     assert_eq!(kept, expected);
-    let all: Vec<u8> = (0..2000).flat_map(|n| entry(&format!("h{n}"), 1, [n, 0, n])).collect();
-    let verified = (0..2000).map(|n| id(&format!("h{n}"), 1)).collect();
+    // `a` is skipped, then out of order, and `b` is repeated.
+    let disordered = rewritten(&syn(&[&*entries[3], &*entries[0], &*entries[3]].concat())).unwrap().message;
+    assert_eq!(Reader(&disordered[4..]).stream().unwrap(), entries[3]);
+    let all: Vec<u8> = (0..2000).flat_map(|n| entry(&format!("h{n:04}"), 1, [n, 0, n])).collect();
+    let verified = (0..2000).map(|n| id(&format!("h{n:04}"), 1)).collect();
     let message = rewrite(&syn(&all), "own", &verified).unwrap().message;
     assert_eq!(Reader(&message[4..]).stream().unwrap(), all);
     assert!(
@@ -162,6 +165,22 @@ fn s18_versions_that_no_agent_writes_are_refused() {
     }
     // Records are never read from chitchat's messages.
     assert_eq!(rewritten(&[0x53, 0xb0, 1, 2, 0]), Err(MalformedEnvelope::Format));
+}
+
+/// A message that chitchat drops would stall the codec until its timeout.
+#[tokio::test]
+async fn chitchat_accepts_every_damaged_message_that_is_rewritten() {
+    let mut codec = Codec::open().await.unwrap();
+    let valid = syn(&[entry("a", 1, [5, 0, 1]), entry("b", 1, [6, 0, 1])].concat());
+    for bit in 0..8 * valid.len() {
+        let mut damaged = valid.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        if let Ok(Rewritten { message, .. }) = rewritten(&damaged) {
+            assert!(codec.decode(&message).await.is_ok(), "bit {bit}");
+        }
+    }
+    let long_region = [&[0x53, 0xb0, 1, 0, 0], &*"x".repeat(65_535).serialize_to_vec()].concat();
+    assert_eq!(rewritten(&long_region), Err(MalformedEnvelope::Format));
 }
 
 proptest::proptest! {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::Connection;
+use quinn::{Connection, ConnectionError, SendStream};
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time;
+use tokio::time::{self, Instant};
 
 use super::Shared;
-use super::hello::{Ended, Hello};
+use super::hello::{DONE, Ended, Hello};
 use crate::counters::Counters;
 use crate::queue::Queue;
 use crate::wire::{Rejection, RequestError};
@@ -23,6 +23,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Timeout for writing one message.
 const WRITE_BOUND: Duration = Duration::from_secs(5);
+/// How long a message may stay unacknowledged before its connection is closed. QUIC doubles the pause between
+/// retransmissions, so after a long outage a new connection recovers sooner than the old one.
+pub(super) const ACKNOWLEDGEMENT_BOUND: Duration = Duration::from_secs(30);
 /// How long a probe waits for an acknowledgement. It allows for some lost packets.
 const PROBE_BOUND: Duration = Duration::from_secs(1);
 /// How long an address without a connection is kept.
@@ -35,6 +38,7 @@ pub(super) struct Established {
     pub(super) hello: Hello,
     /// Whether this agent opened it.
     pub(super) dialled: bool,
+    pub(super) opened_at: Instant,
 }
 
 impl Established {
@@ -42,8 +46,18 @@ impl Established {
         self.connection.close_reason().is_none()
     }
 
+    /// Waits until the other agent has acknowledged a finished stream, and returns whether it has. Closes the
+    /// connection if that takes too long.
+    pub(super) fn acknowledged(&self, stream: &SendStream) -> impl Future<Output = bool> + use<> {
+        let (connection, stopped) = (self.connection.clone(), stream.stopped());
+        async move {
+            let outcome = time::timeout(ACKNOWLEDGEMENT_BOUND, stopped).await;
+            outcome.inspect_err(|_| connection.close(DONE, b"silent")).is_ok_and(|stopped| stopped.is_ok())
+        }
+    }
+
     /// Probes whether the other agent is still running. An open connection does not prove this, because a crashed
-    /// agent's connection stays open until the idle timeout.
+    /// agent's connection stays open until a timeout.
     pub(super) async fn answers(&self) -> bool {
         let asking = async {
             let mut stream = self.connection.open_uni().await.ok()?;
@@ -122,10 +136,17 @@ impl HostConnection {
         }
     }
 
+    fn queue(&self, kind: Kind) -> &Queue<Bytes> {
+        match kind {
+            Kind::Envelope => &self.envelopes,
+            Kind::Frame => &self.frames,
+        }
+    }
+
     /// Drops the queued messages, which would be outdated by the time the host is back.
     fn clear(&self, counters: &Counters) {
-        for (queue, kind) in [(&self.envelopes, Kind::Envelope), (&self.frames, Kind::Frame)] {
-            for _ in 0..queue.clear() {
+        for kind in [Kind::Envelope, Kind::Frame] {
+            for _ in 0..self.queue(kind).clear() {
                 counters.dropped(kind.label());
             }
         }
@@ -218,7 +239,7 @@ pub(super) async fn serve(shared: Arc<Shared>, peer: Arc<HostConnection>) {
         if let Some(established) = connect(&shared, &peer).await {
             backoff = BACKOFF_MIN;
             if let Some(message) = message {
-                write(&shared, &established, message).await;
+                write(&shared, &peer, &established, message).await;
             }
             continue;
         }
@@ -261,17 +282,35 @@ async fn connect(shared: &Arc<Shared>, peer: &Arc<HostConnection>) -> Option<Est
     peer.established()
 }
 
-async fn write(shared: &Shared, established: &Established, message: OutgoingMessage) {
+/// Writes a message, and starts a task that waits for its acknowledgement.
+async fn write(
+    shared: &Shared,
+    peer: &Arc<HostConnection>,
+    established: &Established,
+    message: OutgoingMessage,
+) {
     let OutgoingMessage { kind, body } = message;
     let writing = async {
         let mut stream = established.connection.open_uni().await.map_err(Ended::from_connection)?;
         stream.write_all(&[kind as u8]).await?;
-        stream.write_chunk(body).await?;
-        // Fails if the connection is closed, in which case the message is lost.
+        stream.write_chunk(body.clone()).await?;
+        // Fails if the connection is closed, in which case there is no acknowledgement.
         _ = stream.finish();
-        Ok::<(), Ended>(())
+        Ok::<_, Ended>(established.acknowledged(&stream))
     };
-    if !matches!(time::timeout(WRITE_BOUND, writing).await, Ok(Ok(()))) {
-        shared.counters.dropped(kind.label());
-    }
+    let written = time::timeout(WRITE_BOUND, writing).await;
+    let (peer, counters, connection) =
+        (peer.clone(), shared.counters.clone(), established.connection.clone());
+    shared.spawn(async move {
+        if let Ok(Ok(acknowledged)) = written
+            && acknowledged.await
+        {
+            return;
+        }
+        // A reset means that the other agent has restarted. Send the message again, on a new connection.
+        let is_reset = connection.close_reason() == Some(ConnectionError::Reset);
+        if !is_reset || peer.queue(kind).push(body).is_some() {
+            counters.dropped(kind.label());
+        }
+    });
 }

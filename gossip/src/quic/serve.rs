@@ -43,19 +43,10 @@ pub(super) enum Job {
 /// Encodes and decodes one message at a time.
 pub(super) async fn run_codec(shared: Arc<Shared>, mut codec: Codec) {
     while let Some(job) = shared.jobs.pop().await {
-        let dropped = match job {
-            Job::Encode { to, envelope } => match codec.encode(envelope).await {
-                Ok(bytes) => {
-                    shared.counters.message("out", "envelope", bytes.len());
-                    shared.peer(to).envelopes.push(bytes.into()).is_some()
-                }
-                Err(error) => {
-                    tracing::warn!(%to, %error, "cannot encode a gossip envelope");
-                    true
-                }
-            },
+        match job {
+            Job::Encode { to, envelope } => encode(&shared, &mut codec, to, envelope).await,
             Job::Decode { from, host, rewritten: Rewritten { message, heartbeats } } => {
-                match codec.decode(&message).await {
+                let dropped = match codec.decode(&message).await {
                     Ok(envelope) => {
                         shared.envelopes.push(ReceivedEnvelope { from, host, envelope, heartbeats }).is_some()
                     }
@@ -63,7 +54,33 @@ pub(super) async fn run_codec(shared: Arc<Shared>, mut codec: Codec) {
                         tracing::debug!(%from, %error, "cannot decode a gossip envelope");
                         true
                     }
+                };
+                if dropped {
+                    shared.counters.dropped("envelope");
                 }
+            }
+        }
+    }
+}
+
+/// Encodes an envelope and queues it for sending. A gossip round sends the same digest to several hosts, so equal
+/// envelopes at the front of the codec's queue share the result.
+async fn encode(shared: &Arc<Shared>, codec: &mut Codec, to: SocketAddr, envelope: ChitchatEnvelope) {
+    let mut recipients = vec![to];
+    let is_equal = |job: &Job| matches!(job, Job::Encode { envelope: next, .. } if *next == envelope);
+    while let Some(Job::Encode { to, .. }) = shared.jobs.pop_if(is_equal) {
+        recipients.push(to);
+    }
+    let encoded = codec.encode(envelope).await.map(Bytes::from);
+    for to in recipients {
+        let dropped = match &encoded {
+            Ok(bytes) => {
+                shared.counters.message("out", "envelope", bytes.len());
+                shared.peer(to).envelopes.push(bytes.clone()).is_some()
+            }
+            Err(error) => {
+                tracing::warn!(%to, %error, "cannot encode a gossip envelope");
+                true
             }
         };
         if dropped {

@@ -347,3 +347,31 @@ async fn s21_a_host_cannot_receive_the_messages_to_another_one() {
     a.push(b.advertise(), Bytes::from_static(b"for b"));
     assert_eq!(received(&b).await, "for b");
 }
+
+#[tokio::test]
+async fn a_connection_is_closed_only_if_a_message_is_not_acknowledged() {
+    let ca = authority();
+    let (here, other) = (bind(&identity(&ca, "a")).await, identity(&ca, "b"));
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let there = runtime.spawn(async move { bind(&other).await }).await.unwrap();
+    let established = here.shared.peer(there.advertise()).connected().await.unwrap();
+    // Like a crash: the other side stops without closing the connection.
+    tokio::task::spawn_blocking(|| drop(runtime)).await.unwrap();
+    time::pause();
+    time::sleep(2 * peer::ACKNOWLEDGEMENT_BOUND).await;
+    assert!(established.is_alive());
+    here.push(there.advertise(), Bytes::from_static(b"frame"));
+    time::sleep(2 * peer::ACKNOWLEDGEMENT_BOUND).await;
+    assert!(!established.is_alive());
+}
+
+#[tokio::test]
+async fn a_later_connection_replaces_one_that_the_other_agent_has_lost() {
+    let ca = authority();
+    let mut hosts = [bind(&identity(&ca, "a")).await, bind(&identity(&ca, "b")).await];
+    hosts.sort_by_key(Quic::advertise);
+    let old = hosts[0].shared.peer(hosts[1].advertise()).connected().await.unwrap();
+    let incoming = |delay| Established { dialled: false, opened_at: old.opened_at + delay, ..old.clone() };
+    assert!(hosts[0].shared.prefers(&old, &incoming(Duration::ZERO)));
+    assert!(!hosts[0].shared.prefers(&old, &incoming(peer::ACKNOWLEDGEMENT_BOUND)));
+}

@@ -20,11 +20,13 @@ use crate::trust::certificate::CertificateHash;
 use crate::wire::MESSAGE_BYTES_MAX;
 
 const ALPN: &[u8] = b"warren/1";
-const IDLE_TIMEOUT_MS: u32 = 30_000;
-const KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// Long enough that gossip keeps most connections open: among 1,000 hosts, each pair gossips about every 3 minutes.
+/// There are no keep-alives, because they would cause more wakeups than gossip itself.
+const IDLE_TIMEOUT_MS: u32 = 15 * 60_000;
 /// Initial congestion window. A new connection must carry the digest of a thousand hosts, about 30 kB, in one flight.
 const INITIAL_WINDOW_BYTES: u64 = 128 * 1024;
-const STREAMS_MAX: u32 = 64;
+/// quinn allocates state for this many streams of each kind on every connection.
+const STREAMS_MAX: u32 = 48;
 const RECEIVE_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_ID_BYTES: usize = 8;
 
@@ -71,10 +73,7 @@ pub(super) fn connecting(
     tls.resumption = Resumption::disabled();
     let tls = QuicClientConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
-    let mut transport = transport();
-    // Only the client sends keep-alives; they keep both directions open.
-    transport.keep_alive_interval(Some(KEEP_ALIVE));
-    config.transport_config(Arc::new(transport));
+    config.transport_config(Arc::new(transport()));
     Ok(config)
 }
 
@@ -85,6 +84,9 @@ pub(super) fn endpoint(identity: &Identity) -> EndpointConfig {
     // Replace quinn's default generator, which makes the endpoint silently drop packets that carry a previous process's
     // connection ids.
     config.cid_generator(|| Box::new(RandomIds));
+    // After a crash, every other host needs a reset. Resets cannot amplify an attack, because each is smaller than the
+    // packet that caused it.
+    config.min_reset_interval(Duration::from_millis(1));
     config
 }
 
