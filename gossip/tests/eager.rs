@@ -122,6 +122,19 @@ async fn a_change_reaches_all_hosts_within_milliseconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_idle_seed_receives_no_more_gossip_than_other_hosts() {
+    let region = Region::of(50, true).await;
+    let received = |host: usize| {
+        let labels = [("direction", "in"), ("kind", "envelope")];
+        region.hosts[host].counters().get("gossip_messages_total", &labels)
+    };
+    let before = [0, 1].map(received);
+    sleep(100 * INTERVAL).await;
+    let [seed, other] = [0, 1].map(|host| received(host) - before[host]);
+    assert!(other > 500 && seed < other * 5 / 4, "{seed} digests for the seed, {other} for another host");
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_eager_push_a_change_takes_some_intervals() {
     let region = Region::of(25, false).await;
     let took = region.write(3, 1000).await;

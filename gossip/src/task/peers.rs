@@ -14,8 +14,8 @@ use crate::snapshot::{self, Snapshot};
 use crate::transport::{ADMISSION_BYTES_MAX, digest_bytes};
 use crate::view::{Host, View};
 
-/// A seed is contacted every Nth interval even in a healthy region, so that parts of a region that are unaware of each
-/// other can merge.
+/// A seed that is not a live host of the view is contacted every Nth interval, so that parts of a region that are
+/// unaware of each other can merge.
 const SEED_PERIOD: u64 = 10;
 /// The number of suspects to contact per interval is `SUSPECT_DIGESTS_BYTES` divided by the size of one digest, but at
 /// least `SUSPECTS_MIN`.
@@ -95,7 +95,10 @@ impl GossipTask {
         if alone || !view.complete || self.intervals.is_multiple_of(SEED_PERIOD) {
             let seeds = self.context.seeds.borrow().addresses.clone();
             let known = view.hosts.values().map(|host| host.address).filter(|_| !view.complete);
-            if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()) {
+            // Skip a seed that is known to be alive. Otherwise all hosts of the region would keep contacting it.
+            let is_needed =
+                |address: &SocketAddr| !view.complete || !self.builder.reachable().contains(address);
+            if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()).filter(is_needed) {
                 self.gossip(address);
             }
         }
