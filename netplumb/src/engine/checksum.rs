@@ -6,14 +6,21 @@
 pub(super) struct Sum(u64);
 
 impl Sum {
-    /// Adds bytes to the sum. The data added so far must have an even length. Processes four bytes at a time, so that
-    /// the compiler can vectorize the loop.
+    /// Adds bytes to the sum. The data added so far must have an even length.
     pub(super) fn bytes(self, bytes: &[u8]) -> Sum {
-        let (words, rest) = bytes.as_chunks::<4>();
-        let mut last = [0; 4];
+        let word = |word: &[u8; 8]| u128::from(u64::from_ne_bytes(*word));
+        let (words, rest) = bytes.as_chunks::<8>();
+        let (blocks, words) = words.as_chunks::<4>();
+        let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        let sum: u64 = words.iter().map(|word| u64::from(u32::from_ne_bytes(*word))).sum();
-        Sum(self.0 + sum + u64::from(u32::from_ne_bytes(last)))
+        // The CPU adds to two independent sums in parallel.
+        let (mut left, mut right) = (words.iter().map(word).sum::<u128>(), word(&last));
+        for [a, b, c, d] in blocks {
+            left += word(a) + word(b);
+            right += word(c) + word(d);
+        }
+        let sum = left + right;
+        Sum(self.0 + (sum >> 48) as u64 + (sum as u64 & 0xffff_ffff_ffff))
     }
 
     /// Adds a number.
@@ -50,6 +57,7 @@ impl Sum {
     }
 
     /// Whether the summed bytes contain their correct checksum.
+    #[cfg(test)]
     pub(super) fn verifies(self) -> bool {
         self.folded() == [0xff, 0xff]
     }

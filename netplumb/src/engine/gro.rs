@@ -1,7 +1,8 @@
 //! Merges consecutive packets of a flow into one write to the TUN device (generic receive offload). Pure.
 //!
-//! Merging follows the kernel's own rules, so splitting a batch restores the original packets. Checksums are verified
-//! before merging, because the kernel does not verify them for a batch.
+//! Merging follows the kernel's own rules, so splitting a batch restores the original packets. Checksums are not
+//! verified: the authentication tag shows that a packet was not changed in transit. The kernel's WireGuard skips TCP and
+//! UDP checksums for the same reason.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -53,8 +54,6 @@ struct GroBatch {
     parsed: Option<ParsedPacket>,
     /// No packet can be added.
     complete: bool,
-    /// The first packet's checksums are valid.
-    verified: bool,
 }
 
 /// A TCP or UDP packet.
@@ -91,15 +90,7 @@ impl GroBatches {
         let (number, length) = (self.packets.len(), at.len());
         let complete = may_join.is_none_or(|parsed| parsed.has_push(packet));
         self.packets.push(BatchPacket { bytes: at, next: None });
-        self.batches.push(GroBatch {
-            first: number,
-            last: number,
-            packets: 1,
-            length,
-            parsed,
-            complete,
-            verified: false,
-        });
+        self.batches.push(GroBatch { first: number, last: number, packets: 1, length, parsed, complete });
     }
 
     /// Merges the packet into the latest batch of its flow, if it fits. The packet never overtakes an earlier packet of
@@ -118,11 +109,6 @@ impl GroBatches {
                 continue;
             }
             if batch.complete || !batch.is_continued_by(&head, first, &parsed, packet) {
-                return false;
-            }
-            batch.verified = batch.verified || head.has_valid_checksums(first);
-            if !batch.verified || !parsed.has_valid_checksums(packet) {
-                batch.complete = true;
                 return false;
             }
             batch.complete = parsed.payload < head.payload || parsed.has_push(packet);
@@ -300,13 +286,6 @@ impl ParsedPacket {
                 && same(at + 18..self.headers)
         };
         ip && (self.kind == GsoKind::Udp || tcp())
-    }
-
-    fn has_valid_checksums(&self, packet: &[u8]) -> bool {
-        let transport = &packet[self.ip_header..];
-        let pseudo = Sum::pseudo(&packet[self.addresses()], self.protocol(), transport.len());
-        let ip = self.ip_header != 20 || Sum::default().bytes(&packet[..20]).verifies();
-        ip && pseudo.bytes(transport).verifies()
     }
 }
 

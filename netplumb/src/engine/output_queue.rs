@@ -10,8 +10,8 @@ use super::output::{BUFFER_BYTES, Output};
 use super::tun::Tun;
 use super::udp::{GsoBatch, WireguardSocket};
 
-/// Size of the buffer for packets to this host.
-const PACKETS: usize = 4 * BUFFER_BYTES;
+/// Size of the buffer for packets to this host. It holds all packets of one event, so that no batch is split.
+const PACKETS: usize = 5 * BUFFER_BYTES;
 /// Size of the buffer for one batch of messages and the message after it.
 const MESSAGES: usize = 2 * BUFFER_BYTES;
 

@@ -73,28 +73,21 @@ fn only_consecutive_packets_are_merged() {
 #[test]
 fn packets_with_different_headers_are_not_merged() {
     let packets = [tcp(0, 0x10, 100).packet(), tcp(100, 0x10, 100).packet()];
-    // Each case has a byte offset in an IPv6 TCP packet, the bits to flip, and whether to fix the checksum.
+    // Each case has a byte offset in an IPv6 TCP packet, and the bits to flip.
     let cases = [
-        ("traffic class", 0, 0x01, false),
-        ("congestion experienced", 1, 0x30, false),
-        ("hop limit", 7, 1, false),
-        ("another source", 23, 1, true),
-        ("another port", 41, 1, true),
-        ("another acknowledgement number", 51, 1, true),
-        ("another window", 55, 1, true),
-        ("urgent", 59, 1, true),
-        ("an option", 63, 1, true),
-        ("a wrong checksum", 57, 1, false),
-        ("damaged payload", 90, 1, false),
+        ("traffic class", 0, 0x01),
+        ("congestion experienced", 1, 0x30),
+        ("hop limit", 7, 1),
+        ("another source", 23, 1),
+        ("another port", 41, 1),
+        ("another acknowledgement number", 51, 1),
+        ("another window", 55, 1),
+        ("urgent", 59, 1),
+        ("an option", 63, 1),
     ];
-    for (name, at, flip, repair) in cases {
+    for (name, at, flip) in cases {
         let mut other = packets[1].clone();
         other[at] ^= flip;
-        if repair {
-            other[56..58].fill(0);
-            let sum = Sum::pseudo(&other[8..40], TCP, other.len() - 40).bytes(&other[40..]);
-            other[56..58].copy_from_slice(&sum.checksum());
-        }
         let found: Vec<_> = written(&[packets[0].clone(), other.clone()], ALL)
             .into_iter()
             .map(|(n, _, bytes)| (n, bytes))
