@@ -9,7 +9,7 @@ use netlink_packet_core::{
 use netlink_sys::Socket;
 
 /// The length of `struct nlmsghdr`.
-const HEADER_BYTES: usize = 16;
+pub(crate) const HEADER_BYTES: usize = 16;
 /// Maximum size of a datagram in a kernel dump.
 const DATAGRAM_BYTES: usize = 32 * 1024;
 
@@ -46,4 +46,14 @@ pub(crate) fn dump(
         }
     }
     Ok(false)
+}
+
+/// Splits a datagram into messages with their headers.
+pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = u32::from_ne_bytes(bytes.first_chunk().copied()?) as usize;
+        let message = bytes.get(..length).filter(|message| message.len() >= HEADER_BYTES)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
 }

@@ -115,7 +115,7 @@ pub fn exists() -> bool {
 /// The members with complete rules. Leaves out members whose chain was changed or flushed by another program,
 /// and all members if the shared DNS chain is incomplete or the table is dormant.
 pub fn observe() -> Result<BTreeMap<String, GuardRules>, NftError> {
-    let table = Table::read(&mut open()?).map_err(|error| nft_error(READ, error))?;
+    let table = Table::read_with_rules(&mut open()?).map_err(|error| nft_error(READ, error))?;
     Ok(table.intact_members())
 }
 
@@ -172,6 +172,7 @@ struct Chain {
 }
 
 impl Table {
+    /// Reads the table and its chains. Leaves out the rules, which take milliseconds to decode.
     fn read(socket: &mut NftSocket) -> io::Result<Table> {
         let mut table = Table::default();
         for found in socket.dump(&NfTablesMessage::GetTable(TableMessage { attributes: vec![] }))? {
@@ -181,6 +182,13 @@ impl Table {
             for found in socket.dump(&NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }))? {
                 table.add_chain(found);
             }
+        }
+        Ok(table)
+    }
+
+    fn read_with_rules(socket: &mut NftSocket) -> io::Result<Table> {
+        let mut table = Table::read(socket)?;
+        if table.exists {
             let of_table = vec![RuleAttribute::Table(TABLE.to_owned())];
             for found in socket.dump(&NfTablesMessage::GetRule(RuleMessage { attributes: of_table }))? {
                 table.add_rule(found);

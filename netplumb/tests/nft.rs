@@ -58,13 +58,15 @@ fn nft_lists_the_expected_rules() {
     let expected = r#"
         chain member-m1 {
             type filter hook prerouting priority raw; policy accept;
-            iifname != "lo" iifname != "wg0" ip daddr 10.240.0.2 drop
-            iifname != "lo" iifname != "wg0" ip saddr 10.240.0.0/22 drop
-            iifname != "lo" iifname != "wg0" ip6 daddr fd00:0:0:1::2 drop
-            iifname != "lo" iifname != "wg0" ip6 saddr fd00:0:0:1::/64 drop
+            iifname "wg0" accept
+            iifname != "lo" ip daddr 10.240.0.2 drop
+            iifname != "lo" ip saddr 10.240.0.0/22 drop
+            iifname != "lo" ip6 daddr fd00:0:0:1::2 drop
+            iifname != "lo" ip6 saddr fd00:0:0:1::/64 drop
         }
         chain dns {
             type filter hook output priority raw; policy accept;
+            oifname != "lo" th dport != 53 accept
             ip daddr 127.240.0.53 udp dport 53 udp dport set 61053 notrack
             ip daddr 127.240.0.53 tcp dport 53 tcp dport set 61053 notrack
             ip saddr 127.240.0.53 udp sport 61053 udp sport set 53 notrack

@@ -12,6 +12,8 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
+use crate::dump::messages;
+
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
 /// Maximum attempts per dump. A dump is incomplete if the table changes while it is being read.
@@ -169,17 +171,4 @@ pub(crate) fn set_option(
     let set =
         unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), length) };
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// Length of a message header.
-pub(crate) const HEADER_BYTES: usize = 16;
-
-/// Splits a datagram into messages with their headers.
-pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let length = u32::from_ne_bytes(bytes.first_chunk().copied()?) as usize;
-        let message = bytes.get(..length).filter(|message| message.len() >= HEADER_BYTES)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(message)
-    })
 }

@@ -21,9 +21,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
+use crate::dump::{HEADER_BYTES, messages};
 use crate::kernel::Location;
 use crate::netlink::lock;
-use crate::netlink::socket::{HEADER_BYTES, Rtnl, messages, set_option};
+use crate::netlink::socket::{Rtnl, set_option};
 use crate::netns;
 
 /// The multicast groups to subscribe to: links, FDB entries, addresses, routes and namespace ids (linux/rtnetlink.h).

@@ -142,19 +142,15 @@ fn install(member: &str, ifname: &str) -> io::Result<()> {
 /// Rules that count the member's replies to SYNs. Segments with data leave the chain at its first rule.
 fn tcp_rules(ifname: &str) -> Vec<Rule> {
     let flags = |mask: u8, value: u8| {
-        vec![
-            meta(MetaKey::L4Proto),
-            compare(Operator::Equal, vec![TCP.0]),
-            load(TRANSPORT_HEADER, FLAGS, 1),
-            and(vec![mask]),
-            compare(Operator::Equal, vec![value]),
-        ]
+        vec![load(TRANSPORT_HEADER, FLAGS, 1), and(vec![mask]), compare(Operator::Equal, vec![value])]
     };
-    let accepted = flags(SYN | ACK, SYN | ACK);
+    let tcp = || vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![TCP.0])];
+    let accepted = [tcp(), flags(SYN | ACK, SYN | ACK)].concat();
     // Only the reset that answers a SYN has the sequence number 0 (RFC 9293, 3.10.7.1).
-    let mut refused = flags(RST | ACK, RST | ACK);
+    let mut refused = [tcp(), flags(RST | ACK, RST | ACK)].concat();
     refused.extend([load(TRANSPORT_HEADER, SEQUENCE, 4), compare(Operator::Equal, vec![0; 4])]);
     let mut rules = vec![
+        // This rule need not check the protocol, because the next one accepts all other protocols anyway.
         [flags(SYN | RST, 0), vec![verdict(NF_ACCEPT)]].concat(),
         accept_unless(MetaKey::L4Proto, vec![TCP.0]),
         accept_unless(MetaKey::Oifname, padded_name(ifname)),

@@ -44,8 +44,8 @@ pub(super) const UDP: (u8, u32) = (17, 6);
 pub(super) const TCP: (u8, u32) = (6, 16);
 
 /// Positions of comparisons in a rule.
-const GUARD_IFNAME: usize = 1;
-const GUARD_ADDRESS: usize = 3;
+const GUARD_IFNAME: usize = 0;
+const GUARD_ADDRESS: usize = 2;
 const DNS_ADDRESS: usize = 1;
 
 /// The attributes of a base chain at `hook`.
@@ -70,21 +70,34 @@ pub(super) fn is_base_chain(found: &[ChainAttribute], hook: InetHookNumber) -> b
 /// The rules of a member's chain.
 pub(super) fn guard(rules: &GuardRules) -> Vec<Rule> {
     let mut guard = vec![
-        drop_unless_from(&rules.ifname, DESTINATION4, rules.address.into(), 32),
-        drop_unless_from(&rules.ifname, SOURCE4, rules.subnet.network().into(), rules.subnet.prefix_len()),
+        vec![
+            meta(MetaKey::Iifname),
+            compare(Operator::Equal, padded_name(&rules.ifname)),
+            verdict(NF_ACCEPT),
+        ],
+        drop_unless_local(DESTINATION4, rules.address.into(), 32),
+        drop_unless_local(SOURCE4, rules.subnet.network().into(), rules.subnet.prefix_len()),
     ];
     if let Some(address) = rules.address6 {
-        guard.push(drop_unless_from(&rules.ifname, DESTINATION6, address.into(), 128));
+        guard.push(drop_unless_local(DESTINATION6, address.into(), 128));
     }
     if let Some(ula) = rules.ula {
-        guard.push(drop_unless_from(&rules.ifname, SOURCE6, ula.network().into(), ula.prefix_len()));
+        guard.push(drop_unless_local(SOURCE6, ula.network().into(), ula.prefix_len()));
     }
     guard
 }
 
 /// The rules of the shared chain.
 pub(super) fn dns(listener: SocketAddrV4) -> Vec<Rule> {
-    [port_mapping(listener), fallback::rules(listener).into()].concat()
+    // Most packets have nothing to do with DNS, and skip the other rules.
+    let skip = vec![
+        meta(MetaKey::Oifname),
+        compare(Operator::NotEqual, padded_name("lo")),
+        load(TRANSPORT_HEADER, DESTINATION_PORT, 2),
+        compare(Operator::NotEqual, DNS_PORT.to_be_bytes().to_vec()),
+        verdict(NF_ACCEPT),
+    ];
+    [vec![skip], port_mapping(listener), fallback::rules(listener).into()].concat()
 }
 
 /// Rules that map port 53 of the listener's address to its real port and back. They
@@ -133,16 +146,16 @@ pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
 
 /// The [`GuardRules`] of both chains. None unless the chains are complete and unchanged.
 pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule]) -> Option<GuardRules> {
-    let (destination, source) = (found_guard.first()?, found_guard.get(1)?);
+    let [accept, destination, source, ipv6 @ ..] = found_guard else { return None };
     let mut rules = GuardRules {
-        ifname: name(comparison(destination, GUARD_IFNAME)?)?,
+        ifname: name(comparison(accept, GUARD_IFNAME)?)?,
         address: Ipv4Addr::from(array(comparison(destination, GUARD_ADDRESS)?)?),
         subnet: Ipv4Net::new(array(comparison(source, GUARD_ADDRESS)?)?.into(), mask_length(source)?).ok()?,
         address6: None,
         ula: None,
-        listener: parse_listener(found_dns.first()?)?,
+        listener: parse_listener(found_dns.get(1)?)?,
     };
-    for rule in &found_guard[2..] {
+    for rule in ipv6 {
         let address = Ipv6Addr::from(array(comparison(rule, GUARD_ADDRESS)?)?);
         match loaded_from(rule)? {
             DESTINATION6 => rules.address6 = Some(address),
@@ -153,8 +166,8 @@ pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule]) -> Option<GuardRul
     whole.then_some(rules)
 }
 
-/// `iifname != lo, iifname != ifname, <address at offset> in <address/length>: drop`.
-fn drop_unless_from(ifname: &str, offset: u32, address: IpAddr, length: u8) -> Rule {
+/// `iifname != lo, <address at offset> in <address/length>: drop`.
+fn drop_unless_local(offset: u32, address: IpAddr, length: u8) -> Rule {
     let (protocol, bytes) = match address {
         IpAddr::V4(address) => (NFPROTO_IPV4, address.octets().to_vec()),
         IpAddr::V6(address) => (NFPROTO_IPV6, address.octets().to_vec()),
@@ -162,8 +175,6 @@ fn drop_unless_from(ifname: &str, offset: u32, address: IpAddr, length: u8) -> R
     let mut rule = vec![
         meta(MetaKey::Iifname),
         compare(Operator::NotEqual, padded_name("lo")),
-        meta(MetaKey::Iifname),
-        compare(Operator::NotEqual, padded_name(ifname)),
         meta(MetaKey::Nfproto),
         compare(Operator::Equal, vec![protocol]),
         load(NETWORK_HEADER, offset, bytes.len()),
@@ -465,18 +476,12 @@ mod tests {
             ("flushed", |guard, _| guard.clear()),
             ("a missing rule", |guard, _| drop(guard.remove(1))),
             ("an extra rule", |guard, _| guard.push(guard[0].clone())),
-            ("a rule without its verdict", |guard, _| drop(guard[0].pop())),
-            ("another interface in one rule", |guard, _| guard[1][3] = guard[1][1].clone()),
-            ("another verdict", |guard, _| {
-                let accept = VerdictAttribute::Code(Verdict::Other(NF_ACCEPT));
-                let accept = Immediate::Data(DataAttribute::Verdict(vec![accept]));
-                let register = Immediate::DestinationRegister(Register::Verdict);
-                let attributes = Expressions::Immediate(vec![register, accept]);
-                *guard[0].last_mut().unwrap() = expression("immediate", attributes);
-            }),
+            ("a rule without its verdict", |guard, _| drop(guard[1].pop())),
+            ("another interface in one rule", |guard, _| guard[1][1] = guard[0][1].clone()),
+            ("another verdict", |guard, _| *guard[1].last_mut().unwrap() = verdict(NF_ACCEPT)),
             ("dns flushed", |_, dns| dns.clear()),
-            ("dns without tcp", |_, dns| drop(dns.remove(1))),
-            ("dns tracked", |_, dns| drop(dns[2].pop())),
+            ("dns without tcp", |_, dns| drop(dns.remove(2))),
+            ("dns tracked", |_, dns| drop(dns[3].pop())),
         ];
         for (name, edit) in cases {
             let (mut guard, mut dns) = (guard(&rules()), dns(rules().listener));

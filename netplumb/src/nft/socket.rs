@@ -15,6 +15,8 @@ use netlink_packet_netfilter::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
+use crate::dump::messages;
+
 /// The nftables subsystem id, sent in a batch's begin and end messages.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
@@ -189,14 +191,4 @@ impl NftSocket {
         message.serialize(&mut bytes);
         bytes
     }
-}
-
-/// Splits a datagram into messages with their headers.
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-        let message = bytes.get(..length).filter(|message| message.len() >= 16)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(message)
-    })
 }
