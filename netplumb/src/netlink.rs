@@ -120,8 +120,8 @@ impl NetlinkKernel {
         work: impl FnOnce(&Host) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let host = self.0.clone();
-        match tokio::task::spawn_blocking(move || work(&host)).await {
-            Ok(result) => result,
+        match tokio::task::spawn_blocking(move || netns::batch(|| work(&host))).await {
+            Ok(result) => result.map_err(|error| Error::kernel("start a thread", error))?,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(error) => Err(Error::kernel(

@@ -1,5 +1,6 @@
 //! Network namespaces: entering and identifying them, and mounting the agent's own so that they persist.
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -35,7 +36,12 @@ const SYSCTLS: [(&str, &str); 10] = [
     ("bridge/bridge-nf-call-arptables", "0"),
 ];
 
-/// Runs `work` in `netns`, on a thread of its own. A thread that changed its namespace is never reused.
+thread_local! {
+    /// Whether [`on_thread`] started this thread.
+    static IS_TEMPORARY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work` in `netns`, on a temporary thread. Long-lived threads never change their namespace.
 ///
 /// Errors: EPERM without CAP_SYS_ADMIN, EINVAL if the descriptor is not a namespace.
 pub fn enter<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<T> {
@@ -76,7 +82,31 @@ pub fn cookie() -> io::Result<u64> {
     if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Runs `work` on a temporary thread. All calls of [`enter`] within `work` share that thread, which is much faster than
+/// starting one for each call.
+///
+/// Errors: the thread cannot be started.
+pub fn batch<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    on_thread(|| Ok(work()))
+}
+
+/// Runs `work`, which may change its thread's namespace, without changing the caller's.
 fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let return_to =
+        |netns: &OwnedFd| move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network));
+    // Check first that the thread is permitted to return.
+    if IS_TEMPORARY.get()
+        && let Ok(origin) = current()
+        && return_to(&origin).is_ok()
+    {
+        let result = work();
+        return_to(&origin).expect("cannot return to the previous network namespace");
+        return result;
+    }
+    let work = || {
+        IS_TEMPORARY.set(true);
+        work()
+    };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work)?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -85,7 +115,7 @@ fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result
 
 /// Moves the calling thread to a new namespace.
 fn leave() -> io::Result<()> {
-    // SAFETY: NEWNET unshares no memory and no descriptors, and the thread runs nothing else.
+    // SAFETY: NEWNET unshares no memory and no descriptors, so other threads are not affected.
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
 }
 

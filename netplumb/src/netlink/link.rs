@@ -146,7 +146,9 @@ pub(crate) fn check_ifname(name: &str) -> Result<(), Error> {
 impl Rtnl {
     /// The link with this name.
     pub(crate) fn link(&mut self, name: &str) -> io::Result<Option<Link>> {
-        match self.get(RouteNetlinkMessage::GetLink(LinkUnspec::new_with_name(name).build()))? {
+        let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
+        let asked = LinkUnspec::new_with_name(name).append_extra_attribute(skip_stats);
+        match self.get(RouteNetlinkMessage::GetLink(asked.build()))? {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(Some(link.into())),
             _ => Ok(None),
         }

@@ -68,3 +68,13 @@ async fn other_kinds_of_namespaces_are_rejected() {
     let none = NetnsSource::Path("/proc/self/ns/mnt".into());
     assert!(matches!(host.kernel.inspect_container(&none).await, Err(Error::NotNetns(_))));
 }
+
+#[test]
+fn a_batch_uses_one_thread_and_returns_from_each_namespace() {
+    use netplumb::netns::{batch, cookie, enter_new};
+    let here = || (std::thread::current().id(), cookie().unwrap());
+    let caller = here();
+    let [before, inside, after] = batch(|| [here(), enter_new(here).unwrap(), here()]).unwrap();
+    assert_eq!((after, after.1, here()), (before, caller.1, caller));
+    assert!(inside.0 == before.0 && inside.0 != caller.0 && inside.1 != caller.1);
+}

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::MemberState;
-use netplumb::Kernel;
 use netplumb::nft::flows::{self, Flows};
 use netplumb::state::InterfaceRef;
 use netplumb::traffic::tcp_sockets;
+use netplumb::{Kernel, netns};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -203,7 +203,8 @@ async fn read_members(
         });
         readings.collect()
     };
-    let mut readings = spawn_blocking(read_all).await.unwrap_or_default();
+    let readings = spawn_blocking(|| netns::batch(read_all).unwrap_or_default());
+    let mut readings = readings.await.unwrap_or_default();
     // Read WireGuard's byte counters after the flow counters, so that every client with a flow has a nonzero byte
     // count.
     for traffic in kernel.traffic(&owned).await {

@@ -78,14 +78,7 @@ pub(super) fn set_peers(
     interface: &InterfaceRef,
     peers: &BTreeMap<PublicKey, Peer>,
 ) -> Result<(), Error> {
-    let initiated: Vec<_> =
-        peers.iter().filter(|(_, peer)| peer.initiate_handshake).map(|(key, _)| key).collect();
-    update(member, interface, peers.iter().map(|(key, peer)| peer_config(key, peer)).collect())?;
-    if initiated.is_empty() {
-        return Ok(());
-    }
-    let quiet = |key: &&PublicKey| builder(key).unset_persistent_keepalive();
-    update(member, interface, initiated.iter().map(quiet).collect())
+    update(member, interface, peers.iter().flat_map(|(key, peer)| peer_configs(key, peer)).collect())
 }
 
 /// Gives peers new keys. A single request moves the addresses from the former keys to the new ones, so no address is
@@ -98,11 +91,9 @@ pub(super) fn replace_peers(
 ) -> Result<(), Error> {
     let new = peers
         .values()
-        .map(|(key, peer)| peer_config(key, &Peer { initiate_handshake: true, ..peer.clone() }));
+        .flat_map(|(key, peer)| peer_configs(key, &Peer { initiate_handshake: true, ..peer.clone() }));
     let former = peers.keys().map(|key| builder(key).remove());
-    update(member, interface, new.chain(former).collect())?;
-    let quiet = |(key, _): &(PublicKey, Peer)| builder(key).unset_persistent_keepalive();
-    update(member, interface, peers.values().map(quiet).collect())
+    update(member, interface, new.chain(former).collect())
 }
 
 /// Removes peers.
@@ -182,15 +173,20 @@ fn builder(key: &PublicKey) -> PeerConfigBuilder {
     PeerConfigBuilder::new(&wireguard_control::Key(key.0))
 }
 
-fn peer_config(key: &PublicKey, peer: &Peer) -> PeerConfigBuilder {
-    let keepalive = if peer.initiate_handshake { HANDSHAKE_KEEPALIVE_S } else { 0 };
-    let builder = builder(key)
-        .set_endpoint(SocketAddr::V4(peer.endpoint))
-        .set_persistent_keepalive_interval(keepalive)
-        .replace_allowed_ips();
-    peer.allowed_ips.iter().fold(builder, |builder, address| {
-        builder.add_allowed_ip(*address, if address.is_ipv4() { 32 } else { 128 })
-    })
+/// The entries that configure a peer. The kernel applies them in order.
+fn peer_configs(key: &PublicKey, peer: &Peer) -> Vec<PeerConfigBuilder> {
+    let config = builder(key).set_endpoint(SocketAddr::V4(peer.endpoint)).replace_allowed_ips();
+    let config = peer.allowed_ips.iter().fold(config, |config, address| {
+        config.add_allowed_ip(*address, if address.is_ipv4() { 32 } else { 128 })
+    });
+    if peer.initiate_handshake {
+        vec![
+            config.set_persistent_keepalive_interval(HANDSHAKE_KEEPALIVE_S),
+            builder(key).unset_persistent_keepalive(),
+        ]
+    } else {
+        vec![config.unset_persistent_keepalive()]
+    }
 }
 
 /// Merges the parts of peers that a dump has split.
