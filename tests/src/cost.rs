@@ -14,6 +14,17 @@ pub fn cpu_s(pid: i32) -> io::Result<f64> {
     is_read.then_some(seconds).ok_or_else(|| io::Error::other(format!("process {pid} does not exist")))
 }
 
+/// How often the current threads of a process have gone to sleep.
+pub fn wakeups(pid: i32) -> io::Result<u64> {
+    let of_thread = |thread: io::Result<fs::DirEntry>| {
+        let status = fs::read_to_string(thread.ok()?.path().join("status")).ok()?;
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:")?.trim().parse::<u64>().ok())
+    };
+    Ok(fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(of_thread).sum())
+}
+
 /// Resident memory in megabytes.
 pub fn resident_mb(pid: i32) -> io::Result<f64> {
     status_mb(pid, "VmRSS:")

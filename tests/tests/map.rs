@@ -8,8 +8,8 @@ use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 
 use rustix::process::Signal;
 use tests::map::{edge, map, requests, wait_observed};
-use tests::wait::patience;
-use tests::{Attached, Container, Host, Lab, eventually, process, seconds, want};
+use tests::wait::{patience, timed};
+use tests::{Attached, Container, Host, Lab, cost, eventually, process, seconds, want};
 
 const WEB_TO_API: [&str; 2] = ["web", "api"];
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
@@ -207,6 +207,21 @@ fn floods_and_scans_are_bounded_and_marked() {
         let found = edge(host, "shop", ["api", "web"], |_| true);
         want(found.approximate && found.ports.len() == 16, found)
     });
+}
+
+#[test]
+fn the_agent_does_not_wake_up_for_every_request() {
+    let lab = Lab::new("wakeups");
+    let hosts = lab.region(&["a"]);
+    let (host, shop) = (&hosts[0], Shop::new(&hosts));
+    observe(host, "on");
+    wait_observed(shop.api.netns(), 1, 1);
+    let connection = shop.connect(shop.server.address);
+    let wakeups = || cost::wakeups(host.agent_pid() as i32).unwrap();
+    let before = wakeups();
+    let ((), took) = timed(|| (0..1000).for_each(|_| connection.get("/")));
+    let woken = wakeups().saturating_sub(before);
+    assert!((woken as f64) < 100.0 + 500.0 * took.as_secs_f64(), "{woken} wakeups in {took:?}");
 }
 
 #[test]

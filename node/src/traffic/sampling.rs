@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest time between two decisions.
-pub(super) const WINDOW: Duration = Duration::from_millis(250);
+/// The longest time between two decisions while sampling.
+const WINDOW: Duration = Duration::from_millis(250);
+/// The time over which the load is averaged before sampling begins, so that short bursts are counted exactly.
+const BURST_WINDOW: Duration = Duration::from_millis(625);
 /// All segments are captured up to this rate. A request and its response count as two segments, and closing a
 /// connection counts as one.
-const EXACT_PER_S: f64 = 10_000.0;
+const EXACT_PER_S: f64 = 4000.0;
 /// The maximum number of segments captured per second while sampling.
 const SAMPLED_PER_S: f64 = 1000.0;
 const ONE_IN_MAX: u32 = 1024;
@@ -30,7 +32,8 @@ impl Sampling {
     pub fn update(&mut self, segments: u32, now: Instant) -> bool {
         self.segments += f64::from(segments);
         let elapsed = now - self.since;
-        if elapsed < WINDOW && self.segments <= EXACT_PER_S * WINDOW.as_secs_f64() {
+        let window = if self.one_in == 1 { BURST_WINDOW } else { WINDOW };
+        if elapsed < window && self.segments <= EXACT_PER_S * window.as_secs_f64() {
             return false;
         }
         let per_s = self.segments * f64::from(self.one_in) / elapsed.as_secs_f64();
@@ -55,9 +58,9 @@ mod tests {
         let mut now = Instant::now();
         let mut sampling = Sampling::new(now);
         for (per_s, one_in) in
-            [(10_000, 1), (12_000, 16), (8000, 16), (200_000, 256), (u32::MAX, 1024), (50_000, 128), (0, 1)]
+            [(4000, 1), (5000, 8), (3000, 8), (200_000, 256), (u32::MAX, 1024), (50_000, 128), (0, 1)]
         {
-            for _ in 0..20 {
+            for _ in 0..40 {
                 now += Duration::from_millis(50);
                 sampling.update(per_s / 20 / sampling.one_in, now);
             }

@@ -1,6 +1,7 @@
 //! Captures the HTTP requests to one member, and adds them to the tally.
 
 use std::convert::Infallible;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
@@ -15,12 +16,14 @@ use tokio::time::{Instant, sleep};
 
 use super::directory::Party;
 use super::exchanges::Exchanges;
-use super::sampling::{Sampling, WINDOW};
+use super::sampling::Sampling;
 use super::tally::Tally;
 use crate::state::AgentState;
 
 /// The pause between two batches. The kernel timestamps each segment, so the pause does not affect measured durations.
 const PAUSE: Duration = Duration::from_millis(20);
+/// The pause while sampling keeps the queue short. Waking up costs more than reading a few segments.
+const SAMPLING_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of segments in a batch.
 const BATCH_SEGMENTS: usize = 512;
 const RETRY: Duration = Duration::from_secs(1);
@@ -70,7 +73,7 @@ impl Tap {
 
     async fn capture(
         &self,
-        socket: &mut Option<AsyncFd<Capture>>,
+        socket: &mut Option<Capture>,
         exchanges: &mut Exchanges,
         sampling: &mut Sampling,
     ) -> io::Result<Infallible> {
@@ -78,9 +81,7 @@ impl Tap {
         let turn = self.turn.lock().await;
         let opened = spawn_blocking(move || netns.enter(|| Capture::open(&ifname))).await?;
         drop(turn);
-        let capture = opened.map_err(io::Error::other)??;
-        // SAFETY: the capture owns its descriptor, and closes it only when it is dropped.
-        let socket = socket.insert(unsafe { AsyncFd::register_with_interest(capture, Interest::READABLE) }?);
+        let socket = socket.insert(opened.map_err(io::Error::other)??);
         self.tally.lock().await.set_capture_problem(&self.server.member, None);
         let started = Instant::now();
         let mut offset = clock_offset_us(started);
@@ -89,16 +90,14 @@ impl Tap {
         // Use a random secret for sampling, so that clients cannot control which of their requests are sampled.
         let secret = rand::random();
         loop {
-            let ready = tokio::select! {
-                ready = socket.ready(Interest::READABLE | Interest::ERROR) => Some(ready?),
-                // After a flood, sampling may filter out every segment. Wake up anyway to adjust the sampling rate.
-                () = sleep(WINDOW), if sampling.one_in > 1 => None,
-            };
+            // After a flood, sampling may filter out every segment. Do not wait then, so that sampling can end.
+            if sampling.one_in == 1 {
+                readable(socket).await?;
+            }
             let turn = self.turn.lock().await;
             let mut tally = self.tally.lock().await;
             let mut ended = Vec::new();
-            let received =
-                socket.get_ref().receive(BATCH_SEGMENTS, |segment| ended.extend(exchanges.handle(&segment)));
+            let received = socket.receive(BATCH_SEGMENTS, |segment| ended.extend(exchanges.handle(&segment)));
             let is_empty = matches!(received, Ok(true));
             if clock_offset_us(started).abs_diff(offset) > JUMP_US {
                 exchanges.clock_jumped(&mut ended);
@@ -106,9 +105,8 @@ impl Tap {
             if is_empty {
                 // The socket is drained, so no segment from before a clock jump remains. Reset the baseline.
                 offset = clock_offset_us(started);
-                ready.into_iter().for_each(|mut ready| ready.clear_ready());
             }
-            let (segments, has_dropped) = socket.get_ref().statistics();
+            let (segments, has_dropped) = socket.statistics();
             let is_approximate = mem::take(&mut exchanges.is_approximate) || has_dropped;
             if is_approximate || sampling.one_in > 1 || !ended.is_empty() {
                 let view = self.state.borrow().view.clone();
@@ -119,15 +117,23 @@ impl Tap {
             received?;
             if sampling.update(segments, Instant::now()) {
                 let sample = RequestSample::new(sampling.one_in, secret);
-                socket.get_mut().set_sample(sample)?;
+                socket.set_sample(sample)?;
                 exchanges.set_sample(sample);
             }
             // Lets the agent's other tasks run before the next tap.
             yield_now().await;
             drop(turn);
-            sleep(PAUSE).await;
+            sleep(if is_empty && sampling.one_in > 1 { SAMPLING_PAUSE } else { PAUSE }).await;
         }
     }
+}
+
+/// Waits until the capture has a segment or an error. The socket is registered with epoll only while this function
+/// waits. Otherwise every segment would wake the agent, even during a pause.
+async fn readable(capture: &Capture) -> io::Result<()> {
+    // SAFETY: `capture` keeps the descriptor open for longer than the registration exists.
+    let socket = unsafe { AsyncFd::register_with_interest(capture.as_raw_fd(), Interest::READABLE) }?;
+    socket.ready(Interest::READABLE | Interest::ERROR).await.map(drop)
 }
 
 /// The wall clock minus the time since `started`. Preemption between the two reads lowers the result and would look
