@@ -1,10 +1,11 @@
 //! Saves the other hosts' records to disk, so that a restarted agent has a view of the region before it rejoins.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use gossip::Timings;
 use gossip::view::Host;
+use gossip::{Timings, View};
 use netplumb::kernel::Kernel;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -22,6 +23,8 @@ const INTERVAL_PER_HOST: Duration = Duration::from_millis(50);
 pub(super) struct SavedHosts<S> {
     store: S,
     hosts: Vec<SavedHost>,
+    /// The last view that was compared with `hosts`.
+    compared: Weak<View>,
     not_before: Option<Instant>,
     task: Option<AbortHandle>,
 }
@@ -55,7 +58,7 @@ impl SavedHost {
 
 impl<S: Store + Clone> SavedHosts<S> {
     pub(super) fn new(store: S) -> SavedHosts<S> {
-        SavedHosts { store, hosts: Vec::new(), not_before: None, task: None }
+        SavedHosts { store, hosts: Vec::new(), compared: Weak::new(), not_before: None, task: None }
     }
 
     /// Saves all hosts, unless `same` reports every host as unchanged since the last save.
@@ -72,6 +75,7 @@ impl<S: Store + Clone> SavedHosts<S> {
         if is_saving || region.gossip.is_none() || self.not_before.is_some_and(|then| now < then) {
             return;
         }
+        self.compared = Arc::downgrade(&region.view);
         let view = disputes.without_rivals(region.view.clone());
         let hosts: Vec<SavedHost> =
             view.hosts.values().map(|host| SavedHost::new(host, now, timings)).collect();
@@ -106,6 +110,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Saves the hosts early when one has died, so that a restarted agent does not consider that host alive.
     pub(super) fn save_hosts_that_died(&mut self) {
+        if self.saved_hosts.compared.as_ptr() == Arc::as_ptr(&self.region.view) {
+            return;
+        }
         let same = |last: &SavedHost, now: &SavedHost| last.liveness() == now.liveness();
         self.saved_hosts.save(
             &self.region,

@@ -26,6 +26,9 @@ use crate::integrations::docker::Plugin;
 use crate::integrations::{cdi, networks, watch};
 use crate::store::{DirStore, Store};
 
+/// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
+const WORKER_THREADS_MAX: usize = 4;
+
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Each configuration key can also be set with --set KEY=VALUE, or with an environment variable: WARREN_ \
@@ -70,6 +73,7 @@ pub fn start(
     tune_allocator();
     std::thread::spawn(beside);
     let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKER_THREADS_MAX))
         .enable_all()
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
@@ -90,11 +94,11 @@ fn tune_allocator() {
     }
 }
 
-/// Returns free pages to the kernel once a minute (malloc_trim(3)). By itself, glibc returns only the end of its heap.
+/// Returns free pages to the kernel every 20 s (malloc_trim(3)). By itself, glibc returns only the end of its heap.
 async fn return_free_memory() {
     #[cfg(target_env = "gnu")]
     loop {
-        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        tokio::time::sleep(std::time::Duration::from_secs(20)).await;
         // SAFETY: the function has no preconditions.
         unsafe { libc::malloc_trim(0) };
     }

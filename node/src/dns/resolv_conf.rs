@@ -152,7 +152,8 @@ fn report_writes(inotify: &OwnedFd, changes: &mpsc::Sender<FileChange>) {
             let (done, finished) = mpsc::channel();
             let _ = changes.send(FileChange::Written(std::mem::take(&mut written), done));
             let _ = finished.recv();
-            std::thread::park_timeout(PAUSE);
+            #[expect(clippy::disallowed_methods, reason = "this thread does not run in the simulation")]
+            std::thread::sleep(PAUSE);
         }
     }
 }

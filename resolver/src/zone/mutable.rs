@@ -44,10 +44,13 @@ struct MemberNames {
     primary: Labels,
     /// `primary` with the app's name in place of its id.
     short: Option<Labels>,
-    has_ordinal: bool,
+}
+
+/// What a member adds to the zone. To save memory, this is not stored but computed again when the member is removed.
+struct Contribution {
     /// The name and app id of each alias, and of the member's own app if it has a name.
     named_apps: Vec<(Labels, Labels)>,
-    names: Box<[(Labels, NameUse)]>,
+    names: Vec<(Labels, NameUse)>,
 }
 
 impl MemberNames {
@@ -148,14 +151,14 @@ impl MutableZone {
     pub fn insert(&mut self, member: ZoneMember) -> Result<(), ZoneError> {
         let address = member.address;
         self.remove(address);
-        let member = self.names_of(member)?;
+        let (member, Contribution { named_apps, names }) = self.names_of(member)?;
         self.reverse.set(address, Some(member.target(self.name.as_ref()).clone()));
-        for (labels, name_use) in &member.names {
-            let (uses, name_use) = (self.uses.entry(labels.clone()).or_default(), (address, *name_use));
+        for (labels, name_use) in names {
+            let (uses, name_use) = (self.uses.entry(labels.clone()).or_default(), (address, name_use));
             uses.insert(uses.partition_point(|other| *other < name_use), name_use);
-            self.changed.insert(labels.clone());
+            self.changed.insert(labels);
         }
-        for (name, id) in member.named_apps.iter().cloned() {
+        for (name, id) in named_apps {
             self.app_names.add(name, id);
         }
         self.members.insert(address, Box::new(member));
@@ -165,11 +168,13 @@ impl MutableZone {
     /// Removes the member with this address, if there is one.
     pub fn remove(&mut self, address: Ipv4Addr) {
         let Some(member) = self.members.remove(&address) else { return };
+        let (_, Contribution { named_apps, names }) =
+            self.names_of(member.member).expect("`insert` has validated the names");
         self.reverse.set(address, None);
-        for (name, _) in &member.named_apps {
+        for (name, _) in &named_apps {
             self.app_names.remove(name);
         }
-        for (labels, name_use) in member.names {
+        for (labels, name_use) in names {
             if let Some(uses) = self.uses.get_mut(&labels) {
                 if let Ok(index) = uses.binary_search(&(address, name_use)) {
                     uses.remove(index);
@@ -209,7 +214,7 @@ impl MutableZone {
     }
 
     /// Determines the names of a member.
-    fn names_of(&self, member: ZoneMember) -> Result<MemberNames, ZoneError> {
+    fn names_of(&self, member: ZoneMember) -> Result<(MemberNames, Contribution), ZoneError> {
         let labels = MemberLabels::new(&member)?;
         self.check_length(&member, labels.primary())?;
         let mut names = vec![(labels.app.clone(), NameUse::Parent)];
@@ -243,14 +248,14 @@ impl MutableZone {
             let labels = self.intern(&uses[0].0);
             uses.iter().map(move |(_, name_use)| (labels.clone(), *name_use))
         });
-        let names: Box<[(Labels, NameUse)]> = interned.collect();
+        let names: Vec<(Labels, NameUse)> = interned.collect();
         let is_primary = |(name, _): &&(Labels, NameUse)| **name == *labels.primary();
         let primary =
             names.iter().find(is_primary).map_or_else(|| labels.primary().into(), |(name, _)| name.clone());
         let app_name = member.app_name.as_ref().map(|name| prepend_label(&member, name, &[])).transpose()?;
         let short = app_name.as_ref().map(|app| [name::split_last(&primary).0, app].concat().into());
         named_apps.extend(app_name.map(|name| (name.into(), self.intern(&labels.app))));
-        Ok(MemberNames { has_ordinal: labels.ordinal.is_some(), named_apps, member, primary, short, names })
+        Ok((MemberNames { member, primary, short }, Contribution { named_apps, names }))
     }
 
     /// Returns the existing copy of these labels, or a new one.
@@ -304,12 +309,12 @@ impl<'m> NameContent<'m> {
                 if let Some(address6) = member.address6 {
                     *self.aaaa.entry(address6).or_insert(true) &= member.suspect;
                 }
-                if names.has_ordinal && *names.primary == *labels {
+                if member.ordinal.is_some() && *names.primary == *labels {
                     self.txt = self.txt.or(Some(&member.txt));
                 }
             }
             NameUse::Service(port) => {
-                let address = names.has_ordinal.then_some(member.address);
+                let address = member.ordinal.map(|_| member.address);
                 self.targets.entry((names.target(self.network), port)).or_insert((true, address)).0 &=
                     member.suspect;
             }

@@ -84,7 +84,9 @@ fn replacing_a_member_keeps_its_interned_labels() {
     for suspect in [false, true, false] {
         zone.insert(member(suspect)).unwrap();
         let built = zone.build(1);
-        for (labels, name_use) in &zone.members[&Ipv4Addr::new(10, 240, 0, 1)].names {
+        for (labels, name_use) in
+            &zone.names_of(zone.members[&Ipv4Addr::new(10, 240, 0, 1)].member.clone()).unwrap().1.names
+        {
             let (served, _) = built.names.get_key_value(labels).unwrap();
             let (used, _) = zone.uses.get_key_value(labels).unwrap();
             assert!(Arc::ptr_eq(served, used) && Arc::ptr_eq(labels, used), "{name_use:?}");
