@@ -8,7 +8,7 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients monitoring bench sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -80,10 +80,15 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5] [PART=observation|throughput]
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5] [PART=observation|throughput] [BEFORE=another/warren]
 	@.ci/deps bench
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
+	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))
 	target/release/warren-bench $(ONLY)
+
+bench-kernel: ## the attach benchmark on kernel WireGuard, native or in QEMU
+	$(CARGO) build --release -p node -p bench --bin warren --bin warren-bench
+	@BENCH=attach tests/kernel/run
 
 fuzz: ## fuzz the resolver: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
 	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: cargo install cargo-fuzz" >&2; exit 1; }

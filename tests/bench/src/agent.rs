@@ -35,10 +35,15 @@ const TARGET_GOSSIP_KB: f64 = 0.4;
 
 pub use self::kills::measure as kills;
 
-/// Measures one idle agent in each region, or only in the one with `HOSTS` hosts. `state` must be on a real disk.
+/// Measures one idle agent in each region, or only in the one with `HOSTS` hosts. `INTERVAL_MS` overrides the
+/// gossip interval. `state` must be on a real disk.
 pub fn idle(state: &Path) -> io::Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for region in REGIONS {
+    for mut region in REGIONS {
+        if let Ok(interval_ms) = std::env::var("INTERVAL_MS") {
+            let invalid = |_| io::Error::other(format!("INTERVAL_MS must be a number, not {interval_ms:?}"));
+            region.0.interval = Duration::from_millis(interval_ms.parse().map_err(invalid)?);
+        }
         let hosts = region.0.hosts.to_string();
         if std::env::var("HOSTS").ok().is_none_or(|only| only == hosts) {
             rows.extend(idle_in(&state.join(hosts), region)?);
@@ -65,8 +70,19 @@ fn idle_in(state: &Path, region: (Size, f64, f64)) -> io::Result<Vec<Row>> {
     let alone = resident_mb(host.agent_pid() as i32)?;
     let containers = attach_all(&host, size);
     wait_for_members(&host, size, size.hosts);
-    pause(seconds(SETTLED_S));
-    let rows = watch(&host, region, alone)?;
+    let settled_at = clock() + seconds(SETTLED_S);
+    let [one, other] =
+        [&host, &place].map(|host| stub_hosts::identity(&lab.dir().join("region"), host.name()));
+    let bare = |identities| {
+        let measure = || bare_chitchat::cpu_percent(size, seconds(MEASURED_S), identities);
+        host.netns().enter(measure).map_err(io::Error::other)
+    };
+    let (one, other) = (one?, other?);
+    let (over_udp, over_quic) = (bare(None)?, bare(Some([&one, &other]))?);
+    pause(settled_at.saturating_duration_since(clock()));
+    let mut rows = watch(&host, region, over_udp)?;
+    rows.push(Row::figure("memory without local members", "MB", alone));
+    rows.push(Row::figure("chitchat over warren's QUIC transport: CPU", "%", over_quic));
     host.wait_hosts(size.hosts);
     drop((stub_hosts, containers));
     Ok(rows)
@@ -96,7 +112,7 @@ fn wait_for_members(host: &Host, size: Size, hosts: usize) {
     });
 }
 
-fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), alone: f64) -> io::Result<Vec<Row>> {
+fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), bare: f64) -> io::Result<Vec<Row>> {
     let what = format!("agent, {} hosts × {} members, idle", size.hosts, size.members * size.networks);
     let agent = host.agent_pid() as i32;
     let engine = host.engine_pid();
@@ -107,22 +123,21 @@ fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), alone: f6
     let audits_before = audits();
     let (sent_before, engine_before, before) = (sent(), engine_s()?, cpu_s(agent)?);
     let started = clock();
-    let bare = host.netns().enter(|| bare_chitchat::cpu_percent(size, seconds(MEASURED_S)));
-    let bare = bare.map_err(io::Error::other)?;
+    pause(seconds(MEASURED_S));
     let watched = started.elapsed().as_secs_f64();
-    let spent = cpu_s(agent)? - before;
+    let (spent, memory) = (cpu_s(agent)? - before, resident_mb(agent)?);
     let (engine_spent, sent) = (engine_s()? - engine_before, sent() - sent_before);
     let [audits_s, audits] = audits();
     let audit_s = (audits_s - audits_before[0]) / (audits - audits_before[1]);
     let mut rows = vec![
-        Row::figure(format!("{what}: memory"), "MB", resident_mb(agent)?).at_most(target_mb),
+        Row::figure(format!("{what}: memory"), "MB", memory).at_most(target_mb),
+        Row::figure("memory right after a scrape of the metrics", "MB", resident_mb(agent)?),
         Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0)
             .beside("chitchat alone", bare)
             .at_most(target_cpu),
         Row::figure(format!("audits in {MEASURED_S} s, elapsed time"), "s", audit_s).at_most(TARGET_AUDIT_S),
         Row::figure(format!("{what}: gossip sent"), "kB/s", sent / watched / 1e3)
             .at_most(TARGET_GOSSIP_KB * size.hosts as f64),
-        Row::figure("memory without local members", "MB", alone),
     ];
     if let Some(engine) = engine {
         rows.push(Row::figure("engine: memory", "MB", resident_mb(engine)?));

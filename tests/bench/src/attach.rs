@@ -27,6 +27,8 @@ const CONCURRENT: usize = 20;
 /// Number of containers that receive traffic as soon as they are attached.
 const ECHOES: usize = 20;
 const PORT: u16 = 3000;
+/// Time for the background work of one attach to end, so that it does not delay the next measurement.
+const SETTLE: Duration = Duration::from_millis(50);
 /// The default gossip interval.
 const INTERVAL_MS: &str = "500";
 
@@ -45,12 +47,14 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
     // Warm up with one attach: a host starts allocating addresses five gossip intervals after it joins.
     let first = host.bare_container("first");
     attach(&host, PN2, &first);
+    let is_kernel = first.netns().run("ip -details link show wg0").contains("wireguard");
     detach(&host, PN2, &first);
     until_idle(std::slice::from_ref(&host), &[&first]);
     let containers: Vec<Container> =
         (1..=MEMBERS).map(|n| host.bare_container(&format!("ours-{n}"))).collect();
     let bare: Vec<Container> = (1..=MEMBERS).map(|n| host.bare_container(&format!("bare-{n}"))).collect();
-    let mut baseline = Baseline::new(lab.dir()).unwrap_or_else(|e| panic!("baseline bridge: {e}"));
+    println!("WireGuard: {}", if is_kernel { "kernel" } else { "userspace" });
+    let mut baseline = Baseline::new(lab.dir(), is_kernel).unwrap_or_else(|e| panic!("baseline bridge: {e}"));
 
     let (mut calls, mut writes, mut took) = (Vec::new(), Vec::new(), Vec::new());
     let mut reconciled = 0.0;
@@ -58,7 +62,9 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
         if n == 1 {
             reconciled = -reconcile_ms(&host);
         }
+        pause(SETTLE);
         calls.push(attach(&host, PN, ours).1);
+        pause(SETTLE);
         let baseline = baseline.attach(theirs.netns().path());
         took.push(baseline.unwrap_or_else(|e| panic!("baseline attach {}: {e}", n + 1)));
         writes.push(timed(|| journal(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()))).1);
@@ -74,6 +80,10 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
         Row::millis("baseline: the same kernel calls without an agent, p50", own.p50()),
         Row::millis("baseline without moving the TUN device, p50", of(|took| took.own - took.tun_move).p50()),
         Row::millis("baseline, p99", own.p99()),
+        Row::millis(
+            format!("baseline, {CONCURRENT} in a row"),
+            ms(took[..CONCURRENT].iter().map(|took| took.own).sum()),
+        ),
         Row::millis("not in the baseline: neighbour entries of earlier members, p50", others.p50()),
         Row::millis("not in the baseline: the journal's two fsynced writes, p50", journal),
         Row::millis("attach, first in a network, one host", first),
@@ -84,6 +94,11 @@ fn single_host(dir: &Path) -> (Vec<Row>, f64) {
             .at_most(own.p50() + 5.0),
     ];
     detach_all(&host, &containers);
+    // Remove the interfaces now. Otherwise the kernel would hold the RTNL lock for them during the next measurement.
+    for container in &bare {
+        container.netns().run("ip link delete wg0");
+    }
+    until_idle(std::slice::from_ref(&host), &Vec::from_iter(&containers));
     (rows, own.p50())
 }
 
@@ -225,7 +240,7 @@ fn until_gone(hosts: &[Host], containers: &[&Container]) -> Duration {
             Err(format!("{namespaces} namespaces, {inside} containers with leftovers"))
         }
     };
-    timed(|| eventually(seconds(10), "nothing is left", check)).1
+    timed(|| eventually(seconds(30), "nothing is left", check)).1
 }
 
 /// Like [`until_gone`], but then pauses so that the RTNL lock is free for the next measurement. The kernel holds that

@@ -4,6 +4,8 @@
 //! ordering allows, and spawns one thread per namespace. It reuses warren's code for two steps: opening the TUN device,
 //! and the nft transaction, which reads the table before writing.
 
+mod wireguard;
+
 use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, UdpSocket};
@@ -32,6 +34,8 @@ use rustix::mount::mount_bind;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use tests::Netns;
 use tests::wait::timed;
+
+use self::wireguard::KernelInterfaces;
 
 /// Interface index of `lo`, which is the first link of every namespace.
 const LO: u32 = 1;
@@ -63,11 +67,13 @@ pub struct Baseline {
     fabric: Route,
     bridge: u32,
     members: Vec<Member>,
+    /// None with userspace WireGuard.
+    wireguard: Option<KernelInterfaces>,
 }
 
 /// The timings of one attach.
 pub struct AttachTimings {
-    /// Time to create the member's own objects.
+    /// Time to create the member's own objects. With kernel WireGuard, includes making it a peer of earlier members.
     pub own: Duration,
     /// The part of `own` spent moving the TUN device into the container.
     pub tun_move: Duration,
@@ -79,18 +85,19 @@ struct Member {
     address: Ipv4Addr,
     mac: [u8; 6],
     binding: Route,
-    /// Kept open, as in the agent: closing the TUN descriptor removes the link.
-    _open: (OwnedFd, UdpSocket),
+    /// Kept open, as in the agent: closing the TUN descriptor removes the link. None with kernel WireGuard.
+    _open: Option<(OwnedFd, UdpSocket)>,
 }
 
 impl Baseline {
     /// Creates a bridge in a new namespace. Namespaces are mounted in `dir`.
-    pub fn new(dir: &Path) -> io::Result<Baseline> {
+    pub fn new(dir: &Path, kernel_wireguard: bool) -> io::Result<Baseline> {
         let fabric = Netns::make(&dir.join("floor"));
         fabric.run("ip link add br0 mtu 1450 type bridge mcast_snooping 0");
         fabric.run("ip link set br0 up");
         let (fabric, bridge) = fabric.try_enter(|| io::Result::Ok((Route::here()?, index("br0")?)))??;
-        Ok(Baseline { dir: dir.to_owned(), fabric, bridge, members: Vec::new() })
+        let wireguard = kernel_wireguard.then(KernelInterfaces::default);
+        Ok(Baseline { dir: dir.to_owned(), fabric, bridge, members: Vec::new(), wireguard })
     }
 
     /// Attaches the container whose namespace is at `path`. Its only link must be `lo`, which is down.
@@ -120,7 +127,11 @@ impl Baseline {
         let mut member = on_thread(|| self.bind(number, address, mac))?;
         let tun_move = on_thread(|| {
             move_into_link_name_space(rustix::fd::AsFd::as_fd(&container), Some(LinkNameSpaceType::Network))?;
-            configure_container(&mut member.binding, &container, number, address)
+            let tun_move = configure_container(&mut member.binding, &container, number, address)?;
+            if let Some(wireguard) = &mut self.wireguard {
+                wireguard.add(container, address, address6(address))?;
+            }
+            Ok(tun_move)
         })?;
         Ok((member, tun_move))
     }
@@ -148,11 +159,13 @@ impl Baseline {
         ];
         let rows = neighbours.map(|row| (row, NLM_F_CREATE | NLM_F_REPLACE));
         route.send(ethernet.into_iter().chain(rows).collect())?;
+        if self.wireguard.is_some() {
+            return Ok(Member { address, mac, binding: route, _open: None });
+        }
         let tun = open_tun(&tun_name(number), Framing::VnetHeader)?;
         let udp = UdpSocket::bind(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 51820))?;
-        let found = index(&tun_name(number))?;
-        route.tun = found;
-        Ok(Member { address, mac, binding: route, _open: (tun, udp) })
+        route.tun = Some(index(&tun_name(number))?);
+        Ok(Member { address, mac, binding: route, _open: Some((tun, udp)) })
     }
 }
 
@@ -164,7 +177,7 @@ fn configure_container(
     number: u8,
     address: Ipv4Addr,
 ) -> io::Result<Duration> {
-    let address6 = Ipv6Addr::from(u128::from(ULA.network()) | u128::from(u32::from(address)));
+    let address6 = address6(address);
     let mut route = Route::here()?;
     route.send(vec![
         (link(LO, vec![], true), 0),
@@ -180,12 +193,15 @@ fn configure_container(
         listener: SocketAddrV4::new(Ipv4Addr::new(127, 240, 0, 53), 61053),
     };
     nft::install(&format!("floor{number}"), &rules).map_err(io::Error::other)?;
-    let moved = vec![
+    let attributes = vec![
         LinkAttribute::NetNsFd(container.as_raw_fd()),
         LinkAttribute::IfName("wg0".to_owned()),
         LinkAttribute::Mtu(MTU),
     ];
-    let (sent, tun_move) = timed(|| binding.send(vec![(link(binding.tun, moved, false), 0)]));
+    let (sent, tun_move) = match binding.tun {
+        Some(tun) => timed(|| binding.send(vec![(link(tun, attributes, false), 0)])),
+        None => (binding.send(vec![(wireguard::new_link(attributes), CREATE)]), Duration::ZERO),
+    };
     sent?;
     sysctl("ipv6/conf/wg0/addr_gen_mode", "1")?;
     sysctl("ipv6/conf/wg0/disable_ipv6", "0")?;
@@ -200,14 +216,18 @@ fn configure_container(
     Ok(tun_move)
 }
 
+fn address6(address: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from(u128::from(ULA.network()) | u128::from(u32::from(address)))
+}
+
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
 /// A blocking rtnetlink socket, tied to the namespace in which it was opened.
 struct Route {
     socket: Socket,
     sequence: u32,
-    /// Index of the TUN device in this namespace, or 0 if there is none yet.
-    tun: u32,
+    /// Index of the TUN device in this namespace.
+    tun: Option<u32>,
 }
 
 impl Route {
@@ -216,7 +236,7 @@ impl Route {
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_cap_ack(true)?;
-        Ok(Route { socket, sequence: 0, tun: 0 })
+        Ok(Route { socket, sequence: 0, tun: None })
     }
 
     /// Sends requests in one write and reads all their acknowledgements.

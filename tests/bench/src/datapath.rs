@@ -2,9 +2,10 @@
 //!
 //! All implementations take turns on the same path: a container's `wg0`, the binding namespace, the network's `br0`
 //! and `vxlan0`, and the underlay. Two agents set up warren's path. Each pair of third-party daemons runs in the
-//! binding namespaces of two extra members and has its own containers. The upper bound is the same path without
-//! WireGuard. Results are medians over all rounds.
+//! binding namespaces of two extra members and has its own containers. The upper bounds are the same path without
+//! WireGuard, and a tunnel that only encrypts. Results are medians over all rounds.
 
+mod bare_tunnel;
 mod cipher;
 mod flow;
 mod idle;
@@ -91,7 +92,10 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     ];
     paths.extend(pairs.iter().map(Daemons::test_path));
 
+    paths.push(bare_tunnel::start(&hosts, &join(&hosts, "bare"))?);
     rows.extend(streams(&paths, rounds)?);
+    // The bare tunnel does not batch datagrams, and needs the underlay's offloads.
+    paths.pop();
     rows.extend(small_datagrams(&paths, rounds)?);
     if is_only("throughput") {
         return Ok(rows);

@@ -1,30 +1,50 @@
-//! The lower bound for an idle agent's CPU use: chitchat alone, on one thread, over plain UDP and without records.
+//! Baselines for an idle agent's CPU use: chitchat on one thread, over plain UDP or over a single QUIC
+//! connection. It stores as many records as an agent, but nothing reads them.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use chitchat::transport::{Socket as _, UdpSocket, UdpTransport};
-use chitchat::{ChitchatConfig, ChitchatId, ProtocolVersion, spawn_chitchat};
+use async_trait::async_trait;
+use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
+use chitchat::{
+    ChitchatConfig, ChitchatEnvelope, ChitchatId, ChitchatMessage, DeletionStatus, ProtocolVersion,
+    VersionedValue, spawn_chitchat,
+};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use gossip::quic::Quic;
+use gossip::{Identity, Wire as _};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
 use super::heartbeats::Responder;
 use super::stub_hosts::Size;
 
-/// The measured instance's port, and the port that all other hosts use. Each host has its own loopback address.
-const PORTS: (u16, u16) = (7001, 7002);
+/// The address of the measured instance, and of the endpoint that stands in for all other hosts.
+const SUBJECT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7001);
+const OTHERS: SocketAddr = SocketAddr::new(SUBJECT.ip(), 7002);
+/// The typical length of a member's record.
+const RECORD_BYTES: usize = 200;
 
-/// The share of a core that chitchat uses in a region of this size, in per cent. Call it in a namespace of its own.
-pub fn cpu_percent(size: Size, period: Duration) -> Result<f64> {
-    let subject = SocketAddr::from((Ipv4Addr::LOCALHOST, PORTS.0));
+/// The share of a core that chitchat uses in a region of this size, in per cent. Uses QUIC if it gets the identities of
+/// both ends. Call it in a namespace of its own.
+pub fn cpu_percent(size: Size, period: Duration, identities: Option<[&Identity; 2]>) -> Result<f64> {
+    let id = |n: usize| {
+        let address = (Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + n as u32), SUBJECT.port());
+        ChitchatId::new(format!("stubs-{n:03}"), gossip::unix_ns(), address.into())
+    };
+    let ids: Vec<ChitchatId> = (0..size.hosts).map(id).collect();
     let others = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    others.spawn(respond(subject, size.interval));
+    let socket =
+        others.block_on(PairedSocket::open(OTHERS, SUBJECT, identities.map(|both| both[1]), &ids))?;
+    others.spawn(respond(socket, size.interval));
     let config = ChitchatConfig {
-        chitchat_id: ChitchatId::new("a", gossip::unix_ns(), subject),
+        chitchat_id: ids[0].clone(),
         cluster_id: "bench".to_owned(),
         gossip_interval: size.interval,
-        listen_addr: subject,
+        listen_addr: SUBJECT,
         seed_nodes: Vec::new(),
         failure_detector_config: Default::default(),
         marked_for_deletion_grace_period: period,
@@ -33,12 +53,18 @@ pub fn cpu_percent(size: Size, period: Duration) -> Result<f64> {
         protocol_version: ProtocolVersion::V1,
     };
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let handle = spawn_chitchat(config, Vec::new(), &UdpTransport).await?;
+        let socket = PairedSocket::open(SUBJECT, OTHERS, identities.map(|both| both[0]), &ids).await?;
+        let handle = spawn_chitchat(config, Vec::new(), &OpenedSocket(Mutex::new(Some(socket)))).await?;
         let chitchat = handle.chitchat();
-        for n in 1..size.hosts as u32 {
-            let address = (Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + n), PORTS.1);
-            let id = ChitchatId::new(format!("stubs-{n:03}"), gossip::unix_ns(), address.into());
-            chitchat.lock().await.reset_node_state_if_update(&id, std::iter::empty(), 0, 0);
+        for id in &ids[1..] {
+            let count = (size.members * size.networks) as u64;
+            let value = |version| VersionedValue {
+                value: "x".repeat(RECORD_BYTES),
+                version,
+                status: DeletionStatus::Set,
+            };
+            let record = |n| (format!("mem/{n:056}"), value(n));
+            chitchat.lock().await.reset_node_state_if_update(id, (1..=count).map(record), count, 0);
         }
         sleep(5 * size.interval).await;
         let before = thread_cpu_s()?;
@@ -49,17 +75,83 @@ pub fn cpu_percent(size: Size, period: Duration) -> Result<f64> {
     })
 }
 
-/// Gossips with `subject` on behalf of all other hosts.
-async fn respond(subject: SocketAddr, interval: Duration) -> Result<()> {
-    let mut socket = UdpSocket::open((Ipv4Addr::UNSPECIFIED, PORTS.1).into()).await?;
-    let mut responder = Responder::open(subject).await?;
+/// Gossips with the measured instance on behalf of all other hosts.
+async fn respond(mut socket: PairedSocket, interval: Duration) -> Result<()> {
+    let (mut responder, mut delayed) = (Responder::open(SUBJECT).await?, FuturesUnordered::new());
     loop {
-        let Some(round) = responder.respond(socket.recv().await?.envelope).await? else { continue };
-        socket.send(subject, round.syn_ack).await?;
-        tokio::spawn(async move {
-            sleep(interval.mul_f64(rand::random())).await;
-            UdpSocket::open((Ipv4Addr::LOCALHOST, 0).into()).await?.send(subject, round.syn).await
-        });
+        let envelope = tokio::select! {
+            Some(syn) = delayed.next() => syn,
+            received = socket.recv() => {
+                let Some(round) = responder.respond(received?.envelope).await? else { continue };
+                delayed.push(async move {
+                    sleep(interval.mul_f64(rand::random())).await;
+                    round.syn
+                });
+                round.syn_ack
+            }
+        };
+        socket.send(SUBJECT, envelope).await?;
+    }
+}
+
+/// A socket that sends all messages to one address.
+enum PairedSocket {
+    Udp(UdpSocket, SocketAddr),
+    Quic(Quic, SocketAddr),
+}
+
+impl PairedSocket {
+    async fn open(
+        at: SocketAddr,
+        to: SocketAddr,
+        identity: Option<&Identity>,
+        ids: &[ChitchatId],
+    ) -> Result<Self> {
+        let Some(identity) = identity else { return Ok(Self::Udp(UdpSocket::open(at).await?, to)) };
+        let quic = Quic::bind(at, at, identity).await?;
+        quic.set_verified(&mut ids.iter().cloned());
+        Ok(Self::Quic(quic, to))
+    }
+}
+
+#[async_trait]
+impl Socket for PairedSocket {
+    fn local_addr(&self) -> Result<SocketAddr> {
+        match self {
+            Self::Udp(socket, _) => socket.local_addr(),
+            Self::Quic(quic, _) => Ok(quic.advertise()),
+        }
+    }
+
+    async fn send(&mut self, _to: SocketAddr, envelope: ChitchatEnvelope) -> Result<SendOutcome> {
+        match self {
+            // The agent sends no ACKs either.
+            _ if matches!(envelope.message, ChitchatMessage::Ack { .. }) => {}
+            Self::Udp(socket, to) => _ = socket.send(*to, envelope).await?,
+            Self::Quic(quic, to) => quic.send(*to, envelope),
+        }
+        Ok(SendOutcome { num_bytes_sent: 0 })
+    }
+
+    async fn recv(&mut self) -> Result<RecvOutcome> {
+        match self {
+            Self::Udp(socket, _) => socket.recv().await,
+            Self::Quic(quic, from) => {
+                let envelope = quic.recv().await.context("the endpoint is closed")?.envelope;
+                Ok(RecvOutcome { from_addr: *from, envelope, num_bytes_received: 0 })
+            }
+        }
+    }
+}
+
+/// Passes an open socket to chitchat.
+struct OpenedSocket(Mutex<Option<PairedSocket>>);
+
+#[async_trait]
+impl Transport for OpenedSocket {
+    async fn open(&self, _listen: SocketAddr) -> Result<Box<dyn Socket>> {
+        let socket = self.0.lock().ok().and_then(|mut socket| socket.take());
+        Ok(Box::new(socket.context("the socket is already in use")?))
     }
 }
 

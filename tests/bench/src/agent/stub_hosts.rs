@@ -104,10 +104,15 @@ fn identities(region: &Path, place: &Host, count: usize) -> io::Result<Vec<Ident
         if number > 0 {
             warren(&["region", "issue", "--dir", &dir, "--host", &name]).ok();
         }
-        let [cert, key] = ["pem", "key"].map(|kind| region.join(format!("{name}.{kind}")));
-        Identity::load(&region.join("ca.pem"), &cert, &key).map_err(io::Error::other)
+        identity(region, &name)
     };
     (0..count).map(load).collect()
+}
+
+/// Loads a host's identity from the region's directory.
+pub fn identity(region: &Path, host: &str) -> io::Result<Identity> {
+    let [cert, key] = ["pem", "key"].map(|kind| region.join(format!("{host}.{kind}")));
+    Identity::load(&region.join("ca.pem"), &cert, &key).map_err(io::Error::other)
 }
 
 async fn start_all(

@@ -21,7 +21,7 @@ use super::{ENGINE, join, test_path};
 use crate::report::{Row, Target};
 
 /// The observation level of each slice in a round. The first two slices are controls: their rates should match.
-const LEVELS: [Level; 4] = [Level::Off, Level::Off, Level::Counters, Level::Requests];
+const LEVELS: [Level; 5] = [Level::Off, Level::Off, Level::Counters, Level::Requests, Level::EmptyCapture];
 /// Consecutive rounds are not independent, so the confidence interval is computed from the means of this many batches.
 const BATCHES: usize = 20;
 /// Student's t for 95 % and 19 degrees of freedom.
@@ -30,7 +30,7 @@ const STUDENT_T: f64 = 2.093;
 /// The rate in each slice.
 type RoundRates = [f64; LEVELS.len()];
 
-/// Measures the overhead under each kind of load. Takes 44 s times `scale`.
+/// Measures the overhead under each kind of load. Takes 98 s times `scale`.
 pub fn measure(scale: usize) -> io::Result<Vec<Row>> {
     process::need(&["nginx", "ab"]);
     let lab = Lab::new("observation");
@@ -48,18 +48,19 @@ pub fn measure(scale: usize) -> io::Result<Vec<Row>> {
         let rounds = alternate(&load, &mut switch, Duration::from_secs((seconds * scale) as u64))?;
         io::Result::Ok(rows(what, load.unit, &rounds, targets))
     };
-    let mut rows = run("TCP, 1 stream", RunningLoad::stream(&path)?, 18, [Some(1.0), Some(3.0)])?;
+    let mut rows = run("TCP, 1 stream", RunningLoad::stream(&path)?, 60, [Some(1.0), Some(3.0)])?;
     rows.extend(run("UDP, small", RunningLoad::datagrams(&path)?, 4, [None; 2])?);
-    rows.extend(run("HTTP, keep-alive", RunningLoad::http(&path, lab.dir(), "-k")?, 12, [None; 2])?);
-    rows.extend(run("HTTP, new connections", RunningLoad::http(&path, lab.dir(), "")?, 10, [None; 2])?);
+    rows.extend(run("port scan", RunningLoad::scan(&path)?, 4, [None; 2])?);
+    rows.extend(run("HTTP, keep-alive", RunningLoad::http(&path, lab.dir(), "-k")?, 15, [None; 2])?);
+    rows.extend(run("HTTP, new connections", RunningLoad::http(&path, lab.dir(), "")?, 15, [None; 2])?);
     Ok(rows)
 }
 
 fn alternate(load: &RunningLoad, switch: &mut Switch<'_>, time: Duration) -> io::Result<Vec<RoundRates>> {
-    let slice = Duration::from_millis(if load.is_http() { 100 } else { 20 });
+    let slice = Duration::from_millis(if load.is_http() { 200 } else { 20 });
     let (start, mut rounds) = (clock(), Vec::new());
     while start.elapsed() < time || rounds.len() % BATCHES != 0 {
-        let (mut order, mut rates) = ([0, 1, 2, 3], RoundRates::default());
+        let (mut order, mut rates) = ([0, 1, 2, 3, 4], RoundRates::default());
         order.shuffle(&mut rand::rng());
         for turn in order {
             switch.set(LEVELS[turn], load.is_http())?;
@@ -83,9 +84,12 @@ fn rows(what: &str, unit: &str, rounds: &[RoundRates], [counters, requests]: [Op
     let baseline = mean(&rounds.iter().map(off).collect::<Vec<_>>());
     let mut rows =
         vec![Row::figure(format!("{what}, not observed, {} rounds", rounds.len()), unit, baseline)];
-    for (turn, name, target) in
-        [(1, "no change", None), (2, "flow counters", counters), (3, "requests on", requests)]
-    {
+    for (turn, name, target) in [
+        (1, "no change", None),
+        (2, "flow counters", counters),
+        (3, "requests on", requests),
+        (4, "an empty capture", None),
+    ] {
         let lost = |rates: &RoundRates| (if turn == 1 { rates[0] } else { off(rates) }) - rates[turn];
         let losses: Vec<f64> = rounds.iter().map(|rates| 100.0 * lost(rates) / baseline).collect();
         let row = Row::figure(format!("{what}, slowdown with {name}"), "%", mean(&losses));

@@ -64,6 +64,17 @@ impl RunningLoad {
         })
     }
 
+    /// Connects to 10,000 closed ports in turn.
+    pub fn scan(path: &TestPath) -> io::Result<RunningLoad> {
+        let (address, mut ports) = (path.address, (10_000..20_000).cycle());
+        let step = move || {
+            let connected = TcpStream::connect((address, ports.next().unwrap_or_default()));
+            Ok(usize::from(connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)))
+        };
+        // The load's thread inherits the namespace.
+        path.from.try_enter(|| RunningLoad::repeat("k/s", 1e3, step))?
+    }
+
     /// Runs ApacheBench with these flags against an nginx that does no work.
     pub fn http(path: &TestPath, dir: &Path, flags: &str) -> io::Result<RunningLoad> {
         fs::write(dir.join("nginx.conf"), NGINX)?;

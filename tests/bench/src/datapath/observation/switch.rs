@@ -1,9 +1,11 @@
 //! Switches the observation of two members on and off under load.
 
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::time::Duration;
 use std::{fs, io};
 
 use netplumb::traffic::Capture;
+use socket2::{SockFilter, Socket};
 use tests::ids::PN;
 use tests::map::wait_observed;
 use tests::wait::pause;
@@ -12,13 +14,15 @@ use tests::{Attached, Container, Host, eventually, seconds, want};
 /// Time for the load to recover after the observation level changes.
 const SETTLE: Duration = Duration::from_millis(5);
 /// Time for the sampling rate to settle after an agent opens a capture.
-const SETTLE_SAMPLING: Duration = Duration::from_millis(550);
+const SETTLE_SAMPLING: Duration = Duration::from_millis(800);
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Level {
     Off,
     Counters,
     Requests,
+    /// Counters, and a packet socket that rejects every packet: the lower bound for the cost of `Requests`.
+    EmptyCapture,
 }
 
 pub struct Switch<'a> {
@@ -28,12 +32,19 @@ pub struct Switch<'a> {
     /// An nftables socket in each member. Running `nft` would take longer than a slice.
     sockets: Vec<netlink_sys::Socket>,
     captures: Vec<Capture>,
+    empty_captures: Vec<Socket>,
 }
 
 impl<'a> Switch<'a> {
     pub fn new(host: &'a Host, members: &'a [(Container, Attached); 2]) -> io::Result<Switch<'a>> {
-        let mut switch =
-            Switch { host, members, level: Level::Counters, sockets: Vec::new(), captures: Vec::new() };
+        let mut switch = Switch {
+            host,
+            members,
+            level: Level::Counters,
+            sockets: Vec::new(),
+            captures: Vec::new(),
+            empty_captures: Vec::new(),
+        };
         for (container, _) in members {
             wait_observed(container.netns(), 1, 0);
             let open = || netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER);
@@ -54,6 +65,7 @@ impl<'a> Switch<'a> {
         for ((_, attached), socket) in self.members.iter().zip(&self.sockets) {
             set_dormant(socket, &format!("warren-flows-{}", attached.member), level == Level::Off)?;
         }
+        self.empty_captures.clear();
         let captures = level == Level::Requests;
         match (captures != (self.level == Level::Requests), is_http) {
             (false, _) => {}
@@ -64,6 +76,9 @@ impl<'a> Switch<'a> {
                     members.map(|(container, _)| container.netns().try_enter(|| Capture::open("wg0"))?);
                 self.captures = opened.collect::<io::Result<_>>()?;
             }
+        }
+        for (container, _) in self.members.iter().filter(|_| level == Level::EmptyCapture) {
+            self.empty_captures.push(container.netns().try_enter(open_empty_capture)??);
         }
         self.level = level;
         pause(SETTLE);
@@ -80,6 +95,14 @@ impl<'a> Switch<'a> {
         }
         pause(if captures { SETTLE_SAMPLING } else { 10 * SETTLE });
     }
+}
+
+fn open_empty_capture() -> io::Result<Socket> {
+    let capture = Capture::open("wg0")?;
+    // SAFETY: `capture` keeps the descriptor open until the end of this function.
+    let socket = Socket::from(unsafe { BorrowedFd::borrow_raw(capture.as_raw_fd()) }.try_clone_to_owned()?);
+    socket.attach_filter(&[SockFilter::new(libc::BPF_RET as u16, 0, 0, 0)])?;
+    Ok(socket)
 }
 
 /// Sets a table's dormant flag. A dormant table adds no overhead, because its chains are unregistered from their hooks.
