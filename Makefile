@@ -65,7 +65,7 @@ map-check: ## compare the traffic map with nginx and ApacheBench in Docker conta
 	$(CARGO) test --workspace --test map_nginx -- --ignored --test-threads=1 --nocapture
 
 # Leaves screenshots in target/browser. docs/images/map.png is a copy of one.
-monitoring: ## test the status page in Chromium, and autoscaling with Prometheus
+monitoring: ## test the status page in Chromium and Orca, and autoscaling with Prometheus
 	@.ci/deps monitoring
 	npm install --silent --ignore-scripts --prefix target/browser axe-core@4 puppeteer-core@24 @grafana/schema@13 typescript@5
 	cd target/browser && NODE_PATH=node_modules node ../../tests/tests/autoscaling/dashboard.cjs ../../docs/examples/dashboard.json

@@ -57,14 +57,26 @@ fn repeat(client: &Container, to: Ipv4Addr, port: u16, kilobytes: u32) -> Backgr
 /// Runs a scenario from `page/visit.cjs` in Chromium, and saves the screenshots in `target/browser`.
 #[track_caller]
 fn visit(host: &Host, name: &str) {
+    run_script(host, &["node"], "visit.cjs", name);
+}
+
+/// Uses the page with the screen reader Orca, and saves its speech in `target/browser/speech.txt`.
+#[track_caller]
+fn listen(host: &Host) {
+    process::need(&["orca", "xdotool", "xvfb-run", "dbus-run-session"]);
+    run_script(host, &["xvfb-run", "--auto-servernum", "dbus-run-session", "node"], "listen.cjs", "shop");
+}
+
+#[track_caller]
+fn run_script(host: &Host, interpreter: &[&str], script: &str, argument: &str) {
     process::need(&["chromium", "node"]);
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     let dir = tests.join("../target/browser");
     assert!(dir.join("node_modules").exists(), "Puppeteer and axe-core are missing: run `make monitoring`");
-    let mut node = host.netns().command("node");
-    node.env("NODE_PATH", dir.join("node_modules")).current_dir(dir);
-    let status = node.arg(tests.join("tests/page/visit.cjs")).arg(name).status();
-    assert!(status.is_ok_and(|status| status.success()), "the browser scenario {name:?} failed");
+    let mut node = host.netns().command(interpreter[0]);
+    node.args(&interpreter[1..]).env("NODE_PATH", dir.join("node_modules")).current_dir(dir);
+    let status = node.arg(tests.join("tests/page").join(script)).arg(argument).status();
+    assert!(status.is_ok_and(|status| status.success()), "`{script} {argument}` failed");
 }
 
 /// A network with its apps, and the servers and clients in them.
@@ -151,6 +163,7 @@ fn a_browser_shows_traffic_and_explains_failures() {
     shows(&hosts[0], "/", "failing, refused");
     visit(&hosts[0], "small");
     visit(&hosts[0], "shop");
+    listen(&hosts[0]);
 
     let chain = "add table inet cut ; add chain inet cut in { type filter hook input priority 0 ; }";
     hosts[2].netns().run(&format!("nft {chain} ; add rule inet cut in udp dport 4789 drop"));

@@ -19,7 +19,7 @@ pub(super) fn render(edge: &Edge, Explanation { from, to, steps, .. }: &Explanat
     };
     let ends = format!("Checked from {} on {} to {} on {}.", from.address, from.host, to.address, to.host);
     format!(
-        "<p class='note {}'><b>{}</b><br>{}</p><div aria-live=off><small>{}</small>{}</div>",
+        "<div aria-live=off><p class='note {}' tabindex=-1><b>{}</b><br>{}</p><small>{}</small>{}</div>",
         tone.class(),
         tone.mark(verdict),
         prose(&next.unwrap_or_default()),

@@ -55,6 +55,8 @@ async function explain({ query, title }) {
     const response = await fetch(`explain?${query}`, { headers: { 'warren-page': '1' }, signal });
     if (response.ok) $('#steps').innerHTML = await response.text();
     else $('#steps').textContent = await response.json().then(({ detail, hint }) => `${detail}: ${hint}`);
+    // Screen readers do not reliably announce new elements in a live region, but they do announce the focus.
+    $('#steps .note')?.focus();
   } catch {
     if (!signal.aborted) $('#steps').textContent = 'The agent is not responding. Check that it is running and try again.';
   }
