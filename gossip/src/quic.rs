@@ -395,7 +395,10 @@ impl Shared {
             old => (new.clone(), old),
         };
         peer.set(ConnectionState::Up(kept));
-        if let Some(spare) = spare {
+        // Leave a connection open that the same agent dialled: it may reach this host at a second address, as a seed.
+        let is_unused =
+            |spare: &Established| spare.dialled || spare.hello.incarnation != new.hello.incarnation;
+        if let Some(spare) = spare.filter(is_unused) {
             self.spawn(async move {
                 time::sleep(DUPLICATE_PAUSE).await;
                 spare.connection.close(DONE, b"duplicate");

@@ -21,8 +21,8 @@ const ENVELOPES_WAITING_MAX: usize = 16;
 const FRAMES_WAITING_MAX: usize = 64;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Timeout for writing one message.
-const WRITE_BOUND: Duration = Duration::from_secs(5);
+/// Timeout for writing one message. When it expires, the connection is closed.
+pub(super) const WRITE_BOUND: Duration = Duration::from_secs(5);
 /// How long a message may stay unacknowledged before its connection is closed. QUIC doubles the pause between
 /// retransmissions, so after a long outage a new connection recovers sooner than the old one.
 pub(super) const ACKNOWLEDGEMENT_BOUND: Duration = Duration::from_secs(30);
@@ -299,6 +299,10 @@ async fn write(
         Ok::<_, Ended>(established.acknowledged(&stream))
     };
     let written = time::timeout(WRITE_BOUND, writing).await;
+    if written.is_err() {
+        // A blocked write sends no packets, so nothing else would detect that the other agent is gone.
+        established.connection.close(DONE, b"silent");
+    }
     let (peer, counters, connection) =
         (peer.clone(), shared.counters.clone(), established.connection.clone());
     shared.spawn(async move {
@@ -307,10 +311,14 @@ async fn write(
         {
             return;
         }
-        // A reset means that the other agent has restarted. Send the message again, on a new connection.
-        let is_reset = connection.close_reason() == Some(ConnectionError::Reset);
-        if !is_reset || peer.queue(kind).push(body).is_some() {
-            counters.dropped(kind.label());
+        // A reset means that the other agent has lost the connection, usually in a restart. Send the message again on a
+        // new one. Pause first, in case that agent resets every connection.
+        if connection.close_reason() == Some(ConnectionError::Reset) {
+            time::sleep(BACKOFF_MIN).await;
+            if peer.queue(kind).push(body).is_none() {
+                return;
+            }
         }
+        counters.dropped(kind.label());
     });
 }

@@ -375,3 +375,31 @@ async fn a_later_connection_replaces_one_that_the_other_agent_has_lost() {
     assert!(hosts[0].shared.prefers(&old, &incoming(Duration::ZERO)));
     assert!(!hosts[0].shared.prefers(&old, &incoming(peer::ACKNOWLEDGEMENT_BOUND)));
 }
+
+#[tokio::test]
+async fn an_agent_may_connect_at_two_addresses() {
+    let ca = authority();
+    let (a, b) = (bind(&identity(&ca, "a")).await, bind(&identity(&ca, "b")).await);
+    let first = a.shared.peer(b.advertise()).connected().await.unwrap();
+    // To `b`, this looks like a connection to another one of its addresses.
+    let second = a.shared.endpoint.connect(b.advertise(), SERVER_NAME).unwrap().await.unwrap();
+    a.shared.identify(&second).await.unwrap();
+    time::sleep(DUPLICATE_PAUSE * 3 / 2).await;
+    assert!(first.is_alive() && second.close_reason().is_none());
+}
+
+#[tokio::test]
+async fn a_connection_is_closed_if_it_has_no_streams_left() {
+    let ca = authority();
+    let (a, b) = (bind(&identity(&ca, "a")).await, bind(&identity(&ca, "b")).await);
+    let established = a.shared.peer(b.advertise()).connected().await.unwrap();
+    let open = || time::timeout(Duration::from_millis(200), established.connection.open_uni());
+    let mut streams = Vec::new();
+    while let Ok(stream) = open().await {
+        streams.push(stream.unwrap());
+    }
+    time::pause();
+    a.push(b.advertise(), Bytes::from_static(b"frame"));
+    time::sleep(2 * peer::WRITE_BOUND).await;
+    assert!(!established.is_alive());
+}
