@@ -52,4 +52,5 @@ fn seeds_that_once_failed_pass() {
     for seed in ["10", "124", "143", "249", "331", "571", "668", "1190", "1374", "1771"] {
         assert_passes(&["--seed", seed]);
     }
+    assert_passes(&["--seed", "9", "--hosts", "25"]);
 }

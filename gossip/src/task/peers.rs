@@ -87,7 +87,9 @@ impl GossipTask {
         }
         // Contact suspects directly. When a large region splits into small parts, the three random hosts that chitchat
         // contacts per interval are rarely reachable, so hosts in the same part would declare each other dead.
-        let suspects = suspects(&view, Instant::now(), self.context.config.timings.detection);
+        let now = Instant::now();
+        let is_recovering = |host: &HostId| self.builder.is_live(&host.node_id(), now);
+        let suspects = suspects(&view, now, self.context.config.timings.detection, is_recovering);
         for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
             self.gossip(address);
         }
@@ -143,14 +145,19 @@ fn suspects_max(hosts: usize) -> usize {
     (SUSPECT_DIGESTS_BYTES / (DIGEST_ENTRY_BYTES * hosts.max(1))).max(SUSPECTS_MIN)
 }
 
-/// Suspects, and hosts that have been dead for less than `bound`.
-fn suspects(view: &View, now: Instant, bound: Duration) -> impl Iterator<Item = SocketAddr> + '_ {
-    let suspects = move |host: &&Host| match host.liveness {
+/// Suspects, hosts that have been dead for less than `bound`, and dead hosts whose heartbeats have resumed.
+fn suspects(
+    view: &View,
+    now: Instant,
+    bound: Duration,
+    is_recovering: impl Fn(&HostId) -> bool,
+) -> impl Iterator<Item = SocketAddr> {
+    let suspects = move |(id, host): &(&HostId, &Host)| match host.liveness {
         Liveness::Suspect => true,
-        Liveness::Dead => host.down_since.is_some_and(|since| now < since + bound),
+        Liveness::Dead => host.down_since.is_some_and(|since| now < since + bound) || is_recovering(id),
         Liveness::Alive | Liveness::Restarting | Liveness::Expired => false,
     };
-    view.hosts.values().filter(suspects).map(|host| host.address)
+    view.hosts.iter().filter(suspects).map(|(_, host)| host.address)
 }
 
 #[cfg(test)]
@@ -164,7 +171,7 @@ mod tests {
     use crate::view::{HostRecords, RecordSource};
 
     #[tokio::test(start_paused = true)]
-    async fn suspects_and_recently_dead_hosts_are_contacted() {
+    async fn suspects_and_recently_dead_or_recovering_hosts_are_contacted() {
         let (start, bound) = (Instant::now(), Duration::from_secs(6));
         let check = |liveness, silent_s: Option<u64>, expected: bool| {
             let Record::Host(record) = host("b") else { unreachable!("expected a host record") };
@@ -181,7 +188,13 @@ mod tests {
             };
             let hosts = [("b".parse::<HostId>().unwrap(), host)].into_iter().collect();
             let view = View { hosts, ..View::default() };
-            assert_eq!(suspects(&view, start, bound).count() == 1, expected, "{liveness:?} {silent_s:?}");
+            let is_contacted = |is_recovering| suspects(&view, start, bound, |_| is_recovering).count() == 1;
+            assert_eq!(is_contacted(false), expected, "{liveness:?} {silent_s:?}");
+            assert_eq!(
+                is_contacted(true),
+                expected || liveness == Liveness::Dead,
+                "{liveness:?} {silent_s:?}"
+            );
         };
         check(Liveness::Alive, None, false);
         check(Liveness::Restarting, None, false);
