@@ -17,8 +17,8 @@ use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// Longest UDP payload. chitchat splits its deltas to fit, but a digest can be longer.
-const DATAGRAM_BYTES_MAX: usize = 65_507;
+use crate::envelope::DATAGRAM_BYTES_MAX;
+
 /// Timeout for passing a message over loopback. It is short because a datagram either arrives at once or is lost.
 const BOUND: Duration = Duration::from_millis(100);
 

@@ -27,8 +27,8 @@ const BLOCK_BYTES: usize = 16 * 1024;
 const PLAIN_BYTES_MAX: usize = 60_000;
 /// Maximum number of hosts in a digest.
 const HOSTS_MAX: usize = 4096;
-/// Longest region name in a message. Valid names are much shorter.
-const REGION_BYTES_MAX: usize = 255;
+/// Longest UDP payload, and so the longest message that chitchat can read.
+pub(crate) const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// Why a message is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +37,8 @@ pub(crate) enum MalformedEnvelope {
     Format,
     #[error("the message decompresses to more than {UNPACKED_BYTES_MAX} bytes")]
     Unpacked,
+    #[error("the message does not fit into a datagram")]
+    Length,
     #[error("the message lists more than {HOSTS_MAX} hosts")]
     Hosts,
     #[error("invalid versions for {node_id:?}: {error}")]
@@ -97,22 +99,21 @@ pub(crate) fn rewrite(
             digest.extend_from_slice(bytes);
         }
     }
-    let mut message = Vec::with_capacity(digest.len() + 2 * REGION_BYTES_MAX);
-    message.extend(HEADER.into_iter().chain([kind]));
+    let mut message = [&HEADER[..], &[kind]].concat();
     write_stream(&digest, &mut message);
     match kind {
         // In a SYN, the region's name follows the digest.
         0 => {
             let region = reader.text()?;
-            if region.len() > REGION_BYTES_MAX {
-                return Err(MalformedEnvelope::Format);
-            }
             message.extend_from_slice(&(region.len() as u16).to_le_bytes());
             message.extend_from_slice(region.as_bytes());
         }
         // In a SYN-ACK, records follow the digest. They are always ignored.
         1 => write_stream(&[], &mut message),
         _ => return Err(MalformedEnvelope::Format),
+    }
+    if message.len() > DATAGRAM_BYTES_MAX {
+        return Err(MalformedEnvelope::Length);
     }
     Ok(Rewritten { message, heartbeats })
 }

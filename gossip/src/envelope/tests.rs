@@ -180,7 +180,7 @@ async fn chitchat_accepts_every_damaged_message_that_is_rewritten() {
         }
     }
     let long_region = [&[0x53, 0xb0, 1, 0, 0], &*"x".repeat(65_535).serialize_to_vec()].concat();
-    assert_eq!(rewritten(&long_region), Err(MalformedEnvelope::Format));
+    assert_eq!(rewritten(&long_region), Err(MalformedEnvelope::Length));
 }
 
 proptest::proptest! {
