@@ -29,7 +29,7 @@ pub(crate) enum CodecError {
     #[error("loopback socket: {0}")]
     Socket(anyhow::Error),
     /// The datagram was lost, or chitchat dropped it as invalid. Both sockets are replaced.
-    #[error("loopback lost a datagram")]
+    #[error("the message was lost on loopback, or chitchat rejected it")]
     Lost,
 }
 

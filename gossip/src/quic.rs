@@ -395,7 +395,8 @@ impl Shared {
             old => (new.clone(), old),
         };
         peer.set(ConnectionState::Up(kept));
-        // Leave a connection open that the same agent dialled: it may reach this host at a second address, as a seed.
+        // Keep a spare connection that the other agent opened, unless that agent has restarted. It may be using a
+        // second address of this host, such as a seed address.
         let is_unused =
             |spare: &Established| spare.dialled || spare.hello.incarnation != new.hello.incarnation;
         if let Some(spare) = spare.filter(is_unused) {

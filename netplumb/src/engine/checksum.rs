@@ -20,6 +20,7 @@ impl Sum {
             right += word(c) + word(d);
         }
         let sum = left + right;
+        // Folding at a multiple of 16 bits preserves the checksum, and leaves room for further additions.
         Sum(self.0 + (sum >> 48) as u64 + (sum as u64 & 0xffff_ffff_ffff))
     }
 

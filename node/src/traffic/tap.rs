@@ -22,7 +22,8 @@ use crate::state::AgentState;
 
 /// The pause between two batches. The kernel timestamps each segment, so the pause does not affect measured durations.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The pause while sampling keeps the queue short. Waking up costs more than reading a few segments.
+/// The pause while sampling, if the queue is empty. It is longer because waking up costs more than reading a few
+/// segments.
 const SAMPLING_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of segments in a batch.
 const BATCH_SEGMENTS: usize = 512;

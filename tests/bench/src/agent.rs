@@ -71,13 +71,12 @@ fn idle_in(state: &Path, region: (Size, f64, f64)) -> io::Result<Vec<Row>> {
     let containers = attach_all(&host, size);
     wait_for_members(&host, size, size.hosts);
     let settled_at = clock() + seconds(SETTLED_S);
-    let [one, other] =
-        [&host, &place].map(|host| stub_hosts::identity(&lab.dir().join("region"), host.name()));
+    let identity = |host: &Host| stub_hosts::identity(&lab.dir().join("region"), host.name());
+    let (one, other) = (identity(&host)?, identity(&place)?);
     let bare = |identities| {
         let measure = || bare_chitchat::cpu_percent(size, seconds(MEASURED_S), identities);
         host.netns().enter(measure).map_err(io::Error::other)
     };
-    let (one, other) = (one?, other?);
     let (over_udp, over_quic) = (bare(None)?, bare(Some([&one, &other]))?);
     pause(settled_at.saturating_duration_since(clock()));
     let mut rows = watch(&host, region, over_udp)?;

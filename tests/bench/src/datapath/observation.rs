@@ -60,7 +60,7 @@ fn alternate(load: &RunningLoad, switch: &mut Switch<'_>, time: Duration) -> io:
     let slice = Duration::from_millis(if load.is_http() { 200 } else { 20 });
     let (start, mut rounds) = (clock(), Vec::new());
     while start.elapsed() < time || rounds.len() % BATCHES != 0 {
-        let (mut order, mut rates) = ([0, 1, 2, 3, 4], RoundRates::default());
+        let (mut order, mut rates) = (Vec::from_iter(0..LEVELS.len()), RoundRates::default());
         order.shuffle(&mut rand::rng());
         for turn in order {
             switch.set(LEVELS[turn], load.is_http())?;
