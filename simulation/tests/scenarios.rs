@@ -46,7 +46,7 @@ scenarios! {
 #[test]
 #[ignore = "takes minutes: `make sim-slow`"]
 fn seeds_that_once_failed_pass() {
-    for seed in ["26", "71", "243", "266", "392", "743", "926", "1126", "1265", "1319"] {
+    for seed in ["26", "71", "120", "243", "266", "392", "743", "926", "1126", "1265", "1319"] {
         assert_passes(&["--seed", seed, "--hosts", "8"]);
     }
     for seed in ["10", "124", "143", "249", "331", "571", "668", "1190", "1374", "1771"] {

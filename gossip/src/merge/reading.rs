@@ -84,7 +84,14 @@ impl ViewBuilder {
         let gossips = self.published.is_some();
         let Some(track) = self.hosts.get_mut(known.node_id) else { return };
         let outdated = known.generation < track.tracker.generation();
-        if outdated || track.tracker.has_heartbeat() || (gossips && known.down_since.is_none()) {
+        // A snapshot's sender may have lost contact with the host long before this agent did.
+        let was_seen_later = known.generation == track.tracker.generation()
+            && known.down_since.is_some_and(|since| track.silent_since() > Some(since));
+        if outdated
+            || was_seen_later
+            || track.tracker.has_heartbeat()
+            || (gossips && known.down_since.is_none())
+        {
             return;
         }
         track.tracker = tracker;

@@ -462,6 +462,8 @@ async fn a_snapshot_updates_the_liveness_of_hosts_with_unchanged_records() {
     for gossips in [false, true] {
         check(None, remembered(5, silent(60)), gossips, Liveness::Dead);
         check(None, remembered(5, silent(1000)), gossips, Liveness::Expired);
+        // A host does not expire early because the snapshot's sender lost contact with it earlier.
+        check(Some(60_000), remembered(5, silent(1000)), gossips, Liveness::Dead);
         // Liveness that a snapshot reports for an older generation is ignored.
         check(None, remembered(4, silent(60)), gossips, Liveness::Alive);
     }
