@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use crate::netns::Netns;
 use crate::wait::{clock, paced, seconds};
 
-/// Interval between datagrams.
-const PERIOD: Duration = Duration::from_millis(10);
+/// The default interval between datagrams.
+pub const PERIOD: Duration = Duration::from_millis(10);
 /// How long to wait for the last echoes.
 const TIMEOUT: Duration = seconds(5);
 /// Datagram size. The echo server overwrites the start with its name, so the sequence number goes at the end.

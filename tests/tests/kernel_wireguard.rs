@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tests::ids::{AP, PN, name};
-use tests::pulse::{Pulse, PulseStats};
+use tests::pulse::{self, Pulse, PulseStats};
 use tests::traffic::Echo;
 use tests::wait::timed;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
@@ -44,8 +44,12 @@ impl Fixture {
     }
 
     fn pulse(&self, from: usize) -> Pulse {
+        self.pulse_every(pulse::PERIOD, from)
+    }
+
+    fn pulse_every(&self, period: Duration, from: usize) -> Pulse {
         let to = SocketAddr::new(self.webs[1 - from].1.address.into(), PORT);
-        Pulse::start(self.webs[from].0.netns(), to)
+        Pulse::every(period, self.webs[from].0.netns(), to)
     }
 
     /// Asserts that the containers reach each other over TCP and with full-size datagrams.
@@ -184,11 +188,15 @@ fn traffic_survives_the_death_of_agent_and_engine() {
 #[test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 fn keys_are_replaced_without_a_pause() {
+    let gap_max = seconds(4);
+    // The kernel queues 128 packets until the other host has the new key, which can take two seconds on an emulated
+    // machine. A container sends a datagram and an echo per period, so at this rate the queue lasts for `gap_max`.
+    let period = gap_max / 60;
     for (lab, backends) in [("rotation", ["kernel", "kernel"]), ("mixed-rotation", ["userspace", "kernel"])] {
         let fixture = Fixture::new(lab, backends);
-        let pulses = [fixture.pulse(0), fixture.pulse(1)];
+        let pulses = [0, 1].map(|from| fixture.pulse_every(period, from));
         for round in 0..4 {
-            tests::wait::pause(Duration::from_millis(300));
+            tests::wait::pause(10 * period);
             eventually(seconds(10), "the member has a new key", || {
                 let rotated = fixture.hosts[round % 2].warren(&["rotate-keys"]);
                 want(rotated.code == 0, &rotated)
@@ -197,7 +205,7 @@ fn keys_are_replaced_without_a_pause() {
         for stats in pulses.map(Pulse::stop) {
             eprintln!("{backends:?}: {stats:?}");
             assert_low_loss(stats);
-            assert!(stats.gap < seconds(4), "{stats:?}");
+            assert!(stats.gap < gap_max, "{stats:?}");
         }
         fixture.both_reach();
         fixture.is_clean_after_detach();
