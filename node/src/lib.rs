@@ -6,6 +6,7 @@
 
 pub mod agent;
 pub mod allocation;
+pub mod allocator;
 pub mod api;
 pub mod attach;
 pub mod certificates;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use gossip::quic::Quic;
@@ -17,6 +18,7 @@ use super::service::{self, Inherited};
 use super::{address, engine};
 use crate::agent::Handle;
 use crate::agent::{self, Environment};
+use crate::allocator;
 use crate::api::{Api, ApiState};
 use crate::certificates::{self, Certificates};
 use crate::config::Config;
@@ -28,6 +30,9 @@ use crate::store::{DirStore, Store};
 
 /// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
 const WORKER_THREADS_MAX: usize = 4;
+/// How long an unused blocking thread is kept. tokio assigns work to its threads in turn, so with its default of 10 s,
+/// periodic work would keep the threads of the last burst alive, each with a cache of freed memory.
+const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -70,38 +75,17 @@ pub fn start(
     let inherited = Inherited::take_all();
     let config = Arc::new(config);
     let certificates = Certificates::new(certificates::load(&config)?, config.clone());
-    tune_allocator();
+    allocator::tune();
     std::thread::spawn(beside);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKER_THREADS_MAX))
+        .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
         .enable_all()
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
-    runtime.spawn(return_free_memory());
+    runtime.spawn(allocator::return_free_memory());
     runtime.block_on(serve(config, certificates, inherited, log))?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Limits glibc to one heap, and makes it return large blocks to the kernel when they are freed (mallopt(3)). With a
-/// heap per thread, the agent needs 50 % more memory.
-fn tune_allocator() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the calls only set numeric allocator options, and they run before any other thread starts.
-    unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, 1);
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
-    }
-}
-
-/// Returns free pages to the kernel every 20 s (malloc_trim(3)). By itself, glibc returns only the end of its heap.
-async fn return_free_memory() {
-    #[cfg(target_env = "gnu")]
-    loop {
-        tokio::time::sleep(std::time::Duration::from_secs(20)).await;
-        // SAFETY: the function has no preconditions.
-        unsafe { libc::malloc_trim(0) };
-    }
 }
 
 /// The MTU of the underlay.
