@@ -304,6 +304,11 @@ pub fn probe_targets<'v>(
     let own: BTreeMap<NetworkId, &MemberId> = own.map(|((network, member), _)| (*network, member)).collect();
     let others = view.hosts.iter().filter(move |(host, _)| *host != here);
     others.filter_map(move |(host, h)| {
+        // In a large region, most hosts share no network with this one. Skip their members: a host publishes a network
+        // record for each network in which it has a member.
+        if !h.records.networks.keys().any(|network| own.contains_key(network)) {
+            return None;
+        }
         let mut pairs = ready(h).filter_map(|((network, _), theirs)| {
             let member = (*own.get(network)?).clone();
             Some(ProbeRequest { network: *network, member, to: theirs.address })

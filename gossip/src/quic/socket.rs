@@ -9,6 +9,10 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 
+/// Maximum number of packets per system call. Each connection keeps a buffer for that many, and there is a connection to
+/// nearly every host.
+const TRANSMIT_SEGMENTS_MAX: usize = 4;
+
 /// A wrapper around tokio's UDP socket that panics on a receive error.
 ///
 /// quinn's endpoint silently stops at the first such error. Without the panic, the agent would stay up, cut off from
@@ -57,7 +61,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.socket.max_transmit_segments()
+        self.socket.max_transmit_segments().min(TRANSMIT_SEGMENTS_MAX)
     }
 
     fn max_receive_segments(&self) -> usize {
