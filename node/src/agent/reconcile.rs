@@ -21,9 +21,11 @@ use crate::state::KernelStatus;
 const AUDIT_PERIOD: Duration = Duration::from_secs(30);
 /// The initial and maximum delay before a failed operation is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// Time between the first reported change and the check, so that related changes are checked together.
+/// Time between the first reported change and the check, so that related changes are checked together. A check also
+/// waits this long after a reconciliation, so that it does not delay the next attach of a burst.
 const SETTLE: Duration = Duration::from_millis(200);
-/// Shortest time between two checks, however often the kernel reports changes.
+/// Shortest time between two checks, however often the kernel reports changes. Also limits how long reconciliations
+/// postpone a check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the status keeps reporting that a member's firewall rules were flushed.
 const FLUSHED_REPORT: Duration = Duration::from_secs(600);
@@ -83,13 +85,13 @@ pub(super) async fn reconcile<K: Kernel>(
                 Ok(()) => Trigger::Target,
                 Err(_) => return,
             },
-            () = tokio::time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => Trigger::Target,
+            () = until(retry) => Trigger::Target,
             () = tokio::time::sleep_until(audit) => Trigger::Audit,
             locations = reconciler.kernel().changed() => {
                 changes.add(locations, Instant::now());
                 continue;
             }
-            () = changes.due() => Trigger::Changes(changes.take(Instant::now())),
+            () = until(changes.due()) => Trigger::Changes(changes.take(Instant::now())),
         };
         // Only a full reconciliation marks a new target as seen, so checks and audits never cause a target to be
         // skipped.
@@ -116,6 +118,7 @@ pub(super) async fn reconcile<K: Kernel>(
         report_repairs(&report, &target.names, &mut flushed, started);
         if is_complete {
             reached = target.revision;
+            changes.last_reconciliation = Some(Instant::now());
         } else if retry.is_some() || reached != target.revision {
             // Do not publish this report, because it omits the networks that still have to be reconciled.
             continue;
@@ -131,6 +134,14 @@ pub(super) async fn reconcile<K: Kernel>(
         };
         status.send_replace(Arc::new(reported));
         reconciler.kernel().watch(&target.owned).await;
+    }
+}
+
+/// Sleeps until `moment`, or forever if it is `None`.
+async fn until(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => tokio::time::sleep_until(moment).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -181,6 +192,7 @@ struct ReportedChanges {
     /// When the first pending change was reported.
     since: Option<Instant>,
     last_check: Option<Instant>,
+    last_reconciliation: Option<Instant>,
 }
 
 impl ReportedChanges {
@@ -189,16 +201,38 @@ impl ReportedChanges {
         self.since.get_or_insert(now);
     }
 
-    /// Waits until the next check is due. Waits forever if nothing has changed.
-    async fn due(&self) {
-        let Some(since) = self.since else { return std::future::pending().await };
-        let settled = since + SETTLE;
-        let rested = self.last_check.map_or(settled, |last| last + CHECK_INTERVAL);
-        tokio::time::sleep_until(settled.max(rested)).await;
+    /// When the next check is due; `None` if nothing has changed.
+    fn due(&self) -> Option<Instant> {
+        let since = self.since?;
+        let busy_until = self.last_reconciliation.map_or(since, |last| last.max(since));
+        let settled = (busy_until + SETTLE).min(since + CHECK_INTERVAL);
+        Some(self.last_check.map_or(settled, |last| settled.max(last + CHECK_INTERVAL)))
     }
 
     fn take(&mut self, now: Instant) -> BTreeSet<Location> {
         (self.since, self.last_check) = (None, Some(now));
         std::mem::take(&mut self.locations)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reconciliations_postpone_a_check_by_a_limited_time() {
+        let (start, mut changes) = (Instant::now(), ReportedChanges::default());
+        let at = |ms| start + Duration::from_millis(ms);
+        changes.last_reconciliation = Some(at(0));
+        assert_eq!(changes.due(), None);
+        changes.add(BTreeSet::new(), at(100));
+        assert_eq!(changes.due(), Some(at(300)));
+        changes.last_reconciliation = Some(at(250));
+        assert_eq!(changes.due(), Some(at(450)));
+        changes.last_reconciliation = Some(at(1050));
+        assert_eq!(changes.due(), Some(at(1100)));
+        changes.take(at(1100));
+        changes.add(BTreeSet::new(), at(1200));
+        assert_eq!(changes.due(), Some(at(2100)));
     }
 }
