@@ -181,7 +181,12 @@ impl Identity {
 
     /// The revocation of this host or of its issuer, if there is one.
     pub fn revocation(&self) -> Option<Revocation> {
-        match self.verify(&self.trust.current()) {
+        let trust = self.trust.current();
+        // Skip the signature checks if possible, because every attach calls this.
+        if trust.revoked().is_empty() {
+            return None;
+        }
+        match self.verify(&trust) {
             Err(Untrusted::Revoked(revocation)) => Some(revocation),
             _ => None,
         }

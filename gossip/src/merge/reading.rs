@@ -1,7 +1,8 @@
 //! Parses the records of hosts that have changed.
 //!
-//! All records of such a host are parsed again. Per-record versions cannot be used to find the changes: seals do not
-//! cover those versions, so a relaying host can lower them.
+//! All records of another host are parsed again. Per-record versions cannot be used to find the changes: seals do not
+//! cover those versions, so a relaying host can lower them. This host's own versions are reliable, so its unchanged
+//! member records are reused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use super::{Accepted, KnownRecords, TrackedHost, ViewBuilder};
 use crate::interner::Fingerprint;
 use crate::liveness::LivenessTracker;
-use crate::record::{CERTIFICATE_KEY, HostRecord, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal};
+use crate::record::{CERTIFICATE_KEY, HostRecord, Key, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal};
 use crate::view::{HostRecords, RecordSource};
 
 impl ViewBuilder {
@@ -39,7 +40,10 @@ impl ViewBuilder {
         let same = track.accepted.as_ref().filter(|accepted| accepted.generation == owner.generation_id);
         let last_host = same.map(|accepted| &accepted.records.host);
         let fingerprint = self.interner.fingerprint(node_id, state.key_values());
-        let records = self.shared(fingerprint, || self.read(node_id, state.key_values(), last_host));
+        let own = same.filter(|_| *node_id == *self.own_node_id);
+        let unchanged = |key: &str| own?.unchanged_member(key, state);
+        let records =
+            self.shared(fingerprint, || self.read(node_id, state.key_values(), last_host, unchanged));
         let accepted = records.map(|records| Accepted {
             host: records.host.name.clone(),
             generation: owner.generation_id,
@@ -67,7 +71,7 @@ impl ViewBuilder {
             return;
         }
         let fingerprint = self.interner.fingerprint(known.node_id, key_values.clone());
-        let read = || self.read(known.node_id, key_values, None);
+        let read = || self.read(known.node_id, key_values, None, |_| None);
         let Some(records) = self.shared(fingerprint, read) else { return };
         let node_id = self.interner.text(known.node_id);
         if !self.hosts.contains_key(&node_id) {
@@ -145,12 +149,13 @@ impl ViewBuilder {
     }
 
     /// Parses one host's records. Falls back to `last_host` if there is no `host` record, and returns `None` if both
-    /// are missing.
+    /// are missing. Does not parse a record that `unchanged` returns for its key.
     pub(super) fn read<'a>(
         &self,
         node_id: &str,
         key_values: impl Iterator<Item = (&'a str, &'a str)>,
         last_host: Option<&HostRecord>,
+        unchanged: impl Fn(&str) -> Option<Record>,
     ) -> Option<Read> {
         let (mut host, mut networks, mut members) = (None, BTreeMap::new(), BTreeMap::new());
         let (mut certificate, mut signature) = (None, None);
@@ -169,6 +174,8 @@ impl ViewBuilder {
             }
             let record = if members.len() >= MEMBERS_MAX && key.starts_with("mem/") {
                 Err(MalformedRecord::TooManyMembers)
+            } else if let Some(record) = unchanged(key) {
+                Ok(record)
             } else {
                 Record::decode(node_id, key, value)
                     .and_then(|record| record.check_name(&self.region).map(|()| record))
@@ -191,6 +198,16 @@ impl ViewBuilder {
         let signature = signature.filter(|_| clean);
         let seal = certificate.map(|certificate| Seal { certificate, signature });
         Some(Read { records: HostRecords { host: host.or_else(last)?, networks, members, seal }, clean })
+    }
+}
+
+impl Accepted {
+    /// The accepted member record with this key, if its version in `state` shows that it has not been written since.
+    fn unchanged_member(&self, key: &str, state: &NodeState) -> Option<Record> {
+        state.get_versioned(key).filter(|value| value.version <= self.version)?;
+        let Key::Member(network, member) = key.parse().ok()? else { return None };
+        let record = self.records.members.get(&(network, member.clone()))?;
+        Some(Record::Member(network, member, record.clone()))
     }
 }
 

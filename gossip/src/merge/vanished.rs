@@ -56,7 +56,7 @@ impl ViewBuilder {
         key_values: impl Iterator<Item = (&'a str, &'a str)>,
         members: impl Iterator<Item = (&'a str, Instant)>,
     ) {
-        let read = self.read(known.node_id, key_values, None);
+        let read = self.read(known.node_id, key_values, None, |_| None);
         let Some(read) = read else { return };
         let last = known.accepted(Arc::new(read.records));
         for (key, since) in members {

@@ -1,9 +1,9 @@
 //! Reads the state and traffic of owned objects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -129,16 +129,16 @@ impl Host {
     }
 
     /// The network and member that each namespace belongs to, by path.
-    pub(super) fn locations(&self, owned: &OwnedObjects) -> BTreeMap<PathBuf, BTreeSet<Location>> {
-        let mut locations: BTreeMap<PathBuf, BTreeSet<Location>> = BTreeMap::new();
+    pub(super) fn locations(&self, owned: &OwnedObjects) -> BTreeMap<OsString, BTreeSet<Location>> {
+        let mut locations: BTreeMap<OsString, BTreeSet<Location>> = BTreeMap::new();
         let directory = &self.namespaces.directory;
         for (network, owned_members) in &owned.networks {
             let location =
                 |member: Option<&String>| Location { network: network.clone(), member: member.cloned() };
-            locations.entry(directory.join(fabric_name(network))).or_default().insert(location(None));
+            locations.entry(directory.join(fabric_name(network)).into()).or_default().insert(location(None));
             for (id, owned_member) in owned_members {
                 for path in [directory.join(binding_name(id)), owned_member.interface.netns.path.clone()] {
-                    locations.entry(path).or_default().insert(location(Some(id)));
+                    locations.entry(path.into()).or_default().insert(location(Some(id)));
                 }
             }
         }

@@ -13,6 +13,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
 use crate::dump::messages;
+use crate::netlink::link::without_unused_attributes;
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
@@ -133,7 +134,8 @@ impl Rtnl {
         while missing > 0 {
             let (bytes, _) = self.socket.recv_from_full()?;
             for message in messages(&bytes) {
-                let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) else {
+                let message = without_unused_attributes(message);
+                let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&message) else {
                     continue;
                 };
                 if message.header.sequence_number.wrapping_sub(first) >= asked {

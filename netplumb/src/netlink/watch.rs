@@ -5,11 +5,12 @@
 //! namespace to observe again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 
 use netlink_packet_core::NetlinkMessage;
@@ -42,7 +43,8 @@ const BUFFER_BYTES: usize = 4 << 20;
 pub(crate) struct NamespaceWatch {
     socket: Option<Socket>,
     ready: OnceLock<Option<AsyncFd<OwnedFd>>>,
-    watched: Mutex<BTreeMap<PathBuf, WatchedNetns>>,
+    /// By path. Paths are stored as strings, which compare much faster.
+    watched: Mutex<BTreeMap<OsString, WatchedNetns>>,
     /// Notified when a link, address or route in the host's own namespace changes.
     underlay: Notify,
 }
@@ -65,7 +67,7 @@ impl NamespaceWatch {
     }
 
     /// Watches exactly the namespaces at these paths.
-    pub(crate) fn follow(&self, wanted: &BTreeMap<PathBuf, BTreeSet<Location>>, host: &Mutex<Rtnl>) {
+    pub(crate) fn follow(&self, wanted: &BTreeMap<OsString, BTreeSet<Location>>, host: &Mutex<Rtnl>) {
         if self.socket.is_none() {
             return;
         }
@@ -74,7 +76,7 @@ impl NamespaceWatch {
         for (path, locations) in wanted {
             let Ok(inode) = fs::metadata(path).map(|found| found.ino()) else { continue };
             let kept = watched.get(path).filter(|netns| netns.inode == inode).map(|netns| netns.nsid);
-            let nsid = kept.map_or_else(|| netns_id(path, host), Ok);
+            let nsid = kept.map_or_else(|| netns_id(path.as_ref(), host), Ok);
             match nsid {
                 Ok(nsid) => {
                     _ = watched
@@ -226,7 +228,7 @@ fn kind(message: &[u8]) -> u16 {
 }
 
 /// The id of the namespace at `path`. Assigns one if it has none.
-fn netns_id(path: &std::path::Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
+fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
     let netns = netns::open(path).map_err(io::Error::other)?;
     let descriptor = NsidAttribute::Fd(netns.as_raw_fd() as u32);
     let mut host = lock(host);
