@@ -144,7 +144,7 @@ async fn start_all(
         };
         let attempt = JoinAttempt::probe(config, wire.clone()).await?;
         let (gossip, requests) = attempt.join(records(number.into(), &host, vtep, size)?, |_| Ok(())).await?;
-        tokio::spawn(coordinate(requests, ordinals.clone()));
+        tokio::spawn(serve_requests(requests, ordinals.clone()));
         instances.push((gossip, wire, host));
     }
     let wires = instances.iter().map(|(_, wire, _)| wire.clone()).collect();
@@ -173,8 +173,8 @@ async fn answer_echoes(vtep: UdpSocket) -> io::Result<()> {
     }
 }
 
-/// A stub coordinator. Always grants the preferred address, which is safe because there is only one requester.
-async fn coordinate(mut requests: mpsc::Receiver<NodeRequest>, numbers: Arc<AtomicU32>) {
+/// Answers the agent's requests. Always grants the preferred address, which is safe because there is only one requester.
+async fn serve_requests(mut requests: mpsc::Receiver<NodeRequest>, numbers: Arc<AtomicU32>) {
     while let Some(request) = requests.recv().await {
         if let Some(answer) = answer(&request.body, &numbers) {
             // Fails if the requester has given up.
@@ -185,6 +185,10 @@ async fn coordinate(mut requests: mpsc::Receiver<NodeRequest>, numbers: Arc<Atom
 
 fn answer(body: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
     let body: Value = serde_json::from_slice(body).ok()?;
+    if body == "list-my-members" {
+        // Without an answer, the agent would ask again every second.
+        return Some(b"[]".to_vec());
+    }
     let request = body.get("allocate")?;
     let answer = match request.get("address") {
         Some(wanted) => json!({ "address": wanted["preferred"] }),
