@@ -83,6 +83,8 @@ impl CellRegion {
         let watchers = watchers.collect::<anyhow::Result<_>>()?;
         let names = (0..hosts).map(name).collect::<anyhow::Result<_>>()?;
         let mut region = CellRegion { cluster, names, watchers, networks: Vec::new(), members: 0 };
+        // A relay that does not know all hosts of its cell yet would omit them, and only the sweep would find them.
+        region.complete_views().await?;
         let mut shuffled: Vec<usize> = (0..hosts).collect();
         for _ in 0..NETWORKS_PER_HOST {
             shuffled.shuffle(&mut rand::rng());
@@ -205,14 +207,18 @@ impl CellRegion {
     /// Checks that each host gossips only within its cell. From other cells, it must store the records of exactly those
     /// hosts that share a network with it.
     async fn check(&self) -> anyhow::Result<()> {
-        let size = self.cluster.cell_hosts;
-        wait("views within a cell", self.cluster.running(), |(_, host)| host.view().hosts.len() == size)
-            .await?;
+        self.complete_views().await?;
         self.arrivals("all records", self.pairs(|(_, owner)| self.watchers[owner].is_some())).await?;
         let copies: usize = self.watchers.iter().flatten().map(|watcher| watcher.copies()).sum();
         let needed = self.pairs(|_| true).len();
         ensure!(copies == needed, "the hosts have {copies} copies from other cells, but need {needed}");
         Ok(())
+    }
+
+    /// Waits until each host's view has as many hosts as its cell.
+    async fn complete_views(&self) -> anyhow::Result<Metric> {
+        let size = self.cluster.cell_hosts;
+        wait("views within a cell", self.cluster.running(), |(_, host)| host.view().hosts.len() == size).await
     }
 
     async fn attach(&mut self, host: usize, network: usize) -> anyhow::Result<()> {
