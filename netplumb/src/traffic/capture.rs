@@ -3,7 +3,7 @@
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use libc::{
@@ -158,6 +158,12 @@ impl Capture {
             )
         };
         (counts.tp_packets, result != 0 || counts.tp_drops > 0)
+    }
+}
+
+impl AsFd for Capture {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Switches the observation of two members on and off under load.
 
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::fd::AsFd as _;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -98,9 +98,7 @@ impl<'a> Switch<'a> {
 }
 
 fn open_empty_capture() -> io::Result<Socket> {
-    let capture = Capture::open("wg0")?;
-    // SAFETY: `capture` keeps the descriptor open until the end of this function.
-    let socket = Socket::from(unsafe { BorrowedFd::borrow_raw(capture.as_raw_fd()) }.try_clone_to_owned()?);
+    let socket = Socket::from(Capture::open("wg0")?.as_fd().try_clone_to_owned()?);
     socket.attach_filter(&[SockFilter::new(libc::BPF_RET as u16, 0, 0, 0)])?;
     Ok(socket)
 }
