@@ -6,7 +6,6 @@
 
 pub mod agent;
 pub mod allocation;
-pub mod allocator;
 pub mod api;
 pub mod attach;
 pub mod certificates;
@@ -16,6 +15,7 @@ pub mod config;
 pub mod dns;
 pub mod error;
 pub mod explain;
+pub mod heap;
 pub mod http;
 pub mod integrations;
 pub mod metrics;

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use node::allocator::Allocator;
+use node::heap::HeapAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: HeapAllocator = HeapAllocator;
 
 fn main() -> ExitCode {
     node::cli::main()

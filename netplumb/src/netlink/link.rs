@@ -1,12 +1,11 @@
 //! Network interfaces ("links"): the bridge, the VXLAN device and veths.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NlasIterator};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVeth, InfoVxlan, LinkAttribute,
@@ -14,7 +13,6 @@ use netlink_packet_route::link::{
 };
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
-use crate::dump::HEADER_BYTES;
 use crate::error::Error;
 use crate::netlink::socket::Rtnl;
 use crate::observed::{BridgePort, PortFlags};
@@ -65,34 +63,6 @@ impl Link {
     }
 }
 
-/// Removes the attributes that [`Link`] does not use from a link message, and leaves other messages as they are. The
-/// kernel reports about 40 attributes, and parsing them all takes longer than the request itself.
-pub(super) fn without_unused_attributes(message: &[u8]) -> Cow<'_, [u8]> {
-    use libc::{IFLA_ADDRESS, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU};
-    const USED: [u16; 7] =
-        [IFLA_IFNAME, IFLA_MTU, IFLA_GROUP, IFLA_ADDRESS, IFLA_IFALIAS, IFLA_MASTER, IFLA_LINKINFO];
-    /// The length of `struct ifinfomsg`.
-    const LINK_HEADER_BYTES: usize = 16;
-
-    let is_link = |(headers, _): &(&[u8], _)| headers[4..6] == libc::RTM_NEWLINK.to_ne_bytes();
-    let Some((headers, attributes)) =
-        message.split_at_checked(HEADER_BYTES + LINK_HEADER_BYTES).filter(is_link)
-    else {
-        return message.into();
-    };
-    let mut kept = headers.to_vec();
-    for attribute in
-        NlasIterator::new(attributes).map_while(Result::ok).filter(|it| USED.contains(&it.kind()))
-    {
-        let length = usize::from(attribute.length());
-        kept.extend_from_slice(&attribute.into_inner()[..length]);
-        kept.resize(kept.len().next_multiple_of(4), 0);
-    }
-    let length = kept.len() as u32;
-    kept[..4].copy_from_slice(&length.to_ne_bytes());
-    kept.into()
-}
-
 impl From<LinkMessage> for Link {
     fn from(message: LinkMessage) -> Link {
         let mut seen = Link {
@@ -109,7 +79,7 @@ impl From<LinkMessage> for Link {
             flags: PortFlags::DEFAULT,
             vxlan: None,
         };
-        // `without_unused_attributes` must keep each of these.
+        // `socket::without_unused_attributes` must keep each of these.
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => seen.name = name,

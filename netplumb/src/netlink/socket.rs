@@ -2,18 +2,18 @@
 //!
 //! The kernel replies within the system call that sends the request, so calls only ever wait for the RTNL lock.
 
+use std::borrow::Cow;
 use std::io;
 use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::dump::messages;
-use crate::netlink::link::without_unused_attributes;
+use crate::dump::{HEADER_BYTES, messages};
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
@@ -159,6 +159,34 @@ impl Rtnl {
         }
         Ok(answers)
     }
+}
+
+/// Removes the attributes that `Link` does not use from a link message, and leaves other messages as they are. The
+/// kernel reports about 40 attributes, and parsing them all takes longer than the request itself.
+fn without_unused_attributes(message: &[u8]) -> Cow<'_, [u8]> {
+    use libc::{IFLA_ADDRESS, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU};
+    const USED: [u16; 7] =
+        [IFLA_IFNAME, IFLA_MTU, IFLA_GROUP, IFLA_ADDRESS, IFLA_IFALIAS, IFLA_MASTER, IFLA_LINKINFO];
+    /// The length of `struct ifinfomsg`.
+    const LINK_HEADER_BYTES: usize = 16;
+
+    let is_link = |(headers, _): &(&[u8], _)| headers[4..6] == libc::RTM_NEWLINK.to_ne_bytes();
+    let Some((headers, attributes)) =
+        message.split_at_checked(HEADER_BYTES + LINK_HEADER_BYTES).filter(is_link)
+    else {
+        return message.into();
+    };
+    let mut kept = headers.to_vec();
+    for attribute in
+        NlasIterator::new(attributes).map_while(Result::ok).filter(|it| USED.contains(&it.kind()))
+    {
+        let length = usize::from(attribute.length());
+        kept.extend_from_slice(&attribute.into_inner()[..length]);
+        kept.resize(kept.len().next_multiple_of(4), 0);
+    }
+    let length = kept.len() as u32;
+    kept[..4].copy_from_slice(&length.to_ne_bytes());
+    kept.into()
 }
 
 /// Sets a socket option that is an integer (setsockopt(2)).

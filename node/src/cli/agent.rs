@@ -18,12 +18,12 @@ use super::service::{self, Inherited};
 use super::{address, engine};
 use crate::agent::Handle;
 use crate::agent::{self, Environment};
-use crate::allocator;
 use crate::api::{Api, ApiState};
 use crate::certificates::{self, Certificates};
 use crate::config::Config;
 use crate::dns::FdStore;
 use crate::error::Error;
+use crate::heap;
 use crate::integrations::docker::Plugin;
 use crate::integrations::{cdi, networks, watch};
 use crate::store::{DirStore, Store};
@@ -75,7 +75,7 @@ pub fn start(
     let inherited = Inherited::take_all();
     let config = Arc::new(config);
     let certificates = Certificates::new(certificates::load(&config)?, config.clone());
-    allocator::tune();
+    heap::tune();
     std::thread::spawn(beside);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKER_THREADS_MAX))
@@ -83,7 +83,7 @@ pub fn start(
         .enable_all()
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
-    runtime.spawn(allocator::return_free_memory());
+    runtime.spawn(heap::return_free_memory());
     runtime.block_on(serve(config, certificates, inherited, log))?;
     Ok(ExitCode::SUCCESS)
 }

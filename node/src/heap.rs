@@ -13,7 +13,7 @@ const SMALL_BYTES_MAX: usize = 32;
 /// and the resulting cache misses take a sixth of an idle agent's CPU time in a region of 1,000 hosts. mimalloc keeps
 /// blocks of one size together, but would need a quarter more memory if it provided all sizes.
 #[derive(Debug)]
-pub struct Allocator;
+pub struct HeapAllocator;
 
 /// The allocator that is responsible for blocks of this size.
 fn allocator_for(size: usize) -> &'static dyn GlobalAlloc {
@@ -21,7 +21,7 @@ fn allocator_for(size: usize) -> &'static dyn GlobalAlloc {
 }
 
 // SAFETY: callers always pass a block's current layout, so each block returns to the allocator that provided it.
-unsafe impl GlobalAlloc for Allocator {
+unsafe impl GlobalAlloc for HeapAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the contract is the same.
         unsafe { allocator_for(layout.size()).alloc(layout) }
@@ -88,14 +88,14 @@ mod tests {
                 let layout = |size| Layout::from_size_align(size, align).unwrap();
                 // SAFETY: each call gets the block's current layout, and only initialized bytes are read.
                 unsafe {
-                    let block = Allocator.alloc_zeroed(layout(size));
+                    let block = HeapAllocator.alloc_zeroed(layout(size));
                     assert_eq!(std::slice::from_raw_parts(block, size), vec![0; size]);
                     block.write_bytes(7, size);
                     let (block, kept) =
-                        (Allocator.realloc(block, layout(size), new_size), size.min(new_size));
+                        (HeapAllocator.realloc(block, layout(size), new_size), size.min(new_size));
                     assert_eq!(std::slice::from_raw_parts(block, kept), vec![7; kept]);
                     assert_eq!(block.addr() % align, 0);
-                    Allocator.dealloc(block, layout(new_size));
+                    HeapAllocator.dealloc(block, layout(new_size));
                 }
             }
         }
