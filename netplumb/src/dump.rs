@@ -48,6 +48,11 @@ pub(crate) fn dump(
     Ok(false)
 }
 
+/// The type of a message that [`messages`] has returned.
+pub(crate) fn kind(message: &[u8]) -> u16 {
+    u16::from_ne_bytes([message[4], message[5]])
+}
+
 /// Splits a datagram into messages with their headers.
 pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! Memory allocation, tuned for an agent that runs for months.
+//! The global allocator, and the settings that make glibc return free memory.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tests::ids::{AP, PN, name};
 use tests::pulse::{self, Pulse, PulseStats};
 use tests::traffic::Echo;
-use tests::wait::timed;
+use tests::wait::{patience, timed};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;
@@ -188,15 +188,14 @@ fn traffic_survives_the_death_of_agent_and_engine() {
 #[test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 fn keys_are_replaced_without_a_pause() {
-    let gap_max = seconds(4);
-    // The kernel queues 128 packets until the other host has the new key, which can take two seconds on an emulated
-    // machine. A container sends a datagram and an echo per period, so at this rate the queue lasts for `gap_max`.
-    let period = gap_max / 60;
+    // The kernel queues 128 packets until the other host has the new key. That can take two seconds on an emulated
+    // machine, so send more slowly there.
+    let period = patience(pulse::PERIOD);
     for (lab, backends) in [("rotation", ["kernel", "kernel"]), ("mixed-rotation", ["userspace", "kernel"])] {
         let fixture = Fixture::new(lab, backends);
         let pulses = [0, 1].map(|from| fixture.pulse_every(period, from));
         for round in 0..4 {
-            tests::wait::pause(10 * period);
+            tests::wait::pause(Duration::from_millis(300));
             eventually(seconds(10), "the member has a new key", || {
                 let rotated = fixture.hosts[round % 2].warren(&["rotate-keys"]);
                 want(rotated.code == 0, &rotated)
@@ -205,7 +204,7 @@ fn keys_are_replaced_without_a_pause() {
         for stats in pulses.map(Pulse::stop) {
             eprintln!("{backends:?}: {stats:?}");
             assert_low_loss(stats);
-            assert!(stats.gap < gap_max, "{stats:?}");
+            assert!(stats.gap < seconds(4), "{stats:?}");
         }
         fixture.both_reach();
         fixture.is_clean_after_detach();

@@ -13,7 +13,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::dump::{HEADER_BYTES, messages};
+use crate::dump::{HEADER_BYTES, kind, messages};
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
@@ -162,7 +162,7 @@ impl Rtnl {
 }
 
 /// Removes the attributes that `Link` does not use from a link message, and leaves other messages as they are. The
-/// kernel reports about 40 attributes, and parsing them all takes longer than the request itself.
+/// kernel reports about 40 attributes, and parsing them all takes about as long as the request itself.
 fn without_unused_attributes(message: &[u8]) -> Cow<'_, [u8]> {
     use libc::{IFLA_ADDRESS, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU};
     const USED: [u16; 7] =
@@ -170,10 +170,8 @@ fn without_unused_attributes(message: &[u8]) -> Cow<'_, [u8]> {
     /// The length of `struct ifinfomsg`.
     const LINK_HEADER_BYTES: usize = 16;
 
-    let is_link = |(headers, _): &(&[u8], _)| headers[4..6] == libc::RTM_NEWLINK.to_ne_bytes();
-    let Some((headers, attributes)) =
-        message.split_at_checked(HEADER_BYTES + LINK_HEADER_BYTES).filter(is_link)
-    else {
+    let parts = message.split_at_checked(HEADER_BYTES + LINK_HEADER_BYTES);
+    let (libc::RTM_NEWLINK, Some((headers, attributes))) = (kind(message), parts) else {
         return message.into();
     };
     let mut kept = headers.to_vec();

@@ -22,7 +22,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-use crate::dump::{HEADER_BYTES, messages};
+use crate::dump::{HEADER_BYTES, kind, messages};
 use crate::kernel::Location;
 use crate::netlink::lock;
 use crate::netlink::socket::{Rtnl, set_option};
@@ -221,10 +221,6 @@ fn is_link_address_or_route(message: &[u8]) -> bool {
             | libc::RTM_NEWROUTE
             | libc::RTM_DELROUTE
     )
-}
-
-fn kind(message: &[u8]) -> u16 {
-    u16::from_ne_bytes([message[4], message[5]])
 }
 
 /// The id of the namespace at `path`. Assigns one if it has none.

@@ -89,7 +89,7 @@ impl Extend<(PublicKey, ObservedPeer)> for PeerTable {
             added.insert(key, peer);
         }
         self.0.retain(|entry| !added.contains_key(&entry.0));
-        // By default the vector would double its capacity, and each member has one.
+        // Do not let `extend` double the capacity: a host has one table for each of its members.
         self.0.reserve_exact(added.len());
         self.0.extend(added.into_iter().map(intern));
         self.0.sort_by_key(|entry| entry.0);

@@ -80,18 +80,21 @@ pub(super) async fn reconcile<K: Kernel>(
     let mut changes = ReportedChanges::default();
     let mut reached = 0;
     loop {
+        let check = changes.due();
         let trigger = tokio::select! {
             changed = targets.changed() => match changed {
                 Ok(()) => Trigger::Target,
                 Err(_) => return,
             },
-            () = until(retry) => Trigger::Target,
+            () = tokio::time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => Trigger::Target,
             () = tokio::time::sleep_until(audit) => Trigger::Audit,
             locations = reconciler.kernel().changed() => {
                 changes.add(locations, Instant::now());
                 continue;
             }
-            () = until(changes.due()) => Trigger::Changes(changes.take(Instant::now())),
+            () = tokio::time::sleep_until(check.unwrap_or_else(Instant::now)), if check.is_some() => {
+                Trigger::Changes(changes.take(Instant::now()))
+            }
         };
         // Only a full reconciliation marks a new target as seen, so checks and audits never cause a target to be
         // skipped.
@@ -134,14 +137,6 @@ pub(super) async fn reconcile<K: Kernel>(
         };
         status.send_replace(Arc::new(reported));
         reconciler.kernel().watch(&target.owned).await;
-    }
-}
-
-/// Sleeps until `moment`, or forever if it is `None`.
-async fn until(moment: Option<Instant>) {
-    match moment {
-        Some(moment) => tokio::time::sleep_until(moment).await,
-        None => std::future::pending().await,
     }
 }
 
