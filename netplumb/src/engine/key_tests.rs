@@ -188,15 +188,36 @@ impl TestLink {
     }
 }
 
+/// Runs the steps, and asserts that all packets arrive in order.
+fn assert_no_loss(steps: impl IntoIterator<Item = Step>) {
+    let mut link = TestLink::new();
+    steps.into_iter().for_each(|step| link.run(step));
+    link.settle();
+    for from in [0, 1] {
+        assert_eq!(link.hosts[1 - from].sent.host, link.sent[from]);
+    }
+}
+
+/// Host 0 changes its key five times before any message arrives, so host 1 reaches its limit of sessions.
+#[test]
+fn unanswered_handshakes_do_not_evict_a_session_that_the_peer_uses() {
+    use Step::*;
+    let rotate = [ChangeKey(0), Learn(1)];
+    let steps: [&[Step]; 6] = [
+        &[ChangeKey(0), ChangeKey(1), Send(1), Learn(1)],
+        &rotate,
+        &[ChangeKey(0), Send(0), Wait, Learn(1), Wait],
+        &rotate,
+        &[Wait, ChangeKey(0), Send(0)],
+        &[Learn(1), Learn(0)],
+    ];
+    assert_no_loss(steps.concat());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
     fn no_packet_is_lost_while_keys_change(steps in proptest::collection::vec(step(), 0..80)) {
-        let mut link = TestLink::new();
-        steps.into_iter().for_each(|step| link.run(step));
-        link.settle();
-        for from in [0, 1] {
-            prop_assert_eq!(&link.hosts[1 - from].sent.host, &link.sent[from]);
-        }
+        assert_no_loss(steps);
     }
 }

@@ -84,8 +84,12 @@ impl Sessions {
         if let Some(session) = self.all.iter().find(|session| session.is_of(own, peer)) {
             return (session.number, false);
         }
-        // Make room by dropping the last session, which is the least useful: never established, or replaced long ago.
-        self.all.truncate(SESSIONS_MAX - 1);
+        if self.all.len() == SESSIONS_MAX {
+            // Prefer to drop a session that the peer cannot be sending with, because no packet is lost then.
+            let unused =
+                self.all.iter().position(|session| !session.is_established && !session.is_unconfirmed);
+            self.all.remove(unused.unwrap_or(SESSIONS_MAX - 1));
+        }
         let is_free = |number: &u32| self.all.iter().all(|session| session.number != *number);
         let number = (0..SESSIONS_MAX as u32).find(is_free).unwrap_or_default();
         let (private, public) = (own.private.clone(), x25519::PublicKey::from(peer.0));
