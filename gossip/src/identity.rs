@@ -181,12 +181,7 @@ impl Identity {
 
     /// The revocation of this host or of its issuer, if there is one.
     pub fn revocation(&self) -> Option<Revocation> {
-        let trust = self.trust.current();
-        // Skip the signature checks if possible, because every attach calls this.
-        if trust.revoked().is_empty() {
-            return None;
-        }
-        match self.verify(&trust) {
+        match self.verify(&self.trust.current()) {
             Err(Untrusted::Revoked(revocation)) => Some(revocation),
             _ => None,
         }

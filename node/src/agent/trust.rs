@@ -23,11 +23,13 @@ pub(super) struct FollowedTrust {
     identity: Arc<Identity>,
     /// The trust state that was last reported.
     reported: Arc<Trust>,
+    /// Whether this host has left the region. Stored so that an attach does not have to verify the certificate.
+    has_left: bool,
 }
 
 impl FollowedTrust {
     pub(super) fn new(identity: Arc<Identity>) -> FollowedTrust {
-        FollowedTrust { reported: identity.trust.current(), identity }
+        FollowedTrust { reported: identity.trust.current(), identity, has_left: false }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
@@ -67,6 +69,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             )
         };
         tracing::error!("{what}: containers here can reach only each other");
+        self.trust.has_left = true;
         self.region.gossip = None;
         self.region.not_joined = Some(format!("{what}; {RETURN}"));
         // Mark the view as complete, so that all members of other hosts are removed.
@@ -76,12 +79,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Fails if this host was revoked.
     pub(super) fn check_not_revoked(&self) -> Result<(), Error> {
-        match self.trust.revocation() {
-            Some(_) => {
-                Err(Error::conflict(format!("host {} was revoked and accepts no members", self.here.host))
-                    .hint(format!("start the container on another host; {RETURN}")))
-            }
-            None => Ok(()),
+        if self.trust.has_left {
+            return Err(Error::conflict(format!(
+                "host {} was revoked and accepts no members",
+                self.here.host
+            ))
+            .hint(format!("start the container on another host; {RETURN}")));
         }
+        Ok(())
     }
 }
