@@ -25,7 +25,10 @@ const BOUND: Duration = Duration::from_millis(100);
 /// Why a message was not encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodecError {
-    /// A socket operation failed, most likely because the message does not fit in a datagram.
+    #[error(
+        "the digest exceeds {DATAGRAM_BYTES_MAX} bytes because the region has too many hosts; run `warren down` on hosts that you no longer need"
+    )]
+    TooLong,
     #[error("loopback socket: {0}")]
     Socket(anyhow::Error),
     /// The datagram was lost, or chitchat dropped it as invalid. Both sockets are replaced.
@@ -75,7 +78,10 @@ impl Codec {
     }
 
     async fn encode_unbounded(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>, CodecError> {
-        self.theirs.send(self.ours_at, envelope).await.map_err(CodecError::Socket)?;
+        self.theirs.send(self.ours_at, envelope).await.map_err(|error| {
+            let code = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
+            if code == Some(libc::EMSGSIZE) { CodecError::TooLong } else { CodecError::Socket(error) }
+        })?;
         let length = self.ours.recv(&mut self.buffer).await?;
         Ok(self.buffer[..length].to_vec())
     }
@@ -163,7 +169,7 @@ mod tests {
     async fn after_an_overlong_message_the_next_one_is_encoded() {
         let mut codec = Codec::open().await.unwrap();
         let overlong = syn(&"x".repeat(65_510));
-        assert!(matches!(codec.encode(overlong).await, Err(CodecError::Socket(_))));
+        assert!(matches!(codec.encode(overlong).await, Err(CodecError::TooLong)));
         let bytes = codec.encode(syn("next")).await.unwrap();
         assert_eq!(codec.decode(&bytes).await.unwrap(), syn("next"));
     }

@@ -31,10 +31,6 @@ pub struct Config {
     pub timings: Timings,
     /// Pushes changes at once. If false, changes wait for a gossip round; the simulation compares the two modes.
     pub eager_push: bool,
-    /// Sends digests uncompressed; set it on all hosts of the region. It saves CPU time in simulations, where chitchat
-    /// would compress a digest only to compute the space left in the response. Use it for at most a thousand hosts:
-    /// chitchat panics if a digest outgrows a datagram.
-    pub uncompressed_digests: bool,
     /// Shares parsed records between the agents of a simulation, which each get a clone of one [`Interner::shared`]. A
     /// real agent uses the default, which shares nothing.
     pub interner: Interner,

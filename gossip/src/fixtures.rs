@@ -86,7 +86,6 @@ pub(crate) fn config(name: &str) -> Config {
         generation_floor: 0,
         timings: Timings::of(interval),
         eager_push: true,
-        uncompressed_digests: false,
         interner: Interner::default(),
         now_ns: Arc::new(|| 1000),
     }

@@ -187,7 +187,7 @@ impl MemberId {
 
 impl HostId {
     /// The gossip node id: the name itself, or `~` and 90 bits of its hash when it is longer than 16 bytes. Ids must be
-    /// short, because every digest lists every host's id, and chitchat panics when a digest outgrows a datagram. No
+    /// short, because every digest lists every host's id, and a digest must fit into a single datagram. No
     /// name has a `~`, and finding a hash collision is infeasible.
     pub fn node_id(&self) -> String {
         if self.0.len() <= 16 {

@@ -118,6 +118,8 @@ pub(crate) struct LivenessTracker {
     /// The last heartbeat, as (generation, heartbeat).
     heartbeat: Option<(u64, u64)>,
     heartbeat_at: Instant,
+    /// The failure detector's timeout in the last sample.
+    timeout: Option<Duration>,
     /// When the host itself last sent something. That counts as a heartbeat, because a forged heartbeat can mask the
     /// real ones.
     contact_at: Option<Instant>,
@@ -138,6 +140,7 @@ impl LivenessTracker {
             started_at: now,
             heartbeat: None,
             heartbeat_at: now,
+            timeout: None,
             contact_at: None,
             live_since: None,
             stopped_at: None,
@@ -191,10 +194,13 @@ impl LivenessTracker {
         self.heartbeat.is_some()
     }
 
-    /// Whether heartbeats are arriving, even if the host does not count as alive yet. Applies the detection time too,
-    /// because chitchat's own timeout is too long for a host whose heartbeats were infrequent.
+    /// Whether heartbeats are arriving, even if the host does not count as alive yet.
+    ///
+    /// Applies chitchat's timeout, because chitchat checks it only every few intervals. Limits it to the detection
+    /// time, because it is too long for a host whose heartbeats were infrequent.
     pub(crate) fn is_live(&self, now: Instant, timings: &Timings) -> bool {
-        self.live_since.is_some() && now < self.heartbeat_at + timings.detection
+        let timeout = self.timeout.map_or(timings.detection, |timeout| timeout.min(timings.detection));
+        self.live_since.is_some() && now < self.heartbeat_at + timeout
     }
 
     /// Whether the host expired so long ago that it is forgotten.
@@ -217,6 +223,7 @@ impl LivenessTracker {
             // that was down has to send heartbeats first.
             self.restart_detection(now);
         }
+        self.timeout = sample.timeout;
         let heartbeat = sample.live_generation.map(|generation| (generation, sample.heartbeat));
         let has_new_contact = self.contact_at.is_some_and(|at| at > self.heartbeat_at);
         // The sample can be lower than the stored heartbeat if chitchat still considers an older generation live.
@@ -242,7 +249,7 @@ impl LivenessTracker {
         }
         if self.sends_heartbeats(now, timings) {
             // Suspect the host after half the timeout, to leave time to contact it directly before `silence_min` ends.
-            let timeout = sample.timeout.map(|timeout| timeout.min(timings.silence_min));
+            let timeout = self.timeout.map(|timeout| timeout.min(timings.silence_min));
             let is_overdue = timeout.is_some_and(|timeout| now >= self.heartbeat_at + timeout / 2);
             return if is_overdue { Liveness::Suspect } else { Liveness::Alive };
         }

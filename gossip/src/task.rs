@@ -31,7 +31,7 @@ use crate::record::{HostRecord, Record};
 use crate::seal::SealVerifier;
 use crate::seeds::Seeds;
 use crate::snapshot::{Snapshot, SnapshotServer};
-use crate::transport::{Gate, Repair, digest_bytes};
+use crate::transport::{Repair, Rounds};
 use crate::trust::{Trust, TrustStore};
 use crate::view::{RecordSource, View};
 use crate::wire::Wire;
@@ -69,8 +69,8 @@ pub(crate) struct Context {
 
 pub(crate) struct GossipTask {
     context: Context,
-    gate: Arc<Gate>,
-    chitchat: ChitchatHandle,
+    rounds: Arc<Rounds>,
+    chitchat: Arc<ChitchatHandle>,
     /// The current generation, shared with the handles.
     generation: Arc<AtomicU64>,
     own: OwnRecords,
@@ -123,15 +123,15 @@ impl GossipTask {
         let generation =
             (config.now_ns)().max(config.generation_floor).max(seen.map_or(0, |seen| seen.saturating_add(1)));
         (context.persist)(generation).map_err(JoinError::Persist)?;
-        let (gate, repairs) = Gate::new();
-        let chitchat = generation::start(config, &context.wire, &gate, generation, &own)
+        let (rounds, repairs) = Rounds::new();
+        let chitchat = generation::start(config, &context.wire, &rounds, generation, &own)
             .await
             .map_err(JoinError::Start)?;
         let eager = EagerPush::new(config.interval, config.interner.clone());
         let trust = config.identity.trust.current();
         let mut task = Self {
             context,
-            gate,
+            rounds,
             chitchat,
             generation: Arc::new(AtomicU64::new(generation)),
             own,
@@ -286,7 +286,7 @@ impl GossipTask {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
         let generation = self.generation.load(Ordering::Relaxed);
-        let is_outrun = self.gate.is_outrun(generation, chitchat.self_node_state().heartbeat().into());
+        let is_outrun = self.rounds.is_outrun(generation, chitchat.self_node_state().heartbeat().into());
         self.read_states(&chitchat);
         let still = now - std::mem::replace(&mut self.checked_at, now);
         if still > self.context.config.timings.stabilization {
@@ -295,20 +295,12 @@ impl GossipTask {
             self.builder.restart_detection(now);
         }
         self.builder.set_has_seeds(self.context.seeds.borrow().any());
-        self.builder.record_contact(self.gate.take_contacts(), now);
+        self.builder.record_contact(self.rounds.take_contacts(), now);
         self.builder.update_liveness(heartbeats(&chitchat), now);
         self.superseded = match self.is_superseded(&chitchat, generation) {
             true => self.superseded.or(Some(now)),
             false => None,
         };
-        let was_open = self.gate.is_open();
-        let bytes = digest_bytes(chitchat.node_states().keys());
-        if !self.gate.admit(bytes) && was_open {
-            tracing::error!(
-                bytes,
-                "too many hosts: the gossip digest is near its size limit, so this host ignores gossip rounds that others start; run `warren down` on hosts that you no longer need"
-            );
-        }
         self.publish_view();
         let settled = self.superseded.is_none_or(|since| now < since + self.context.config.timings.detection);
         !is_outrun && !self.is_outdated() && settled && !self.ended
@@ -359,7 +351,7 @@ impl GossipTask {
             self.apply_trust(trust);
         }
         if let Some(host) = self.own.host() {
-            let mut compared = self.gate.compared();
+            let mut compared = self.rounds.compared();
             let before = *compared.borrow_and_update();
             let last_record = HostRecord { restart_window_s: Some(restart_window_s.unwrap_or(0)), ..host };
             if let Err(error) = self.publish(vec![Change::Put(Record::Host(last_record))]).await {
@@ -367,7 +359,7 @@ impl GossipTask {
             }
             self.push_own().await;
             // Pushed frames may be lost, so also run a gossip round with a few hosts.
-            let expected = before + self.gossip_with_some() as u64;
+            let expected = before + self.start_rounds() as u64;
             let deadline = Instant::now() + ANNOUNCE_TIMEOUT;
             while *compared.borrow_and_update() < expected || !self.repairs.is_empty() {
                 tokio::select! {
@@ -412,8 +404,7 @@ fn heartbeats(chitchat: &Chitchat) -> impl Iterator<Item = GenerationHeartbeat<'
         owner,
         heartbeat: state.heartbeat().into(),
         version: state.max_version(),
-        // chitchat drops the samples of dead hosts, so only live hosts have a timeout. Reading the timeout is cheaper
-        // than copying chitchat's set of live hosts.
+        // chitchat drops the samples of dead hosts, and with them the timeout.
         timeout: chitchat.failure_detection_timeout(owner),
     })
 }

@@ -1,13 +1,20 @@
 //! Implements chitchat's transport on a [`Wire`].
+//!
+//! In a gossip round, one host sends its digest in a SYN, and the other replies with its own in a SYN-ACK. chitchat
+//! builds and compares the digests, but [`Rounds`] decides when to send one. This avoids two costs:
+//!
+//! - Before each round that chitchat starts by itself, it scans every record of the region for old tombstones. So its
+//!   timer runs slowly, and the SYNs of those rounds are discarded.
+//! - To answer a SYN, chitchat compresses its digest an extra time, and panics if the result exceeds a datagram. So it
+//!   gets every digest as a SYN-ACK, and the reply is requested separately.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport};
-use chitchat::{ChitchatEnvelope, ChitchatId, ChitchatMessage, Serializable as _};
+use chitchat::{ChitchatEnvelope, ChitchatHandle, ChitchatId, ChitchatMessage, Serializable as _};
 use tokio::sync::{mpsc, watch};
 use tokio::task;
 
@@ -15,14 +22,10 @@ use crate::envelope;
 use crate::id::HostId;
 use crate::wire::{OwnHeartbeat, Wire};
 
-/// Digest size above which incoming SYNs are dropped. chitchat answers a SYN with its whole digest, and panics if the
-/// response exceeds a datagram of 65,507 bytes.
-pub(crate) const DIGEST_BYTES_MAX: usize = 56 * 1024;
-
-/// State shared between the transport and the gossip task.
+/// Starts and answers gossip rounds, and collects their results. Shared by the transport and the gossip task.
 #[derive(Debug)]
-pub(crate) struct Gate {
-    digest_bytes: AtomicUsize,
+pub(crate) struct Rounds {
+    requests: Mutex<DigestRequests>,
     /// Number of completed digest comparisons that this host initiated.
     compared: watch::Sender<u64>,
     repairs: mpsc::Sender<Repair>,
@@ -31,6 +34,20 @@ pub(crate) struct Gate {
     /// The hosts that have sent an envelope directly to this host since the last
     /// [`take_contacts`](Self::take_contacts).
     contacts: Mutex<BTreeSet<HostId>>,
+}
+
+/// The digests that chitchat has been asked for, and has not passed to the transport yet.
+#[derive(Debug, Default)]
+struct DigestRequests {
+    chitchat: Weak<ChitchatHandle>,
+    pending: BTreeSet<(SocketAddr, RoundMessage)>,
+}
+
+/// The messages of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RoundMessage {
+    Syn,
+    SynAck,
 }
 
 /// Capacity of the repair queue. Dropping a repair is safe: the next comparison finds the missing records again.
@@ -44,28 +61,51 @@ pub(crate) struct Repair {
     pub(crate) owners: Vec<(ChitchatId, u64)>,
 }
 
-impl Gate {
-    /// Creates a gate, and the receiver for the repairs that chitchat requests.
+impl Rounds {
+    /// Also returns the receiver for the repairs that rounds find necessary.
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Repair>) {
         let (repairs, needed) = mpsc::channel(REPAIRS_WAITING_MAX);
-        let gate = Self {
-            digest_bytes: AtomicUsize::new(0),
+        let rounds = Self {
+            requests: Mutex::default(),
             compared: watch::Sender::new(0),
             repairs,
             claimed: Mutex::default(),
             contacts: Mutex::default(),
         };
-        (Arc::new(gate), needed)
+        (Arc::new(rounds), needed)
     }
 
-    /// Records the size of the digest. Returns whether incoming SYNs are passed to chitchat.
-    pub(crate) fn admit(&self, digest_bytes: usize) -> bool {
-        self.digest_bytes.store(digest_bytes, Ordering::Relaxed);
-        self.is_open()
+    /// Gets digests from this instance of chitchat from now on.
+    pub(crate) fn connect(&self, chitchat: &Arc<ChitchatHandle>) {
+        let requests = DigestRequests { chitchat: Arc::downgrade(chitchat), pending: BTreeSet::new() };
+        *self.requests.lock().unwrap_or_else(PoisonError::into_inner) = requests;
     }
 
-    pub(crate) fn is_open(&self) -> bool {
-        self.digest_bytes.load(Ordering::Relaxed) <= DIGEST_BYTES_MAX
+    /// Starts a round with the host at this address.
+    pub(crate) fn start(&self, to: SocketAddr) {
+        self.request(to, RoundMessage::Syn);
+    }
+
+    /// Asks chitchat for its digest, unless the same message is already pending.
+    fn request(&self, to: SocketAddr, message: RoundMessage) {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        // An older generation of this host may have the same address.
+        let chitchat =
+            requests.chitchat.upgrade().filter(|own| own.chitchat_id().gossip_advertise_addr != to);
+        if let Some(chitchat) = chitchat
+            && requests.pending.insert((to, message))
+            && chitchat.gossip(to).is_err()
+        {
+            tracing::debug!(%to, "chitchat has stopped; the next check will restart it");
+        }
+    }
+
+    /// Removes and returns one message that is pending for this address.
+    fn take_request(&self, to: SocketAddr) -> Option<RoundMessage> {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        [RoundMessage::Syn, RoundMessage::SynAck]
+            .into_iter()
+            .find(|kind| requests.pending.remove(&(to, *kind)))
     }
 
     fn claim(&self, heartbeat: OwnHeartbeat) {
@@ -103,7 +143,8 @@ impl Gate {
     }
 }
 
-/// Digest size above which no new host may join. This keeps the digest well below [`DIGEST_BYTES_MAX`].
+/// Digest size above which no new host may join. This keeps the digest well below chitchat's limit of 65,507
+/// bytes per message.
 pub(crate) const ADMISSION_BYTES_MAX: usize = 40_000;
 
 /// Upper estimate of the digest's length. An uncompressed entry consists of an id, a generation, an address, a
@@ -133,24 +174,32 @@ fn contain() {
 /// Connects chitchat to the wire.
 pub(crate) struct WireTransport {
     pub(crate) wire: Arc<dyn Wire>,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) rounds: Arc<Rounds>,
     /// chitchat's generation.
     pub(crate) generation: u64,
 }
 
 struct WireSocket {
     wire: Arc<dyn Wire>,
-    gate: Arc<Gate>,
+    rounds: Arc<Rounds>,
     generation: u64,
     /// Whether `recv` has been called before.
     received: bool,
+    /// Whether the last digest arrived in a SYN. chitchat compares it before it receives the next one.
+    is_replying: bool,
 }
 
 #[async_trait]
 impl Transport for WireTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let (wire, gate) = (self.wire.clone(), self.gate.clone());
-        Ok(Box::new(WireSocket { wire, gate, generation: self.generation, received: false }))
+        let (wire, rounds) = (self.wire.clone(), self.rounds.clone());
+        Ok(Box::new(WireSocket {
+            wire,
+            rounds,
+            generation: self.generation,
+            received: false,
+            is_replying: false,
+        }))
     }
 }
 
@@ -160,22 +209,31 @@ impl Socket for WireSocket {
         Ok(self.wire.advertise())
     }
 
-    /// Sends only the digest. chitchat's deltas are not sealed, so they are used only to select the records to send in
-    /// frames.
-    async fn send(&mut self, to: SocketAddr, mut envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
-        // Skip messages addressed to this host. chitchat sends them because it treats this host's older generations as
-        // other hosts.
-        if to != self.wire.advertise() {
-            if let ChitchatMessage::SynAck { delta, .. } | ChitchatMessage::Ack { delta } =
-                &mut envelope.message
-                && *delta != Default::default()
-            {
-                self.gate.repair(to, &std::mem::take(delta).serialize_to_vec());
+    /// Sends only requested digests. chitchat's deltas are not sealed, so they only select records for frames.
+    async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+        match envelope.message {
+            ChitchatMessage::Syn { cluster_id, digest } => {
+                let message = self.rounds.take_request(to).map(|requested| match requested {
+                    RoundMessage::Syn => ChitchatMessage::Syn { cluster_id, digest },
+                    RoundMessage::SynAck => ChitchatMessage::SynAck { digest, delta: Default::default() },
+                });
+                if let Some(message) = message {
+                    self.wire.send(to, ChitchatEnvelope { message, ..envelope });
+                }
             }
-            match envelope.message {
-                ChitchatMessage::Ack { .. } => self.gate.compared.send_modify(|compared| *compared += 1),
-                _ => self.wire.send(to, envelope),
+            // chitchat has compared a digest.
+            ChitchatMessage::Ack { delta } => {
+                if delta != Default::default() {
+                    self.rounds.repair(to, &delta.serialize_to_vec());
+                }
+                if self.is_replying {
+                    self.rounds.request(to, RoundMessage::SynAck);
+                } else {
+                    self.rounds.compared.send_modify(|compared| *compared += 1);
+                }
             }
+            // These are replies to a SYN, and chitchat never gets one.
+            ChitchatMessage::SynAck { .. } | ChitchatMessage::BadCluster => {}
         }
         // The wire counts bytes after encoding. chitchat does not use this number.
         Ok(SendOutcome { num_bytes_sent: 0 })
@@ -186,25 +244,21 @@ impl Socket for WireSocket {
             contain();
         }
         loop {
-            let Some(mut received) = self.wire.recv().await else { anyhow::bail!("the wire is closed") };
-            self.gate.record_contact(received.host);
-            let refused = match &mut received.envelope.message {
-                ChitchatMessage::Syn { .. } => !self.gate.is_open(),
-                ChitchatMessage::SynAck { delta, .. } => {
-                    *delta = Default::default();
-                    false
-                }
-                ChitchatMessage::Ack { .. } | ChitchatMessage::BadCluster => true,
-            };
-            if refused {
+            let Some(received) = self.wire.recv().await else { anyhow::bail!("the wire is closed") };
+            self.rounds.record_contact(received.host);
+            let ChitchatEnvelope { version, message } = received.envelope;
+            self.is_replying = matches!(message, ChitchatMessage::Syn { .. });
+            let (ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. }) = message
+            else {
                 self.wire.counters().dropped("envelope");
                 continue;
-            }
+            };
+            let message = ChitchatMessage::SynAck { digest, delta: Default::default() };
             let own = received.heartbeats.iter().filter(|own| own.generation == self.generation);
-            own.for_each(|own| self.gate.claim(*own));
+            own.for_each(|own| self.rounds.claim(*own));
             return Ok(RecvOutcome {
                 from_addr: received.from,
-                envelope: received.envelope,
+                envelope: ChitchatEnvelope { version, message },
                 num_bytes_received: 0,
             });
         }
@@ -227,22 +281,20 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_closes_before_chitchat_panics() {
+    fn new_hosts_are_refused_long_before_the_digest_exceeds_a_datagram() {
         let ids = |count: u64, node_id: &str, address: &str| -> Vec<ChitchatId> {
             let address: SocketAddr = address.parse().unwrap();
             (0..count).map(|generation| ChitchatId::new(node_id, generation, address)).collect()
         };
-        // At the sizes where chitchat's V1 protocol was seen to panic, the estimate must exceed the limit.
+        // The sizes at which a compressed digest was seen to exceed a datagram.
         for (count, node_id, address) in [
             (3603, "n123", "10.0.0.1:7946"),
             (2592, "0123456789ab", "10.0.0.1:7946"),
             (2114, "0123456789ab", "[fd00::1]:7946"),
         ] {
             let bytes = digest_bytes(ids(count, node_id, address).iter());
-            assert!(bytes > DIGEST_BYTES_MAX, "{count} x {node_id}: {bytes}");
+            assert!(bytes > ADMISSION_BYTES_MAX * 7 / 5, "{count} x {node_id}: {bytes}");
         }
-        let (gate, _repairs) = Gate::new();
-        assert!(gate.admit(digest_bytes(ids(1000, "0123456789ab", "[fd00::1]:7946").iter())));
-        assert!(!gate.admit(DIGEST_BYTES_MAX + 1));
+        assert!(digest_bytes(ids(1000, "0123456789ab", "[fd00::1]:7946").iter()) < ADMISSION_BYTES_MAX);
     }
 }

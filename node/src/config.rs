@@ -92,21 +92,13 @@ pub struct Thresholds {
     pub cool_down: Option<Duration>,
     /// Whether changes are pushed at once, instead of only with the next gossip round.
     pub eager: bool,
-    /// Whether gossip's digests are left uncompressed: see [`gossip::Config::uncompressed_digests`].
-    pub plain_digests: bool,
     /// Parsed records, shared by all agents in the process.
     pub parsed: gossip::Interner,
 }
 
 impl Default for Thresholds {
     fn default() -> Thresholds {
-        Thresholds {
-            timings: None,
-            cool_down: None,
-            eager: true,
-            plain_digests: false,
-            parsed: gossip::Interner::default(),
-        }
+        Thresholds { timings: None, cool_down: None, eager: true, parsed: gossip::Interner::default() }
     }
 }
 

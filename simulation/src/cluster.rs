@@ -381,7 +381,7 @@ fn running_agent(hosts: &mut [Host], host: usize) -> anyhow::Result<&mut Running
 fn thresholds(timings: Timings) -> Thresholds {
     let cool_down = Some(COOL_DOWN);
     let parsed = gossip::Interner::shared();
-    Thresholds { timings: Some(timings), cool_down, plain_digests: true, parsed, ..Thresholds::default() }
+    Thresholds { timings: Some(timings), cool_down, parsed, ..Thresholds::default() }
 }
 
 #[cfg(test)]

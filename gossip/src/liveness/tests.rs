@@ -13,6 +13,8 @@ enum Signal {
     Silent(u64),
     /// This generation is live, but its heartbeat does not change.
     Stuck(u64),
+    /// Generation 1 is live with a timeout in seconds, but its heartbeat does not change.
+    StuckWithTimeout(u64),
     /// This generation has stopped, with a restart window in seconds.
     Stopped(u64, u32),
 }
@@ -28,6 +30,9 @@ fn sample(signal: Signal, tick: u64) -> HeartbeatSample {
     match signal {
         Beats(generation) => live(generation, tick),
         Stuck(generation) => live(generation, 0),
+        StuckWithTimeout(seconds) => {
+            HeartbeatSample { timeout: Some(Duration::from_secs(seconds)), ..live(1, 0) }
+        }
         Silent(generation) => HeartbeatSample { newest_generation: generation, ..Default::default() },
         // The last heartbeats still circulate for a while.
         Stopped(generation, seconds) => {
@@ -83,8 +88,8 @@ fn a_crashed_host_is_dead_after_eight_intervals_of_silence() {
 }
 
 #[test]
-fn a_crashed_host_is_suspect_for_as_long_as_chitchat_finds_it_live() {
-    check(&[(0.0, Beats(1)), (10.0, Stuck(1)), (14.5, Silent(1))], &[(14.4, Suspect), (14.5, Dead)]);
+fn a_crashed_host_is_dead_after_chitchats_timeout_even_if_chitchat_has_not_checked_it() {
+    check(&[(0.0, Beats(1)), (10.0, StuckWithTimeout(5))], &[(14.8, Suspect), (14.9, Dead)]);
 }
 
 #[test]
@@ -104,21 +109,21 @@ fn a_host_stays_up_if_chitchat_declares_it_dead_too_early() {
 #[test]
 fn a_host_is_suspect_after_half_of_the_failure_timeout() {
     check(
-        &[(0.0, Beats(1)), (10.0, Stuck(1)), (15.0, Beats(1))],
-        &[(11.5, Alive), (12.2, Suspect), (15.1, Alive)],
+        &[(0.0, Beats(1)), (10.0, Stuck(1)), (13.5, Beats(1))],
+        &[(11.5, Alive), (12.2, Suspect), (13.6, Alive)],
     );
 }
 
 #[test]
-fn a_silent_host_is_dead_after_the_detection_time_even_if_chitchat_finds_it_live() {
-    check(&[(0.0, Beats(1)), (10.0, Stuck(1))], &[(15.8, Suspect), (16.0, Dead), (60.0, Dead)]);
+fn a_silent_host_is_dead_after_the_detection_time_even_if_chitchats_timeout_is_longer() {
+    check(&[(0.0, Beats(1)), (10.0, StuckWithTimeout(20))], &[(15.8, Suspect), (16.0, Dead), (60.0, Dead)]);
 }
 
 #[test]
 fn heartbeats_of_an_older_generation_do_not_keep_a_host_alive() {
     check(
         &[(0.0, Beats(1)), (10.0, Beats(2)), (14.0, Beats(1))],
-        &[(16.0, Suspect), (19.8, Suspect), (20.0, Dead), (60.0, Dead)],
+        &[(16.0, Suspect), (17.8, Suspect), (18.0, Dead), (60.0, Dead)],
     );
 }
 

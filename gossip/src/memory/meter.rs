@@ -7,7 +7,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use chitchat::transport::{ChannelTransport, RecvOutcome, Socket, Transport as _};
-use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion, Serializable as _};
+use chitchat::{ChitchatEnvelope, ChitchatMessage, Serializable as _};
 use futures::FutureExt as _;
 
 /// Sampling interval: every Nth digest of a sender is measured. Early digests are sampled more often, because they are
@@ -52,11 +52,10 @@ impl Meter {
         (envelope, rest + self.digest_bytes)
     }
 
-    /// Measures an envelope by looping it through chitchat's in-memory transport, compressed as on a real network. With
-    /// tokio's cooperative scheduling disabled, this never yields.
+    /// Measures an envelope by looping it through chitchat's in-memory transport. With tokio's cooperative scheduling
+    /// disabled, this never yields.
     fn encoded(&mut self, envelope: ChitchatEnvelope) -> (ChitchatEnvelope, usize) {
-        let (version, socket) = (envelope.version, &mut self.socket);
-        let envelope = ChitchatEnvelope { version: ProtocolVersion::V1, ..envelope };
+        let socket = &mut self.socket;
         let looping = async {
             if socket.is_none() {
                 *socket = Some(ChannelTransport::default().open(HERE).await?);
@@ -68,7 +67,7 @@ impl Meter {
         let outcome = tokio::task::unconstrained(looping).now_or_never();
         let RecvOutcome { envelope, num_bytes_received, .. } =
             outcome.expect("in-memory loopback never waits").expect("in-memory loopback never fails");
-        (ChitchatEnvelope { version, ..envelope }, num_bytes_received)
+        (envelope, num_bytes_received)
     }
 }
 
@@ -95,6 +94,8 @@ pub(super) fn copy(envelope: &ChitchatEnvelope) -> Option<ChitchatEnvelope> {
 
 #[cfg(test)]
 mod tests {
+    use chitchat::ProtocolVersion;
+
     use super::*;
     use crate::codec::Codec;
 

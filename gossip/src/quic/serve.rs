@@ -79,7 +79,9 @@ async fn encode(shared: &Arc<Shared>, codec: &mut Codec, to: SocketAddr, envelop
                 shared.peer(to).envelopes.push(bytes.clone()).is_some()
             }
             Err(error) => {
-                tracing::warn!(%to, %error, "cannot encode a gossip envelope");
+                if shared.counters.may_log(&shared.own.host, "encode") {
+                    tracing::error!(%error, "cannot send a gossip digest");
+                }
                 true
             }
         };

@@ -15,11 +15,14 @@ use crate::config::Config;
 use crate::id::HostId;
 use crate::own::OwnRecords;
 use crate::record::Record;
-use crate::transport::{Gate, WireTransport};
+use crate::transport::{Rounds, WireTransport};
 use crate::wire::Wire;
 
 /// Minimum time between new generations caused by forged heartbeats, in multiples of the maximum detection time.
 const OUTRUN_PERIODS: u32 = 10;
+
+/// The period of chitchat's timer, in gossip intervals.
+const CLEANUP_INTERVALS: u32 = 5;
 
 /// Number of consecutive responses that must report a higher generation. A single report may be false.
 const REPORTS_MIN: usize = 3;
@@ -101,7 +104,7 @@ impl GossipTask {
             return false;
         }
         self.chitchat.abort();
-        match start(&self.context.config, &self.context.wire, &self.gate, generation, &self.own).await {
+        match start(&self.context.config, &self.context.wire, &self.rounds, generation, &self.own).await {
             Ok(chitchat) => self.chitchat = chitchat,
             Err(error) => {
                 tracing::error!(%error, "cannot start gossip; retrying");
@@ -126,10 +129,10 @@ impl GossipTask {
 pub(super) async fn start(
     config: &Config,
     wire: &Arc<dyn Wire>,
-    gate: &Arc<Gate>,
+    rounds: &Arc<Rounds>,
     generation: u64,
     own: &OwnRecords,
-) -> anyhow::Result<ChitchatHandle> {
+) -> anyhow::Result<Arc<ChitchatHandle>> {
     let node_id = config.interner.text(&config.identity.host.node_id());
     let chitchat_id = ChitchatId::new(node_id, generation, config.advertise);
     let failure_detector_config = FailureDetectorConfig {
@@ -140,13 +143,12 @@ pub(super) async fn start(
         initial_interval: Duration::from_secs(1).min(2 * config.interval),
         dead_node_grace_period: config.timings.grace,
     };
-    let protocol_version =
-        if config.uncompressed_digests { ProtocolVersion::V0 } else { ProtocolVersion::V1 };
     let records = own.initial(&chitchat_id);
     let config = ChitchatConfig {
         chitchat_id,
         cluster_id: config.identity.region.to_string(),
-        gossip_interval: config.interval,
+        // This task starts the rounds. chitchat's timer only removes tombstones and the samples of dead hosts.
+        gossip_interval: CLEANUP_INTERVALS * config.interval,
         listen_addr: config.listen,
         // Give chitchat no seeds, because it would resolve their names before starting. This task contacts them
         // instead.
@@ -156,8 +158,10 @@ pub(super) async fn start(
         catchup_callback: None,
         // Keep chitchat's set of live nodes empty: it is unused, and each change to it would copy all states.
         extra_liveness_predicate: Some(Box::new(|_| false)),
-        protocol_version,
+        protocol_version: ProtocolVersion::V1,
     };
-    let transport = WireTransport { wire: wire.clone(), gate: gate.clone(), generation };
-    chitchat::spawn_chitchat(config, records, &transport).await
+    let transport = WireTransport { wire: wire.clone(), rounds: rounds.clone(), generation };
+    let chitchat = Arc::new(chitchat::spawn_chitchat(config, records, &transport).await?);
+    rounds.connect(&chitchat);
+    Ok(chitchat)
 }

@@ -22,8 +22,8 @@ const SEED_PERIOD: u64 = 10;
 const SUSPECTS_MIN: usize = 8;
 const SUSPECT_DIGESTS_BYTES: usize = 128 << 10;
 const DIGEST_ENTRY_BYTES: usize = 48;
-/// Number of hosts that a leaving agent contacts directly.
-const ANNOUNCED_TO: usize = 3;
+/// Number of gossip rounds with random hosts per interval, as in chitchat.
+const FAN_OUT: usize = 3;
 /// Number of hosts to request a snapshot from in one interval.
 const SNAPSHOT_SOURCES: usize = 2;
 
@@ -76,22 +76,23 @@ impl GossipTask {
         self.publish_view();
     }
 
-    /// Contacts hosts that chitchat does not: seeds, and hosts that were dead for longer than its grace period.
-    /// Otherwise, a region would not recover from a long partition.
+    /// Starts the gossip rounds of one interval: with random reachable hosts, suspects, one dead host and one seed. The
+    /// last two let a region recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
+        self.start_rounds();
         let view = self.builder.view().clone();
         let silent = view.hosts.values().filter(|host| !host.liveness.is_up()).map(|host| host.address);
         if let Some(address) = silent.choose(&mut rand::rng()) {
-            self.gossip(address);
+            self.rounds.start(address);
         }
-        // Contact suspects directly. When a large region splits into small parts, the three random hosts that chitchat
-        // contacts per interval are rarely reachable, so hosts in the same part would declare each other dead.
+        // Contact suspects directly. When a large region splits into small parts, the three random hosts are rarely
+        // in the same part, so hosts that are still connected would declare each other dead.
         let now = Instant::now();
         let is_recovering = |host: &HostId| self.builder.is_live(&host.node_id(), now);
         let suspects = suspects(&view, now, self.context.config.timings.detection, is_recovering);
         for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
-            self.gossip(address);
+            self.rounds.start(address);
         }
         let alone = self.builder.reachable().is_empty();
         if alone || !view.complete || self.intervals.is_multiple_of(SEED_PERIOD) {
@@ -101,7 +102,7 @@ impl GossipTask {
             let is_needed =
                 |address: &SocketAddr| !view.complete || !self.builder.reachable().contains(address);
             if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()).filter(is_needed) {
-                self.gossip(address);
+                self.rounds.start(address);
             }
         }
         // Ask another host for this host's highest generation. chitchat stops spreading a dead generation long before
@@ -126,17 +127,11 @@ impl GossipTask {
     }
 
     /// Starts a gossip round with a few random hosts, and returns how many were contacted.
-    pub(super) fn gossip_with_some(&self) -> usize {
-        let chosen = self.builder.reachable().sample(&mut rand::rng(), ANNOUNCED_TO);
+    pub(super) fn start_rounds(&self) -> usize {
+        let chosen = self.builder.reachable().sample(&mut rand::rng(), FAN_OUT);
         let contacted = chosen.len();
-        chosen.for_each(|address| self.gossip(*address));
+        chosen.for_each(|address| self.rounds.start(*address));
         contacted
-    }
-
-    pub(super) fn gossip(&self, address: SocketAddr) {
-        if address != self.context.config.advertise && self.chitchat.gossip(address).is_err() {
-            tracing::debug!(%address, "chitchat has stopped; the next check will restart it");
-        }
     }
 }
 

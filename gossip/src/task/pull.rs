@@ -50,7 +50,7 @@ impl GossipTask {
         match outcome {
             Some(PushOutcome::Applied { .. }) => self.publish_view_soon(),
             Some(PushOutcome::Rejected(error)) => self.reject(from, None, "response", &error),
-            Some(PushOutcome::Gap { .. } | PushOutcome::Malformed) | None => self.gossip(from),
+            Some(PushOutcome::Gap { .. } | PushOutcome::Malformed) | None => self.rounds.start(from),
             Some(_) => {}
         }
     }

@@ -12,7 +12,7 @@ use crate::request::RequestKind;
 use crate::seal::{SealedRecords, certificate_value};
 use crate::snapshot;
 use crate::transport::ADMISSION_BYTES_MAX;
-use chitchat::ChitchatId;
+use chitchat::{ChitchatEnvelope, ChitchatId, ChitchatMessage, ProtocolVersion};
 
 fn address(number: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, number], 7946))
@@ -71,21 +71,42 @@ async fn a_new_generation_starts_if_chitchat_ends() {
     task.abort();
 }
 
+/// The wire of a host that runs no gossip task.
+fn bare_wire(network: &MemoryNetwork, name: &str, number: u8) -> impl Wire + use<> {
+    network.wire(&"r".parse().unwrap(), &name.parse().unwrap(), address(number))
+}
+
+/// If chitchat answered the SYN itself, it would panic, because this digest does not fit into a datagram.
 #[tokio::test(start_paused = true)]
-async fn an_oversized_digest_closes_the_gate() {
+async fn a_syn_is_answered_whatever_the_size_of_the_digest() {
     let network = MemoryNetwork::new();
-    let (mut task, _) = task(&network, "a", 1, &[]).await;
-    task.check().await;
-    assert!(task.gate.is_open());
-    let zombies = |chitchat: &mut Chitchat| {
-        for generation in 0..3000 {
-            let id = ChitchatId::new("0123456789ab", generation, address(9));
+    let ((task, _), b) = (task(&network, "a", 1, &[]).await, bare_wire(&network, "b", 2));
+    let add_hosts = |chitchat: &mut Chitchat| {
+        for _ in 0..5000 {
+            let id = ChitchatId::new(format!("{:x}", rand::random::<u64>()), rand::random(), address(9));
             chitchat.reset_node_state_if_update(&id, std::iter::empty(), 1, 0);
         }
     };
-    task.chitchat.with_chitchat(zombies).await;
-    task.check().await;
-    assert!(!task.gate.is_open());
+    task.chitchat.with_chitchat(add_hosts).await;
+    let message = ChitchatMessage::Syn { cluster_id: "r".to_owned(), digest: Default::default() };
+    b.send(address(1), ChitchatEnvelope { version: ProtocolVersion::V1, message });
+    let reply = time::timeout(Duration::from_secs(1), b.recv()).await.unwrap().unwrap();
+    assert!(matches!(reply.envelope.message, ChitchatMessage::SynAck { .. }));
+    assert_eq!(*task.rounds.compared().borrow(), 0, "only rounds that this host started are counted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_requested_digests_are_sent() {
+    let network = MemoryNetwork::new();
+    let ((task, _), b) = (task(&network, "a", 1, &[]).await, bare_wire(&network, "b", 2));
+    // chitchat tries to gossip with this host whenever its timer fires.
+    let id = ChitchatId::new("b", 1, address(2));
+    task.chitchat.with_chitchat(|it| it.reset_node_state_if_update(&id, std::iter::empty(), 1, 0)).await;
+    task.rounds.start(address(2));
+    task.rounds.start(address(2));
+    let next = || time::timeout(Duration::from_secs(60), b.recv());
+    assert!(matches!(next().await.unwrap().unwrap().envelope.message, ChitchatMessage::Syn { .. }));
+    assert!(next().await.is_err(), "a second digest was sent");
 }
 
 #[tokio::test(start_paused = true)]

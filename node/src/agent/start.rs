@@ -319,7 +319,6 @@ fn gossip_config(
         generation_floor: restored.generation + 1,
         timings: config.thresholds.timings.unwrap_or_else(|| gossip::Timings::of(interval)),
         eager_push: config.thresholds.eager,
-        uncompressed_digests: config.thresholds.plain_digests,
         interner: config.thresholds.parsed.clone(),
         now_ns,
     }

@@ -25,7 +25,6 @@ impl Cluster {
                 generation_floor: 0,
                 timings: self.timings,
                 eager_push: true,
-                uncompressed_digests: self.thresholds.plain_digests,
                 interner: Interner::default(),
                 now_ns: self.hosts[0].clock.wall(),
             };

@@ -81,7 +81,7 @@ fn idle_in(state: &Path, region: (Size, f64, f64)) -> io::Result<Vec<Row>> {
     pause(settled_at.saturating_duration_since(clock()));
     let mut rows = watch(&host, region, over_udp)?;
     rows.push(Row::figure("memory without local members", "MB", alone));
-    rows.push(Row::figure("chitchat over warren's QUIC transport: CPU", "%", over_quic));
+    rows.push(Row::figure("digests over one QUIC connection (lower bound): CPU", "%", over_quic));
     host.wait_hosts(size.hosts);
     drop((stub_hosts, containers));
     Ok(rows)

@@ -1,23 +1,27 @@
-//! Baselines for an idle agent's CPU use: chitchat on one thread, over plain UDP or over a single QUIC
-//! connection. It stores as many records as an agent, but nothing reads them.
+//! Baselines for an idle agent's CPU use: chitchat on one thread. It stores as many records as an agent, but nothing
+//! reads them.
+//!
+//! Over plain UDP, chitchat runs as its authors intend. Over a single QUIC connection, it is a lower bound for the
+//! agent: it only builds and compares the digests of each round, and its timer never fires.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
 use chitchat::{
-    ChitchatConfig, ChitchatEnvelope, ChitchatId, ChitchatMessage, DeletionStatus, ProtocolVersion,
-    VersionedValue, spawn_chitchat,
+    ChitchatConfig, ChitchatEnvelope, ChitchatHandle, ChitchatId, ChitchatMessage, DeletionStatus,
+    ProtocolVersion, VersionedValue, spawn_chitchat,
 };
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::quic::Quic;
 use gossip::{Identity, Wire as _};
 use tokio::runtime::Builder;
-use tokio::time::sleep;
+use tokio::sync::mpsc;
+use tokio::time::{interval, sleep};
 
 use super::heartbeats::Responder;
 use super::stub_hosts::Size;
@@ -43,7 +47,7 @@ pub fn cpu_percent(size: Size, period: Duration, identities: Option<[&Identity; 
     let config = ChitchatConfig {
         chitchat_id: ids[0].clone(),
         cluster_id: "bench".to_owned(),
-        gossip_interval: size.interval,
+        gossip_interval: if identities.is_some() { 10 * period } else { size.interval },
         listen_addr: SUBJECT,
         seed_nodes: Vec::new(),
         failure_detector_config: Default::default(),
@@ -54,7 +58,16 @@ pub fn cpu_percent(size: Size, period: Duration, identities: Option<[&Identity; 
     };
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let socket = PairedSocket::open(SUBJECT, OTHERS, identities.map(|both| both[0]), &ids).await?;
-        let handle = spawn_chitchat(config, Vec::new(), &OpenedSocket(Mutex::new(Some(socket)))).await?;
+        let (replies, requested) = mpsc::unbounded_channel();
+        let socket: Box<dyn Socket> = match identities {
+            Some(_) => Box::new(ReplyingSocket { socket, replies, pending: 0 }),
+            None => Box::new(socket),
+        };
+        let handle =
+            Arc::new(spawn_chitchat(config, Vec::new(), &OpenedSocket(Mutex::new(Some(socket)))).await?);
+        if identities.is_some() {
+            tokio::spawn(request_digests(handle.clone(), requested, size.interval));
+        }
         let chitchat = handle.chitchat();
         for id in &ids[1..] {
             let count = (size.members * size.networks) as u64;
@@ -69,10 +82,28 @@ pub fn cpu_percent(size: Size, period: Duration, identities: Option<[&Identity; 
         sleep(5 * size.interval).await;
         let before = thread_cpu_s()?;
         sleep(period).await;
-        let live = chitchat.lock().await.live_nodes().count();
-        anyhow::ensure!(live == size.hosts, "chitchat alone sees {live} of {} hosts", size.hosts);
-        Ok((thread_cpu_s()? - before) / period.as_secs_f64() * 100.0)
+        let spent = thread_cpu_s()? - before;
+        let chitchat = chitchat.lock().await;
+        let silent = ids[1..].iter().filter(|id| chitchat.failure_detection_timeout(id).is_none()).count();
+        anyhow::ensure!(silent == 0, "chitchat alone has no heartbeats from {silent} hosts");
+        Ok(spent / period.as_secs_f64() * 100.0)
     })
+}
+
+/// Asks chitchat for three digests per interval, and for one more per reply.
+async fn request_digests(
+    chitchat: Arc<ChitchatHandle>,
+    mut replies: mpsc::UnboundedReceiver<()>,
+    period: Duration,
+) -> Result<()> {
+    let mut ticks = interval(period);
+    loop {
+        let digests = tokio::select! {
+            _ = ticks.tick() => 3,
+            Some(()) = replies.recv() => 1,
+        };
+        (0..digests).try_for_each(|_| chitchat.gossip(OTHERS))?;
+    }
 }
 
 /// Gossips with the measured instance on behalf of all other hosts.
@@ -144,14 +175,53 @@ impl Socket for PairedSocket {
     }
 }
 
+/// A socket that answers SYNs as the agent does: chitchat gets a SYN-ACK, and its next digest is the reply.
+struct ReplyingSocket {
+    socket: PairedSocket,
+    /// Requests the digest for a reply.
+    replies: mpsc::UnboundedSender<()>,
+    /// Number of unanswered SYNs.
+    pending: usize,
+}
+
+#[async_trait]
+impl Socket for ReplyingSocket {
+    fn local_addr(&self) -> Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    async fn send(&mut self, to: SocketAddr, mut envelope: ChitchatEnvelope) -> Result<SendOutcome> {
+        if self.pending > 0 && into_syn_ack(&mut envelope) {
+            self.pending -= 1;
+        }
+        self.socket.send(to, envelope).await
+    }
+
+    async fn recv(&mut self) -> Result<RecvOutcome> {
+        let mut received = self.socket.recv().await?;
+        if into_syn_ack(&mut received.envelope) {
+            self.pending += 1;
+            self.replies.send(())?;
+        }
+        Ok(received)
+    }
+}
+
+/// Turns a SYN into a SYN-ACK. Returns false for any other message.
+fn into_syn_ack(envelope: &mut ChitchatEnvelope) -> bool {
+    let ChitchatMessage::Syn { digest, .. } = &mut envelope.message else { return false };
+    envelope.message = ChitchatMessage::SynAck { digest: std::mem::take(digest), delta: Default::default() };
+    true
+}
+
 /// Passes an open socket to chitchat.
-struct OpenedSocket(Mutex<Option<PairedSocket>>);
+struct OpenedSocket(Mutex<Option<Box<dyn Socket>>>);
 
 #[async_trait]
 impl Transport for OpenedSocket {
     async fn open(&self, _listen: SocketAddr) -> Result<Box<dyn Socket>> {
         let socket = self.0.lock().ok().and_then(|mut socket| socket.take());
-        Ok(Box::new(socket.context("the socket is already in use")?))
+        socket.context("the socket is already in use")
     }
 }
 

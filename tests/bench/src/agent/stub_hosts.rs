@@ -138,7 +138,6 @@ async fn start_all(
             generation_floor: 0,
             timings: Timings::of(size.interval),
             eager_push: false,
-            uncompressed_digests: false,
             interner: Interner::default(),
             now_ns: Arc::new(gossip::unix_ns),
         };

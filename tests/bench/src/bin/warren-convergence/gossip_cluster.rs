@@ -120,7 +120,6 @@ impl GossipCluster {
             eager_push: self.settings.eager_push,
             // Skip digest compression if there are several cells, to save CPU time. Traffic is still counted as
             // compressed.
-            uncompressed_digests: self.cell_hosts < self.instances.len(),
             interner: self.parsed.clone(),
             now_ns: self.clock.clone(),
         };

@@ -20,8 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 const SETTLE_STEP: Duration = Duration::from_millis(10);
 /// Time limit for the views to converge after startup.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Number of gossip rounds to wait after startup. During the first few, chitchat considers new hosts dead and gossips
-/// with them less often.
+/// Number of gossip rounds to wait after startup. During the first few, the failure detector has too few samples.
 const SETTLED_ROUNDS: u32 = 10;
 /// Interval between steps of background churn.
 const CHURN_INTERVAL: Duration = Duration::from_millis(20);
