@@ -223,7 +223,7 @@ impl Socket for WireSocket {
             }
             // chitchat has compared a digest.
             ChitchatMessage::Ack { delta } => {
-                if delta != Default::default() {
+                if delta != Default::default() && to != self.wire.advertise() {
                     self.rounds.repair(to, &delta.serialize_to_vec());
                 }
                 if self.is_replying {

@@ -147,7 +147,7 @@ pub(super) async fn start(
     let config = ChitchatConfig {
         chitchat_id,
         cluster_id: config.identity.region.to_string(),
-        // This task starts the rounds. chitchat's timer only removes tombstones and the samples of dead hosts.
+        // This task starts the rounds. chitchat's timer removes tombstones and updates its list of dead hosts.
         gossip_interval: CLEANUP_INTERVALS * config.interval,
         listen_addr: config.listen,
         // Give chitchat no seeds, because it would resolve their names before starting. This task contacts them

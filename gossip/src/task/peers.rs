@@ -76,16 +76,13 @@ impl GossipTask {
         self.publish_view();
     }
 
-    /// Starts the gossip rounds of one interval: with random reachable hosts, suspects, one dead host and one seed. The
+    /// Starts the gossip rounds of one interval: with random reachable hosts, suspects, silent hosts and a seed. The
     /// last two let a region recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
         self.start_rounds();
         let view = self.builder.view().clone();
-        let silent = view.hosts.values().filter(|host| !host.liveness.is_up()).map(|host| host.address);
-        if let Some(address) = silent.choose(&mut rand::rng()) {
-            self.rounds.start(address);
-        }
+        silent_hosts(&view).for_each(|address| self.rounds.start(address));
         // Contact suspects directly. When a large region splits into small parts, the three random hosts are rarely
         // in the same part, so hosts that are still connected would declare each other dead.
         let now = Instant::now();
@@ -135,6 +132,16 @@ impl GossipTask {
     }
 }
 
+/// One random host that is dead or restarting, and one that has expired. They are drawn separately, so that many
+/// decommissioned hosts do not delay the recovery from a short partition.
+fn silent_hosts(view: &View) -> impl Iterator<Item = SocketAddr> {
+    let groups: [&[Liveness]; 2] = [&[Liveness::Dead, Liveness::Restarting], &[Liveness::Expired]];
+    groups.into_iter().filter_map(|group| {
+        let hosts = view.hosts.values().filter(|host| group.contains(&host.liveness));
+        hosts.map(|host| host.address).choose(&mut rand::rng())
+    })
+}
+
 /// Number of suspects to contact in one interval.
 fn suspects_max(hosts: usize) -> usize {
     (SUSPECT_DIGESTS_BYTES / (DIGEST_ENTRY_BYTES * hosts.max(1))).max(SUSPECTS_MIN)
@@ -165,24 +172,41 @@ mod tests {
     use crate::record::Record;
     use crate::view::{HostRecords, RecordSource};
 
-    #[tokio::test(start_paused = true)]
-    async fn suspects_and_recently_dead_or_recovering_hosts_are_contacted() {
-        let (start, bound) = (Instant::now(), Duration::from_secs(6));
-        let check = |liveness, silent_s: Option<u64>, expected: bool| {
-            let Record::Host(record) = host("b") else { unreachable!("expected a host record") };
+    /// A view with one host per state. Each host's port is its position.
+    fn view_of(states: impl IntoIterator<Item = Liveness>, down_since: Option<Instant>) -> View {
+        let hosts = (0..).zip(states).map(|(port, liveness): (u16, _)| {
+            let name = format!("h{port}");
+            let Record::Host(record) = host(&name) else { unreachable!("expected a host record") };
             let records =
                 HostRecords { host: record, networks: BTreeMap::new(), members: BTreeMap::new(), seal: None };
             let host = Host {
                 generation: 1,
                 version: 1,
-                address: ([192, 0, 2, 2], 7946).into(),
+                address: ([192, 0, 2, 2], port).into(),
                 liveness,
-                down_since: silent_s.map(|ago| start - Duration::from_secs(ago)),
+                down_since,
                 source: RecordSource::Gossip,
                 records: Arc::new(records),
             };
-            let hosts = [("b".parse::<HostId>().unwrap(), host)].into_iter().collect();
-            let view = View { hosts, ..View::default() };
+            (name.parse::<HostId>().unwrap(), host)
+        });
+        View { hosts: hosts.collect(), ..View::default() }
+    }
+
+    #[test]
+    fn a_dead_or_restarting_host_is_contacted_however_many_have_expired() {
+        for liveness in [Liveness::Dead, Liveness::Restarting] {
+            let view = view_of([Liveness::Alive, liveness].into_iter().chain([Liveness::Expired; 100]), None);
+            let ports: Vec<u16> = silent_hosts(&view).map(|address| address.port()).collect();
+            assert!(matches!(ports[..], [1, expired] if expired > 1), "{liveness:?}: {ports:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn suspects_and_recently_dead_or_recovering_hosts_are_contacted() {
+        let (start, bound) = (Instant::now(), Duration::from_secs(6));
+        let check = |liveness, silent_s: Option<u64>, expected: bool| {
+            let view = view_of([liveness], silent_s.map(|ago| start - Duration::from_secs(ago)));
             let is_contacted = |is_recovering| suspects(&view, start, bound, |_| is_recovering).count() == 1;
             assert_eq!(is_contacted(false), expected, "{liveness:?} {silent_s:?}");
             assert_eq!(
