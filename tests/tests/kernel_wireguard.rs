@@ -201,12 +201,14 @@ fn keys_are_replaced_without_a_pause() {
                 want(rotated.code == 0, &rotated)
             });
         }
+        // The command returns before the other host has the new key. Keep sending, so that the last pause is measured
+        // too, and the packets that the kernel has queued do not count as lost.
+        fixture.both_reach();
         for stats in pulses.map(Pulse::stop) {
             eprintln!("{backends:?}: {stats:?}");
             assert_low_loss(stats);
             assert!(stats.gap < seconds(4), "{stats:?}");
         }
-        fixture.both_reach();
         fixture.is_clean_after_detach();
     }
 }
