@@ -80,7 +80,7 @@ impl GossipTask {
     /// last two let a region recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
-        self.start_rounds();
+        self.contact_random_hosts();
         let view = self.builder.view().clone();
         silent_hosts(&view).for_each(|address| self.rounds.start(address));
         // Contact suspects directly. When a large region splits into small parts, the three random hosts are rarely
@@ -124,7 +124,7 @@ impl GossipTask {
     }
 
     /// Starts a gossip round with a few random hosts, and returns how many were contacted.
-    pub(super) fn start_rounds(&self) -> usize {
+    pub(super) fn contact_random_hosts(&self) -> usize {
         let chosen = self.builder.reachable().sample(&mut rand::rng(), FAN_OUT);
         let contacted = chosen.len();
         chosen.for_each(|address| self.rounds.start(*address));
@@ -132,7 +132,7 @@ impl GossipTask {
     }
 }
 
-/// One random host that is dead or restarting, and one that has expired. They are drawn separately, so that many
+/// Picks one random host that is dead or restarting, and one that has expired. Picks them separately, so that many
 /// decommissioned hosts do not delay the recovery from a short partition.
 fn silent_hosts(view: &View) -> impl Iterator<Item = SocketAddr> {
     let groups: [&[Liveness]; 2] = [&[Liveness::Dead, Liveness::Restarting], &[Liveness::Expired]];

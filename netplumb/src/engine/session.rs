@@ -85,7 +85,7 @@ impl Sessions {
             return (session.number, false);
         }
         if self.all.len() == SESSIONS_MAX {
-            // Prefer to drop a session that the peer cannot be sending with, because no packet is lost then.
+            // Evict a session that the peer cannot use yet, so that no packet is lost. Otherwise evict the last one.
             let unused =
                 self.all.iter().position(|session| !session.is_established && !session.is_unconfirmed);
             self.all.remove(unused.unwrap_or(SESSIONS_MAX - 1));

@@ -23,13 +23,13 @@ pub(super) struct FollowedTrust {
     identity: Arc<Identity>,
     /// The trust state that was last reported.
     reported: Arc<Trust>,
-    /// Whether this host has left the region. Stored so that an attach does not have to verify the certificate.
-    has_left: bool,
+    /// Whether this host was revoked. Stored so that an attach does not have to verify the certificate.
+    is_revoked: bool,
 }
 
 impl FollowedTrust {
     pub(super) fn new(identity: Arc<Identity>) -> FollowedTrust {
-        FollowedTrust { reported: identity.trust.current(), identity, has_left: false }
+        FollowedTrust { reported: identity.trust.current(), identity, is_revoked: false }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
@@ -69,7 +69,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             )
         };
         tracing::error!("{what}: containers here can reach only each other");
-        self.trust.has_left = true;
+        self.trust.is_revoked = true;
         self.region.gossip = None;
         self.region.not_joined = Some(format!("{what}; {RETURN}"));
         // Mark the view as complete, so that all members of other hosts are removed.
@@ -79,7 +79,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
 
     /// Fails if this host was revoked.
     pub(super) fn check_not_revoked(&self) -> Result<(), Error> {
-        if self.trust.has_left {
+        if self.trust.is_revoked {
             return Err(Error::conflict(format!(
                 "host {} was revoked and accepts no members",
                 self.here.host
