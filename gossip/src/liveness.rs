@@ -254,7 +254,9 @@ impl LivenessTracker {
             return if is_overdue { Liveness::Suspect } else { Liveness::Alive };
         }
         if self.down_since.is_none() && now < self.started_at + timings.detection {
-            return Liveness::Alive;
+            // A new host is not declared dead yet. If it became suspect after it started, it stays suspect.
+            let stays_suspect = self.liveness == Liveness::Suspect && self.heartbeat_at > self.started_at;
+            return if stays_suspect { Liveness::Suspect } else { Liveness::Alive };
         }
         if self.down_since.is_none() && self.has_heartbeat() && now < self.heartbeat_at + timings.silence_min
         {

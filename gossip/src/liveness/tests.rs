@@ -115,6 +115,14 @@ fn a_host_is_suspect_after_half_of_the_failure_timeout() {
 }
 
 #[test]
+fn a_new_host_that_crashes_stays_suspect_until_it_is_dead() {
+    check(
+        &[(0.0, Beats(1)), (1.0, StuckWithTimeout(2))],
+        &[(1.5, Alive), (2.2, Suspect), (3.5, Suspect), (5.8, Suspect), (6.1, Dead)],
+    );
+}
+
+#[test]
 fn a_silent_host_is_dead_after_the_detection_time_even_if_chitchats_timeout_is_longer() {
     check(&[(0.0, Beats(1)), (10.0, StuckWithTimeout(20))], &[(15.8, Suspect), (16.0, Dead), (60.0, Dead)]);
 }
