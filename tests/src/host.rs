@@ -282,14 +282,15 @@ impl Host {
         });
     }
 
-    /// Waits until the agent sees exactly `n` live hosts, including its own.
+    /// Waits until the agent sees exactly `n` live hosts, including its own, and no suspect host.
     #[track_caller]
     pub fn wait_hosts(&self, n: usize) {
         eventually(seconds(20), &format!("{} sees {n} live hosts", self.name), || {
             let hosts = self.warren(&["hosts", "-o", "json"]);
             want(hosts.code == 0, &hosts)?;
             let rows = hosts.rows();
-            want(rows.iter().filter(|row| row["liveness"] == "alive").count() == n, &rows)
+            let count = |liveness: &str| rows.iter().filter(|row| row["liveness"] == liveness).count();
+            want(count("alive") == n && count("suspect") == 0, &rows)
         });
     }
 

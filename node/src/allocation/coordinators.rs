@@ -165,21 +165,31 @@ impl Coordinators {
     /// stabilization period.
     pub fn coordinates(&self, resource: &Resource, now: Instant) -> bool {
         let recently = |down: Instant| now < down + self.stabilization_period;
-        self.check_ready(now).is_ok()
-            && self.outranks(resource, |other| other.eligible || other.down_since.is_some_and(recently))
+        let blocks = |other: &Candidate| other.eligible || other.down_since.is_some_and(recently);
+        self.check_ready(now).is_ok() && !self.ranked_higher(resource).any(blocks)
+    }
+
+    /// How long until this host takes a resource over from the hosts that outrank it and went down recently. Zero if
+    /// there are none.
+    pub fn time_until_takeover(&self, resource: &Resource, now: Instant) -> Duration {
+        let down = self.ranked_higher(resource).filter(|other| !other.eligible);
+        let last_down = down.filter_map(|other| other.down_since).max();
+        last_down.map_or(Duration::ZERO, |at| (at + self.stabilization_period).saturating_duration_since(now))
     }
 
     /// Whether this host outranks all known hosts, dead or alive, for a resource. If so, no host across a
     /// partition prefers the same resource.
     pub fn outranks_all(&self, resource: &Resource) -> bool {
-        self.outranks(resource, |_| true)
+        self.ranked_higher(resource).next().is_none()
     }
 
-    fn outranks(&self, resource: &Resource, counts: impl Fn(&Candidate) -> bool) -> bool {
+    /// The hosts, dead or alive, that outrank this host for a resource.
+    fn ranked_higher(&self, resource: &Resource) -> impl Iterator<Item = &Candidate> {
         let resource = resource.hash();
         let local = (rank(resource, self.local_hash), &self.local);
-        let mut others = self.others.iter().filter(|(_, candidate)| counts(candidate));
-        others.all(|(host, candidate)| (rank(resource, candidate.hash), host) < local)
+        let higher =
+            self.others.iter().filter(move |(host, other)| (rank(resource, other.hash), *host) > local);
+        higher.map(|(_, candidate)| candidate)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of complete allocations that involve several hosts.
 
 mod replaced;
+mod takeover;
 mod world;
 
 use std::collections::BTreeSet;

@@ -33,6 +33,8 @@ pub struct Attempt {
     is_silent: bool,
     /// Number of requests that timed out.
     pub(super) timeouts: usize,
+    /// The coordinator of the last address request, if that request timed out.
+    pub(super) silent_coordinator: Option<HostId>,
     /// Hosts that granted no address.
     pub(super) declined: BTreeSet<HostId>,
     /// The earliest time at which a host in `declined` can be asked again.
@@ -118,6 +120,9 @@ impl Attempt {
         use AllocationResponse as Response;
         self.timeouts += usize::from(response.is_none());
         self.is_silent |= response.is_none();
+        if matches!(request, AllocationRequest::Address { .. }) {
+            self.silent_coordinator = response.is_none().then(|| coordinator.clone());
+        }
         // A coordinator that has just started is ready after a stabilization period.
         let first_asked = *self.first_asked.entry(coordinator.clone()).or_insert(requested);
         let must_be_ready = requested > first_asked + self.retry_interval * ROUNDS_MAX;

@@ -50,7 +50,9 @@ impl Allocator<'_> {
         // If this host is the new coordinator, ask the requester to retry later: the previous coordinator may have
         // granted the resource recently.
         if coordinator == self.coordinators.local() {
-            AllocationResponse::RetryAfter(millis(self.coordinators.stabilization_period()))
+            AllocationResponse::RetryAfter(
+                millis(self.coordinators.time_until_takeover(resource, self.now)) + 1,
+            )
         } else {
             AllocationResponse::NotCoordinator(coordinator.clone())
         }

@@ -179,7 +179,14 @@ impl Allocator<'_> {
             if !is_member_address(subnet, address) {
                 return Err(AllocationError::OutsideSubnet(address, subnet));
             }
-            return self.to_coordinator(request(address, true), attempt, || format!("address {address}"));
+            let resource = || format!("address {address}");
+            return match &attempt.silent_coordinator {
+                // Report the host that did not respond, even if another host is the coordinator by now.
+                Some(silent) if attempt.is_over(self.now) => {
+                    Err(self.not_granted(resource(), silent, attempt))
+                }
+                _ => self.to_coordinator(request(address, true), attempt, resource),
+            };
         }
         match self.address_candidate(network, subnet, attempt, rng) {
             Some((coordinator, address))

@@ -123,8 +123,19 @@ impl World {
         name: &str,
         requirements: &Requirements,
     ) -> (Result<Allocation, AllocationError>, Duration) {
+        self.allocate_with(name, requirements, |_, _| {})
+    }
+
+    /// Like [`allocate`](Self::allocate), but calls `before_round` with the number of completed rounds.
+    pub fn allocate_with(
+        &mut self,
+        name: &str,
+        requirements: &Requirements,
+        mut before_round: impl FnMut(&mut World, u32),
+    ) -> (Result<Allocation, AllocationError>, Duration) {
         let (began, mut attempt) = (self.now, Attempt::default());
-        for _ in 0..100 {
+        for round in 0..100 {
+            before_round(self, round);
             let (now, mut rng) = (self.now, self.rng.clone());
             let node = self.node(name);
             let mut allocator = Allocator {
