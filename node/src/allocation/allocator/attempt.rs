@@ -73,6 +73,8 @@ impl<T> Granted<T> {
 impl Attempt {
     /// How long a coordinator has to respond.
     pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+    /// The shortest delay before hosts that declined are asked again.
+    const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 
     /// Begins a round and returns the attempt's deadline. The deadline allows for `ROUNDS_MAX` timeouts, plus one
     /// stabilization period for a coordinator to become ready.
@@ -189,11 +191,11 @@ impl Attempt {
         self.pause(requested, pause);
     }
 
-    /// Schedules a retry with the hosts that declined temporarily. Returns false if there are no such hosts, or if the
-    /// retry would miss the deadline.
-    pub(super) fn retry_declined(&mut self) -> bool {
-        let in_time = |retry_at: &Instant| self.deadline.is_none_or(|deadline| *retry_at < deadline);
-        let Some(retry_at) = self.retry_declined_at.take().filter(in_time) else { return false };
+    /// Schedules a retry with the hosts that declined temporarily, so that the attempt is waiting afterwards. Returns
+    /// false if there are no such hosts, or if the attempt would be over by then.
+    pub(super) fn retry_declined(&mut self, now: Instant) -> bool {
+        let retry_at = self.retry_declined_at.take().map(|at| at.max(now + Self::RETRY_DELAY_MIN));
+        let Some(retry_at) = retry_at.filter(|at| !self.is_over(*at)) else { return false };
         self.declined.clear();
         self.rounds_since_wait = 0;
         self.not_before = self.not_before.max(Some(retry_at));
@@ -220,16 +222,15 @@ impl Attempt {
             // addresses.
             self.rounds_since_wait = 0;
         }
-        let lost_address = self
-            .address
-            .take_if(|it| is_old(it.requested) || is_held(claims.address_claims(it.resource)))
-            .is_some();
+        let got_held_address =
+            self.address.as_ref().is_some_and(|it| is_held(claims.address_claims(it.resource)));
+        self.address.take_if(|it| is_old(it.requested) || got_held_address);
         let got_held_ordinal = self.ordinal.as_ref().is_some_and(|it| is_ordinal_held(it.resource));
-        let lost_ordinal = self.ordinal.take_if(|it| is_old(it.requested) || got_held_ordinal).is_some();
+        self.ordinal.take_if(|it| is_old(it.requested) || got_held_ordinal);
 
         let chose_address = matches!(requirements.address, AddressRequirement::Chosen(_));
         let chose_ordinal = ordinal.is_some_and(|ordinal| ordinal.chosen.is_some());
-        if (lost_address && chose_address) || (lost_ordinal && chose_ordinal) {
+        if (got_held_address && chose_address) || (got_held_ordinal && chose_ordinal) {
             // The coordinator may already see the holder's host as dead. Wait for this host's view to catch up.
             self.not_before = self.not_before.max(Some(allocator.now + self.retry_interval));
         } else if got_held_ordinal && self.is_last_call(allocator.now) {

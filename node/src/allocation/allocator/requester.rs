@@ -114,7 +114,7 @@ impl Allocator<'_> {
         }
         if needed.address != AddressRequirement::None && attempt.address.is_none() {
             match self.address_request(needed, attempt, rng) {
-                Err(_) if attempt.retry_declined() => {}
+                Err(_) if attempt.retry_declined(self.now) => {}
                 request => requests.push(request?),
             }
         }
