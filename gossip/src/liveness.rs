@@ -196,8 +196,8 @@ impl LivenessTracker {
 
     /// Whether heartbeats are arriving, even if the host does not count as alive yet.
     ///
-    /// Applies chitchat's timeout, because chitchat checks it only every few intervals. Limits it to the detection
-    /// time, because it is too long for a host whose heartbeats were infrequent.
+    /// Checks chitchat's timeout here, because chitchat checks it only every five intervals. Caps the timeout at the
+    /// detection time: infrequent heartbeats would otherwise make it too long.
     pub(crate) fn is_live(&self, now: Instant, timings: &Timings) -> bool {
         let timeout = self.timeout.map_or(timings.detection, |timeout| timeout.min(timings.detection));
         self.live_since.is_some() && now < self.heartbeat_at + timeout
@@ -254,9 +254,9 @@ impl LivenessTracker {
             return if is_overdue { Liveness::Suspect } else { Liveness::Alive };
         }
         if self.down_since.is_none() && now < self.started_at + timings.detection {
-            // A new host is not declared dead yet. If it became suspect after it started, it stays suspect.
-            let stays_suspect = self.liveness == Liveness::Suspect && self.heartbeat_at > self.started_at;
-            return if stays_suspect { Liveness::Suspect } else { Liveness::Alive };
+            // Detection has just started, so the host is not dead yet. A suspect stays suspect until it is heard
+            // from.
+            return if self.liveness == Liveness::Suspect { Liveness::Suspect } else { Liveness::Alive };
         }
         if self.down_since.is_none() && self.has_heartbeat() && now < self.heartbeat_at + timings.silence_min
         {
