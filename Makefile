@@ -80,7 +80,7 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation [HOSTS=1000] [ROUNDS=5] [PART=observation|throughput] [BEFORE=another/warren]
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation (options: docs/performance.md)
 	@.ci/deps bench
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))

@@ -49,6 +49,9 @@ pub fn idle(state: &Path) -> io::Result<Vec<Row>> {
             rows.extend(idle_in(&state.join(hosts), region)?);
         }
     }
+    if rows.is_empty() {
+        return Err(io::Error::other("the agent benchmark has two region sizes: set HOSTS to 100 or 1000"));
+    }
     Ok(rows)
 }
 

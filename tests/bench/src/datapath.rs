@@ -30,6 +30,8 @@ pub use peers::install;
 
 use crate::report::Row;
 
+/// The values of `PART`.
+pub const PARTS: [&str; 2] = ["observation", "throughput"];
 /// Number of rounds unless `ROUNDS` is set.
 const ROUNDS: usize = 5;
 /// Targets for one TCP stream: Mbit/s, and CPU seconds of both engines per Gbit.
@@ -73,6 +75,7 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     }
     let lab = Lab::new("bench");
     let hosts = [lab.host("a"), lab.host("b")];
+    hosts.iter().for_each(use_engine);
     lab::start(&hosts);
     let ours = join(&hosts, "ours");
     let pairs = [
@@ -108,7 +111,12 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Whether `PART` selects only this part of the benchmark: `observation` or `throughput`.
+/// Selects userspace WireGuard even if the kernel has the module, because the benchmark measures the engine.
+fn use_engine(host: &Host) {
+    host.set("wireguard.backend", "userspace");
+}
+
+/// Whether `PART` selects only this part of the benchmark.
 pub fn is_only(part: &str) -> bool {
     env::var("PART").is_ok_and(|selected| selected == part)
 }

@@ -1,9 +1,9 @@
 //! `make bench`: measures warren against its performance targets on this machine. Prints a table, and
 //! appends one JSON object per row to `target/bench.jsonl`:
-//! `{"bench","metric","value","margin","unit","peer","peer_value","ratio","target","ok"}`.
+//! `{"bench","binary","unix_s","metric","value","margin","unit","peer","peer_value","ratio","target","ok"}`.
 //!
 //! Exits with 0 if everything was measured, even if targets were missed: see `ok` in each row. Exits with 1 if a
-//! measurement failed, and with 2 for an unknown benchmark.
+//! measurement failed, and with 2 for an unknown benchmark or part.
 
 #![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
@@ -55,6 +55,13 @@ fn main() -> ExitCode {
         env::args().skip(1).flat_map(|a| a.split(',').map(str::to_owned).collect::<Vec<_>>()).collect();
     if let Some(name) = selected.iter().find(|name| !BENCHES.contains(&name.as_str())) {
         eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
+        return ExitCode::from(2);
+    }
+    if let Some(part) = env::var("PART").ok().filter(|part| !datapath::PARTS.contains(&part.as_str())) {
+        eprintln!(
+            "`{part}` is not a part of the datapath benchmark; choose from {}",
+            datapath::PARTS.join(", ")
+        );
         return ExitCode::from(2);
     }
     let wanted = |name: &str| selected.is_empty() || selected.iter().any(|selected| selected == name);

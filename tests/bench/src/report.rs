@@ -151,12 +151,15 @@ pub fn table(rows: &[Row]) {
     }
 }
 
-/// Appends the rows to a file of JSON lines.
+/// Appends the rows to a file of JSON lines. `binary` is null for the current build, and otherwise `WARREN_BIN`.
 pub fn append(file: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     let mut out = File::options().create(true).append(true).open(file)?;
+    let (binary, unix_s) = (std::env::var("WARREN_BIN").ok(), gossip::unix_ns() / 1_000_000_000);
     for row in rows {
         let line = json!({
             "bench": bench,
+            "binary": binary,
+            "unix_s": unix_s,
             "metric": row.metric,
             "value": row.value,
             "margin": row.margin,

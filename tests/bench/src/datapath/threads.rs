@@ -6,7 +6,7 @@ use std::path::Path;
 use tests::wait::{eventually, seconds, want};
 use tests::{Attached, Container, Host};
 
-use super::{ENGINE, ROUND_S, TestPath, flow, join, median, test_path};
+use super::{ENGINE, ROUND_S, TestPath, flow, join, median, test_path, use_engine};
 use crate::report::Row;
 
 const THREADS: [u16; 2] = [1, 2];
@@ -38,6 +38,7 @@ pub fn measure(hosts: &[Host; 2], pair: &[(Container, Attached); 2], rounds: usi
 /// Restarts the host's engine with this many worker threads.
 fn set_threads(host: &Host, threads: u16) {
     host.unset();
+    use_engine(host);
     host.set("wireguard.threads", &threads.to_string());
     host.stop_agent();
     host.restart_agent();
