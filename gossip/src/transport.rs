@@ -3,10 +3,10 @@
 //! In a gossip round, one host sends its digest in a SYN, and the other replies with its own in a SYN-ACK. chitchat
 //! builds and compares the digests, but [`Rounds`] decides when to send one. This avoids two costs:
 //!
-//! - Before each round that chitchat starts by itself, it scans every record of the region for old tombstones. So its
-//!   timer runs slowly, and the SYNs of those rounds are discarded.
-//! - To answer a SYN, chitchat compresses its digest an extra time, and panics if the result exceeds a datagram. So it
-//!   gets every digest as a SYN-ACK, and the reply is requested separately.
+//! - Before each round that chitchat starts by itself, it scans every record of the region for old tombstones. So the
+//!   gossip task gives chitchat a slow timer, and the transport discards the SYNs of those rounds.
+//! - To answer a SYN, chitchat compresses its digest an extra time, and panics if the result exceeds a datagram. So
+//!   the transport passes every digest to chitchat as a SYN-ACK, and then asks chitchat for a digest to reply with.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -62,7 +62,7 @@ pub(crate) struct Repair {
 }
 
 impl Rounds {
-    /// Also returns the receiver for the repairs that rounds find necessary.
+    /// Creates the shared state, and the receiver of the repair queue.
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Repair>) {
         let (repairs, needed) = mpsc::channel(REPAIRS_WAITING_MAX);
         let rounds = Self {
@@ -75,7 +75,7 @@ impl Rounds {
         (Arc::new(rounds), needed)
     }
 
-    /// Gets digests from this instance of chitchat from now on.
+    /// Sets the chitchat instance that provides digests, and drops pending requests.
     pub(crate) fn connect(&self, chitchat: &Arc<ChitchatHandle>) {
         let requests = DigestRequests { chitchat: Arc::downgrade(chitchat), pending: BTreeSet::new() };
         *self.requests.lock().unwrap_or_else(PoisonError::into_inner) = requests;
@@ -89,7 +89,7 @@ impl Rounds {
     /// Asks chitchat for its digest, unless the same message is already pending.
     fn request(&self, to: SocketAddr, message: RoundMessage) {
         let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
-        // An older generation of this host may have the same address.
+        // Never gossip with this host's own address, which its older generations may share.
         let chitchat =
             requests.chitchat.upgrade().filter(|own| own.chitchat_id().gossip_advertise_addr != to);
         if let Some(chitchat) = chitchat
@@ -185,7 +185,8 @@ struct WireSocket {
     generation: u64,
     /// Whether `recv` has been called before.
     received: bool,
-    /// Whether the last digest arrived in a SYN. chitchat compares it before it receives the next one.
+    /// Whether the last digest arrived in a SYN and needs a reply. One flag is enough, because chitchat handles one
+    /// digest at a time.
     is_replying: bool,
 }
 
@@ -209,7 +210,8 @@ impl Socket for WireSocket {
         Ok(self.wire.advertise())
     }
 
-    /// Sends only requested digests. chitchat's deltas are not sealed, so they only select records for frames.
+    /// Sends only requested digests. chitchat's deltas have no seals, so they are never sent: they only show
+    /// which records the other host lacks.
     async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
         match envelope.message {
             ChitchatMessage::Syn { cluster_id, digest } => {

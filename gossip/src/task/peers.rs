@@ -76,8 +76,8 @@ impl GossipTask {
         self.publish_view();
     }
 
-    /// Starts the gossip rounds of one interval: with random reachable hosts, suspects, silent hosts and a seed. The
-    /// last two let a region recover from a long partition.
+    /// Starts the gossip rounds of one interval: with random reachable hosts, suspects, hosts that are down, and a
+    /// seed. Contacting seeds and hosts that are down lets a region recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
         self.contact_random_hosts();
@@ -123,7 +123,7 @@ impl GossipTask {
         }
     }
 
-    /// Starts a gossip round with a few random hosts, and returns how many were contacted.
+    /// Starts a gossip round with each of a few random hosts, and returns how many were contacted.
     pub(super) fn contact_random_hosts(&self) -> usize {
         let chosen = self.builder.reachable().sample(&mut rand::rng(), FAN_OUT);
         let contacted = chosen.len();

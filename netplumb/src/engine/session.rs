@@ -85,7 +85,8 @@ impl Sessions {
             return (session.number, false);
         }
         if self.all.len() == SESSIONS_MAX {
-            // Evict a session that the peer cannot use yet, so that no packet is lost. Otherwise evict the last one.
+            // Prefer to evict a session that the peer cannot use yet, so that no packet is lost. If there is none,
+            // evict the last in the list.
             let unused =
                 self.all.iter().position(|session| !session.is_established && !session.is_unconfirmed);
             self.all.remove(unused.unwrap_or(SESSIONS_MAX - 1));

@@ -118,8 +118,6 @@ impl GossipCluster {
             generation_floor: 0,
             timings: Timings::of(self.settings.interval),
             eager_push: self.settings.eager_push,
-            // Skip digest compression if there are several cells, to save CPU time. Traffic is still counted as
-            // compressed.
             interner: self.parsed.clone(),
             now_ns: self.clock.clone(),
         };
