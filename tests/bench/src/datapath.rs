@@ -48,6 +48,9 @@ const CEILING: &str = "no WireGuard";
 /// Payload size of small datagrams, typical of a voice call.
 const SMALL: usize = 160;
 const SMALL_TIME: Duration = Duration::from_secs(2);
+/// Socket buffers of the program that receives the datagrams. The default buffer overflows while that program waits
+/// for a core. The large one shows what the path itself carries.
+const RECEIVE_BUFFERS: [(&str, Option<usize>); 2] = [("default", None), ("4 MiB", Some(4 << 20))];
 /// Duration of each TCP stream, in seconds.
 const ROUND_S: u64 = 5;
 
@@ -180,15 +183,20 @@ fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
 
 /// Measures the receive rate of small datagrams.
 fn small_datagrams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
-    let flows = run_rounds("UDP", paths, rounds, |test_path| flow::datagrams(test_path, SMALL_TIME, SMALL))?;
     let arrived = |figures: &[f64]| median(figures.iter().copied());
-    let rows = paths.iter().zip(&flows).skip(1).map(|(test_path, flow)| {
-        let metric = format!("UDP, {SMALL} bytes, receive rate, {ENGINE} vs {}", test_path.name);
-        Row::figure(metric, "k/s", arrived(&flows[0]))
-            .beside(test_path.name, arrived(flow))
-            .at_least(TARGET_DATAGRAMS)
-    });
-    Ok(rows.collect())
+    let mut rows = Vec::new();
+    for (buffer, buffer_bytes) in RECEIVE_BUFFERS {
+        let run = |test_path: &TestPath| flow::datagrams(test_path, SMALL_TIME, SMALL, buffer_bytes);
+        let flows = run_rounds("UDP", paths, rounds, run)?;
+        rows.extend(paths.iter().zip(&flows).skip(1).map(|(test_path, flow)| {
+            let metric =
+                format!("UDP, {SMALL} bytes, {buffer} receive buffer, {ENGINE} vs {}", test_path.name);
+            Row::figure(metric, "k/s", arrived(&flows[0]))
+                .beside(test_path.name, arrived(flow))
+                .at_least(TARGET_DATAGRAMS)
+        }));
+    }
+    Ok(rows)
 }
 
 /// Measures TCP throughput over an underlay without segmentation offload.

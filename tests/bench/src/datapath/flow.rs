@@ -5,6 +5,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::net::sockopt;
 use serde_json::Value;
 use tests::Netns;
 use tests::cost;
@@ -51,8 +52,19 @@ pub fn stream(test_path: &TestPath, seconds: u64) -> io::Result<Flow> {
 }
 
 /// Sends datagrams of this size as fast as possible. Returns the receive rate in thousands per second.
-pub fn datagrams(test_path: &TestPath, time: Duration, bytes: usize) -> io::Result<f64> {
+///
+/// `buffer_bytes` sets the receiver's socket buffer. Without root, `net.core.rmem_max` limits it.
+pub fn datagrams(
+    test_path: &TestPath,
+    time: Duration,
+    bytes: usize,
+    buffer_bytes: Option<usize>,
+) -> io::Result<f64> {
     let receiver = test_path.to.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    if let Some(size) = buffer_bytes {
+        sockopt::set_socket_recv_buffer_size_force(&receiver, size)
+            .or_else(|_| sockopt::set_socket_recv_buffer_size(&receiver, size))?;
+    }
     receiver.set_read_timeout(Some(QUIET))?;
     let to = (test_path.address, receiver.local_addr()?.port());
     let sender = test_path.from.try_enter(|| UdpSocket::bind("0.0.0.0:0"))??;
