@@ -71,7 +71,9 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     // After the other host's agent is killed, that host is still listed, but its clock cannot be checked.
     hosts[1].kill_agent();
     hosts[0].wait_hosts(1);
-    let found = problems(&doctor(&hosts[0], &[]));
+    let outcome = doctor(&hosts[0], &[]);
+    assert_eq!(outcome.code, 7, "a dead host is a failure: {outcome:?}");
+    let found = problems(&outcome);
     let clock =
         found.iter().find(|(check, _, detail)| check == "clock" && detail.contains("b is not responding"));
     assert!(clock.is_some_and(|(_, state, _)| state == "unknown"), "{found:?}");

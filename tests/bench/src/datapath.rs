@@ -49,7 +49,7 @@ const CEILING: &str = "no WireGuard";
 const SMALL: usize = 160;
 const SMALL_TIME: Duration = Duration::from_secs(2);
 /// Socket buffers of the program that receives the datagrams. The default buffer overflows while that program waits
-/// for a core. The large one shows what the path itself carries.
+/// for a core. The large buffer reduces this loss.
 const RECEIVE_BUFFERS: [(&str, Option<usize>); 2] = [("default", None), ("4 MiB", Some(4 << 20))];
 /// Duration of each TCP stream, in seconds.
 const ROUND_S: u64 = 5;

@@ -191,8 +191,10 @@ impl Attempt {
         self.pause(requested, pause);
     }
 
-    /// Schedules a retry with the hosts that declined temporarily, so that the attempt is waiting afterwards. Returns
-    /// false if there are no such hosts, or if the attempt would be over by then.
+    /// Schedules a retry with the hosts that declined temporarily. Returns false if there are no such hosts, or if the
+    /// attempt would be over by then.
+    ///
+    /// The retry is always later than `now`. Otherwise the current round would finish without an address.
     pub(super) fn retry_declined(&mut self, now: Instant) -> bool {
         let retry_at = self.retry_declined_at.take().map(|at| at.max(now + Self::RETRY_DELAY_MIN));
         let Some(retry_at) = retry_at.filter(|at| !self.is_over(*at)) else { return false };

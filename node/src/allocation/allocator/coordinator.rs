@@ -25,7 +25,7 @@ impl Allocator<'_> {
         if let Err(not_ready) = self.coordinators.check_ready(self.now) {
             let period = self.coordinators.stabilization_period();
             let wait = not_ready.until.map_or(period, |until| until.saturating_duration_since(self.now));
-            return AllocationResponse::RetryAfter(millis(wait) + 1);
+            return retry_after(wait);
         }
         let resource = request.resource();
         match request {
@@ -50,9 +50,7 @@ impl Allocator<'_> {
         // If this host is the new coordinator, ask the requester to retry later: the previous coordinator may have
         // granted the resource recently.
         if coordinator == self.coordinators.local() {
-            AllocationResponse::RetryAfter(
-                millis(self.coordinators.time_until_takeover(resource, self.now)) + 1,
-            )
+            retry_after(self.coordinators.time_until_takeover(resource, self.now))
         } else {
             AllocationResponse::NotCoordinator(coordinator.clone())
         }
@@ -155,6 +153,7 @@ fn taken(holder: &Claim) -> AllocationResponse {
     AllocationResponse::Taken { host: holder.host.clone(), member: Some(holder.member.clone()) }
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+/// Asks the requester to retry once `wait` has passed. Adds a millisecond, because `as_millis` rounds down.
+fn retry_after(wait: Duration) -> AllocationResponse {
+    AllocationResponse::RetryAfter(u64::try_from(wait.as_millis() + 1).unwrap_or(u64::MAX))
 }
