@@ -29,6 +29,7 @@ pub struct Docker {
     dir: PathBuf,
     driver: String,
     plugin: PathBuf,
+    options: Vec<String>,
     live_restore: Cell<bool>,
     daemon: Cell<Option<Child>>,
 }
@@ -37,6 +38,12 @@ impl Docker {
     /// Starts a daemon on a host and configures the host's agent to use it. The agent must not be running yet.
     #[track_caller]
     pub fn start(host: &Host) -> Docker {
+        Docker::start_with(host, &[])
+    }
+
+    /// Like [`Docker::start`], with more options for dockerd.
+    #[track_caller]
+    pub fn start_with(host: &Host, options: &[&str]) -> Docker {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         process::need(&["dockerd", "busybox", "iptables"]);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -46,6 +53,7 @@ impl Docker {
             dir: host.dir().join("docker"),
             plugin: Path::new("/run/docker/plugins").join(format!("{driver}.sock")),
             driver,
+            options: options.iter().map(|option| (*option).to_owned()).collect(),
             live_restore: Cell::new(false),
             daemon: Cell::new(None),
         };
@@ -94,6 +102,7 @@ impl Docker {
             .arg(format!("--exec-root={dir}/exec"))
             .arg(format!("--pidfile={dir}/dockerd.pid"))
             .arg("--debug")
+            .args(&self.options)
             .args(self.live_restore.get().then_some("--live-restore"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
