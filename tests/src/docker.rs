@@ -2,14 +2,16 @@
 //!
 //! Several daemons can run on one machine. If the machine cannot run Docker, starting a daemon panics with the reason,
 //! so tests that need Docker fail instead of being skipped.
+//!
+//! The programs come from `PATH`. `.ci/newest-docker` runs a test with a newer Docker than the machine's.
 
-use std::cell::Cell;
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -23,6 +25,22 @@ use crate::wait::{eventually, seconds, want};
 /// The default test image, which contains only BusyBox.
 pub const IMAGE: &str = "busybox:lab";
 
+/// The major version of the dockerd in `PATH`, such as 20 or 28.
+#[track_caller]
+pub fn major_version() -> u32 {
+    process::need(&["dockerd"]);
+    let output = Command::new("dockerd").arg("--version").output().expect("dockerd can be run");
+    let text = String::from_utf8_lossy(&output.stdout);
+    let major = text.strip_prefix("Docker version ").and_then(|rest| rest.split('.').next()?.parse().ok());
+    major.unwrap_or_else(|| panic!("no version in {text:?}"))
+}
+
+/// The options that make dockerd use the containerd image store, the default since Docker 29. `None` if the dockerd in
+/// `PATH` has no such option.
+pub fn containerd_store() -> Option<&'static [&'static str]> {
+    (major_version() >= 28).then_some(&["--feature=containerd-snapshotter=true"])
+}
+
 /// A Docker daemon. Dropping it stops the daemon and its containers.
 pub struct Docker {
     netns: Netns,
@@ -30,8 +48,8 @@ pub struct Docker {
     driver: String,
     plugin: PathBuf,
     options: Vec<String>,
-    live_restore: Cell<bool>,
-    daemon: Cell<Option<Child>>,
+    live_restore: AtomicBool,
+    daemon: Mutex<Option<Child>>,
 }
 
 impl Docker {
@@ -54,8 +72,8 @@ impl Docker {
             plugin: Path::new("/run/docker/plugins").join(format!("{driver}.sock")),
             driver,
             options: options.iter().map(|option| (*option).to_owned()).collect(),
-            live_restore: Cell::new(false),
-            daemon: Cell::new(None),
+            live_restore: AtomicBool::new(false),
+            daemon: Mutex::default(),
         };
         fs::create_dir_all(&docker.dir).unwrap_or_else(|e| panic!("{}: {e}", docker.dir.display()));
         host.set("docker.plugin", &docker.plugin.display().to_string());
@@ -87,7 +105,7 @@ impl Docker {
 
     /// Sets whether containers outlive the daemon. Takes effect at the next start.
     pub fn set_live_restore(&self, on: bool) {
-        self.live_restore.set(on);
+        self.live_restore.store(on, Ordering::Relaxed);
     }
 
     /// Starts the daemon and waits until it responds.
@@ -103,7 +121,7 @@ impl Docker {
             .arg(format!("--pidfile={dir}/dockerd.pid"))
             .arg("--debug")
             .args(&self.options)
-            .args(self.live_restore.get().then_some("--live-restore"))
+            .args(self.live_restore.load(Ordering::Relaxed).then_some("--live-restore"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(file);
@@ -117,12 +135,12 @@ impl Docker {
             let answer = self.run(&["version", "--format", "{{.Server.Version}}"]);
             want(answer.code == 0, &answer.stderr)
         });
-        self.daemon.set(Some(child));
+        *self.daemon() = Some(child);
     }
 
     /// Kills the daemon with SIGKILL. Its containers keep running.
     pub fn kill_daemon(&self) {
-        let mut child = self.daemon.take().expect("dockerd is running");
+        let mut child = self.daemon().take().expect("dockerd is running");
         process::signal(&child, Signal::KILL);
         child.wait().expect("a child can be waited for");
         // containerd exits with the daemon, but may remain a zombie. Remove its pid file, or the next daemon would
@@ -138,10 +156,14 @@ impl Docker {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn stop_daemon(&self) {
-        if let Some(mut child) = self.daemon.take() {
+        if let Some(mut child) = self.daemon().take() {
             process::signal(&child, Signal::TERM);
             eventually(seconds(60), "dockerd stops", || want(matches!(child.try_wait(), Ok(Some(_))), ""));
         }
+    }
+
+    fn daemon(&self) -> MutexGuard<'_, Option<Child>> {
+        self.daemon.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn import(&self) {
@@ -151,10 +173,23 @@ impl Docker {
 
     /// Runs `docker` against this daemon.
     pub fn run(&self, args: &[&str]) -> Outcome {
-        let mut command = process::command("docker", process::Place::Here);
+        self.client("docker", Path::new("."), args)
+    }
+
+    /// Runs Compose against this daemon, in the directory `dir`. Compose 1 puts `_` into the names of containers, where
+    /// later versions put `-`.
+    #[track_caller]
+    pub fn compose(&self, dir: &Path, args: &[&str]) -> Outcome {
+        process::need(&["docker-compose"]);
+        self.client("docker-compose", dir, args)
+    }
+
+    fn client(&self, program: &str, dir: &Path, args: &[&str]) -> Outcome {
+        let mut command = process::command(program, process::Place::Here);
         command.env("DOCKER_HOST", format!("unix://{}", self.socket().display()));
-        let output = command.args(args).output().unwrap_or_else(|e| panic!("cannot run docker: {e}"));
-        Outcome::of(format!("docker {}", args.join(" ")), &output)
+        command.env("BUILDX_CONFIG", self.dir.join("buildx")).current_dir(dir);
+        let output = command.args(args).output().unwrap_or_else(|e| panic!("cannot run {program}: {e}"));
+        Outcome::of(format!("{program} {}", args.join(" ")), &output)
     }
 
     /// Creates a Docker network called `name` for a private network.
@@ -256,7 +291,7 @@ fn copy(file: &Path, root: &Path) -> io::Result<()> {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        if let Some(mut child) = self.daemon.take() {
+        if let Some(mut child) = self.daemon().take() {
             let containers = self.run(&["ps", "-aq"]).stdout;
             let ids: Vec<&str> = containers.split_whitespace().collect();
             if !ids.is_empty() && !std::thread::panicking() {
