@@ -143,7 +143,15 @@ fn a_host_with_certificates_of_an_offline_ca_needs_no_token() {
 fn without_systemd_the_agent_runs_in_the_foreground() {
     let lab = Lab::new("up-foreground");
     let host = machine(&lab, Init::Nothing, "host-a", 1);
+    host.run("mkdir -p /etc/containers /opt/cni/bin").ok();
     let first = Foreground::up(&host, WARREN, "--region lab");
+    let plugin = host.run("/usr/local/lib/netavark/warren info && CNI_COMMAND=VERSION /opt/cni/bin/warren");
+    assert!(
+        ["api_version", "supportedVersions"].iter().all(|key| plugin.ok().stdout.contains(key)),
+        "{plugin:?}"
+    );
+    let hook = host.run("cat /usr/share/containers/oci/hooks.d/warren.json").json();
+    host.run(&format!("{} status", hook["hook"]["path"])).ok();
     assert!(first.output().contains("Region lab is up on host-a (192.0.2.1)."), "{}", first.output());
     let again = host.run(&format!("{WARREN} up"));
     assert!(again.ok().stdout.contains("Region lab is up"), "{again:?}");
@@ -156,4 +164,9 @@ fn without_systemd_the_agent_runs_in_the_foreground() {
     host.run(&format!("{WARREN} down")).ok();
     second.ended();
     assert_eq!(left(&host), "", "nothing is left");
+
+    // The agent starts even if the plugins cannot be installed.
+    host.run("cp /bin/true /usr/local/bin/warren").ok();
+    let third = Foreground::up(&host, WARREN, "--region lab");
+    assert!(third.output().contains("Podman and CNI runtimes cannot use"), "{}", third.output());
 }

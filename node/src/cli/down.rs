@@ -18,7 +18,7 @@ use crate::text::count;
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Leave the region and remove what `warren up` created: the host's certificate and its settings, the \
-                  services, and the private networks of this host's containers. The containers keep running. An \
+                  services and plugins, and the private networks of this host's containers. The containers keep running. An \
                   operator's own settings and certificates are kept."
 )]
 pub struct DownArgs {
@@ -49,8 +49,11 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     }
     membership.end(&config, &mut progress)?;
     reset::reset_host(&config, &log)?;
+    let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() && systemd::is_installed() {
-        systemd::uninstall(&InstalledFiles::new(&config.state_dir), &mut progress)?;
+        systemd::uninstall(&files, &mut progress)?;
+    } else {
+        files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
     }
     settings.remove_own();
     settings.save()?;

@@ -4,6 +4,7 @@ mod config_document;
 mod files;
 mod join;
 mod membership;
+mod program;
 mod progress;
 mod region_name;
 mod runtimes;
@@ -43,8 +44,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(
     long_about = "Set up this machine as a host in a region: create the region, its certificates and the network \
                   `private`, write \
-                  /etc/warren/agent.toml, install the systemd services and start them. Without systemd, the agent runs \
-                  in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
+                  /etc/warren/agent.toml, install the plugins for Podman and CNI, install the systemd services and \
+                  start them. Without systemd, the agent runs in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
                   `warren down` undoes it."
 )]
 pub struct UpArgs {
@@ -98,15 +99,31 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let has_changed = settings.save()? || is_certified || running.has_old_program();
     let report =
         Report { config: config.clone(), has_joined: is_certified && token.is_some(), is_new_region, out };
+    let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() {
-        let is_installed = systemd::install(&InstalledFiles::new(&config.state_dir), &mut progress)?;
+        let is_installed = systemd::install(&files, &mut progress)?;
         systemd::start(has_changed || is_installed, &mut progress)?;
-    } else if has_changed || !is_agent_running(&config) {
-        running.stop(&config, &mut progress)?;
-        return run_in_foreground(config, report, progress);
+    } else {
+        install_plugins(&files);
+        if has_changed || !is_agent_running(&config) {
+            running.stop(&config, &mut progress)?;
+            return run_in_foreground(config, report, progress);
+        }
     }
     report.print(&mut progress)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Installs the plugins and the hook on a machine without systemd. A failure is only reported, because the agent and
+/// Docker work without them.
+fn install_plugins(files: &InstalledFiles) {
+    if systemd::is_packaged(files) || !runtimes::is_any_present() {
+        return;
+    }
+    if let Err(error) = program::install(files).and_then(|(program, _)| runtimes::install(files, &program)) {
+        let hint = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+        output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {error}{hint}"));
+    }
 }
 
 /// Runs the agent in this process, and reports when it is ready.

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::cli::reset::gone;
@@ -61,6 +61,10 @@ impl InstalledFiles {
     /// Adds a path to the list before the file is created, so that a crash cannot leave an unlisted file behind.
     fn claim(&self, path: &Path) -> io::Result<()> {
         if !self.is_own(path) {
+            // A host with an operator's certificates has no state directory before the agent's first start.
+            if let Some(state_dir) = self.list.parent() {
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(state_dir)?;
+            }
             let mut list = File::options().append(true).create(true).open(&self.list)?;
             writeln!(list, "{}", path.display())?;
             list.sync_all()?;

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use super::files::InstalledFiles;
+use crate::error::Error;
 
 /// The runtimes' directories, and the plugin link to create in each.
 const PLUGINS: [(&str, &str); 3] = [
@@ -21,11 +22,21 @@ const ETC_HOOK_PATH: &str = "/etc/containers/oci/hooks.d/warren.json";
 /// The hook definition in `node/dist`, which packages install too.
 const HOOK: &str = include_str!("../../../dist/hooks.d/warren.json");
 
+/// Whether this machine has a runtime that needs a link or a hook.
+pub fn is_any_present() -> bool {
+    PLUGINS.iter().any(|(directory, _)| Path::new(directory).exists())
+}
+
 /// Installs links and hooks for the runtimes on this machine.
 ///
 /// # Errors
 /// A file cannot be written.
-pub fn install(files: &InstalledFiles, program: &Path) -> io::Result<()> {
+pub fn install(files: &InstalledFiles, program: &Path) -> Result<(), Error> {
+    write(files, program)
+        .map_err(|error| Error::failed(format!("cannot install plugins for container runtimes: {error}")))
+}
+
+fn write(files: &InstalledFiles, program: &Path) -> io::Result<()> {
     for (directory, link) in PLUGINS {
         if Path::new(directory).exists() {
             files.link(program, Path::new(link))?;

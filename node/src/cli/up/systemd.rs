@@ -1,13 +1,12 @@
 //! Installs and starts the systemd units that are embedded in this binary.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::files::InstalledFiles;
 use super::progress::Progress;
-use super::runtimes;
+use super::{program, runtimes};
 use crate::cli::pause;
 use crate::error::Error;
 
@@ -22,10 +21,6 @@ const UNITS: [(&str, &str); 4] = [
 const OWN_UNITS: &str = "/etc/systemd/system";
 /// Where packages install units.
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
-/// Directories from which a service may run programs. A binary in any other directory might belong to a user or
-/// disappear on reboot, or SELinux might prevent systemd from running it.
-const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
-const PROGRAM_COPY: &str = "/usr/local/bin/warren";
 
 const STARTING: &str = "starting the agent";
 const STOPPING: &str = "stopping the agent";
@@ -44,45 +39,30 @@ pub fn is_installed() -> bool {
     services().iter().any(|service| service.exists())
 }
 
+/// Whether a package or `make install` has installed the units, and with them the plugins and the hook.
+pub fn is_packaged(files: &InstalledFiles) -> bool {
+    services().iter().any(|service| files.is_foreign(service))
+}
+
 /// Installs the units. Also installs a copy of this binary if systemd cannot run it from its current location. Does
 /// nothing if a package or `make install` has already installed units. Returns whether anything changed.
 ///
 /// # Errors
 /// A file cannot be written, or another version of warren is already installed at the copy's destination.
 pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, Error> {
-    if services().iter().any(|service| files.is_foreign(service)) {
+    if is_packaged(files) {
         return Ok(false);
     }
-    let (program, mut has_changed) = program(files)?;
+    let (program, mut has_changed) = program::install(files)?;
     for (name, text) in UNITS {
         let text = text.replace("ExecStart=/usr/bin/warren", &format!("ExecStart={}", program.display()));
         has_changed |= write(files, &Path::new(OWN_UNITS).join(name), text.as_bytes(), 0o644)?;
     }
-    runtimes::install(files, &program)
-        .map_err(|error| Error::failed(format!("cannot install plugins for container runtimes: {error}")))?;
+    runtimes::install(files, &program)?;
     if has_changed {
         systemctl(&["daemon-reload"], progress, STARTING)?;
     }
     Ok(has_changed)
-}
-
-/// Returns the path of the binary that the services should run, and whether this call installed or updated that binary.
-fn program(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
-    let failed = |error| Error::failed(format!("cannot read the warren binary: {error}"));
-    let own = std::env::current_exe().map_err(failed)?;
-    if PROGRAMS.iter().any(|dir| own.starts_with(dir)) {
-        return Ok((own, false));
-    }
-    let (copy, bytes) = (PathBuf::from(PROGRAM_COPY), fs::read("/proc/self/exe").map_err(failed)?);
-    if !files.is_foreign(&copy) {
-        let is_new = write(files, &copy, &bytes, 0o755)?;
-        return Ok((copy, is_new));
-    }
-    if fs::read(&copy).is_ok_and(|there| there == bytes) {
-        return Ok((copy, false));
-    }
-    let message = format!("{PROGRAM_COPY} and {} are different versions of warren", own.display());
-    Err(Error::conflict(message).hint(format!("run `{PROGRAM_COPY} up`, or remove that file first")))
 }
 
 fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result<bool, Error> {

@@ -1,0 +1,37 @@
+//! Chooses the binary that systemd and container runtimes run.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::files::InstalledFiles;
+use crate::error::Error;
+
+/// Directories from which a service may run programs. A binary in any other directory might belong to a user or
+/// disappear on reboot, or SELinux might prevent systemd from running it.
+const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
+const PROGRAM_COPY: &str = "/usr/local/bin/warren";
+
+/// Returns the path of the binary to run, and whether this call installed or updated that binary.
+///
+/// # Errors
+/// The copy cannot be written, or another version of warren is in its place.
+pub fn install(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
+    let failed = |error| Error::failed(format!("cannot read the warren binary: {error}"));
+    let own = std::env::current_exe().map_err(failed)?;
+    if PROGRAMS.iter().any(|dir| own.starts_with(dir)) {
+        return Ok((own, false));
+    }
+    let (copy, bytes) = (PathBuf::from(PROGRAM_COPY), fs::read("/proc/self/exe").map_err(failed)?);
+    if !files.is_foreign(&copy) {
+        let is_new = files.write(&copy, &bytes, 0o755).map_err(|error| {
+            Error::failed(format!("cannot write {PROGRAM_COPY}: {error}"))
+                .hint("install warren in a system binary directory, and run `warren up` with that copy")
+        })?;
+        return Ok((copy, is_new));
+    }
+    if fs::read(&copy).is_ok_and(|there| there == bytes) {
+        return Ok((copy, false));
+    }
+    let message = format!("{PROGRAM_COPY} and {} are different versions of warren", own.display());
+    Err(Error::conflict(message).hint(format!("run `{PROGRAM_COPY} up`, or remove that file first")))
+}
