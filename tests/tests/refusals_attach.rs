@@ -189,10 +189,15 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
         let rows = hosts[1].members();
         want(rows.iter().any(|row| row["member"] == member), rows)
     });
-    for container in [&there, &here] {
-        container.attach(PN, AP, &["--ordinal", "7"]).refused(6, &["ordinal 7 of web", member, "host a"]);
-        container.attach(PN, AP, &["--address", "10.240.0.7"]).refused(6, &["10.240.0.7", member]);
+    for (container, who) in [(&there, "a container"), (&here, "container c1")] {
+        let holder = format!("held by {who} of app {AP} on host a");
+        container.attach(PN, AP, &["--ordinal", "7"]).refused(6, &["ordinal 7 of web", &holder, "--ordinal"]);
+        container
+            .attach(PN, AP, &["--address", "10.240.0.7"])
+            .refused(6, &["10.240.0.7", &holder, "--address"]);
     }
+    let listed = hosts[1].warren(&["ps", "--all"]).ok().stdout.clone();
+    assert!(listed.trim_end().ends_with(&format!("({AP})")), "{listed}");
     here.attach(PN, AP, &["--id", "c1"]).refused(6, &["c1", "another network namespace"]);
     // The same ordinal in another type or app does not conflict, nor does the same address in another network.
     far.attach(PN, AP, &["--type", "worker", "--ordinal", "7"]).ok();

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use gossip::View;
-use gossip::id::{AppId, HostId, NetworkId, ProcessType};
+use gossip::id::{AppId, HostId, IdOrName, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
 use netplumb::kernel::Kernel;
 use tokio::sync::oneshot;
@@ -15,11 +15,12 @@ use tokio::time::Instant;
 use super::command::{Blocked, Command, Round};
 use super::pending_attaches::PendingAttach;
 use super::{EventLoop, Handle};
-use crate::allocation::allocator::{Allocation, AllocationError};
+use crate::allocation::allocator::{Allocation, AllocationError, ResourceHolder};
 use crate::allocation::{
     AllocationRequest, Allocator, Attempt, Coordinators, Disputes, Grants, Ledger, Next, Requirements,
 };
 use crate::error::{Error, ErrorKind};
+use crate::model::Entry;
 use crate::store::Store;
 
 /// Time until the next round when this host is not ready yet.
@@ -79,8 +80,39 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Next::Have(allocation) => Ok(allocation),
             Next::Ask(requests) => Err(Blocked::Ask(attempt, requests)),
             Next::Wait(until, reason) => Err(Blocked::Wait(attempt, until, reason)),
-            Next::Refused(error) => Err(Blocked::Failed(error.into())),
+            Next::Refused(error) => Err(Blocked::Failed(self.refusal(requirements.network, error))),
         }
+    }
+
+    /// The error for the caller. It names the holder's container, because the allocator knows only the member's id.
+    fn refusal(&self, network: NetworkId, error: AllocationError) -> Error {
+        let names =
+            error.holder().and_then(|holder| Some((holder.to_string(), self.describe(network, holder)?)));
+        let error = Error::from(error);
+        match names {
+            Some((by_id, by_name)) => Error { message: error.message.replace(&by_id, &by_name), ..error },
+            None => error,
+        }
+    }
+
+    /// Describes a holder whose record has arrived.
+    fn describe(
+        &self,
+        network: NetworkId,
+        ResourceHolder { host, member }: &ResourceHolder,
+    ) -> Option<String> {
+        let member = member.as_ref()?;
+        let record = self.view.hosts.get(host)?.records.members.get(&(network, member.clone()))?;
+        let own = self.journal.get(member).map(|entry| entry.container.as_str());
+        let app = IdOrName::new(record.app, record.app_name.clone());
+        let who = match own.or(record.discovery.aliases.first().map(Name::as_str)) {
+            _ if record.app == Entry::unidentified_app() => "a container that is starting".to_owned(),
+            Some(container) => format!("container {container} of app {app}"),
+            None => format!("a container of app {app}"),
+        };
+        let left =
+            if record.state == MemberState::Released { ", which has just left the network" } else { "" };
+        Some(format!("{who} on host {host}{left}"))
     }
 
     /// Returns the counter for a new claim to these resources. If their last holder was on a removed host, the counter
@@ -210,7 +242,7 @@ impl From<AllocationError> for Error {
                 "detach members, or use another network; a full network reuses released addresses immediately",
             ),
             AllocationError::Unreachable { .. } | AllocationError::NotReady { .. } => {
-                (ErrorKind::Unavailable, "attach again; `warren hosts` shows which hosts respond")
+                (ErrorKind::Unavailable, "try again; `warren hosts` shows which hosts respond")
             }
         };
         Error::new(kind, error.to_string()).hint(hint)

@@ -88,6 +88,13 @@ impl MemberRow {
         let app = IdOrName::new(self.app, self.app_name.clone());
         text::member_name(&network, &app, &self.process, self.ordinal)
     }
+
+    /// The container's name. Other hosts publish it as the first alias; without one, this is the app in parentheses.
+    pub fn container_name(&self) -> String {
+        let published = || self.aliases.first().map(Name::to_string);
+        let app = || format!("({})", IdOrName::new(self.app, self.app_name.clone()));
+        self.container.clone().or_else(published).unwrap_or_else(app)
+    }
 }
 
 pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<MemberRow>> {

@@ -111,7 +111,7 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
             state.to_owned(),
             m.host.to_string(),
             m.ifname.clone().unwrap_or_else(|| "-".into()),
-            m.container.clone().unwrap_or_else(|| "-".into()),
+            m.container_name(),
             m.network.to_string(),
             m.app.to_string(),
         ]

@@ -84,6 +84,18 @@ pub struct ResourceHolder {
     pub member: Option<MemberId>,
 }
 
+impl AllocationError {
+    /// The holder of the resource that was asked for.
+    pub fn holder(&self) -> Option<&ResourceHolder> {
+        match self {
+            AllocationError::AddressHeld { holder, .. } | AllocationError::OrdinalHeld { holder, .. } => {
+                Some(holder)
+            }
+            _ => None,
+        }
+    }
+}
+
 impl fmt::Display for ResourceHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.member {
