@@ -3,6 +3,7 @@
 pub mod cdi;
 pub mod cni;
 pub mod docker;
+mod hints;
 pub mod hook;
 pub mod netavark;
 pub mod networks;

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use serde::Deserialize;
 
+use super::hints::Caller;
 use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
 use crate::client::{Client, member_path};
 use crate::error::Error;
@@ -60,6 +61,10 @@ impl State {
 
 /// Attaches or detaches the container. The state indicates which hook this is.
 pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
+    handle(client, args).map_err(|error| Caller::Hook.reword(error))
+}
+
+fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
     let mut text = String::new();
     let read = std::io::stdin().read_to_string(&mut text).map_err(|e| e.to_string());
     let state = read.and_then(|_| serde_json::from_str::<State>(&text).map_err(|e| e.to_string()));

@@ -12,6 +12,7 @@ use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::hints::Caller;
 use super::podman;
 use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
@@ -79,7 +80,7 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
         _ => Ok(()),
     };
     let read = read.map_err(|e| Error::failed(format!("standard input: {e}")));
-    match read.and_then(|()| answer(&client, &arguments, &text)) {
+    match read.and_then(|()| answer(&client, &arguments, &text)).map_err(|e| Caller::Podman.reword(e)) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(answer)) => {
             print(&answer.to_string());
