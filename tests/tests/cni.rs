@@ -246,6 +246,66 @@ fn nomad_job_group_and_index_become_app_type_and_ordinal() {
     lab.assert_clean();
 }
 
+#[test]
+fn nomad_names_that_are_not_dns_labels_are_mapped() {
+    let lab = Lab::new("cni-names");
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    let mut config = config(host, "1.0.0");
+    config.as_object_mut().unwrap().remove("app");
+    config["network"] = json!("shop");
+    for (id, job, group, expected) in [
+        ("c1", "backup/periodic-1700000000", "api_server", "api-server.backup.shop.internal"),
+        ("c2", "Encode/dispatch-1700000000-c26b7a14", "Web", "web.encode.shop.internal"),
+    ] {
+        let container = host.bare_container(id);
+        let path = container.netns().path().display().to_string();
+        let arguments = format!("NOMAD_JOB_ID={job};NOMAD_GROUP_NAME={group}");
+        let of = [&of(&container, &path)[..], &[("CNI_ARGS", &arguments)]].concat();
+        let (ok, reply) = call("ADD", &config, &of);
+        assert!(ok, "{reply}");
+        assert_eq!(container.addresses(expected).len(), 1, "{expected}: {:?}", host.members());
+
+        // The hint names the argument, not a flag of `warren attach`.
+        let second = host.bare_container(&format!("{id}-second"));
+        let (path, arguments) =
+            (second.netns().path().display().to_string(), format!("{arguments};WARREN_ORDINAL=1"));
+        let of = [&self::of(&second, &path)[..], &[("CNI_ARGS", &arguments)]].concat();
+        let (ok, reply) = call("ADD", &config, &of);
+        assert!(!ok && reply["details"].as_str().unwrap().starts_with("omit WARREN_ORDINAL"), "{reply}");
+    }
+}
+
+#[test]
+fn check_fails_without_the_interface_its_address_or_its_route() {
+    let lab = Lab::new("cni-check");
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    let config = config(host, "1.1.0");
+    let container = host.bare_container("c1");
+    let path = container.netns().path().display().to_string();
+    let (ok, result) = call("ADD", &config, &of(&container, &path));
+    assert!(ok && call("CHECK", &config, &of(&container, &path)).0, "{result}");
+    // The agent would repair the container at once, so CHECK gets a namespace that is built up step by step.
+    let damaged = host.bare_container("damaged");
+    let path = damaged.netns().path().display().to_string();
+    let check = || call("CHECK", &config, &of(&container, &path));
+    let (address, subnet) = (&result["ips"][0]["address"], &result["routes"][0]["dst"]);
+    for (missing, repair) in [
+        ("no interface eth1", "ip link add eth1 type bridge".to_owned()),
+        ("no address", format!("ip address add {} dev eth1", address.as_str().unwrap())),
+        ("no route", "ip link set eth1 up".to_owned()),
+        ("no route", format!("ip route add {} dev eth1", subnet.as_str().unwrap())),
+    ] {
+        let (ok, reply) = check();
+        assert!(!ok && reply["msg"].as_str().unwrap().contains(missing), "{missing}: {reply}");
+        damaged.netns().run(&repair);
+    }
+    assert_eq!(check(), (true, Value::Null));
+    damaged.destroy();
+    assert!(!check().0, "the namespace is gone");
+}
+
 /// A containerd container. `ctr run --cni` runs in its own mount namespace, because it reads only `/etc/cni` and
 /// `/opt/cni`.
 struct Ctr<'a> {
