@@ -59,7 +59,7 @@ pub struct AttachOptions {
     /// Name of the interface in the container. Default: the first free `wgN`.
     #[serde(default)]
     pub ifname: Option<String>,
-    /// The address. Default: any free one.
+    /// The address. Default: the one that the container had last, or else any free one.
     #[serde(default)]
     pub address: Option<Ipv4Addr>,
     /// The ports that the member publishes as SRV records.
@@ -78,6 +78,20 @@ pub struct AttachOptions {
     /// Milliseconds to wait until other hosts confirm the member. Default: 250.
     #[serde(default)]
     pub wait_ms: Option<u64>,
+    /// The runtime's id for the container. The member can be read and detached by this id, even after a rename.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_id: Option<String>,
+    /// A container gets the address that the last one with this name had on this host, if it is free. Default: the
+    /// container's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable_name: Option<String>,
+    /// More names for the member in DNS.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<schema::Name>")]
+    pub aliases: Vec<Name>,
+    /// What the container's user asked for but will not get. Listed in the agent's status while the member exists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl AttachOptions {
@@ -94,6 +108,10 @@ impl AttachOptions {
             netns,
             resolv_conf: None,
             wait_ms: None,
+            container_id: None,
+            stable_name: None,
+            aliases: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 }

@@ -17,7 +17,7 @@ use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 
-use crate::model::{Entry, Invitations, Item, ItemId};
+use crate::model::{Entry, FormerAddresses, Invitations, Item, ItemId};
 use crate::state::Event;
 
 pub use directory::{DirStore, forget_region, known_hosts, lock_directory};
@@ -43,6 +43,8 @@ pub struct StoredState {
     pub draining: bool,
     /// The invitations of this host.
     pub invitations: Invitations,
+    /// The addresses that containers on this host had last.
+    pub former_addresses: FormerAddresses,
     /// The region's statements.
     pub statements: Statements,
     /// The most recent events on this host, oldest first.
@@ -61,7 +63,9 @@ impl StoredState {
         let draining = self.draining.then_some(Item::Draining);
         let invitations =
             (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
+        let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
         let others = removed.into_iter().chain(draining).chain(invitations);
+        let others = others.chain(former.map(Item::FormerAddresses));
         members.chain(networks).chain(others).map(|item| (item.id(), item)).collect()
     }
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use gossip::id::{IdOrName, MemberId, NetworkId};
 use gossip::port::Port;
-use gossip::record::{MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
+use gossip::record::{Discovery, MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel};
 
@@ -56,10 +56,11 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         let ifname = interface(options.ifname.as_deref(), &container, is_assigned)?;
         let app = app?;
         let app_id = app.id(network);
+        let stable_name = options.stable_name.as_deref().unwrap_or(&name);
         let requirements = Requirements {
             network,
             subnet,
-            address: options.address.map_or(AddressRequirement::Any, AddressRequirement::Chosen),
+            address: self.address_requirement(network, options.address, Some(stable_name)),
             ordinal: Some(OrdinalRequirement {
                 app: app_id,
                 process: options.process.clone(),
@@ -75,6 +76,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             counter: self.claim_counter(network, Some(address), ordinal),
             member: MemberId::random(),
             container: name,
+            container_id: options.container_id,
+            stable_name: options.stable_name,
+            warnings: options.warnings,
             network,
             claim: self.with_forwarding(network, with_name(allocation.network, &written), options.forward),
             app: app_id,
@@ -93,13 +97,27 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             key_since_ms: self.events.now_ms(),
             private_key,
             ports: options.ports,
-            discovery: Default::default(),
+            discovery: Discovery { aliases: options.aliases, ..Discovery::default() },
             state: MemberState::Joining,
             endpoint: None,
             resolv_conf: options.resolv_conf.filter(|path| path.ends_with(PODMAN_RESOLV_CONF)),
         };
         self.journal_mut().insert(entry.clone());
         Ok(AddOutcome::New(Box::new(entry), self.hosts_in(network)))
+    }
+
+    /// The address to allocate: the chosen one, or else the one that this name had last, or else any.
+    pub(super) fn address_requirement(
+        &self,
+        network: NetworkId,
+        chosen: Option<Ipv4Addr>,
+        name: Option<&str>,
+    ) -> AddressRequirement {
+        match (chosen, name.and_then(|name| self.journal.former_address(network, name))) {
+            (Some(chosen), _) => AddressRequirement::Chosen(chosen),
+            (None, Some((address, released))) => AddressRequirement::Former(address, released),
+            (None, None) => AddressRequirement::Any,
+        }
     }
 
     /// Handles a container that is already a member of the network: an identical attach changes nothing, and a
@@ -229,8 +247,9 @@ fn check_same(entry: &Entry, name: &str, options: &AttachOptions) -> Result<(), 
         let asked = asked.filter(|asked| *asked != current)?;
         Some(format!("its {what} is {current}, not {asked}"))
     };
-    // The container name of a recovered member is unknown, so it cannot be compared.
-    let name = (entry.container != entry.member.as_str()).then(|| name.to_owned());
+    // The container name of a recovered member is unknown, and that of a container with an id may have changed.
+    let has_same_id = options.container_id.as_deref().is_some_and(|id| entry.container_id() == Some(id));
+    let name = (entry.container != entry.member.as_str() && !has_same_id).then(|| name.to_owned());
     let ordinal = entry.ordinal.map_or_else(|| "none".to_owned(), |ordinal| ordinal.to_string());
     let ports = |ports: &[Port]| {
         let mut ports: Vec<String> = ports.iter().map(Port::to_string).collect();

@@ -15,7 +15,7 @@ use super::command::{AddOutcome, Command};
 use super::handle::{ATTACH_TIMEOUT, kernel_timeout};
 use super::host_requests::{ConfirmationRequest, PublishedClaim};
 use super::pending_attaches::PendingAttach;
-use crate::attach::{AttachRequest, Netns, check_ifname, check_naming};
+use crate::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
 use crate::error::Error;
 use crate::model::{Entry, ItemId};
 use crate::store::Store;
@@ -66,6 +66,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         let options = &request.options;
         check_naming(&request.container, options.ordinal, &options.ports)?;
+        options.container_id.as_deref().map_or(Ok(()), |id| check_naming(id, None, &[]))?;
         options.ifname.as_deref().map_or(Ok(()), check_ifname)?;
         let mut delay = AllocationDelay::default();
         let (entry, hosts) = match self.add_member(&request, deadline, &pending, &mut delay).await? {
@@ -147,17 +148,26 @@ impl<K: Kernel, S: Store> Handle<K, S> {
                     .hint("see the agent's log for the operation that is stuck"));
                 }
                 AddOutcome::Leaving(until) => tokio::time::sleep_until(until).await,
-                AddOutcome::NameTaken(entry) => self.release_name(*entry, name_deadline).await?,
+                AddOutcome::NameTaken(entry) => {
+                    self.release_name(*entry, request.options.container_id.as_deref(), name_deadline).await?;
+                }
             }
         }
     }
 
-    /// Frees the container name that `entry` uses, by detaching that member if its container has exited. Otherwise
-    /// sleeps briefly so that the caller can retry, or fails if the deadline has passed.
-    async fn release_name(&self, entry: Entry, deadline: Instant) -> Result<(), Error> {
+    /// Frees the container name that `entry` uses, for the container with the id `new_id`. Detaches the member if its
+    /// container has exited. Otherwise sleeps briefly so that the caller can retry, or fails if the deadline has passed.
+    async fn release_name(&self, entry: Entry, new_id: Option<&str>, deadline: Instant) -> Result<(), Error> {
         if !self.kernel.netns_exists(&entry.netns, entry.inode).await {
             tracing::info!(member = %entry.member, container = %entry.container, "container restarted: detaching its previous member");
             return self.end(entry.member).await.map(|_| ());
+        }
+        // A runtime's names are unique, so the member's container has been renamed.
+        let is_other = |id: &&str| new_id.is_some_and(|new| new != *id) && *id != entry.container;
+        if let Some(id) = entry.container_id().filter(is_other).map(str::to_owned) {
+            return self
+                .identify_member(&entry.member, MemberSpec { container: id, ..MemberSpec::of(&entry) })
+                .await;
         }
         if Instant::now() < deadline {
             tokio::time::sleep(NAME_INTERVAL).await;

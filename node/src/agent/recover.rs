@@ -148,6 +148,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             counter: record.counter,
             endpoint: None,
             resolv_conf: None,
+            container_id: None,
+            stable_name: None,
+            warnings: Vec::new(),
         };
         let what = format!(
             "member {} of {} recovered from the region's records, in {}",

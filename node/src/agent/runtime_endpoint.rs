@@ -47,11 +47,12 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         network: IdOrName<NetworkId>,
         subnet: Option<Ipv4Net>,
         address: Option<Ipv4Addr>,
+        container: Option<String>,
     ) -> Result<Entry, Error> {
         let host = self.kernel.inspect_container(&NetnsSource::Path(HOST_NETNS.into())).await;
         let host = host.map_err(|e| Error::from(&e))?;
         self.check_guard(&host)?;
-        let asked = Box::new(Reservation { network, subnet, address, host });
+        let asked = Box::new(Reservation { network, subnet, address, container, host });
         let command = |attempt, reply| Command::ReserveAddress(asked.clone(), attempt, reply);
         self.allocate(Some(Instant::now() + ATTACH_TIMEOUT), command).await
     }
@@ -63,7 +64,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let bound = match self.bind_once(&binding).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
                 // Reserve the address again, because the reservation was lost when the agent restarted.
-                self.reserve_address(binding.network.clone(), None, Some(binding.address)).await?;
+                self.reserve_address(binding.network.clone(), None, Some(binding.address), None).await?;
                 self.bind_once(&binding).await
             }
             Err(error) if error.kind == ErrorKind::Conflict => {
@@ -189,7 +190,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             subnet: known
                 .or(asked.subnet)
                 .unwrap_or_else(|| self.new_subnet(&asked.network, std::iter::empty())),
-            address: asked.address.map_or(AddressRequirement::Any, AddressRequirement::Chosen),
+            address: self.address_requirement(network, asked.address, asked.container.as_deref()),
             ordinal: None,
         };
         let allocation = self.allocate(&requirements, attempt)?;
@@ -222,6 +223,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             counter: self.claim_counter(network, Some(address), None),
             endpoint: Some(RuntimeEndpoint::Reserved),
             resolv_conf: None,
+            container_id: None,
+            stable_name: asked.container,
+            warnings: Vec::new(),
         };
         self.journal_mut().insert(entry.clone());
         Ok(entry)
@@ -301,6 +305,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         Ok(Entry {
             counter,
             container: spec.container,
+            stable_name: None,
             app,
             app_name: spec.app.name().cloned(),
             process: spec.process,

@@ -41,7 +41,7 @@ use crate::certificates::Certificates;
 use crate::config::{Config, Underlay};
 use crate::dns::{DnsService, DnsSockets};
 use crate::metrics::Metrics;
-use crate::model::{Entry, Invitations, Item, ItemId, Journal};
+use crate::model::{Entry, FormerAddresses, Invitations, Item, ItemId, Journal};
 use crate::projection::{self, LocalHost};
 use crate::state::{AgentState, HostFacts, JournalStatus, KernelStatus};
 use crate::store::{Store, StoredState};
@@ -172,6 +172,7 @@ struct Restored {
     known_hosts: Vec<gossip::KnownHost>,
     draining: bool,
     invitations: Invitations,
+    former_addresses: FormerAddresses,
     events: EventLog,
     /// If false, members may have to be recovered from the region's records.
     is_journal_complete: bool,
@@ -185,6 +186,7 @@ impl Restored {
             Journal::restore(mem::take(&mut self.entries), mem::take(&mut self.networks), cool_down_ends);
         journal.set_draining(self.draining);
         *journal.invitations_mut() = mem::take(&mut self.invitations);
+        journal.former_addresses = mem::take(&mut self.former_addresses);
         for (node_id, generation) in mem::take(&mut self.removed_hosts) {
             journal.remove_host(node_id, generation);
         }
@@ -212,6 +214,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         damaged,
         removed_hosts,
         invitations,
+        former_addresses,
         statements,
         events,
     } = stored;
@@ -239,6 +242,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         known_hosts: known,
         draining,
         invitations,
+        former_addresses,
         events: EventLog::new(clock.clone(), events),
         is_journal_complete,
         join_delay,

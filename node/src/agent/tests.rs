@@ -42,7 +42,7 @@ async fn every_way_to_attach_enforces_the_same_limits() {
     assert!(refusal.kind == ErrorKind::Invalid && refusal.hint.is_some(), "{refusal:?}");
 
     // Attach as the Docker driver does, with a spec taken from the container's labels.
-    let reserved = agent.handle.reserve_address(private.into(), None, None).await.unwrap();
+    let reserved = agent.handle.reserve_address(private.into(), None, None, None).await.unwrap();
     let naming = MemberSpec {
         container: "c2".into(),
         app: entry(1, MemberState::Ready).app.into(),

@@ -10,7 +10,7 @@ pub use error::{AllocationError, ResourceHolder};
 
 use std::net::Ipv4Addr;
 
-use gossip::id::{AppId, HostId, NetworkId, ProcessType};
+use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::NetworkRecord;
 use ipnet::Ipv4Net;
 use tokio::time::Instant;
@@ -62,7 +62,7 @@ pub struct OrdinalRequirement {
 }
 
 /// The address that a member needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressRequirement {
     /// No address: the member has one, or there is no member.
     None,
@@ -70,6 +70,8 @@ pub enum AddressRequirement {
     Any,
     /// The address that the caller chose.
     Chosen(Ipv4Addr),
+    /// The address that the container had last, if it is free or cooling down after this member. Otherwise any address.
+    Former(Ipv4Addr, Option<MemberId>),
 }
 
 /// The resources that a member or a new network gets.

@@ -238,3 +238,8 @@ fn networks_of_container(state: &AgentState, entry: &Entry) -> Vec<String> {
     beside.sort_by_key(|e| (e.ifname.len(), &e.ifname));
     beside.iter().map(|e| e.network.to_string()).collect()
 }
+
+/// What containers on this host were started with, but do not get.
+pub(super) fn warnings(state: &crate::state::AgentState) -> Vec<String> {
+    state.journal.live().flat_map(|entry| entry.warnings.clone()).collect()
+}

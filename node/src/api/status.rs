@@ -187,7 +187,7 @@ pub(super) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
         ready: problems::not_ready(&state, &api.config).is_none(),
         draining: state.journal.draining(),
         problems: problems::all(api, &state, &ledger),
-        warnings: region::warnings(api, &state),
+        warnings: [super::members::warnings(&state), region::warnings(api, &state)].concat(),
         hosts,
         networks: ledger.networks.len(),
         members: state.journal.live().count(),

@@ -11,6 +11,7 @@ use netplumb::kernel::Container;
 
 use super::check_naming;
 use crate::error::Error;
+use crate::model::Entry;
 
 /// The first step: a request to reserve an address.
 #[derive(Debug, Clone)]
@@ -21,6 +22,8 @@ pub struct Reservation {
     pub subnet: Option<Ipv4Net>,
     /// The requested address; `None` for any free address.
     pub address: Option<Ipv4Addr>,
+    /// The container's name, if it is known.
+    pub container: Option<String>,
     /// The host's own namespace, which holds the interface until the runtime moves it.
     pub host: Container,
 }
@@ -60,6 +63,20 @@ pub struct MemberSpec {
 }
 
 impl MemberSpec {
+    /// The current settings of a member.
+    pub(crate) fn of(entry: &Entry) -> MemberSpec {
+        let Entry { container, process, ordinal, ordinal_chosen, ports, discovery, .. } = entry.clone();
+        MemberSpec {
+            container,
+            app: entry.app(),
+            process,
+            ordinal,
+            ordinal_required: ordinal_chosen,
+            ports,
+            discovery,
+        }
+    }
+
     pub(crate) fn check(&self) -> Result<(), Error> {
         check_naming(&self.container, self.ordinal, &self.ports)
     }

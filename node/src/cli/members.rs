@@ -124,6 +124,10 @@ pub fn call(client: &Client, what: What, container: FoundContainer) -> Result<At
         forward: what.forward.map(|forward| forward == Switch::On),
         netns: container.netns,
         resolv_conf: container.resolv_conf,
+        container_id: None,
+        stable_name: None,
+        aliases: Vec::new(),
+        warnings: Vec::new(),
         wait_ms: Some(what.wait),
     };
     let attached: AttachResponse = client.put(&member_path(&what.network, &container.name), &request)?;

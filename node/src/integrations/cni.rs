@@ -203,6 +203,10 @@ impl Invocation {
             netns: Netns::Path(self.variable("CNI_NETNS")?.into()),
             resolv_conf: None,
             wait_ms: None,
+            container_id: None,
+            stable_name: None,
+            aliases: Vec::new(),
+            warnings: Vec::new(),
         };
         let (client, path, name) = (self.client(), self.member()?, self.attachment()?);
         let attached: Result<AttachResponse, Error> = client.put(&path, &request);

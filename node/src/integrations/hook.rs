@@ -94,6 +94,10 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         forward: None,
         netns: Netns::Pid { id: state.pid, inode: None },
         resolv_conf: state.resolv_conf(),
+        container_id: None,
+        stable_name: None,
+        aliases: Vec::new(),
+        warnings: Vec::new(),
         wait_ms: None,
     };
     let _: AttachResponse = client.put(&member_path(&network, &state.unique_name()), &request)?;

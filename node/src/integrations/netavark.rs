@@ -140,6 +140,10 @@ fn setup(client: &Client, netns: &str, exec: &SetupRequest) -> Result<Value, Err
         netns: Netns::Path(netns.into()),
         resolv_conf: podman::resolv_conf(&exec.container_id),
         wait_ms: None,
+        container_id: None,
+        stable_name: None,
+        aliases: Vec::new(),
+        warnings: Vec::new(),
     };
     let attached: AttachResponse = client.put(&member_path(&network, &exec.container_name), &request)?;
     Ok(status(&attached))

@@ -187,16 +187,7 @@ fn current_spec(
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
     }
     // Otherwise, keep the member's identity: the caller chose the app and detaches the member by its original name.
-    let Entry { container, process, ordinal, ordinal_chosen, ports, .. } = entry.clone();
-    Ok(MemberSpec {
-        container,
-        app: entry.app(),
-        process,
-        ordinal,
-        ordinal_required: ordinal_chosen,
-        ports,
-        discovery,
-    })
+    Ok(MemberSpec { discovery, ..MemberSpec::of(entry) })
 }
 
 /// Builds an attach request from a container's labels. Returns `None` if the container has no such labels or has
@@ -233,6 +224,10 @@ fn request(container: &Container, labels: &BTreeMap<String, String>) -> Result<O
         netns: Netns::Pid { id: container.state.pid, inode: None },
         resolv_conf: container.resolv_conf_path.clone(),
         wait_ms: None,
+        container_id: Some(container.id.clone()),
+        stable_name: None,
+        aliases: Vec::new(),
+        warnings: Vec::new(),
     };
     Ok(Some(AttachRequest { network, container: name.to_owned(), options: request }))
 }

@@ -18,6 +18,15 @@ pub struct Entry {
     pub member: MemberId,
     /// The container's id, as the caller gave it.
     pub container: String,
+    /// The runtime's id for the container, which a rename does not change.
+    #[serde(default)]
+    pub container_id: Option<String>,
+    /// The name under which this host remembers the address, if that is not `container`.
+    #[serde(default)]
+    pub stable_name: Option<String>,
+    /// What the runtime was asked for but warren cannot do, for `warren status`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The member's network.
     pub network: NetworkId,
     /// The network's record, as last published.
@@ -122,6 +131,17 @@ impl Entry {
     /// The app, by name if it has one.
     pub fn app(&self) -> IdOrName<AppId> {
         IdOrName::new(self.app, self.app_name.clone())
+    }
+
+    /// The runtime's id for the container. Release 3d01b4c stored Podman's only in `<id>/userdata/resolv.conf`.
+    pub fn container_id(&self) -> Option<&str> {
+        let in_path = || self.resolv_conf.as_ref()?.ancestors().nth(2)?.file_name()?.to_str();
+        self.container_id.as_deref().or_else(in_path)
+    }
+
+    /// The name under which this host remembers the address. None while the container is not known.
+    pub fn stable_name(&self) -> Option<&str> {
+        self.stable_name.as_deref().or(self.is_identified().then_some(&self.container))
     }
 
     /// Whether the interface is still in the host's namespace, waiting for the runtime to move it.

@@ -6,7 +6,7 @@ use std::fmt;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::NetworkRecord;
 
-use super::{Entry, Invitations};
+use super::{Entry, FormerAddresses, Invitations};
 
 /// A part of the journal.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,6 +21,8 @@ pub enum Item {
     Draining,
     /// The invitations of this host.
     Invitations(Box<Invitations>),
+    /// The addresses that containers on this host had last.
+    FormerAddresses(FormerAddresses),
 }
 
 /// Identifies an [`Item`].
@@ -36,6 +38,8 @@ pub enum ItemId {
     Draining,
     /// [`Item::Invitations`].
     Invitations,
+    /// [`Item::FormerAddresses`].
+    FormerAddresses,
 }
 
 impl Item {
@@ -47,6 +51,7 @@ impl Item {
             Item::RemovedHosts(_) => ItemId::RemovedHosts,
             Item::Draining => ItemId::Draining,
             Item::Invitations(_) => ItemId::Invitations,
+            Item::FormerAddresses(_) => ItemId::FormerAddresses,
         }
     }
 }
@@ -59,6 +64,7 @@ impl fmt::Display for ItemId {
             ItemId::RemovedHosts => f.write_str("removed hosts"),
             ItemId::Draining => f.write_str("draining"),
             ItemId::Invitations => f.write_str("invitations"),
+            ItemId::FormerAddresses => f.write_str("former addresses"),
         }
     }
 }

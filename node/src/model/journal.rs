@@ -2,13 +2,14 @@
 //! the journal and the view. This module is pure; the store writes the journal to disk.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record};
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
-use super::{Entry, Invitations, Item, ItemId, RuntimeEndpoint};
+use super::{Entry, FormerAddresses, Invitations, Item, ItemId, RuntimeEndpoint};
 
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
@@ -27,6 +28,8 @@ pub struct Journal {
     /// The hosts that were removed from the region through this host: the newest removed generation by node id.
     removed_hosts: BTreeMap<String, u64>,
     invitations: Invitations,
+    /// The addresses of members whose cool-down has ended.
+    pub(crate) former_addresses: FormerAddresses,
     /// Networks with an entry that changed since [`take_changed`](Self::take_changed).
     changed: BTreeSet<NetworkId>,
 }
@@ -103,9 +106,21 @@ impl Journal {
         self.entries.get(member)
     }
 
-    /// A live member by its id or its container's id.
+    /// A live member by its id, or by its container's name or id.
     pub fn find(&self, network: NetworkId, id: &str) -> Option<&Entry> {
-        self.live().find(|e| e.network == network && (e.member.as_str() == id || e.container == id))
+        let is_called =
+            |e: &Entry| e.member.as_str() == id || e.container == id || e.container_id() == Some(id);
+        self.live().find(|e| e.network == network && is_called(e))
+    }
+
+    /// The address that this name had last, with the released member if the address is still cooling down.
+    pub fn former_address(&self, network: NetworkId, name: &str) -> Option<(Ipv4Addr, Option<MemberId>)> {
+        let released = self.released.keys().filter_map(|member| self.entries.get(member));
+        let named = released.filter(|e| e.network == network && e.stable_name() == Some(name));
+        match named.max_by_key(|e| e.counter) {
+            Some(entry) => Some((entry.address, Some(entry.member.clone()))),
+            None => Some((self.former_addresses.get(network, name)?, None)),
+        }
     }
 
     /// Whether [`take_changed`](Self::take_changed) would return anything.
@@ -201,7 +216,14 @@ impl Journal {
             self.changed.insert(entry.network);
             Some(entry)
         };
-        expired.iter().filter_map(remove).collect()
+        let mut expired: Vec<Entry> = expired.iter().filter_map(remove).collect();
+        expired.sort_by_key(|entry| entry.counter);
+        for entry in &expired {
+            if let Some(name) = entry.stable_name() {
+                self.former_addresses.insert(entry.network, name, entry.address);
+            }
+        }
+        expired
     }
 
     /// The networks that this host publishes.
@@ -313,8 +335,10 @@ impl Journal {
             (!self.removed_hosts.is_empty()).then(|| Item::RemovedHosts(self.removed_hosts.clone()));
         let invitations =
             (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
+        let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
         let others =
             networks.chain(removed).chain(self.draining.then_some(Item::Draining)).chain(invitations);
+        let others = others.chain(former.map(Item::FormerAddresses));
         let others = others.filter(|item| stored.get(&item.id()) != Some(item));
         let exists = |id: &&ItemId| match id {
             ItemId::Member(member) => self.entries.contains_key(member),
@@ -322,6 +346,7 @@ impl Journal {
             ItemId::RemovedHosts => !self.removed_hosts.is_empty(),
             ItemId::Draining => self.draining,
             ItemId::Invitations => !self.invitations.is_empty(),
+            ItemId::FormerAddresses => !self.former_addresses.is_empty(),
         };
         (members.chain(others).collect(), stored.keys().filter(|id| !exists(id)).cloned().collect())
     }

@@ -52,6 +52,9 @@ pub fn entry(last: u8, state: MemberState) -> Entry {
         counter: u64::from(last),
         endpoint: None,
         resolv_conf: None,
+        container_id: None,
+        stable_name: None,
+        warnings: Vec::new(),
     }
 }
 

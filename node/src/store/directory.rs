@@ -29,11 +29,13 @@ const STATEMENTS: &str = "statements.json";
 const DRAINING: &str = "draining";
 /// The file that stores this host's invitations.
 const INVITATIONS: &str = "invitations.json";
+/// The file that stores the addresses that containers had last.
+const FORMER_ADDRESSES: &str = "former-addresses.json";
 /// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
-/// `starts`, `view.json`, `removed-hosts.json`, `statements.json`, `invitations.json`, `events.json` and `draining`.
+/// `starts`, and the files above.
 #[derive(Debug, Clone)]
 pub struct DirStore {
     dir: Arc<PathBuf>,
@@ -63,6 +65,7 @@ impl DirStore {
             ItemId::RemovedHosts => self.dir.join(REMOVED_HOSTS),
             ItemId::Draining => self.dir.join(DRAINING),
             ItemId::Invitations => self.dir.join(INVITATIONS),
+            ItemId::FormerAddresses => self.dir.join(FORMER_ADDRESSES),
         }
     }
 
@@ -200,7 +203,9 @@ impl Store for DirStore {
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
         let draining = self.dir.join(DRAINING).try_exists()?;
         let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
-        // Do not report a damaged events file: that would start a search for lost members.
+        // Do not report damage to the following files: that would start a search for lost members.
+        let former_addresses =
+            read_json(&self.dir.join(FORMER_ADDRESSES), &mut Vec::new())?.unwrap_or_default();
         let events: Vec<serde_json::Value> =
             read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default();
         // After a downgrade, some events may be of an unknown kind.
@@ -215,6 +220,7 @@ impl Store for DirStore {
             known,
             draining,
             invitations,
+            former_addresses,
             statements,
             events,
             damaged,
@@ -228,6 +234,7 @@ impl Store for DirStore {
             Item::RemovedHosts(hosts) => serde_json::to_vec(hosts)?,
             Item::Draining => Vec::new(),
             Item::Invitations(invitations) => serde_json::to_vec(invitations)?,
+            Item::FormerAddresses(former) => serde_json::to_vec(former)?,
         };
         let (path, is_member) = (self.path_of(&item.id()), matches!(item, Item::Member(_)));
         blocking(move || {

@@ -126,6 +126,7 @@ impl Store for MemoryStore {
                     Item::RemovedHosts(hosts) => stored.removed_hosts = hosts,
                     Item::Draining => stored.draining = true,
                     Item::Invitations(invitations) => stored.invitations = *invitations,
+                    Item::FormerAddresses(former) => stored.former_addresses = former,
                 }
             }
             stored

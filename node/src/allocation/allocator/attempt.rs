@@ -52,6 +52,8 @@ pub struct Attempt {
     /// The delay before retrying after a redirect to another coordinator. `ROUNDS_MAX` such delays add up to the
     /// stabilization period, after which the hosts' views agree.
     retry_interval: Duration,
+    /// Whether the container's former address turned out to be unavailable.
+    pub(super) is_former_address_lost: bool,
     /// Why a chosen resource is unavailable.
     pub(super) error: Option<AllocationError>,
 }

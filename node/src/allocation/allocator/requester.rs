@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use gossip::id::{HostId, NetworkId};
+use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::NetworkRecord;
 use ipnet::Ipv4Net;
 use rand::Rng;
@@ -13,6 +13,7 @@ use super::{
     AddressRequirement, Allocation, AllocationError, Allocator, Attempt, Next, OrdinalRequirement,
     ROUNDS_MAX, Requirements, ResourceHolder, is_member_address, unclaimed,
 };
+use crate::allocation::ledger::ClaimState;
 use crate::allocation::protocol::AllocationRequest;
 use crate::allocation::resource::{Resource, vni_candidate};
 
@@ -25,6 +26,32 @@ type Addressed = (HostId, AllocationRequest);
 impl Allocator<'_> {
     /// Runs one round of an attempt. Immediately decides the requests that this host coordinates itself.
     pub fn allocate(&mut self, needed: &Requirements, attempt: &mut Attempt, rng: &mut impl Rng) -> Next {
+        let AddressRequirement::Former(address, released) = &needed.address else {
+            return self.round(needed, attempt, rng);
+        };
+        let with = |address| Requirements { address, ..needed.clone() };
+        if !attempt.is_former_address_lost {
+            if self.can_take_back(needed.network, *address, released.as_ref()) {
+                // Coordinators treat it as a chosen address, so those of earlier releases grant it too.
+                match self.round(&with(AddressRequirement::Chosen(*address)), attempt, rng) {
+                    Next::Refused(_) => {}
+                    next => return next,
+                }
+            }
+            *attempt = Attempt::default();
+            attempt.is_former_address_lost = true;
+        }
+        self.round(&with(AddressRequirement::Any), attempt, rng)
+    }
+
+    /// Whether an address is unclaimed, or `released` was its last holder. Even a dead host's member keeps its address.
+    fn can_take_back(&self, network: NetworkId, address: Ipv4Addr, released: Option<&MemberId>) -> bool {
+        let claims = self.ledger.claims(network).address_claims(address);
+        claims.iter().all(|claim| claim.state == ClaimState::Released)
+            && claims.last().is_none_or(|last| Some(&last.member) == released)
+    }
+
+    fn round(&mut self, needed: &Requirements, attempt: &mut Attempt, rng: &mut impl Rng) -> Next {
         let deadline = attempt.begin_round(self.coordinators.stabilization_period(), self.now);
         attempt.drop_stale(self, needed);
         let mut requests = match self.decide_local(needed, attempt, rng) {

@@ -98,8 +98,9 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
             Some(chosen) if self.has(&pool.network, chosen) => chosen,
             chosen => {
                 let context = self.api.agent.clone();
-                let reserve =
-                    async move { context.reserve_address(pool.network, Some(pool.subnet), chosen).await };
+                let reserve = async move {
+                    context.reserve_address(pool.network, Some(pool.subnet), chosen, None).await
+                };
                 super::detached(reserve).await?.address
             }
         };
