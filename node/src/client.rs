@@ -10,11 +10,17 @@ use hyper::body::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::attach::{AttachOptions, AttachResponse};
 use crate::error::{Error, ErrorKind, Problem};
 use crate::http::{self, RequestError, segment};
 
 /// How long a request may take. Every timeout inside the agent is shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How a warning about published ports ends. The agent lists such a warning only while the container has no default
+/// route, because Podman does not tell a plugin about the container's other networks.
+pub const NEEDS_BRIDGE: &str = "unless the container is also in a bridge network, because the host cannot reach a \
+                                private network: add --network podman";
 
 /// The API of the agent at one socket.
 pub struct Client {
@@ -63,6 +69,27 @@ impl Client {
         match self.delete(path) {
             Err(Error { kind: ErrorKind::NotFound, .. }) => Ok(()),
             deleted => deleted,
+        }
+    }
+
+    /// Attaches the container `name`.
+    pub fn attach(
+        &self,
+        network: &IdOrName<NetworkId>,
+        name: &str,
+        options: &AttachOptions,
+    ) -> Result<AttachResponse, Error> {
+        let path = member_path(network, name);
+        match self.put(&path, options) {
+            // During an upgrade, runtimes call the new binary while the previous release's agent still runs.
+            Err(error) if error.kind == ErrorKind::Invalid && error.message.contains("unknown field") => {
+                let (container_id, stable_name, aliases, warnings) = Default::default();
+                self.put(
+                    &path,
+                    &AttachOptions { container_id, stable_name, aliases, warnings, ..options.clone() },
+                )
+            }
+            attached => attached,
         }
     }
 
@@ -123,8 +150,53 @@ pub fn member_path(network: &IdOrName<NetworkId>, id: &str) -> String {
     format!("/v1/networks/{network}/members/{}", segment(id))
 }
 
+/// The API path that detaches a runtime's container, which may have been renamed since it was attached.
+pub fn container_path(
+    network: &IdOrName<NetworkId>,
+    name: &str,
+    id: &str,
+    netns_inode: Option<u64>,
+) -> String {
+    let inode = netns_inode.map(|inode| format!("&netns_inode={inode}")).unwrap_or_default();
+    format!("{}?container_id={}{inode}", member_path(network, name), segment(id))
+}
+
 /// Runs `work` to completion on a new runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?.block_on(work))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Json;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::attach::{Netns, web};
+    use crate::projection::fixtures;
+
+    #[tokio::test]
+    async fn an_attach_leaves_out_the_fields_that_an_older_agent_rejects() {
+        let older = async |Json(body): Json<Value>| {
+            let fields = ["container_id", "stable_name", "aliases", "warnings"];
+            match fields.iter().find(|field| body.get(field).is_some()) {
+                Some(field) => Error::invalid(format!("unknown field `{field}`, expected one of `app`")),
+                None => Error::conflict("understood"),
+            }
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("warren.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(older)).into_future());
+        let options = AttachOptions {
+            container_id: Some("1e6e".into()),
+            stable_name: Some("db".into()),
+            aliases: vec!["db".parse().unwrap()],
+            warnings: vec!["ignored".into()],
+            ..AttachOptions::new(gossip::id::AppId::random(), web(), Netns::Path("/run/netns/db".into()))
+        };
+        let attach = move || Client::new(socket).attach(&fixtures::pn().into(), "db", &options);
+        assert_eq!(tokio::task::spawn_blocking(attach).await.unwrap().unwrap_err().message, "understood");
+    }
 }

@@ -8,4 +8,15 @@ pub mod hook;
 pub mod netavark;
 pub mod networks;
 pub mod podman;
+mod spelling;
 pub mod watch;
+
+use std::io::Write as _;
+
+use crate::text::printable;
+
+/// Prints a plugin's warning to standard error. Podman shows it to its user, and CNI runtimes log it.
+fn warn(text: &str) {
+    // Ignore write errors: standard error may be closed.
+    let _ = writeln!(std::io::stderr(), "warren: warning: {}", printable(text));
+}

@@ -1,7 +1,7 @@
 //! Podman for one host, with all its data in the host's directory.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -138,6 +138,26 @@ impl Podman {
         let output = self.with_arguments(command).args(args).output();
         let output = output.unwrap_or_else(|e| panic!("cannot run podman: {e}"));
         Outcome::of(format!("podman {}", args.join(" ")), &output)
+    }
+
+    /// Runs `warren` with a `podman` in its PATH that uses this host's containers.
+    #[track_caller]
+    pub fn warren(&self, args: &[&str]) -> Outcome {
+        let (bin, path) = (self.dir.join("bin"), std::env::var("PATH").expect("PATH is set"));
+        let options = self.with_arguments(Command::new("podman"));
+        let options: Vec<_> = options.get_args().map(|option| option.to_string_lossy()).collect();
+        let script = format!("#!/bin/sh\nPATH='{path}'\nexec podman {} \"$@\"\n", options.join(" "));
+        let written = fs::create_dir_all(&bin).and_then(|()| fs::write(bin.join("podman"), script));
+        let mode = fs::Permissions::from_mode(0o755);
+        written.and_then(|()| fs::set_permissions(bin.join("podman"), mode)).expect("a writable directory");
+        let mut warren = process::command(&process::warren().display().to_string(), process::Place::Here);
+        warren.env("PATH", format!("{}:{path}", bin.display())).env("WARREN_SOCKET", &self.agent);
+        Outcome::of(format!("warren {}", args.join(" ")), &warren.args(args).output().expect("warren runs"))
+    }
+
+    /// Runs `podman` with the words of `line`.
+    pub fn line(&self, line: &str) -> Outcome {
+        self.run(&line.split_whitespace().collect::<Vec<_>>())
     }
 
     /// The network namespace of a running container's first process.

@@ -5,11 +5,11 @@
 use std::fs;
 
 use hickory_proto::rr::RecordType;
-use tests::docker::IMAGE;
+use tests::docker::{Docker, IMAGE};
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::podman::Podman;
 use tests::traffic::{Echo, ask_tcp};
-use tests::{Lab, Outcome, dns, eventually, process, seconds, want};
+use tests::{Host, Lab, Outcome, dns, eventually, seconds, want};
 
 const PORT: u16 = 3000;
 
@@ -19,6 +19,38 @@ fn start(podman: &Podman, container: &str, app: &str, extra_args: &[&str], comma
     let args = ["run", "--name", container, "--network", "none"];
     let annotations = ["--annotation", &network, "--annotation", &app];
     podman.run(&[&args[..], &annotations, extra_args, &[IMAGE], command].concat())
+}
+
+/// One field of each member that is not released.
+fn live(host: &Host, field: &str) -> Vec<String> {
+    let members = host.members().into_iter().filter(|member| member["state"] != "released");
+    members.map(|member| member[field].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn an_annotated_container_keeps_its_address_and_is_detached_after_a_rename() {
+    let lab = Lab::new("podman-life");
+    let hosts = lab.region(&["a"]);
+    let (host, podman) = (&hosts[0], Podman::new(&hosts[0]));
+    let run = || start(&podman, "db", AP, &["-d", "--annotation", "warren.typ=x"], &["sleep", "100000"]);
+    run().ok();
+    let address = live(host, "address");
+    let status = host.warren(&["status"]).ok().stdout.clone();
+    assert!(status.contains("container db: the annotation warren.typ is ignored"), "{status}");
+    assert_eq!(host.members()[0]["aliases"][0], "db", "other hosts learn the name");
+    for lines in [&["restart -t 0 db"][..], &["stop -t 0 db", "start db"]] {
+        lines.iter().for_each(|line| _ = podman.line(line).ok());
+        assert_eq!(live(host, "address"), address, "{lines:?}");
+    }
+    podman.line("rm -f -t 0 db").ok();
+    run().ok();
+    assert_eq!(live(host, "address"), address, "a new container with the same name");
+
+    podman.line("rename db old").ok();
+    run().ok();
+    podman.line("rm -f -t 0 old").ok();
+    let left = live(host, "address");
+    assert!(left.len() == 1 && left != address, "{left:?}");
 }
 
 #[test]
@@ -158,29 +190,47 @@ fn a_running_podman_container_is_attached_by_name() {
     let hosts = lab.region(&["a"]);
     let podman = Podman::new(&hosts[0]);
     podman.run(&["run", "-d", "--name", "one", "--network", "none", IMAGE, "sleep", "100000"]).ok();
-    // Wrap `podman` so that `warren attach` uses the lab's container storage.
-    let bin = podman.dir().join("bin");
-    fs::create_dir_all(&bin).unwrap();
-    let subdir = |name: &str| podman.dir().join(name).display().to_string();
-    let script = format!(
-        "#!/bin/sh\nexec /usr/bin/podman --root {} --runroot {} --tmpdir {} --cgroup-manager=cgroupfs \"$@\"\n",
-        subdir("root"),
-        subdir("run"),
-        subdir("tmp")
-    );
-    fs::write(bin.join("podman"), script).unwrap();
-    fs::set_permissions(bin.join("podman"), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let mut warren = process::command(&process::warren().display().to_string(), process::Place::Here);
-    warren.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display()));
-    warren.arg("--socket").arg(hosts[0].socket());
-    let output = warren.args(["attach", "--network", PN, "--app", AP, "--podman", "one"]).output().unwrap();
-    Outcome::of("warren attach --podman".into(), &output).ok();
-    eventually(seconds(5), "the container is a ready member", || {
-        let members = hosts[0].members();
-        want(members.iter().any(|m| m["container"] == "one" && m["state"] == "ready"), members)
-    });
+    let attach = |name: &str| {
+        podman.warren(&["attach", "--network", PN, "--app", AP, "--podman", name, "-o", "json"]).json()
+    };
+    let first = attach("one");
+    assert_eq!(live(&hosts[0], "container"), ["one"]);
+    podman.line("restart -t 0 one").ok();
+    let first =
+        Some(attach("one")).filter(|again| again["address"] == first["address"]).expect("the same address");
+
+    // After a rename, it is the same member, and another container may take its name.
+    podman.line("rename one two").ok();
+    assert_eq!(attach("two")["member"], first["member"]);
+    podman.line(&format!("run -d --name one --network none {IMAGE} sleep 100000")).ok();
+    podman.warren(&["detach", "--network", PN, "--podman", "one"]).refused(4, &["no member one"]);
+    let second = attach("one");
+    podman.warren(&["detach", "--network", PN, "--podman", "two"]).ok();
+    assert_eq!(live(&hosts[0], "member"), [second["member"].as_str().unwrap()]);
     drop(podman);
     lab.assert_clean();
+}
+
+#[test]
+fn a_renamed_docker_container_is_detached_by_its_new_name_too() {
+    let lab = Lab::new("docker-rename");
+    let hosts = [lab.host("a")];
+    let docker = Docker::start(&hosts[0]);
+    tests::lab::start(&hosts);
+    let socket = format!("unix://{}", docker.socket().display());
+    let warren = |verb: &str, name: &str| {
+        hosts[0]
+            .warren(&[verb, "--network", PN, "--docker", name, "--docker-host", &socket, "-o", "json"])
+            .json()
+    };
+    let run = || docker.run(&["run", "-d", "--name", "one", "--network", "none", IMAGE, "sleep", "1000"]);
+    run().ok();
+    warren("attach", "one");
+    docker.run(&["rename", "one", "two"]).ok();
+    run().ok();
+    let second = warren("attach", "one");
+    warren("detach", "two");
+    assert_eq!(live(&hosts[0], "member"), [second["member"].as_str().unwrap()]);
 }
 
 #[test]

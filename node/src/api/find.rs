@@ -18,7 +18,10 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     let name = PrivateName::parse(text, zone);
     let address: Option<IpAddr> = text.parse().ok();
     let means = |host: &HostId, network: &NetworkId, member: &MemberId, record: &MemberRecord| {
-        let container = state.journal.get(member).is_some_and(|entry| entry.container == text);
+        let container = state
+            .journal
+            .get(member)
+            .is_some_and(|entry| entry.container == text || entry.container_id() == Some(text));
         let is_address =
             address.is_some_and(|a| a == record.address || Some(a) == record.address6.map(IpAddr::V6));
         let named = name.as_ref().is_some_and(|name| name.means(*network, record));

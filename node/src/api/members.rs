@@ -1,6 +1,6 @@
 //! `/v1/members` and `/v1/networks/{network}/members/{id}`: list, attach and detach members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::Json;
@@ -8,15 +8,17 @@ use axum::extract::State;
 use axum::response::NoContent;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::MemberState;
+use netplumb::netlink::default_address;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::ApiState;
-use super::input::{Body, Path};
+use super::input::{Body, Path, Query};
 use super::problems;
 use crate::agent::Propagation;
 use crate::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
+use crate::client::NEEDS_BRIDGE;
 use crate::config::Config;
 use crate::error::Error;
 use crate::model::Entry;
@@ -134,8 +136,26 @@ pub(super) struct MemberPath {
     /// The network.
     #[schemars(with = "schema::Network")]
     network: IdOrName<NetworkId>,
-    /// The member, or the container's name.
+    /// The member, or the container's name or id.
     id: String,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct DetachQuery {
+    /// The runtime's id for the container. Selects its member whatever its name.
+    container_id: Option<String>,
+    /// With `container_id`: the inode of the container's network namespace. Selects a member that was attached without an id.
+    netns_inode: Option<u64>,
+}
+
+impl DetachQuery {
+    fn find<'s>(&self, state: &'s AgentState, network: NetworkId, name: &str) -> Option<&'s Entry> {
+        let Some(id) = self.container_id.as_deref() else { return state.journal.find(network, name) };
+        let members = || state.journal.live().filter(move |e| e.network == network);
+        let is_same = |e: &&Entry| self.netns_inode.map_or(e.container == name, |inode| e.inode == inode);
+        let without_id = || members().filter(|e| e.container_id.is_none()).find(is_same);
+        members().find(|e| e.container_id() == Some(id)).or_else(without_id)
+    }
 }
 
 pub(super) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
@@ -154,10 +174,11 @@ pub(super) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
 pub(super) async fn detach<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(MemberPath { network, id }): Path<MemberPath>,
+    Query(query): Query<DetachQuery>,
 ) -> Result<NoContent, Error> {
     let network_id = network.id(&api.config.region);
     api.agent.pending_attaches.cancel(network_id, &id).await;
-    let entry = api.state.borrow().journal.find(network_id, &id).cloned();
+    let entry = query.find(&api.state.borrow(), network_id, &id).cloned();
     if let Some(entry) = entry {
         let detached = tokio::spawn(api.agent.clone().detach(entry)).await;
         detached.unwrap_or_else(|e| Err(Error::failed(format!("detach panicked: {e}"))))?;
@@ -240,6 +261,12 @@ fn networks_of_container(state: &AgentState, entry: &Entry) -> Vec<String> {
 }
 
 /// What containers on this host were started with, but do not get.
-pub(super) fn warnings(state: &crate::state::AgentState) -> Vec<String> {
-    state.journal.live().flat_map(|entry| entry.warnings.clone()).collect()
+pub(super) fn warnings(state: &AgentState) -> Vec<String> {
+    let has_default_route =
+        |entry: &Entry| entry.netns.enter(|| default_address(false)).is_ok_and(|found| found.is_some());
+    let warnings = state.journal.live().flat_map(|entry| {
+        entry.warnings.iter().filter(move |text| !(text.ends_with(NEEDS_BRIDGE) && has_default_route(entry)))
+    });
+    // The containers of one network or CNI configuration share its warnings.
+    warnings.cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }

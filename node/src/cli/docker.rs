@@ -16,12 +16,16 @@ pub struct FoundContainer {
     pub netns: Netns,
     pub name: String,
     pub resolv_conf: Option<PathBuf>,
+    /// Its id in Docker or Podman.
+    pub id: Option<String>,
+    /// Whether warren made up the name from an inode or a process id.
+    pub is_anonymous: bool,
 }
 
 impl FoundContainer {
     /// A container of which only the namespace is known.
     pub fn new(netns: Netns, name: String) -> FoundContainer {
-        FoundContainer { netns, name, resolv_conf: None }
+        FoundContainer { netns, name, resolv_conf: None, id: None, is_anonymous: true }
     }
 }
 
@@ -68,5 +72,11 @@ fn running(container: Container, asked: &str, tool: &str) -> Result<FoundContain
     }
     let netns = Netns::Pid { id: container.state.pid, inode: None };
     let name = container.name.trim_start_matches('/').to_owned();
-    Ok(FoundContainer { netns, name, resolv_conf: container.resolv_conf_path })
+    Ok(FoundContainer {
+        netns,
+        name,
+        resolv_conf: container.resolv_conf_path,
+        id: Some(container.id),
+        is_anonymous: false,
+    })
 }

@@ -14,7 +14,7 @@ use super::docker::{DockerHost, FoundContainer, podman_netns};
 use super::network::Switch;
 use super::output::{Output, note};
 use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
-use crate::client::{Client, member_path};
+use crate::client::{Client, container_path, member_path};
 use crate::error::Error;
 
 #[derive(Debug, Args)]
@@ -46,7 +46,7 @@ pub struct What {
     /// Name of the interface in the container [default: the first free wgN]
     #[arg(long)]
     pub ifname: Option<String>,
-    /// IPv4 address [default: any free one]
+    /// IPv4 address [default: the one it had last, or any free one]
     #[arg(long)]
     pub address: Option<Ipv4Addr>,
     /// Port to publish as an SRV record, for example tcp/3000 or udp/53:dns; can be repeated
@@ -90,9 +90,24 @@ pub struct DetachArgs {
     /// The private network, by name or id
     #[arg(long)]
     network: IdOrName<NetworkId>,
-    /// The member, or the container's name
+    #[command(flatten)]
+    which: Detached,
+    #[command(flatten)]
+    docker_host: DockerHost,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Detached {
+    /// The member, or the container's name in `warren ps`
     #[arg(value_parser = NonEmptyStringValueParser::new())]
-    id: String,
+    id: Option<String>,
+    /// Current name or ID of a running Docker container
+    #[arg(long, value_name = "NAME")]
+    docker: Option<String>,
+    /// Current name or ID of a running Podman container
+    #[arg(long, value_name = "NAME")]
+    podman: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -107,13 +122,18 @@ pub struct EnvArgs {
 
 pub fn attach(client: &Client, args: AttachArgs, out: &Output) -> Result<ExitCode, Error> {
     let found = args.netns.resolve()?;
-    let attached = call(client, args.what, FoundContainer { name: args.id.unwrap_or(found.name), ..found })?;
+    let attached = call(client, args.what, found, args.id)?;
     out.one(&attached, attached.member.as_str(), || text(&attached, out.is_wide()));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Attaches a container through the API.
-pub fn call(client: &Client, what: What, container: FoundContainer) -> Result<AttachResponse, Error> {
+/// Attaches a container through the API, under `id` or else its own name.
+pub fn call(
+    client: &Client,
+    what: What,
+    container: FoundContainer,
+    id: Option<String>,
+) -> Result<AttachResponse, Error> {
     let request = AttachOptions {
         app: what.app,
         process: what.process,
@@ -124,13 +144,19 @@ pub fn call(client: &Client, what: What, container: FoundContainer) -> Result<At
         forward: what.forward.map(|forward| forward == Switch::On),
         netns: container.netns,
         resolv_conf: container.resolv_conf,
-        container_id: None,
-        stable_name: None,
-        aliases: Vec::new(),
+        // Like the names that the agent reads from a runtime's API socket.
+        aliases: container
+            .id
+            .iter()
+            .filter_map(|_| container.name.to_ascii_lowercase().parse().ok())
+            .collect(),
+        container_id: container.id,
+        // The kernel reuses inodes and process ids, so a name that is made of one says nothing about the next container.
+        stable_name: (id.is_none() && container.is_anonymous).then(String::new),
         warnings: Vec::new(),
         wait_ms: Some(what.wait),
     };
-    let attached: AttachResponse = client.put(&member_path(&what.network, &container.name), &request)?;
+    let attached = client.attach(&what.network, &id.unwrap_or(container.name), &request)?;
     attached.notes.iter().for_each(|text| note(text));
     Ok(attached)
 }
@@ -145,8 +171,12 @@ impl NetnsArgs {
                 let inode = inode(&path).map_err(|e| {
                     Error::not_found(format!("no network namespace at {}: {e}", path.display()))
                 })?;
-                let name = netns_name(&path).unwrap_or_else(|| format!("netns-{inode}"));
-                Ok(FoundContainer::new(Netns::Path(path), name))
+                let name = netns_name(&path);
+                let found = FoundContainer::new(Netns::Path(path), format!("netns-{inode}"));
+                Ok(match name {
+                    Some(name) => FoundContainer { name, is_anonymous: false, ..found },
+                    None => found,
+                })
             }
             Which { pid: Some(id), .. } => {
                 let inode = inode(&format!("/proc/{id}/ns/net").into())
@@ -183,8 +213,23 @@ fn text(attached: &AttachResponse, is_wide: bool) -> Vec<String> {
 }
 
 pub fn detach(client: &Client, args: DetachArgs, out: &Output) -> Result<ExitCode, Error> {
-    client.delete(&member_path(&args.network, &args.id))?;
-    out.one(&serde_json::json!({ "detached": args.id }), &args.id, || vec![format!("detached {}", args.id)]);
+    let of_runtime = |found: FoundContainer| {
+        let inode = match found.netns {
+            Netns::Pid { id, .. } => {
+                std::fs::metadata(format!("/proc/{id}/ns/net")).ok().map(|netns| netns.ino())
+            }
+            Netns::Path(_) => None,
+        };
+        (container_path(&args.network, &found.name, &found.id.unwrap_or_default(), inode), found.name)
+    };
+    let (path, name) = match args.which {
+        Detached { id: Some(id), .. } => (member_path(&args.network, &id), id),
+        Detached { docker: Some(name), .. } => of_runtime(args.docker_host.netns(&name)?),
+        Detached { podman: Some(name), .. } => of_runtime(podman_netns(&name)?),
+        _ => return Err(Error::invalid("pass a member, --docker or --podman")),
+    };
+    client.delete(&path)?;
+    out.one(&serde_json::json!({ "detached": name }), &name, || vec![format!("detached {name}")]);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -41,7 +41,7 @@ pub fn run(client: &Client, args: RunArgs) -> Result<ExitCode, Error> {
     let (network, pid) = (args.what.network.clone(), std::process::id());
     let id = format!("run-{pid}");
     let container = FoundContainer::new(Netns::Pid { id: pid, inode: None }, id.clone());
-    let attached = call(client, args.what, container)?;
+    let attached = call(client, args.what, container, None)?;
     let ended = use_resolver(&attached.dns).and_then(|()| wait_for(&args.command, &attached.env));
     client.delete_if_exists(&member_path(&network, &id))?;
     Ok(ExitCode::from(ended?))

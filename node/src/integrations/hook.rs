@@ -12,8 +12,9 @@ use gossip::id::{AppId, IdOrName, NetworkId};
 use serde::Deserialize;
 
 use super::hints::Caller;
-use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
-use crate::client::{Client, member_path};
+use super::spelling;
+use crate::attach::{AttachOptions, Netns, app_of_container};
+use crate::client::{Client, container_path};
 use crate::error::Error;
 
 /// The hook's arguments.
@@ -84,8 +85,9 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
             None => return Ok(ExitCode::SUCCESS),
         },
     };
+    let name = state.name();
     let request = AttachOptions {
-        app: Some(own.app(state.name().as_deref())?),
+        app: Some(own.app(name.as_deref())?),
         process: own.get("type")?.unwrap_or_else(crate::attach::web),
         ordinal: own.get("ordinal")?,
         ifname: None,
@@ -94,13 +96,13 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         forward: None,
         netns: Netns::Pid { id: state.pid, inode: None },
         resolv_conf: state.resolv_conf(),
-        container_id: None,
-        stable_name: None,
-        aliases: Vec::new(),
-        warnings: Vec::new(),
+        container_id: Some(state.id.clone()),
+        aliases: name.iter().filter_map(|name| name.to_ascii_lowercase().parse().ok()).collect(),
+        warnings: own.ignored(name.as_deref().unwrap_or(&state.id)),
+        stable_name: name,
         wait_ms: None,
     };
-    let _: AttachResponse = client.put(&member_path(&network, &state.unique_name()), &request)?;
+    client.attach(&network, &state.unique_name(), &request)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -108,7 +110,7 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
 fn detach(client: &Client, args: &HookArgs, state: &State) -> Result<ExitCode, Error> {
     let named = || state.annotations.get("warren.network")?.parse().ok();
     if let Some(network) = args.network.clone().or_else(named) {
-        client.delete_if_exists(&member_path(&network, &state.unique_name()))?;
+        client.delete_if_exists(&container_path(&network, &state.unique_name(), &state.id, None))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -129,6 +131,17 @@ impl OwnAnnotations<'_> {
             annotation.filter(|(key, value)| !self.image.contains(&((*key).clone(), (*value).clone())));
         let read = annotation.map(|(_, value)| value.parse());
         read.transpose().map_err(|e| Error::invalid(format!("annotation {key} of the container: {e}")))
+    }
+
+    /// Warnings about annotations of warren that the hook does not read.
+    fn ignored(&self, container: &str) -> Vec<String> {
+        let own = self
+            .annotations
+            .iter()
+            .filter(|(key, value)| !self.image.contains(&((*key).clone(), (*value).clone())));
+        let known = ["warren.network", "warren.app", "warren.type", "warren.ordinal"];
+        let unknown = spelling::unknown("annotation", own.map(|(key, _)| key), "warren.", &known);
+        unknown.into_iter().map(|text| format!("container {container}: {text}")).collect()
     }
 
     fn app(&self, container: Option<&str>) -> Result<IdOrName<AppId>, Error> {

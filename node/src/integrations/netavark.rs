@@ -2,56 +2,32 @@
 //! subcommand and passes JSON on standard input (see netavark's `plugin-API.md`). The JSON contains a container's name
 //! and aliases, but no labels.
 
-use std::collections::BTreeMap;
+mod request;
+
+use std::fs::File;
 use std::io::Read as _;
-use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
-use serde::Deserialize;
+use gossip::id::{AppId, IdOrName, Name, NetworkId, ProcessType};
+use netplumb::netlink::default_address;
 use serde_json::{Map, Value, json};
 
+use self::request::{PodmanNetwork, SetupRequest};
 use super::hints::Caller;
-use super::podman;
+use super::{podman, warn};
+use crate::api::MemberRow;
 use crate::attach::{AttachOptions, AttachResponse, Netns};
-use crate::client::{Client, member_path};
+use crate::client::{Client, NEEDS_BRIDGE, container_path};
 use crate::error::Error;
+use crate::projection;
 
 /// The directory in which netavark looks for plugins.
 const DIRECTORY: &str = "netavark";
 /// The version of netavark's plugin API.
 const API_VERSION: &str = "1.0.0";
-
-/// The fields of a Podman network that the plugin needs.
-#[derive(Debug, Deserialize)]
-struct PodmanNetwork {
-    name: String,
-    #[serde(default)]
-    options: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    subnets: Option<Vec<Value>>,
-}
-
-/// The input of `setup` and `teardown`.
-#[derive(Debug, Deserialize)]
-struct SetupRequest {
-    #[serde(default)]
-    container_id: String,
-    container_name: String,
-    network: PodmanNetwork,
-    network_options: NetworkOptions,
-}
-
-/// The options of `podman run --network NAME:…`.
-#[derive(Debug, Deserialize)]
-struct NetworkOptions {
-    interface_name: String,
-    #[serde(default)]
-    aliases: Option<Vec<String>>,
-    #[serde(default)]
-    static_ips: Option<Vec<IpAddr>>,
-}
 
 /// A container's identity, from its network's options or from its own alias.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -97,8 +73,8 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
 fn answer(client: &Client, arguments: &[&str], text: &str) -> Result<Option<Value>, Error> {
     match arguments {
         ["create"] => create(read(text)?).map(Some),
-        ["setup", netns] => setup(client, netns, &read(text)?).map(Some),
-        ["teardown", _] => teardown(client, &read(text)?).map(|()| None),
+        ["setup", netns] => setup(client, netns, read(text)?).map(Some),
+        ["teardown", netns] => teardown(client, netns, &read(text)?).map(|()| None),
         ["info"] | [] => {
             Ok(Some(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": API_VERSION })))
         }
@@ -117,40 +93,71 @@ fn create(mut whole: Map<String, Value>) -> Result<Value, Error> {
         .map_err(|e| Error::invalid(format!("invalid Podman network: {e}")))?;
     private_network(&network)?;
     of_options(&network)?;
-    if network.subnets.is_some_and(|subnets| !subnets.is_empty()) {
+    if network.subnets.as_ref().is_some_and(|subnets| !subnets.is_empty()) {
         let error = Error::invalid("Podman cannot choose the subnet of a private network");
         return Err(error.hint("omit --subnet; `warren network create NAME --subnet` chooses one"));
     }
+    network.ignored_at_creation().iter().for_each(|text| warn(text));
     whole.insert("dns_enabled".into(), json!(false));
     whole.insert("ipam_options".into(), json!({ "driver": "none" }));
     Ok(whole.into())
 }
 
-fn setup(client: &Client, netns: &str, exec: &SetupRequest) -> Result<Value, Error> {
+fn setup(client: &Client, netns: &str, mut exec: SetupRequest) -> Result<Value, Error> {
     let network = private_network(&exec.network)?;
-    let MemberIdentity { app, process, ordinal } = identity(exec)?;
+    let MemberIdentity { app, process, ordinal } = identity(&exec)?;
+    exec.network_options.static_mac.take_if(|mac| was_reported(client, mac));
     let request = AttachOptions {
         app,
         process: process.unwrap_or_else(crate::attach::web),
         ordinal,
         ifname: Some(exec.network_options.interface_name.clone()),
-        address: chosen(&exec.network_options),
+        address: exec.address(),
         ports: Vec::new(),
         forward: None,
         netns: Netns::Path(netns.into()),
         resolv_conf: podman::resolv_conf(&exec.container_id),
         wait_ms: None,
-        container_id: None,
+        container_id: Some(exec.container_id.clone()).filter(|id| !id.is_empty()),
         stable_name: None,
-        aliases: Vec::new(),
-        warnings: Vec::new(),
+        aliases: dns_aliases(&exec),
+        warnings: exec.ignored(),
     };
-    let attached: AttachResponse = client.put(&member_path(&network, &exec.container_name), &request)?;
+    let attached = client.attach(&network, &exec.container_name, &request)?;
+    let is_relevant = |text: &&String| !(text.ends_with(NEEDS_BRIDGE) && has_default_route(netns));
+    request.warnings.iter().filter(is_relevant).for_each(|text| warn(text));
     Ok(status(&attached))
 }
 
-fn teardown(client: &Client, exec: &SetupRequest) -> Result<(), Error> {
-    client.delete_if_exists(&member_path(&private_network(&exec.network)?, &exec.container_name))
+/// Whether the MAC address is a member's. `podman network reload` asks for the one that the last `setup` returned.
+fn was_reported(client: &Client, mac: &str) -> bool {
+    let members: Vec<MemberRow> = client.get("/v1/members").unwrap_or_default();
+    members.iter().any(|row| projection::mac(&row.host, &row.member).to_string() == mac)
+}
+
+fn has_default_route(netns: &str) -> bool {
+    let found =
+        File::open(netns).and_then(|netns| netplumb::netns::enter(netns.as_fd(), || default_address(false)));
+    found.is_ok_and(|address| address.is_some())
+}
+
+/// The container's name and its aliases, as far as they are DNS labels.
+fn dns_aliases(exec: &SetupRequest) -> Vec<Name> {
+    let names = std::iter::once(&exec.container_name).chain(exec.network_options.aliases.iter().flatten());
+    let mut aliases = Vec::new();
+    for name in names.filter_map(|name| name.to_ascii_lowercase().parse().ok()) {
+        if !aliases.contains(&name) {
+            aliases.push(name);
+        }
+    }
+    aliases
+}
+
+fn teardown(client: &Client, netns: &str, exec: &SetupRequest) -> Result<(), Error> {
+    // No namespace has the inode 0. The agent itself detaches a member whose namespace is gone.
+    let inode = std::fs::metadata(netns).map_or(0, |netns| netns.ino());
+    let network = private_network(&exec.network)?;
+    client.delete_if_exists(&container_path(&network, &exec.container_name, &exec.container_id, Some(inode)))
 }
 
 /// The result for Podman: the name servers for resolv.conf, and the rest for `podman inspect`.
@@ -208,13 +215,6 @@ fn of_alias(alias: &str) -> Option<MemberIdentity> {
     let process = labels.next().map(str::parse).transpose().ok()?;
     let ordinal = labels.next().map(str::parse).transpose().ok()?;
     Some(MemberIdentity { app, process, ordinal })
-}
-
-fn chosen(options: &NetworkOptions) -> Option<Ipv4Addr> {
-    options.static_ips.iter().flatten().find_map(|address| match address {
-        IpAddr::V4(address) => Some(*address),
-        IpAddr::V6(_) => None,
-    })
 }
 
 #[cfg(test)]
