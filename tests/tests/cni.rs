@@ -306,6 +306,57 @@ fn check_fails_without_the_interface_its_address_or_its_route() {
     assert!(!check().0, "the namespace is gone");
 }
 
+#[test]
+fn a_replaced_pod_or_allocation_gets_its_address_back() {
+    let lab = Lab::new("cni-address");
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    let config = config(host, "1.1.0");
+    let mut ids = 0..;
+    let mut address_of = |arguments: &str| {
+        let container = host.bare_container(&format!("c{}", ids.next().unwrap()));
+        let path = container.netns().path().display().to_string();
+        let of = [&of(&container, &path)[..], &[("CNI_ARGS", arguments)]].concat();
+        let (ok, result) = call("ADD", &config, &of);
+        assert!(ok && call("DEL", &config, &of).0, "{result}");
+        result["ips"][0]["address"].clone()
+    };
+    let nomad = "NOMAD_NAMESPACE=default;NOMAD_JOB_ID=shop;NOMAD_GROUP_NAME=db";
+    for (same, other) in [
+        ("K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0", "K8S_POD_NAMESPACE=blog;K8S_POD_NAME=db-0"),
+        (&format!("{nomad};NOMAD_ALLOC_INDEX=0"), &format!("{nomad};NOMAD_ALLOC_INDEX=1")),
+    ] {
+        let address = address_of(same);
+        assert_ne!(address_of(other), address, "{other}");
+        assert_eq!(address_of(same), address, "{same}");
+    }
+    assert_ne!(address_of(nomad), address_of(nomad), "without an index, allocations cannot be told apart");
+}
+
+#[test]
+fn misspelt_keys_cause_warnings() {
+    let lab = Lab::new("cni-keys");
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    let mut config = config(host, "1.1.0");
+    (config["process_type"], config["capabilities"]) = (json!("worker"), json!({}));
+    let container = host.bare_container("c1");
+    let path = container.netns().path().display().to_string();
+    let of = [&of(&container, &path)[..], &[("CNI_ARGS", "WARREN_TYP=worker")]].concat();
+    assert!(call("ADD", &config, &of).0);
+    let status = || host.warren(&["status"]).ok().stdout.clone();
+    let shown = status();
+    for says in [r#""process_type" is ignored: did you mean "processType"?"#, "WARREN_TYP is ignored"] {
+        assert!(shown.contains(says) && !shown.contains("capabilities"), "{shown}");
+    }
+    assert!(call("DEL", &config, &of).0);
+    assert!(!status().contains("ignored"));
+
+    config["Network"] = config.as_object_mut().unwrap().remove("network").unwrap();
+    let (ok, reply) = call("ADD", &config, &of);
+    assert!(!ok && reply["details"].as_str().unwrap().contains(r#"did you mean "network"?"#), "{reply}");
+}
+
 /// A containerd container. `ctr run --cni` runs in its own mount namespace, because it reads only `/etc/cni` and
 /// `/opt/cni`.
 struct Ctr<'a> {

@@ -17,6 +17,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::hints::Caller;
+use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
 use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
@@ -54,7 +55,13 @@ struct NetworkConfig {
     /// The attachments that the GC command must keep. `None` if the runtime did not send a list.
     #[serde(rename = "cni.dev/valid-attachments", deserialize_with = "present")]
     valid: Option<Vec<Attachment>>,
+    /// All other keys. Runtimes add their own, so they are not errors.
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
 }
+
+/// The keys that a user sets for warren.
+const KEYS: [&str; 5] = ["network", "app", "processType", "ifname", "socket"];
 
 /// Reads `null` as an empty list, because runtimes written in Go encode empty lists that way. Only a missing field
 /// yields `None`.
@@ -88,6 +95,13 @@ struct CniError {
 impl CniError {
     fn new(code: u32, message: impl Into<String>) -> CniError {
         CniError { code, message: message.into(), details: String::new() }
+    }
+
+    /// Adds warnings, which may explain the error.
+    fn with_details(self, warnings: Vec<String>) -> CniError {
+        let details: Vec<String> =
+            [self.details].into_iter().chain(warnings).filter(|text| !text.is_empty()).collect();
+        CniError { details: details.join("; "), ..self }
     }
 }
 
@@ -176,7 +190,7 @@ impl Invocation {
             return Err(CniError::new(UNSUPPORTED_VERSION, message));
         }
         match command {
-            "ADD" => self.add().map(Some),
+            "ADD" => self.add().map(Some).map_err(|error| error.with_details(self.ignored())),
             "DEL" => self.delete().map(|()| None),
             "CHECK" => self.check().map(|()| None),
             "GC" => self.collect().map(|()| None),
@@ -189,6 +203,7 @@ impl Invocation {
     }
 
     fn add(&self) -> Result<Value, CniError> {
+        self.ignored().iter().for_each(|text| warn(text));
         let options = self.options()?;
         let chained = self.config.prev_result.is_some();
         let alone = (!chained).then(|| self.variable("CNI_IFNAME").map(str::to_owned)).transpose()?;
@@ -204,18 +219,17 @@ impl Invocation {
             resolv_conf: None,
             wait_ms: None,
             container_id: None,
-            stable_name: None,
+            stable_name: names::stable(&self.arguments()),
             aliases: Vec::new(),
-            warnings: Vec::new(),
+            warnings: self.ignored(),
         };
-        let (client, path, name) = (self.client(), self.member()?, self.attachment()?);
-        let attached: Result<AttachResponse, Error> = client.put(&path, &request);
-        let attached = match attached {
+        let (client, network, name) = (self.client(), self.network()?, self.attachment()?);
+        let attached = match client.attach(&network, &name, &request) {
             // Retry without the preferred ordinal: the container that this one replaces may still hold it.
             Err(Error { kind: ErrorKind::Conflict, .. })
                 if options.ordinal.is_none() && options.index.is_some() =>
             {
-                client.put(&path, &AttachOptions { ordinal: None, ..request })?
+                client.attach(&network, &name, &AttachOptions { ordinal: None, ..request })?
             }
             attached => attached?,
         };
@@ -258,6 +272,20 @@ impl Invocation {
             ordinal: given("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
             index: index.and_then(|index| index.checked_add(1)),
         })
+    }
+
+    /// Warnings about keys, arguments and annotations that look like warren's, but are not.
+    fn ignored(&self) -> Vec<String> {
+        let keys = self.config.others.keys().filter_map(|key| {
+            Some(format!("the key {key:?} is ignored: did you mean {:?}?", spelling::resembled(key, &KEYS)?))
+        });
+        let known = ["WARREN_APP", "WARREN_TYPE", "WARREN_ORDINAL"];
+        let arguments = spelling::unknown("argument", self.arguments().keys(), "WARREN_", &known);
+        let known = ["warren.app", "warren.type", "warren.ordinal"];
+        let annotations = self.config.runtime_config.annotations.keys();
+        let all =
+            keys.chain(arguments).chain(spelling::unknown("pod annotation", annotations, "warren.", &known));
+        all.map(|text| format!("CNI configuration {}: {text}", self.config.name)).collect()
     }
 
     /// The result for the next plugin or the runtime.

@@ -1,6 +1,7 @@
 //! Derives apps and process types from the names that Nomad and Kubernetes pass. Their users cannot always choose these
 //! names, so every name must give a valid result. Pure.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use blake2::{Blake2s256, Digest as _};
@@ -13,6 +14,17 @@ use crate::attach::app_of_container;
 pub(super) fn parent_job(id: &str) -> &str {
     let suffix = ["/periodic-", "/dispatch-"].iter().filter_map(|suffix| id.find(suffix)).min();
     suffix.map_or(id, |start| &id[..start])
+}
+
+/// The name that a pod or an allocation shares with the one that replaces it, from CNI_ARGS.
+pub(super) fn stable(arguments: &BTreeMap<String, String>) -> Option<String> {
+    let get = |key: &str| arguments.get(key).map(String::as_str);
+    if let Some(pod) = get("K8S_POD_NAME") {
+        return Some(format!("pod:{}/{pod}", get("K8S_POD_NAMESPACE").unwrap_or_default()));
+    }
+    let (job, group, index) =
+        (parent_job(get("NOMAD_JOB_ID")?), get("NOMAD_GROUP_NAME")?, get("NOMAD_ALLOC_INDEX")?);
+    Some(format!("nomad:{}/{job}/{group}/{index}", get("NOMAD_NAMESPACE").unwrap_or_default()))
 }
 
 /// The app of a job or a pod.
