@@ -157,6 +157,29 @@ text_id!(
 );
 
 text_id!(
+    /// A DNS name such as `kafka1.example.lan`, without the final dot.
+    DomainName, "domain name", "labels of 1 to 63 characters from a-z, 0-9, '-' and '_', joined by dots",
+    |text| text.len() <= 253
+        && text.split('.').all(|label| (1..=63).contains(&label.len()))
+        && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b".-_".contains(&b))
+);
+
+impl DomainName {
+    /// Whether this name is `domain` or lies below it.
+    pub fn is_in(&self, domain: &DomainName) -> bool {
+        self.0.strip_suffix(domain.as_str()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    }
+}
+
+text_id!(
+    /// The start of an interface's name, such as `eth`. A number follows.
+    IfnamePrefix, "interface prefix", "1 to 12 characters from a-z, A-Z, 0-9, '-' and '_', starting with a letter",
+    |text| text.len() <= 12
+        && text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+);
+
+text_id!(
     /// A process type such as `web`: one DNS label.
     ProcessType, "process type",
     "1 to 63 characters from a-z, 0-9 and '-', not starting or ending with '-', not only digits",

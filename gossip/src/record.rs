@@ -5,6 +5,8 @@
 
 mod discovery;
 mod malformed;
+mod network;
+mod services;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +25,8 @@ use crate::port::Port;
 
 pub use discovery::Discovery;
 pub use malformed::MalformedRecord;
+pub use network::{DEFAULT_IFNAME_PREFIX, NetworkRecord, Setting, Toggle};
+pub use services::Services;
 
 /// The record format that this version writes, and the newest that it can read.
 pub const FORMAT: u32 = 1;
@@ -115,88 +119,12 @@ pub struct HostRecord {
     /// The networks most recently removed through this host. Agents remove them from Docker and Podman.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed_networks: Vec<NetworkId>,
+    /// The Compose services that have a container on this host, but no ready member.
+    #[serde(default, skip_serializing_if = "Services::is_empty")]
+    pub stopped_services: Services,
     /// Fields added by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
-}
-
-/// A network. All of its hosts publish the same values.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct NetworkRecord {
-    /// The Lamport counter of the claim. Other hosts copy it.
-    #[serde(rename = "c")]
-    pub counter: u64,
-    /// VXLAN network identifier, 24 bits.
-    pub vni: u32,
-    /// The network's IPv4 subnet.
-    pub subnet: Ipv4Net,
-    /// The name that the network's id is derived from, if the network was given by name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<Name>,
-    /// Whether names of the network's members have AAAA records.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub ipv6: bool,
-    /// Whether queries for names outside the network's zone are forwarded. `None` means that they are.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub forwarding: Option<Toggle>,
-    /// Whether HTTP requests are observed. `None` means that they are not.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub requests: Option<Toggle>,
-    /// Fields added by newer versions.
-    #[serde(flatten)]
-    pub unknown: BTreeMap<String, serde_json::Value>,
-}
-
-impl NetworkRecord {
-    /// A network with default settings, and without a name.
-    pub fn new(counter: u64, vni: u32, subnet: Ipv4Net) -> NetworkRecord {
-        let unknown = BTreeMap::new();
-        NetworkRecord {
-            counter,
-            vni,
-            subnet,
-            name: None,
-            ipv6: false,
-            forwarding: None,
-            requests: None,
-            unknown,
-        }
-    }
-
-    /// Whether queries for names outside of the zone are forwarded.
-    pub fn forwards(&self) -> bool {
-        self.forwarding.is_none_or(|setting| !setting.disabled)
-    }
-
-    /// Whether agents observe the HTTP requests to the network's members.
-    pub fn observes_requests(&self) -> bool {
-        self.requests.is_some_and(|setting| !setting.disabled)
-    }
-
-    /// Checks VNI and subnet.
-    pub fn check(&self) -> Result<(), MalformedRecord> {
-        if self.vni == 0 || self.vni >= 1 << 24 {
-            return Err(MalformedRecord::Vni(self.vni));
-        }
-        check_subnet(self.subnet)
-    }
-
-    /// The highest counter in the record, including those of its settings.
-    pub fn counter_max(&self) -> u64 {
-        self.forwarding.max(self.requests).map_or(0, |setting| setting.counter).max(self.counter)
-    }
-}
-
-/// A setting of a network that any of its hosts can turn on or off.
-///
-/// The `Ord` implementation resolves conflicts: the setting with the highest counter wins, and "disabled" wins a tie.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Toggle {
-    /// The Lamport counter of the setting.
-    #[serde(rename = "c")]
-    pub counter: u64,
-    /// Whether it is off.
-    pub disabled: bool,
 }
 
 /// The state of a member.
@@ -267,6 +195,7 @@ impl HostRecord {
             issues: false,
             removed_hosts: BTreeMap::new(),
             removed_networks: Vec::new(),
+            stopped_services: Services::default(),
             unknown: BTreeMap::new(),
         }
     }

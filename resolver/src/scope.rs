@@ -3,7 +3,8 @@
 use crate::message::HEADER_BYTES;
 use crate::message::name::{QuestionName, Suffix};
 use crate::zone::reverse::ReverseLookup;
-use crate::zone::{NameRecords, Zone, ZoneError, parse_suffix, project_prefix};
+use crate::zone::{NameRecords, Zone, ZoneError, dotted_key, parse_suffix, project_prefix};
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -30,6 +31,7 @@ pub struct Scope {
     zones: ScopeZones,
     forward: bool,
     project_prefix: Option<Vec<u8>>,
+    hidden: BTreeSet<Vec<u8>>,
 }
 
 impl Scope {
@@ -46,8 +48,14 @@ impl Scope {
         zones: ScopeZones,
         forward: bool,
     ) -> Result<Scope, ZoneError> {
-        let scope =
-            Scope { suffix: parse_suffix(suffix)?, name_server, zones, forward, project_prefix: None };
+        let scope = Scope {
+            suffix: parse_suffix(suffix)?,
+            name_server,
+            zones,
+            forward,
+            project_prefix: None,
+            hidden: BTreeSet::new(),
+        };
         for zone in scope.zones() {
             let inside = QuestionName::parse(zone.suffix().wire())
                 .and_then(|name| name.strip(&scope.suffix).map(|before| !before.is_empty()));
@@ -64,6 +72,12 @@ impl Scope {
     #[must_use]
     pub fn in_project(self, project: Option<&str>) -> Scope {
         Scope { project_prefix: project.map(project_prefix), ..self }
+    }
+
+    /// Sets the short names that must not resolve to members outside the container's project.
+    #[must_use]
+    pub fn hiding<'n>(self, names: impl IntoIterator<Item = &'n str>) -> Scope {
+        Scope { hidden: names.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
     }
 
     /// The zones in their original order. Empty while they are not ready.
@@ -110,14 +124,20 @@ impl Scope {
             }
         }
         let Some(labels) = name.strip(&self.suffix) else {
-            let named = self.short_lookup(name).or_else(|| self.named_lookup(name));
+            let named = self
+                .short_lookup(name)
+                .or_else(|| self.dotted_lookup(name))
+                .or_else(|| self.named_lookup(name));
             return named.or_else(|| self.reverse_lookup(name)).unwrap_or(Lookup::Outside);
         };
         let inside = |content| Lookup::inside(self.authority(name), None, content);
         match (&self.zones, suffix_content(labels)) {
             (ScopeZones::NotReady, _) => Lookup::NotReady,
             // The suffix may be `internal` itself.
-            (_, Content::Missing) => self.named_lookup(name).unwrap_or_else(|| inside(Content::Missing)),
+            (_, Content::Missing) => {
+                let named = self.dotted_lookup(name).or_else(|| self.named_lookup(name));
+                named.unwrap_or_else(|| inside(Content::Missing))
+            }
             (_, content) => inside(content),
         }
     }
@@ -126,17 +146,31 @@ impl Scope {
     /// network in alphabetical order wins; unnamed networks come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
-        let in_project = self.project_prefix.as_ref().and_then(|prefix| self.app_lookup(prefix, label));
-        in_project.or_else(|| self.app_lookup(&[], label))
+        let below = |prefix: &[u8]| self.first_with_addresses(|zone| zone.records_below_app(prefix, label));
+        self.project_prefix.as_deref().and_then(below).or_else(|| match self.zones().first() {
+            // Answer here, because Docker's resolver would return the other project's container.
+            Some(zone) if self.hidden.contains(&label[1..]) => {
+                Some(Lookup::inside(Authority::outside_suffix(0, zone), Some(0), Content::Missing))
+            }
+            _ => below(&[]),
+        })
     }
 
-    fn app_lookup(&self, prefix: &[u8], label: &[u8]) -> Option<Lookup<'_>> {
+    /// Looks up a member's complete name outside our zones. Other names in its domain are forwarded.
+    fn dotted_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
+        let below = |prefix: &[u8]| {
+            let key = dotted_key(prefix, name.wire());
+            self.first_with_addresses(|zone| zone.records(&key))
+        };
+        self.project_prefix.as_deref().and_then(below).or_else(|| below(&[]))
+    }
+
+    fn first_with_addresses<'s>(
+        &'s self,
+        find: impl Fn(&'s Zone) -> Option<&'s NameRecords>,
+    ) -> Option<Lookup<'s>> {
         let found = self.zones().iter().enumerate().filter_map(|(index, zone)| {
-            Some((
-                index,
-                zone,
-                zone.records_below_app(prefix, label).filter(|records| !records.a.is_empty())?,
-            ))
+            Some((index, zone, find(zone).filter(|records| !records.a.is_empty())?))
         });
         let (index, zone, records) =
             found.min_by_key(|&(_, zone, _)| (zone.name().is_none(), zone.name().map(|name| &name.text)))?;

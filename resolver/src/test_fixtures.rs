@@ -22,6 +22,7 @@ pub(crate) fn member(app: &str, process_type: &str, ordinal: u32, address: [u8; 
         app: app.into(),
         app_name: None,
         aliases: Vec::new(),
+        dotted_names: Vec::new(),
         project: None,
         unhealthy: false,
         process_type: process_type.into(),

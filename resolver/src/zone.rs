@@ -28,6 +28,8 @@ pub struct ZoneMember {
     pub app_name: Option<String>,
     /// Aliases, each paired with the app id that it maps to. The names of those apps resolve to this member too.
     pub aliases: Vec<(String, String)>,
+    /// Complete names outside the zone, such as `kafka1.example.lan`, that resolve to this member too.
+    pub dotted_names: Vec<String>,
     /// The Compose project. See [`Scope::in_project`](crate::Scope::in_project).
     pub project: Option<String>,
     /// Whether the member's health check is failing. If so, it is omitted from every name that has a healthy member.
@@ -243,6 +245,12 @@ pub(crate) fn project_prefix(project: &str) -> Vec<u8> {
     [b"\0", project.as_bytes(), b"\0"].concat()
 }
 
+/// The key of a name outside the zone, after an optional project prefix. No label is 255 bytes long, so no query below
+/// the zone's suffix can match it.
+pub(crate) fn dotted_key(prefix: &[u8], wire: &[u8]) -> Vec<u8> {
+    [prefix, b"\xff", wire].concat()
+}
+
 /// Longest suffix. Leaves room for the labels of members and the name server.
 const SUFFIX_BYTES_MAX: usize = 200;
 
@@ -269,6 +277,7 @@ mod tests {
             app: app.into(),
             app_name: None,
             aliases: Vec::new(),
+            dotted_names: Vec::new(),
             project: None,
             unhealthy: false,
             process_type: process_type.into(),

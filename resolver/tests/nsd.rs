@@ -43,6 +43,7 @@ fn members() -> Vec<ZoneMember> {
             app: app.into(),
             app_name: None,
             aliases: Vec::new(),
+            dotted_names: Vec::new(),
             project: None,
             unhealthy: false,
             process_type: process.into(),

@@ -105,6 +105,7 @@ fn serve(netns: &Netns) -> Listener {
         app: AP.into(),
         app_name: None,
         aliases: Vec::new(),
+        dotted_names: Vec::new(),
         project: None,
         unhealthy: false,
         process_type: format!("n{count}"),

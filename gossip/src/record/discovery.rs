@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::Name;
+use crate::id::{DomainName, Name};
 use crate::port::{PORTS_MAX, Port};
 
 /// Space in a record that ports, project and aliases share, in bytes. Equal to the size of the longest port list.
@@ -14,6 +14,9 @@ pub struct Discovery {
     /// The member's other names: the container's name, and its network aliases.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Name>,
+    /// Its other names that have dots. They resolve only if the network lists their domain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dotted_names: Vec<DomainName>,
     /// Its Compose project. For short names, containers prefer members of their own project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Name>,
@@ -29,12 +32,14 @@ impl Discovery {
         let quoted = |text: &str| text.len() + r#""","#.len();
         let mut bytes = r#""project":"aliases":[],"#.len();
         bytes += ports.iter().map(|port| quoted(&port.to_string())).sum::<usize>();
-        let mut fits = |name: &Name| {
-            bytes += quoted(name.as_str());
+        let mut fits = |more: usize| {
+            bytes += more;
             bytes <= SHARED_BYTES
         };
-        self.project = self.project.filter(&mut fits);
-        self.aliases.retain(fits);
+        self.project = self.project.filter(|name| fits(quoted(name.as_str())));
+        self.aliases.retain(|name| fits(quoted(name.as_str())));
+        fits(r#""dotted_names":[],"#.len());
+        self.dotted_names.retain(|name| fits(quoted(name.as_str())));
         self
     }
 }

@@ -154,9 +154,11 @@ fn the_longest_member_fits() {
     record.app_name = Some("a".repeat(63).parse().unwrap());
     record.address6 = Some("fdff:ffff:ffff:ffff:ffff:ffff:ffff:ffff".parse().unwrap());
     let (aliases, project) = (vec!["alias".parse().unwrap(); 100], record.app_name.clone());
-    let discovery = Discovery { aliases, project, unhealthy: true };
+    let dotted_names = vec!["a.lan".parse().unwrap(); 100];
+    let mut discovery = Discovery { aliases, dotted_names, project, unhealthy: true };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);
+        discovery.aliases.truncate(ports * 4);
         record.discovery = discovery.clone().fit(&record.ports().collect::<Vec<_>>());
         let record = Record::Member(network, id.clone(), record.clone());
         assert_eq!(Record::decode("a", &record.key().to_string(), &record.encode()).unwrap(), record);

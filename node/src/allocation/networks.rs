@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::View;
-use gossip::id::{HostId, IdOrName, Name, NetworkId};
+use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{NetworkRecord, Toggle};
+use gossip::record::{NetworkRecord, Setting, Toggle};
 use gossip::view::Host;
 
 use super::resource::vni_candidate;
@@ -44,27 +44,34 @@ struct Winner {
 struct SharedSettings {
     forwarding: Option<Toggle>,
     requests: Option<Toggle>,
+    domains: Option<Setting<BTreeSet<DomainName>>>,
+    ifname_prefix: Option<Setting<IfnamePrefix>>,
     name: Option<Name>,
     ipv6: bool,
 }
 
 impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
-        let NetworkRecord { forwarding, requests, name, ipv6, .. } = record;
-        SharedSettings { forwarding: *forwarding, requests: *requests, name: name.clone(), ipv6: *ipv6 }
+        let NetworkRecord { forwarding, requests, domains, ifname_prefix, name, ipv6, .. } = record.clone();
+        SharedSettings { forwarding, requests, domains, ifname_prefix, name, ipv6 }
     }
 
     /// Merges two sets of settings, keeping the latest value of each. Names cannot conflict, because a network's id is
     /// derived from its name.
     fn merge(self, other: SharedSettings) -> SharedSettings {
-        let forwarding = self.forwarding.max(other.forwarding);
-        let requests = self.requests.max(other.requests);
-        SharedSettings { forwarding, requests, name: self.name.or(other.name), ipv6: self.ipv6 || other.ipv6 }
+        SharedSettings {
+            forwarding: self.forwarding.max(other.forwarding),
+            requests: self.requests.max(other.requests),
+            domains: self.domains.max(other.domains),
+            ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
+            name: self.name.or(other.name),
+            ipv6: self.ipv6 || other.ipv6,
+        }
     }
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
-        let SharedSettings { forwarding, requests, name, ipv6 } = self;
-        NetworkRecord { forwarding, requests, name, ipv6, ..record }
+        let SharedSettings { forwarding, requests, domains, ifname_prefix, name, ipv6 } = self;
+        NetworkRecord { forwarding, requests, domains, ifname_prefix, name, ipv6, ..record }
     }
 }
 
@@ -123,10 +130,14 @@ fn is_lost(
     let (Some(all), Some(before)) = (all, before) else { return false };
     let forwarding = after.and_then(|after| after.forwarding);
     let requests = after.and_then(|after| after.requests);
+    let domains = after.and_then(|after| after.domains.as_ref());
+    let prefix = after.and_then(|after| after.ifname_prefix.as_ref());
     let has_name = after.is_some_and(|after| after.name.is_some());
     let has_ipv6 = after.is_some_and(|after| after.ipv6);
     (before.forwarding == all.forwarding && forwarding < all.forwarding)
         || (before.requests == all.requests && requests < all.requests)
+        || (before.domains == all.domains && domains < all.domains.as_ref())
+        || (before.ifname_prefix == all.ifname_prefix && prefix < all.ifname_prefix.as_ref())
         || (before.name.is_some() && !has_name)
         || (before.ipv6 && !has_ipv6)
 }
@@ -148,6 +159,11 @@ impl Networks {
     /// Whether a network's DNS names have AAAA records.
     pub fn publishes_ipv6(&self, network: NetworkId) -> bool {
         self.winners.get(&network).is_some_and(|winner| winner.record.ipv6)
+    }
+
+    /// Whether a member's name with dots resolves on every host.
+    pub fn publishes_name(&self, network: NetworkId, name: &DomainName) -> bool {
+        self.winners.get(&network).is_some_and(|winner| winner.record.publishes(name))
     }
 
     /// The network's name if it is known, or else its id.

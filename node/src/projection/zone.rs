@@ -38,10 +38,13 @@ pub fn zone_member(
     // member.
     let aliases = record.discovery.aliases.iter().map(|name| (name, AppId::of_name(network, name)));
     let aliases = aliases.filter(|(_, app)| *app != record.app);
+    let dotted_names = record.discovery.dotted_names.iter();
+    let dotted_names = dotted_names.filter(|name| ledger.networks.publishes_name(network, name));
     Some(ZoneMember {
         app: record.app.to_string(),
         app_name: record.app_name.as_ref().map(ToString::to_string),
         aliases: aliases.map(|(name, app)| (name.to_string(), app.to_string())).collect(),
+        dotted_names: dotted_names.map(ToString::to_string).collect(),
         project: record.discovery.project.as_ref().map(ToString::to_string),
         unhealthy: record.discovery.unhealthy,
         process_type: record.process_type.to_string(),
@@ -74,7 +77,7 @@ pub fn serial(prints: u64) -> u32 {
 pub fn fingerprint(member: &ZoneMember) -> u64 {
     let mut hash = Blake2b::<U8>::new();
     let names = member.aliases.iter().map(|(name, _)| name).chain(&member.app_name).chain(&member.project);
-    for label in [&member.app, &member.process_type].into_iter().chain(names) {
+    for label in [&member.app, &member.process_type].into_iter().chain(names).chain(&member.dotted_names) {
         hash.update((label.len() as u64).to_le_bytes());
         hash.update(label);
     }

@@ -49,6 +49,11 @@ impl QuestionName {
         self.len
     }
 
+    /// The whole name, including the root byte.
+    pub(crate) fn wire(&self) -> &[u8] {
+        &self.wire[..self.len]
+    }
+
     /// Number of labels, not counting the root.
     pub(crate) fn labels(&self) -> usize {
         self.labels

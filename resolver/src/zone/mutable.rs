@@ -4,7 +4,9 @@ use super::app_names::AppNames;
 use super::records::{RecordSet, TxtRecord};
 use super::reverse::ReverseZone;
 use super::srv::{SrvRecordSet, SrvTarget};
-use super::{NameRecords, NetworkName, Zone, ZoneError, ZoneMember, parse_suffix, project_prefix};
+use super::{
+    NameRecords, NetworkName, Zone, ZoneError, ZoneMember, dotted_key, parse_suffix, project_prefix,
+};
 use crate::message::name::{self, Labels, Suffix};
 use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,7 +236,13 @@ impl MutableZone {
             named_apps.push((prepend_label(&member, name, &[])?.into(), self.intern(&app)));
             names.push((app, NameUse::Alias));
         }
-        if let Some(prefix) = member.project.as_deref().map(project_prefix) {
+        let prefix = member.project.as_deref().map(project_prefix);
+        for name in &member.dotted_names {
+            let name = Suffix::parse(name).ok_or_else(|| ZoneError::Name(name.clone()))?;
+            let prefixes = prefix.as_deref().into_iter().chain([&[][..]]);
+            names.extend(prefixes.map(|prefix| (dotted_key(prefix, name.wire()), NameUse::Alias)));
+        }
+        if let Some(prefix) = prefix {
             let apps = named_apps
                 .iter()
                 .map(|(_, app)| &**app)

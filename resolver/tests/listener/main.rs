@@ -59,6 +59,7 @@ fn member(process_type: &str, third: u8, last: u8) -> ZoneMember {
         app: APP.into(),
         app_name: None,
         aliases: Vec::new(),
+        dotted_names: Vec::new(),
         project: None,
         unhealthy: false,
         process_type: process_type.into(),

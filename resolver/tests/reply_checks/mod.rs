@@ -68,6 +68,7 @@ fn zone(members: u16) -> Arc<Zone> {
         app: APP.into(),
         app_name: None,
         aliases: Vec::new(),
+        dotted_names: Vec::new(),
         project: None,
         unhealthy: false,
         process_type: if n.is_multiple_of(3) { "worker" } else { "web" }.into(),

@@ -128,6 +128,7 @@ fn zone(members: u16) -> Zone {
         app: APP.into(),
         app_name: None,
         aliases: Vec::new(),
+        dotted_names: Vec::new(),
         project: None,
         unhealthy: false,
         process_type: "web".into(),

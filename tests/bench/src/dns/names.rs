@@ -97,6 +97,7 @@ pub fn zone() -> Zone {
         app: app(n / MEMBERS),
         app_name: Some(format!("app{}", n / MEMBERS)),
         aliases: Vec::new(),
+        dotted_names: Vec::new(),
         project: None,
         unhealthy: false,
         process_type: "web".into(),

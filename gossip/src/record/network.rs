@@ -1,0 +1,129 @@
+//! The record of a network, with its settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use super::{MalformedRecord, check_subnet};
+use crate::id::{DomainName, IfnamePrefix, Name};
+
+/// How the names of interfaces start, unless the network has its own prefix.
+pub const DEFAULT_IFNAME_PREFIX: &str = "wg";
+
+/// A network. All of its hosts publish the same values.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NetworkRecord {
+    /// The Lamport counter of the claim. Other hosts copy it.
+    #[serde(rename = "c")]
+    pub counter: u64,
+    /// VXLAN network identifier, 24 bits.
+    pub vni: u32,
+    /// The network's IPv4 subnet.
+    pub subnet: Ipv4Net,
+    /// The name that the network's id is derived from, if the network was given by name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// Whether names of the network's members have AAAA records.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
+    /// Whether queries for names outside the network's zone are forwarded. `None` means that they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<Toggle>,
+    /// Whether HTTP requests are observed. `None` means that they are not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<Toggle>,
+    /// The domains in which the members' names with dots resolve on every host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domains: Option<Setting<BTreeSet<DomainName>>>,
+    /// How the names of new members' interfaces start. `None` means `wg`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ifname_prefix: Option<Setting<IfnamePrefix>>,
+    /// Fields added by newer versions.
+    #[serde(flatten)]
+    pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+impl NetworkRecord {
+    /// A network with default settings, and without a name.
+    pub fn new(counter: u64, vni: u32, subnet: Ipv4Net) -> NetworkRecord {
+        let unknown = BTreeMap::new();
+        NetworkRecord {
+            counter,
+            vni,
+            subnet,
+            name: None,
+            ipv6: false,
+            forwarding: None,
+            requests: None,
+            domains: None,
+            ifname_prefix: None,
+            unknown,
+        }
+    }
+
+    /// Whether queries for names outside of the zone are forwarded.
+    pub fn forwards(&self) -> bool {
+        self.forwarding.is_none_or(|setting| !setting.disabled)
+    }
+
+    /// Whether agents observe the HTTP requests to the network's members.
+    pub fn observes_requests(&self) -> bool {
+        self.requests.is_some_and(|setting| !setting.disabled)
+    }
+
+    /// The domains in which the members' names with dots resolve on every host.
+    pub fn domains(&self) -> impl Iterator<Item = &DomainName> {
+        self.domains.iter().flat_map(|setting| &setting.value)
+    }
+
+    /// Whether a member's name with dots resolves on every host.
+    pub fn publishes(&self, name: &DomainName) -> bool {
+        self.domains().any(|domain| name.is_in(domain))
+    }
+
+    /// How the names of new members' interfaces start.
+    pub fn ifname_prefix(&self) -> &str {
+        self.ifname_prefix.as_ref().map_or(DEFAULT_IFNAME_PREFIX, |setting| setting.value.as_str())
+    }
+
+    /// Checks VNI and subnet.
+    pub fn check(&self) -> Result<(), MalformedRecord> {
+        if self.vni == 0 || self.vni >= 1 << 24 {
+            return Err(MalformedRecord::Vni(self.vni));
+        }
+        check_subnet(self.subnet)
+    }
+
+    /// The highest counter in the record, including those of its settings.
+    pub fn counter_max(&self) -> u64 {
+        let settings = [
+            self.forwarding.max(self.requests).map(|setting| setting.counter),
+            self.domains.as_ref().map(|setting| setting.counter),
+            self.ifname_prefix.as_ref().map(|setting| setting.counter),
+        ];
+        settings.into_iter().flatten().fold(self.counter, u64::max)
+    }
+}
+
+/// A setting of a network that any of its hosts can turn on or off.
+///
+/// The `Ord` implementation resolves conflicts: the setting with the highest counter wins, and "disabled" wins a tie.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Toggle {
+    /// The Lamport counter of the setting.
+    #[serde(rename = "c")]
+    pub counter: u64,
+    /// Whether it is off.
+    pub disabled: bool,
+}
+
+/// A setting of a network that any of its hosts can change. The highest counter wins, as with [`Toggle`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Setting<T> {
+    /// The Lamport counter of the setting.
+    #[serde(rename = "c")]
+    pub counter: u64,
+    /// Its value.
+    pub value: T,
+}
