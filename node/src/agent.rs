@@ -77,6 +77,7 @@ pub use diagnose::ping;
 pub use handle::Handle;
 pub use host_requests::DiagnosticRequest;
 pub use issue::answer_joining_hosts;
+pub use networks::NetworkChange;
 pub use shutdown::Agent;
 pub use start::{Environment, start};
 

@@ -27,6 +27,7 @@ mod rotate_keys;
 mod routes;
 mod status;
 mod traffic;
+mod warnings;
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -60,7 +61,7 @@ pub use traffic::{MemberTraffic, TrafficCounters};
 use crate::agent::Handle;
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::state::{AgentState, RuntimeNetworks};
+use crate::state::{AgentState, RuntimeFindings, RuntimeNetworks};
 use crate::store::Store;
 use connections::{Limit, limit_puts};
 use problem::{method_not_allowed, path_not_found};
@@ -90,6 +91,8 @@ pub struct ApiState<K, S> {
     pub identity: Arc<Identity>,
     /// The networks in Docker and Podman.
     pub runtime_networks: RuntimeNetworks,
+    /// What is wrong with the containers in Docker and Podman.
+    pub findings: RuntimeFindings,
     /// The WireGuard implementation: `kernel` or `userspace`.
     pub wireguard: &'static str,
 }
@@ -103,6 +106,7 @@ impl<K, S: Clone> Clone for ApiState<K, S> {
             metrics: self.metrics.clone(),
             identity: self.identity.clone(),
             runtime_networks: self.runtime_networks.clone(),
+            findings: self.findings.clone(),
             wireguard: self.wireguard,
         }
     }

@@ -56,7 +56,7 @@ pub struct AttachOptions {
     /// The ordinal within app and process type. Default: the lowest free one.
     #[serde(default)]
     pub ordinal: Option<u32>,
-    /// Name of the interface in the container. Default: the first free `wgN`.
+    /// Name of the interface in the container. Default: the first free `wgN`, or the network's prefix and a number.
     #[serde(default)]
     pub ifname: Option<String>,
     /// The address. Default: the one that the container had last, or else any free one.
@@ -82,7 +82,7 @@ pub struct AttachOptions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_id: Option<String>,
     /// A container gets the address that the last one with this name had on this host, if it is free. Default: the
-    /// container's name.
+    /// container's name. Empty: the address is not remembered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_name: Option<String>,
     /// More names for the member in DNS.
@@ -307,6 +307,7 @@ pub(crate) fn check_ifname(name: &str) -> Result<(), Error> {
 /// yet.
 pub fn interface(
     asked: Option<&str>,
+    prefix: &str,
     container: &Container,
     is_assigned: impl Fn(&str) -> bool,
 ) -> Result<String, Error> {
@@ -314,10 +315,10 @@ pub fn interface(
     match asked {
         Some(name) if is_taken(name) => {
             Err(Error::conflict(format!("the container already has an interface {name}"))
-                .hint("omit --ifname to use the first free wgN"))
+                .hint(format!("omit --ifname to use the first free {prefix}N")))
         }
         Some(name) => Ok(name.to_owned()),
-        None => Ok((0..).map(|n| format!("wg{n}")).find(|name| !is_taken(name)).unwrap_or_default()),
+        None => Ok((0..).map(|n| format!("{prefix}{n}")).find(|name| !is_taken(name)).unwrap_or_default()),
     }
 }
 
@@ -372,9 +373,10 @@ mod tests {
     #[test]
     fn a_new_interface_gets_the_first_free_name() {
         let some = container(&["lo", "eth0", "wg0"]);
-        assert_eq!(interface(None, &some, |_| false).unwrap(), "wg1");
-        assert_eq!(interface(None, &some, |name| name == "wg1").unwrap(), "wg2");
-        assert_eq!(interface(Some("net0"), &some, |_| false).unwrap(), "net0");
-        assert_eq!(interface(Some("wg0"), &some, |_| false).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(interface(None, "wg", &some, |_| false).unwrap(), "wg1");
+        assert_eq!(interface(None, "wg", &some, |name| name == "wg1").unwrap(), "wg2");
+        assert_eq!(interface(None, "eth", &some, |_| false).unwrap(), "eth1");
+        assert_eq!(interface(Some("net0"), "wg", &some, |_| false).unwrap(), "net0");
+        assert_eq!(interface(Some("wg0"), "wg", &some, |_| false).unwrap_err().kind, ErrorKind::Conflict);
     }
 }

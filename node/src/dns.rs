@@ -33,6 +33,7 @@ use crate::allocation::{ChangedNetworks, Ledger};
 use crate::config::Dns;
 use crate::error::{Error, ErrorKind};
 use crate::model::{Entry, Journal};
+use crate::projection::HiddenNames;
 
 /// How long queries wait for the region's records after a start. The persisted view may lack new members, and many
 /// clients do not repeat a query after NXDOMAIN.
@@ -82,6 +83,7 @@ pub struct DnsService {
     sockets: Arc<dyn DnsSockets>,
     context: ListenerContext,
     zones: Zones,
+    hidden: HiddenNames,
     /// The containers being served, by namespace cookie.
     containers: BTreeMap<u64, ServedContainer>,
     /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
@@ -109,21 +111,23 @@ struct Visible {
     /// Whether other names are forwarded. Each network of the container has to allow it.
     forward: bool,
     project: Option<Name>,
+    /// Short names that do not resolve to other projects' members.
+    hidden: BTreeSet<Name>,
 }
 
 impl Visible {
-    fn of(entry: &Entry) -> Visible {
-        Visible {
-            networks: BTreeSet::from([entry.network]),
-            forward: entry.claim.forwards(),
-            project: entry.discovery.project.clone(),
-        }
+    fn of(entry: &Entry, hidden: &HiddenNames) -> Visible {
+        let mut visible =
+            Visible { networks: BTreeSet::new(), forward: true, project: None, hidden: BTreeSet::new() };
+        visible.add(entry, hidden);
+        visible
     }
 
-    fn add(&mut self, entry: &Entry) {
+    fn add(&mut self, entry: &Entry, hidden: &HiddenNames) {
         self.networks.insert(entry.network);
         self.project = self.project.take().or_else(|| entry.discovery.project.clone());
         self.forward &= entry.claim.forwards();
+        self.hidden.extend(hidden.for_member(entry));
     }
 }
 
@@ -144,6 +148,7 @@ impl DnsService {
             sockets,
             context: ListenerContext { forwarder, counters: Arc::default(), limits: Limits::default() },
             zones: Zones::new(dns),
+            hidden: HiddenNames::default(),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
             resolv_confs: ResolvConfs::new(dns.listen),
@@ -221,9 +226,9 @@ impl DnsService {
         if self.containers.contains_key(&entry.netns.cookie) {
             return Ok(());
         }
-        let mut visible = Visible::of(entry);
+        let mut visible = Visible::of(entry, &self.hidden);
         let is_expected = |e: &&Entry| self.expected.get(&e.member) == Some(&entry.netns.cookie);
-        journal.live().filter(is_expected).for_each(|other| visible.add(other));
+        journal.live().filter(is_expected).for_each(|other| visible.add(other, &self.hidden));
         self.serve(entry, visible)
     }
 
@@ -260,13 +265,14 @@ impl DnsService {
         // An incomplete view that includes other hosts was loaded from disk. Using it is better than not answering.
         let has_view = view.complete || view.hosts.len() > 1;
         let changed = self.zones.update(view, ledger, journal, changes);
+        let hidden = std::mem::replace(&mut self.hidden, HiddenNames::of(view, journal));
         if let Some(until) = self.waiting_until {
             if !view.complete && Instant::now() < until {
                 self.queue_queries(journal);
                 return;
             }
             self.waiting_until = None;
-        } else if changed.is_none() && (self.is_synced || !has_view) {
+        } else if changed.is_none() && hidden == self.hidden && (self.is_synced || !has_view) {
             return;
         }
         let is_first_view = has_view && !self.is_synced;
@@ -284,7 +290,11 @@ impl DnsService {
             self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));
         let mut wanted: BTreeMap<u64, (Visible, &Entry)> = BTreeMap::new();
         for (cookie, entry) in inside.map(|e| (e.netns.cookie, e)).chain(expected) {
-            wanted.entry(cookie).or_insert_with(|| (Visible::of(entry), entry)).0.add(entry);
+            wanted
+                .entry(cookie)
+                .or_insert_with(|| (Visible::of(entry, &self.hidden), entry))
+                .0
+                .add(entry, &self.hidden);
         }
         let before = self.containers.len() + self.redirects.len();
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
@@ -343,6 +353,7 @@ impl DnsService {
         let zones = visible.networks.iter().filter_map(|network| all.get(network)).cloned().collect();
         scope(&self.dns, zones, self.is_synced, visible.forward)
             .in_project(visible.project.as_ref().map(Name::as_str))
+            .hiding(visible.hidden.iter().map(Name::as_str))
     }
 }
 

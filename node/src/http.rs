@@ -5,6 +5,7 @@ use std::path::Path;
 
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::SendRequest;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
@@ -33,30 +34,50 @@ pub async fn request(
     path: &str,
     body: Bytes,
 ) -> Result<Response<Bytes>, RequestError> {
-    let (head, body) = stream(socket, method, path, body).await?.into_parts();
+    let (head, body) = HttpConnection::open(socket).await?.send(method, path, body).await?.into_parts();
     Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
 }
 
-/// Sends a request with a JSON body and returns the response without waiting for its body. There is no timeout.
-///
-/// # Errors
-/// See [`RequestError`].
-pub async fn stream(
-    socket: &Path,
-    method: Method,
-    path: &str,
-    body: Bytes,
-) -> Result<Response<Incoming>, RequestError> {
-    let stream = UnixStream::connect(socket).await.map_err(RequestError::Connect)?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header("host", "warren")
-        .header("content-type", "application/json")
-        .body(Full::new(body))?;
-    Ok(sender.send_request(request).await?)
+/// A connection that carries one request after another.
+#[derive(Debug)]
+pub struct HttpConnection(SendRequest<Full<Bytes>>);
+
+impl HttpConnection {
+    /// Connects to a socket.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn open(socket: &Path) -> Result<HttpConnection, RequestError> {
+        let stream = UnixStream::connect(socket).await.map_err(RequestError::Connect)?;
+        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        Ok(HttpConnection(sender))
+    }
+
+    /// Whether the server has closed the connection.
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+
+    /// Sends a request with a JSON body and returns the response without waiting for its body. There is no timeout.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub async fn send(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Response<Incoming>, RequestError> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "warren")
+            .header("content-type", "application/json")
+            .body(Full::new(body))?;
+        self.0.ready().await?;
+        Ok(self.0.send_request(request).await?)
+    }
 }
 
 /// `text` as a path segment: reserved characters are percent-encoded.

@@ -2,12 +2,14 @@
 
 mod entry;
 mod former_addresses;
+mod inventory;
 mod invitations;
 mod item;
 mod journal;
 
 pub use entry::{Entry, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
+pub use inventory::{Inventories, Inventory, RuntimeLabels};
 pub use invitations::Invitations;
 pub use item::{Item, ItemId};
 pub use journal::Journal;

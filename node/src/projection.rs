@@ -2,10 +2,12 @@
 //! into the types of netplumb and resolver.
 
 mod display_names;
+mod hidden_names;
 mod network;
 mod zone;
 
 pub use self::display_names::DisplayNames;
+pub use self::hidden_names::HiddenNames;
 pub use self::network::{Inputs, NetworkUpdate, ProjectedNetwork, project_network, update_network};
 pub use self::zone::{fingerprint, serial, zone_member};
 

@@ -1,6 +1,7 @@
 //! The state that an agent exposes to the API, the metrics and the runtime integrations.
 
 mod event;
+mod findings;
 mod host_facts;
 mod runtime_networks;
 
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 
 pub(crate) use event::rfc3339;
 pub use event::{Event, EventKind};
+pub use findings::{Findings, RuntimeFindings};
 pub use host_facts::HostFacts;
 pub use runtime_networks::RuntimeNetworks;
 

@@ -12,12 +12,12 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::id::{HostId, IdOrName, IfnamePrefix, NetworkId};
 use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 
-use crate::model::{Entry, FormerAddresses, Invitations, Item, ItemId};
+use crate::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId};
 use crate::state::Event;
 
 pub use directory::{DirStore, forget_region, known_hosts, lock_directory};
@@ -45,6 +45,8 @@ pub struct StoredState {
     pub invitations: Invitations,
     /// The addresses that containers on this host had last.
     pub former_addresses: FormerAddresses,
+    /// What is known about the runtimes' containers.
+    pub inventories: Inventories,
     /// The region's statements.
     pub statements: Statements,
     /// The most recent events on this host, oldest first.
@@ -63,11 +65,22 @@ impl StoredState {
         let draining = self.draining.then_some(Item::Draining);
         let invitations =
             (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
+        let inventories = Some(self.inventories.clone()).filter(|all| !all.is_empty());
         let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
         let others = removed.into_iter().chain(draining).chain(invitations);
-        let others = others.chain(former.map(Item::FormerAddresses));
+        let others =
+            others.chain(former.map(Item::FormerAddresses)).chain(inventories.map(Item::Inventories));
         members.chain(networks).chain(others).map(|item| (item.id(), item)).collect()
     }
+}
+
+/// The options that a Docker network was created with.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DockerNetwork {
+    /// Its private network.
+    pub network: IdOrName<NetworkId>,
+    /// Its own prefix for the names of interfaces.
+    pub ifname_prefix: Option<IfnamePrefix>,
 }
 
 /// Stable storage.
@@ -85,10 +98,10 @@ pub trait Store: Send + Sync + 'static {
     fn put_docker_network(
         &self,
         id: &str,
-        network: &IdOrName<NetworkId>,
+        network: &DockerNetwork,
     ) -> impl Future<Output = io::Result<()>> + Send;
     /// The private network that a Docker network maps to.
-    fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>>;
+    fn docker_network(&self, id: &str) -> io::Result<Option<DockerNetwork>>;
     /// Removes the stored mapping for a Docker network.
     fn remove_docker_network(&self, id: &str) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes a generation, before it is published. On a full disk, this fails only if no generation is stored yet.

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use gossip::id::{IdOrName, MemberId, NetworkId};
 use gossip::port::Port;
-use gossip::record::{Discovery, MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
+use gossip::record::{DEFAULT_IFNAME_PREFIX, Discovery, MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel};
 
@@ -43,8 +43,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             return Err(Blocked::Wait(attempt, retry_at(), reason));
         }
         let known = self.resources.ledger.networks.get(network);
-        let subnet =
-            known.map_or_else(|| self.new_subnet(&written, nets(&container)), |record| record.subnet);
+        let subnet = known
+            .as_ref()
+            .map_or_else(|| self.new_subnet(&written, nets(&container)), |record| record.subnet);
         if self.has_leaving_member(&container, subnet) {
             return Ok(AddOutcome::Leaving(retry_at()));
         }
@@ -53,7 +54,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         }
         self.subnet_check(&container).check(&written, network, subnet)?;
         let is_assigned = |name: &str| self.members_in(&container).any(|e| e.ifname == name);
-        let ifname = interface(options.ifname.as_deref(), &container, is_assigned)?;
+        let prefix = known.as_ref().map_or(DEFAULT_IFNAME_PREFIX, NetworkRecord::ifname_prefix);
+        let ifname = interface(options.ifname.as_deref(), prefix, &container, is_assigned)?;
         let app = app?;
         let app_id = app.id(network);
         let stable_name = options.stable_name.as_deref().unwrap_or(&name);

@@ -1,6 +1,7 @@
 //! Commands that tasks send to the event loop.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use gossip::id::{HostId, IdOrName, MemberId, NetworkId};
@@ -15,12 +16,12 @@ use netplumb::state::PrivateKey;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::EventLoop;
 use super::host_requests::{CertificateRequest, ConfirmationRequest, DiagnosticRequest, PublishedMember};
+use super::{EventLoop, NetworkChange};
 use crate::allocation::{AllocationRequest, AllocationResponse, Attempt};
 use crate::attach::{AttachRequest, EndpointBinding, MemberSpec, Reservation};
 use crate::error::Error;
-use crate::model::Entry;
+use crate::model::{Entry, Inventory};
 use crate::store::Store;
 
 /// A command, with the sender for its reply.
@@ -74,12 +75,9 @@ pub(super) enum Command {
     /// Remove a network that was created here.
     RemoveNetwork(IdOrName<NetworkId>, oneshot::Sender<Result<(), Error>>),
     /// Change the settings of a network.
-    UpdateNetwork {
-        network: IdOrName<NetworkId>,
-        forward: Option<bool>,
-        requests: Option<bool>,
-        reply: oneshot::Sender<Result<(), Error>>,
-    },
+    UpdateNetwork(IdOrName<NetworkId>, Box<NetworkChange>, oneshot::Sender<Result<(), Error>>),
+    /// Replace what is known about the containers of the runtime at a socket.
+    SetInventory(PathBuf, Box<Inventory>, oneshot::Sender<()>),
     /// Start or stop draining this host.
     SetDraining(bool, oneshot::Sender<()>),
     /// Leave the region when the agent stops.
@@ -224,8 +222,11 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Command::RemoveNetwork(network, reply) => {
                 self.change(reply, |agent| agent.remove_network(&network)).await;
             }
-            Command::UpdateNetwork { network, forward, requests, reply } => {
-                self.change(reply, |agent| agent.update_network(&network, forward, requests)).await;
+            Command::UpdateNetwork(network, change, reply) => {
+                self.change(reply, |agent| agent.update_network(&network, &change)).await;
+            }
+            Command::SetInventory(socket, inventory, reply) => {
+                self.change(reply, |agent| agent.journal_mut().inventories.set(socket, *inventory)).await;
             }
             Command::SetDraining(draining, reply) => {
                 self.change(reply, |agent| agent.set_draining(draining)).await;

@@ -1,6 +1,7 @@
 //! A handle to a running agent: sends commands to the event loop, and waits until changes reach the kernel and the
 //! disk.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +11,13 @@ use netplumb::kernel::Kernel;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use super::NetworkChange;
 use super::command::Command;
 use super::host_requests::DiagnosticRequest;
 use super::pending_attaches::PendingAttaches;
 use crate::certificates::Certificates;
 use crate::error::Error;
-use crate::model::ItemId;
+use crate::model::{Inventory, ItemId};
 use crate::state::{JournalStatus, KernelStatus};
 use crate::store::Store;
 use crate::traffic::Observer;
@@ -109,16 +111,20 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
     }
 
-    /// Turns forwarding of public DNS names, or observation of requests, on or off for a network.
+    /// Changes the settings of a network.
     pub async fn update_network(
         self,
         network: IdOrName<NetworkId>,
-        forward: Option<bool>,
-        requests: Option<bool>,
+        change: NetworkChange,
     ) -> Result<(), Error> {
         let id = network.id(&self.region);
-        self.send(|reply| Command::UpdateNetwork { network, forward, requests, reply }).await??;
+        self.send(|reply| Command::UpdateNetwork(network, Box::new(change), reply)).await??;
         self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
+    }
+
+    /// Replaces what is known about the containers of the runtime at `socket`.
+    pub async fn set_inventory(&self, socket: PathBuf, inventory: Inventory) -> Result<(), Error> {
+        self.send(|reply| Command::SetInventory(socket, Box::new(inventory), reply)).await
     }
 
     /// Removes a dead host from the region. The removal is on disk when this returns.

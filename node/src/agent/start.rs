@@ -41,7 +41,7 @@ use crate::certificates::Certificates;
 use crate::config::{Config, Underlay};
 use crate::dns::{DnsService, DnsSockets};
 use crate::metrics::Metrics;
-use crate::model::{Entry, FormerAddresses, Invitations, Item, ItemId, Journal};
+use crate::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId, Journal};
 use crate::projection::{self, LocalHost};
 use crate::state::{AgentState, HostFacts, JournalStatus, KernelStatus};
 use crate::store::{Store, StoredState};
@@ -90,6 +90,7 @@ where
     let dns = start_dns(&config, dns_listener, &restored.entries, &metrics);
 
     let view = Arc::new(gossip.persisted_view());
+    restored.inventories.retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
     let journal = Arc::new(restored.journal(Instant::now() + settings.cool_down));
     let (state, states) =
         watch::channel(AgentState::starting(view.clone(), journal.clone(), facts.clone(), NOT_JOINED));
@@ -173,6 +174,7 @@ struct Restored {
     draining: bool,
     invitations: Invitations,
     former_addresses: FormerAddresses,
+    inventories: Inventories,
     events: EventLog,
     /// If false, members may have to be recovered from the region's records.
     is_journal_complete: bool,
@@ -187,6 +189,7 @@ impl Restored {
         journal.set_draining(self.draining);
         *journal.invitations_mut() = mem::take(&mut self.invitations);
         journal.former_addresses = mem::take(&mut self.former_addresses);
+        journal.inventories = mem::take(&mut self.inventories);
         for (node_id, generation) in mem::take(&mut self.removed_hosts) {
             journal.remove_host(node_id, generation);
         }
@@ -215,6 +218,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         removed_hosts,
         invitations,
         former_addresses,
+        inventories,
         statements,
         events,
     } = stored;
@@ -243,6 +247,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         draining,
         invitations,
         former_addresses,
+        inventories,
         events: EventLog::new(clock.clone(), events),
         is_journal_complete,
         join_delay,

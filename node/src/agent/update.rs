@@ -243,5 +243,6 @@ fn is_published(published: &Host, own: &HostRecords) -> bool {
     published.networks == own.networks
         && published.members == own.members
         && published.host.removed_networks == own.host.removed_networks
+        && published.host.stopped_services == own.host.stopped_services
         && of_host(&published.host) == of_host(&own.host)
 }

@@ -68,6 +68,10 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let project =
         asker.and_then(|_| state.journal.live().filter(is_asker).find_map(|e| e.discovery.project.as_ref()));
     let scope = crate::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
+    let hidden = crate::projection::HiddenNames::of(&state.view, &state.journal);
+    let members = state.journal.live().filter(|e| asker.is_some() && is_asker(e));
+    let hidden: Vec<_> = members.flat_map(|entry| hidden.for_member(entry)).collect();
+    let scope = scope.hiding(hidden.iter().map(|name| name.as_str()));
     let mut lookup = Lookup { name: name.to_string(), ..Lookup::default() };
     for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT] {
         let mut reply = Vec::new();

@@ -1,11 +1,11 @@
 //! `/v1/networks`: the region's networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::State;
 use axum::response::NoContent;
-use gossip::id::{HostId, IdOrName, Name, NetworkId};
+use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::record::MemberState;
 use gossip::view::Host;
 use ipnet::Ipv6Net;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::ApiState;
 use super::input::{Body, Path};
 use super::status::NetworkClaims;
+use crate::agent::NetworkChange;
 use crate::allocation;
 use crate::error::Error;
 use crate::projection;
@@ -47,6 +48,12 @@ pub struct NetworkRow {
     pub requests: bool,
     /// Whether its names have AAAA records.
     pub ipv6: bool,
+    /// The domains in which its containers' names with dots resolve on every host.
+    #[serde(default)]
+    pub domains: Vec<String>,
+    /// How the names of new members' interfaces start.
+    #[serde(default)]
+    pub ifname_prefix: String,
 }
 
 /// The details of a network.
@@ -81,6 +88,13 @@ pub struct NetworkRequest {
     /// Give the network's names AAAA records too. Once enabled, they cannot be disabled.
     #[serde(default)]
     pub ipv6: bool,
+    /// Domains to add. In them, the containers' names with dots resolve on every host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub add_domains: Vec<String>,
+    /// How the names of new members' interfaces start. Default: unchanged, or `wg` for a new network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub ifname_prefix: Option<IfnamePrefix>,
 }
 
 /// The settings of a network to update.
@@ -93,6 +107,16 @@ pub struct NetworkSettings {
     /// Whether agents observe the HTTP requests in the network. Default: unchanged.
     #[serde(default)]
     pub requests: Option<bool>,
+    /// Domains to add. In them, the containers' names with dots resolve on every host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub add_domains: Vec<String>,
+    /// Domains to remove.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remove_domains: Vec<String>,
+    /// How the names of new members' interfaces start. Default: unchanged, or `wg` for a new network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub ifname_prefix: Option<IfnamePrefix>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -125,6 +149,8 @@ fn rows<K, S: Clone>(api: &ApiState<K, S>) -> Vec<NetworkRow> {
             forward: record.forwards(),
             requests: record.observes_requests(),
             ipv6: record.ipv6,
+            domains: record.domains().map(ToString::to_string).collect(),
+            ifname_prefix: record.ifname_prefix().to_owned(),
         }
     });
     rows.collect()
@@ -144,9 +170,15 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
 ) -> Result<Json<NetworkDetail>, Error> {
     let subnet =
         request.subnet.as_deref().map(allocation::parse_subnet).transpose().map_err(Error::invalid)?;
+    let change = NetworkChange {
+        forward: request.forward,
+        add_domains: domains(&request.add_domains)?,
+        ifname_prefix: request.ifname_prefix,
+        ..NetworkChange::default()
+    };
     api.agent.clone().create_network(network.clone(), subnet, request.ipv6).await?;
-    if let Some(forward) = request.forward {
-        api.agent.clone().update_network(network.clone(), Some(forward), None).await?;
+    if change != NetworkChange::default() {
+        api.agent.clone().update_network(network.clone(), change).await?;
     }
     api.runtime_networks.update().await;
     Ok(Json(detail(&api, &network)?))
@@ -157,8 +189,20 @@ pub(super) async fn update<K: netplumb::Kernel, S: Store + Clone>(
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
 ) -> Result<Json<NetworkDetail>, Error> {
-    api.agent.clone().update_network(network.clone(), update.forward, update.requests).await?;
+    let NetworkSettings { forward, requests, add_domains, remove_domains, ifname_prefix } = update;
+    let (add_domains, remove_domains) = (domains(&add_domains)?, domains(&remove_domains)?);
+    let change = NetworkChange { forward, requests, add_domains, remove_domains, ifname_prefix };
+    api.agent.clone().update_network(network.clone(), change).await?;
     Ok(Json(detail(&api, &network)?))
+}
+
+/// Reads domains as people write them: in any case, as `*.example.lan`, with a final dot, or several with commas.
+fn domains(texts: &[String]) -> Result<BTreeSet<DomainName>, Error> {
+    let domain = |text: &str| {
+        let text = text.trim().trim_start_matches("*.").trim_matches('.').to_ascii_lowercase();
+        text.parse().map_err(|error| Error::invalid(format!("{error}")))
+    };
+    texts.iter().flat_map(|text| text.split(',')).map(domain).collect()
 }
 
 pub(super) async fn remove<K: netplumb::Kernel, S: Store + Clone>(

@@ -18,6 +18,9 @@ use crate::projection;
 use crate::state::{AgentState, JournalStatus, KernelStatus};
 use crate::text::count;
 
+/// How long a member may take to become ready before that is a problem.
+const JOINING_MAX: Duration = Duration::from_secs(20);
+
 /// All problems, the most important first. A cause comes before the problems that it may lead to.
 pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     // Problems that affect all containers on this host.
@@ -37,6 +40,8 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
     problems.extend(unreachable_hosts(&state.view, &networks, &state.broken_tunnels, port, Instant::now()));
     problems.extend(overlapping_networks(state));
+    problems.extend(stuck_members(state, &api.agent.kernel_status.borrow(), gossip::unix_ns() / 1_000_000));
+    problems.extend(api.findings.borrow().values().flat_map(|findings| findings.problems.clone()));
     problems.extend(
         state.unpublished.iter().map(|(key, error)| {
             format!("cannot publish record {key}, so other hosts cannot see it: {error}")
@@ -166,6 +171,27 @@ fn kernel_errors(status: &KernelStatus) -> impl Iterator<Item = String> {
         .errors
         .iter()
         .map(|error| format!("{error}. The agent will retry; if this persists, run `warren doctor`"))
+}
+
+/// Containers that Docker has started although their members are not ready. Docker does not wait for the agent.
+fn stuck_members(state: &AgentState, status: &KernelStatus, now_ms: u64) -> Vec<String> {
+    let stuck = state.journal.live().filter(|entry| entry.is_unfinished()).filter_map(|entry| {
+        let is_late = Duration::from_millis(now_ms.saturating_sub(entry.key_since_ms)) > JOINING_MAX;
+        let why = match status.failed.get(&entry.member) {
+            Some(error) => format!("{error}; {}", error.hint.as_deref().unwrap_or("run `warren doctor`")),
+            None if !is_late => return None,
+            None if entry.is_identified() => "see the agent's log".to_owned(),
+            None => {
+                "Docker has not said which container it is; check `docker ps` and docker.socket".to_owned()
+            }
+        };
+        Some(format!(
+            "container {} is running, but has not joined {}: {why}",
+            entry.container,
+            entry.network()
+        ))
+    });
+    stuck.collect()
 }
 
 /// Firewall rules that another program removed.

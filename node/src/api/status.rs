@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::input::Query;
-use super::{ApiState, problems, region};
+use super::{ApiState, problems, warnings};
 use crate::allocation::Ledger;
 use crate::allocation::ledger::AddressCounts;
 use crate::error::Error;
@@ -187,7 +187,7 @@ pub(super) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
         ready: problems::not_ready(&state, &api.config).is_none(),
         draining: state.journal.draining(),
         problems: problems::all(api, &state, &ledger),
-        warnings: [super::members::warnings(&state), region::warnings(api, &state)].concat(),
+        warnings: warnings::all(api, &state),
         hosts,
         networks: ledger.networks.len(),
         members: state.journal.live().count(),

@@ -145,6 +145,7 @@ async fn serve(
     let (runtime_networks, follow_networks) = networks::follow(config.clone(), agent.state.clone());
     let api = ApiState {
         runtime_networks,
+        findings: Default::default(),
         config: config.clone(),
         agent: agent.handle.clone(),
         state: agent.state.clone(),

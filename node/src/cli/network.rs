@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Subcommand, ValueEnum};
-use gossip::id::{IdOrName, NetworkId};
+use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use ipnet::Ipv4Net;
 
 use super::output::Output;
@@ -41,6 +41,12 @@ enum NetworkCommand {
         /// Publish IPv6 addresses in DNS too; the network's apps must then listen on IPv6
         #[arg(long)]
         ipv6: bool,
+        /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host; repeatable
+        #[arg(long = "domain", value_name = "DOMAIN")]
+        domains: Vec<String>,
+        /// Name the interfaces of new members PREFIX0, PREFIX1 and so on [default: unchanged, or wg for a new network]
+        #[arg(long, value_name = "PREFIX")]
+        ifname_prefix: Option<IfnamePrefix>,
     },
     /// Show the details of a network
     Inspect {
@@ -58,6 +64,15 @@ enum NetworkCommand {
         /// Whether agents observe its HTTP requests, for `warren requests`, the map and the metrics
         #[arg(long, group = "settings")]
         requests: Option<Switch>,
+        /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host; repeatable
+        #[arg(long = "domain", value_name = "DOMAIN", group = "settings")]
+        domains: Vec<String>,
+        /// Remove a domain that --domain added; repeatable
+        #[arg(long = "remove-domain", value_name = "DOMAIN", group = "settings")]
+        remove_domains: Vec<String>,
+        /// Name the interfaces of new members PREFIX0, PREFIX1 and so on [default: unchanged]
+        #[arg(long, value_name = "PREFIX", group = "settings")]
+        ifname_prefix: Option<IfnamePrefix>,
     },
     /// Remove a network that was created on this host and has no members
     Rm {
@@ -76,15 +91,34 @@ pub enum Switch {
 pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode, Error> {
     match &args.command {
         None | Some(NetworkCommand::Ls) => table(&client.get::<Vec<NetworkRow>>("/v1/networks")?, out),
-        Some(NetworkCommand::Create { network, subnet, forward, ipv6 }) => {
+        Some(NetworkCommand::Create { network, subnet, forward, ipv6, domains, ifname_prefix }) => {
             let subnet = subnet.map(|subnet| subnet.to_string());
-            let request = NetworkRequest { subnet, forward: forward.map(|on| on == Switch::On), ipv6: *ipv6 };
+            let request = NetworkRequest {
+                subnet,
+                forward: forward.map(|on| on == Switch::On),
+                ipv6: *ipv6,
+                add_domains: domains.clone(),
+                ifname_prefix: ifname_prefix.clone(),
+            };
             show(&client.put(&path(network), &request)?, out);
         }
         Some(NetworkCommand::Inspect { network }) => show(&client.get(&path(network))?, out),
-        Some(NetworkCommand::Update { network, forward, requests }) => {
+        Some(NetworkCommand::Update {
+            network,
+            forward,
+            requests,
+            domains,
+            remove_domains,
+            ifname_prefix,
+        }) => {
             let [forward, requests] = [forward, requests].map(|switch| switch.map(|on| on == Switch::On));
-            let change = NetworkSettings { forward, requests };
+            let change = NetworkSettings {
+                forward,
+                requests,
+                add_domains: domains.clone(),
+                remove_domains: remove_domains.clone(),
+                ifname_prefix: ifname_prefix.clone(),
+            };
             show(&client.patch(&path(network), &change)?, out);
         }
         Some(NetworkCommand::Rm { network }) => {
@@ -140,7 +174,9 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
         format!("forward    {}", switch(row.forward)),
         format!("requests   {}", switch(row.requests)),
         format!("ipv6       {}", switch(row.ipv6)),
-        format!("members    {}", if by_host.is_empty() { "none".to_owned() } else { by_host.join(", ") }),
+        format!("domains    {}", list(&row.domains)),
+        format!("interface  {}N", row.ifname_prefix),
+        format!("members    {}", list(&by_host)),
         format!("addresses  {}", addresses(claims)),
     ]
 }
@@ -152,6 +188,10 @@ pub fn addresses(claims: &NetworkClaims) -> String {
         [(claims.cooling_down, "cooling down"), (claims.retained, "retained"), (claims.conflicts, conflicts)];
     let rare = rare.iter().filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}, "));
     format!("{} held, {}{} free", claims.held, rare.collect::<String>(), claims.free)
+}
+
+fn list(items: &[String]) -> String {
+    if items.is_empty() { "none".to_owned() } else { items.join(", ") }
 }
 
 fn switch(on: bool) -> &'static str {

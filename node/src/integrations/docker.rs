@@ -2,14 +2,17 @@
 //! (moby's `libnetwork/docs/remote.md` and `ipam.md`). Persistent state is in the agent's store, in the IDs that the
 //! plugin returns, or in Docker.
 
+mod connections;
 mod driver;
 pub mod engine;
 mod ipam;
 pub(super) mod labels;
+mod objects;
+pub(super) mod options;
+mod requester;
 mod wire;
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
@@ -26,11 +29,13 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::api::connections::{self, Limit};
+use crate::api::connections::{Limit, serve};
 use crate::api::{self, ApiState};
 use crate::error::Error;
 use crate::store::Store;
+use driver::CreatedEndpoint;
 use engine::Engine;
+use requester::Requesters;
 
 /// How many calls the plugin serves at a time.
 const CONNECTIONS_MAX: usize = 4096;
@@ -57,14 +62,20 @@ impl Drop for Plugin {
 struct Driver<K, S> {
     api: ApiState<K, S>,
     engine: Engine,
-    /// The addresses of endpoints that have not joined yet.
-    created: watch::Sender<BTreeMap<String, Ipv4Addr>>,
+    requesters: Requesters,
+    /// The endpoints that have not joined yet, by id.
+    created: watch::Sender<BTreeMap<String, CreatedEndpoint>>,
 }
 
 impl<K, S: Clone> Clone for Driver<K, S> {
     fn clone(&self) -> Self {
-        let Driver { api, engine, created } = self;
-        Driver { api: api.clone(), engine: engine.clone(), created: created.clone() }
+        let Driver { api, engine, requesters, created } = self;
+        Driver {
+            api: api.clone(),
+            engine: engine.clone(),
+            requesters: requesters.clone(),
+            created: created.clone(),
+        }
     }
 }
 
@@ -89,11 +100,16 @@ impl Plugin {
             Some(listener) => api::adopt(listener)?,
             None => Plugin::bind(socket)?,
         };
-        let driver = Driver { api, engine: Engine::new(engine), created: watch::Sender::default() };
+        let engine = Engine::new(engine);
+        let driver = Driver {
+            api,
+            requesters: Requesters::new(engine.clone()),
+            engine,
+            created: watch::Sender::default(),
+        };
         let routes = Router::new().route("/{method}", post(call::<K, S>)).with_state(driver);
-        let serving = tokio::spawn(async move {
-            _ = connections::serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)).await
-        });
+        let serving =
+            tokio::spawn(async move { _ = serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)).await });
         Ok(Plugin { serving, file })
     }
 
@@ -152,6 +168,7 @@ async fn call<K: netplumb::Kernel, S: Store + Clone>(
 
 /// An error in the protocol's format. Docker shows the text to its user.
 fn error_response(method: &str, error: &Error) -> Value {
+    let error = super::hints::Caller::Docker.reword(error.clone());
     let hint = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
     let text = format!("{error}{hint}");
     tracing::warn!(method, "Docker plugin call failed: {text}");

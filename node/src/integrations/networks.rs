@@ -5,10 +5,11 @@
 //! the user created are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::id::{Name, NetworkId};
+use gossip::id::{IdOrName, Name, NetworkId};
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -23,7 +24,8 @@ use crate::state::{AgentState, RuntimeNetworks};
 
 /// The label of networks that an agent has created. Its value is the private network's id.
 const OWN_LABEL: &str = "warren.id";
-/// How often to check the runtimes even if the region is unchanged: a runtime may have started or pruned a network.
+/// How often to check the runtimes even if the region is unchanged: Podman before version 5 has no events
+/// for networks, and a failure may have passed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,11 +44,11 @@ struct WantedNetworks {
 }
 
 /// Docker or Podman.
-struct ContainerRuntime {
-    engine: Engine,
+pub(super) struct ContainerRuntime {
+    pub(super) engine: Engine,
     /// The name of this agent's network driver.
     driver: String,
-    is_docker: bool,
+    pub(super) is_docker: bool,
 }
 
 /// Returns the task that updates the runtimes until the agent stops, and a handle to it.
@@ -56,6 +58,7 @@ pub fn follow(
 ) -> (RuntimeNetworks, impl Future<Output = ()>) {
     let (requests, mut requested) = mpsc::channel::<oneshot::Sender<()>>(REQUESTS_MAX);
     let (report, problems) = watch::channel(Vec::new());
+    let (removing, is_removing) = watch::channel(false);
     let task = async move {
         let runtimes = ContainerRuntime::all(&config);
         let (mut applied, mut next_check) = (WantedNetworks::default(), Instant::now());
@@ -72,7 +75,7 @@ pub fn follow(
             let now = state.borrow_and_update().clone();
             let wanted = WantedNetworks::of(&now, &config);
             if reply.is_some() || wanted != applied || Instant::now() >= next_check {
-                let updates = runtimes.iter().map(|runtime| runtime.update(&wanted));
+                let updates = runtimes.iter().map(|runtime| runtime.update(&wanted, &removing));
                 report.send_replace(futures::future::join_all(updates).await.concat());
                 (applied, next_check) = (wanted, Instant::now() + CHECK_INTERVAL);
             }
@@ -81,7 +84,7 @@ pub fn follow(
             }
         }
     };
-    (RuntimeNetworks { requests, problems }, task)
+    (RuntimeNetworks { requests, problems, is_removing }, task)
 }
 
 impl WantedNetworks {
@@ -109,7 +112,7 @@ impl WantedNetworks {
     /// Whether this is an agent-created network that is no longer needed: its private network was removed or now has
     /// another subnet, or this host is leaving the region.
     fn is_obsolete(&self, network: &Network) -> bool {
-        let Some(id) = network.label(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
+        let Some(id) = network.labels.get(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
         let wanted = self.named.values().find(|(named, _)| *named == id).and_then(|(_, subnet)| *subnet);
         let is_replaced = wanted.zip(network.subnet()).is_some_and(|(wanted, subnet)| wanted != subnet);
         self.is_leaving || self.removed.contains(&id) || is_replaced
@@ -117,22 +120,28 @@ impl WantedNetworks {
 }
 
 impl ContainerRuntime {
+    /// The runtimes that can have networks of warren.
     fn all(config: &Config) -> Vec<ContainerRuntime> {
-        let docker = config.docker.plugin.as_ref().and_then(|plugin| {
-            let driver = plugin.file_stem()?.to_str()?.to_owned();
-            Some(ContainerRuntime { engine: Engine::new(&config.docker.socket), driver, is_docker: true })
-        });
-        let podman = |socket| ContainerRuntime {
-            engine: Engine::new(socket),
-            driver: "warren".to_owned(),
-            is_docker: false,
-        };
+        let docker = config.docker.plugin.as_ref().map(|_| &config.docker.socket);
         let others = config.watch.iter().filter(|socket| **socket != config.docker.socket);
-        docker.into_iter().chain(others.map(podman)).collect()
+        docker.into_iter().chain(others).map(|socket| ContainerRuntime::at(config, socket)).collect()
+    }
+
+    pub(super) fn at(config: &Config, socket: &Path) -> ContainerRuntime {
+        let is_docker = socket == config.docker.socket;
+        let plugin = config.docker.plugin.as_ref().filter(|_| is_docker);
+        let driver = plugin.and_then(|plugin| plugin.file_stem()?.to_str()).unwrap_or("warren").to_owned();
+        ContainerRuntime { engine: Engine::passive(socket), driver, is_docker }
+    }
+
+    /// The private network that one of this runtime's networks stands for.
+    pub(super) fn private_network(&self, network: &Network) -> Option<IdOrName<NetworkId>> {
+        let named = network.options.get(NETWORK).map_or(podman::private_name(&network.name), String::as_str);
+        named.parse().ok().filter(|_| network.driver == self.driver)
     }
 
     /// Creates and removes networks. Returns the problems; a runtime that is not running is not a problem.
-    async fn update(&self, wanted: &WantedNetworks) -> Vec<String> {
+    async fn update(&self, wanted: &WantedNetworks, removing: &watch::Sender<bool>) -> Vec<String> {
         let mut problems = Vec::new();
         if *wanted == WantedNetworks::default() {
             return problems;
@@ -143,14 +152,17 @@ impl ContainerRuntime {
         for network in &networks {
             let name = network.name.as_str();
             if network.driver == self.driver && wanted.is_obsolete(network) {
-                let Err(error) = self.remove(name, wanted.is_leaving).await else { continue };
+                removing.send_replace(true);
+                let removed = self.remove(name, wanted.is_leaving).await;
+                removing.send_replace(false);
+                let Err(error) = removed else { continue };
                 problems.push(format!(
                     "cannot remove the old {tool} network {name}: {error}; remove its containers"
                 ));
             }
             drivers.insert(name, &network.driver);
         }
-        let mut count = networks.iter().filter(|network| network.label(OWN_LABEL).is_some()).count();
+        let mut count = networks.iter().filter(|network| network.labels.contains_key(OWN_LABEL)).count();
         for (private, (id, subnet)) in &wanted.named {
             let name = self.name_for(private);
             match (drivers.get(name), subnet) {

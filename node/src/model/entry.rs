@@ -141,7 +141,10 @@ impl Entry {
 
     /// The name under which this host remembers the address. None while the container is not known.
     pub fn stable_name(&self) -> Option<&str> {
-        self.stable_name.as_deref().or(self.is_identified().then_some(&self.container))
+        self.stable_name
+            .as_deref()
+            .or(self.is_identified().then_some(&self.container))
+            .filter(|name| !name.is_empty())
     }
 
     /// Whether the interface is still in the host's namespace, waiting for the runtime to move it.

@@ -6,7 +6,7 @@ use std::fmt;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::NetworkRecord;
 
-use super::{Entry, FormerAddresses, Invitations};
+use super::{Entry, FormerAddresses, Inventories, Invitations};
 
 /// A part of the journal.
 #[derive(Debug, Clone, PartialEq)]
@@ -23,6 +23,8 @@ pub enum Item {
     Invitations(Box<Invitations>),
     /// The addresses that containers on this host had last.
     FormerAddresses(FormerAddresses),
+    /// What is known about the runtimes' containers.
+    Inventories(Inventories),
 }
 
 /// Identifies an [`Item`].
@@ -40,6 +42,8 @@ pub enum ItemId {
     Invitations,
     /// [`Item::FormerAddresses`].
     FormerAddresses,
+    /// [`Item::Inventories`].
+    Inventories,
 }
 
 impl Item {
@@ -52,6 +56,7 @@ impl Item {
             Item::Draining => ItemId::Draining,
             Item::Invitations(_) => ItemId::Invitations,
             Item::FormerAddresses(_) => ItemId::FormerAddresses,
+            Item::Inventories(_) => ItemId::Inventories,
         }
     }
 }
@@ -65,6 +70,7 @@ impl fmt::Display for ItemId {
             ItemId::Draining => f.write_str("draining"),
             ItemId::Invitations => f.write_str("invitations"),
             ItemId::FormerAddresses => f.write_str("former addresses"),
+            ItemId::Inventories => f.write_str("the inventory of containers"),
         }
     }
 }

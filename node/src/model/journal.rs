@@ -9,7 +9,7 @@ use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVE
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
-use super::{Entry, FormerAddresses, Invitations, Item, ItemId, RuntimeEndpoint};
+use super::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId, RuntimeEndpoint};
 
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
@@ -30,6 +30,7 @@ pub struct Journal {
     invitations: Invitations,
     /// The addresses of members whose cool-down has ended.
     pub(crate) former_addresses: FormerAddresses,
+    pub(crate) inventories: Inventories,
     /// Networks with an entry that changed since [`take_changed`](Self::take_changed).
     changed: BTreeSet<NetworkId>,
 }
@@ -335,10 +336,12 @@ impl Journal {
             (!self.removed_hosts.is_empty()).then(|| Item::RemovedHosts(self.removed_hosts.clone()));
         let invitations =
             (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
+        let inventories = Some(self.inventories.clone()).filter(|all| !all.is_empty());
         let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
         let others =
             networks.chain(removed).chain(self.draining.then_some(Item::Draining)).chain(invitations);
-        let others = others.chain(former.map(Item::FormerAddresses));
+        let others =
+            others.chain(former.map(Item::FormerAddresses)).chain(inventories.map(Item::Inventories));
         let others = others.filter(|item| stored.get(&item.id()) != Some(item));
         let exists = |id: &&ItemId| match id {
             ItemId::Member(member) => self.entries.contains_key(member),
@@ -347,6 +350,7 @@ impl Journal {
             ItemId::Draining => self.draining,
             ItemId::Invitations => !self.invitations.is_empty(),
             ItemId::FormerAddresses => !self.former_addresses.is_empty(),
+            ItemId::Inventories => !self.inventories.is_empty(),
         };
         (members.chain(others).collect(), stored.keys().filter(|id| !exists(id)).cloned().collect())
     }

@@ -14,9 +14,16 @@ pub struct RuntimeNetworks {
     pub requests: mpsc::Sender<oneshot::Sender<()>>,
     /// The reasons why networks are missing from the runtimes, each with a suggested fix.
     pub problems: watch::Receiver<Vec<String>>,
+    /// Whether the task is waiting for a runtime to remove a network. It cannot update the networks meanwhile.
+    pub is_removing: watch::Receiver<bool>,
 }
 
 impl RuntimeNetworks {
+    /// Requests an update without waiting for it.
+    pub fn update_soon(&self) {
+        let _ = self.requests.try_send(oneshot::channel().0);
+    }
+
     /// Waits until this host's runtimes have the current networks, so that the caller's next command can use them.
     pub async fn update(&self) {
         let (reply, done) = oneshot::channel();

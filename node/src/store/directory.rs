@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::id::HostId;
 use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::file::{Durability, create_directory, remove, replace};
-use super::{Store, StoredState};
+use super::{DockerNetwork, Store, StoredState};
 use crate::model::{Item, ItemId};
 use crate::state::Event;
 
@@ -31,6 +31,8 @@ const DRAINING: &str = "draining";
 const INVITATIONS: &str = "invitations.json";
 /// The file that stores the addresses that containers had last.
 const FORMER_ADDRESSES: &str = "former-addresses.json";
+/// The file that stores what is known about the runtimes' containers.
+const INVENTORY: &str = "inventory.json";
 /// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
@@ -66,6 +68,7 @@ impl DirStore {
             ItemId::Draining => self.dir.join(DRAINING),
             ItemId::Invitations => self.dir.join(INVITATIONS),
             ItemId::FormerAddresses => self.dir.join(FORMER_ADDRESSES),
+            ItemId::Inventories => self.dir.join(INVENTORY),
         }
     }
 
@@ -145,7 +148,9 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
             remove(&file)?;
         }
     }
-    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS, EVENTS].iter().try_for_each(|file| remove(&dir.join(file)))
+    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS, EVENTS, FORMER_ADDRESSES, INVENTORY]
+        .iter()
+        .try_for_each(|file| remove(&dir.join(file)))
 }
 
 /// Reads a JSON file. None if it is missing or damaged.
@@ -206,6 +211,7 @@ impl Store for DirStore {
         // Do not report damage to the following files: that would start a search for lost members.
         let former_addresses =
             read_json(&self.dir.join(FORMER_ADDRESSES), &mut Vec::new())?.unwrap_or_default();
+        let inventories = read_json(&self.dir.join(INVENTORY), &mut Vec::new())?.unwrap_or_default();
         let events: Vec<serde_json::Value> =
             read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default();
         // After a downgrade, some events may be of an unknown kind.
@@ -221,6 +227,7 @@ impl Store for DirStore {
             draining,
             invitations,
             former_addresses,
+            inventories,
             statements,
             events,
             damaged,
@@ -235,6 +242,7 @@ impl Store for DirStore {
             Item::Draining => Vec::new(),
             Item::Invitations(invitations) => serde_json::to_vec(invitations)?,
             Item::FormerAddresses(former) => serde_json::to_vec(former)?,
+            Item::Inventories(inventories) => serde_json::to_vec(inventories)?,
         };
         let (path, is_member) = (self.path_of(&item.id()), matches!(item, Item::Member(_)));
         blocking(move || {
@@ -251,14 +259,21 @@ impl Store for DirStore {
         blocking(move || remove(&path)).await
     }
 
-    async fn put_docker_network(&self, id: &str, network: &IdOrName<NetworkId>) -> io::Result<()> {
-        let (path, text) = (self.docker_path(id)?, network.to_string());
+    async fn put_docker_network(&self, id: &str, network: &DockerNetwork) -> io::Result<()> {
+        let prefix = network.ifname_prefix.as_ref().map(|prefix| format!("\n{prefix}")).unwrap_or_default();
+        let (path, text) = (self.docker_path(id)?, format!("{}{prefix}", network.network));
         blocking(move || replace(&path, text.as_bytes(), Durability::ContentAndName)).await
     }
 
-    fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>> {
+    fn docker_network(&self, id: &str) -> io::Result<Option<DockerNetwork>> {
         match fs::read_to_string(self.docker_path(id)?) {
-            Ok(text) => Ok(text.trim().parse().ok()),
+            Ok(text) => {
+                let (network, prefix) = text.trim().split_once('\n').unwrap_or((text.trim(), ""));
+                Ok(network
+                    .parse()
+                    .ok()
+                    .map(|network| DockerNetwork { network, ifname_prefix: prefix.parse().ok() }))
+            }
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(e),
         }

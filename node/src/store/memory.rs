@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use gossip::View;
-use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::id::HostId;
 use gossip::trust::Statements;
 use tokio::time::Instant;
 
-use super::{Store, StoredState};
+use super::{DockerNetwork, Store, StoredState};
 use crate::model::{Item, ItemId};
 use crate::state::Event;
 
@@ -25,7 +25,7 @@ struct Contents {
     generation: u64,
     starts: Vec<u64>,
     journal: BTreeMap<ItemId, Item>,
-    docker_networks: BTreeMap<String, IdOrName<NetworkId>>,
+    docker_networks: BTreeMap<String, DockerNetwork>,
     /// The host that owns the store, its last view, and the time when that view was saved. The view is not encoded
     /// until it is loaded.
     known_hosts: Option<(HostId, Arc<View>, Instant)>,
@@ -127,6 +127,7 @@ impl Store for MemoryStore {
                     Item::Draining => stored.draining = true,
                     Item::Invitations(invitations) => stored.invitations = *invitations,
                     Item::FormerAddresses(former) => stored.former_addresses = former,
+                    Item::Inventories(inventories) => stored.inventories = inventories,
                 }
             }
             stored
@@ -155,13 +156,13 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    async fn put_docker_network(&self, id: &str, network: &IdOrName<NetworkId>) -> io::Result<()> {
+    async fn put_docker_network(&self, id: &str, network: &DockerNetwork) -> io::Result<()> {
         self.delay().await;
         let exists = |contents: &Contents| contents.docker_networks.contains_key(id);
         self.write(exists, |contents| _ = contents.docker_networks.insert(id.to_owned(), network.clone()))
     }
 
-    fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>> {
+    fn docker_network(&self, id: &str) -> io::Result<Option<DockerNetwork>> {
         Ok(self.with(|contents| contents.docker_networks.get(id).cloned()))
     }
 

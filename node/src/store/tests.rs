@@ -19,7 +19,9 @@ use crate::projection::fixtures;
 #[tokio::test]
 async fn a_docker_network_is_found_by_its_id_and_no_id_names_another_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (id, network) = ("8d235e92d7ec", "shop".parse().unwrap());
+    let id = "8d235e92d7ec";
+    let network =
+        super::DockerNetwork { network: "shop".parse().unwrap(), ifname_prefix: "eth".parse().ok() };
     DirStore::open(dir.path()).unwrap().put_docker_network(id, &network).await.unwrap();
     let again = DirStore::open(dir.path()).unwrap();
     assert_eq!(again.docker_network(id).unwrap(), Some(network.clone()));

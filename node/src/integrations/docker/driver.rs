@@ -3,27 +3,31 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use gossip::id::{IdOrName, NetworkId};
+use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use netplumb::Kernel;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::engine::{self, Network};
 use super::wire::{self, CONNECTED, InterfaceName, JoinResponse, StaticRoute};
-use super::{Driver, ipam, labels, value};
+use super::{Driver, ipam, labels, options, value};
 use crate::attach::{EndpointBinding, MemberSpec};
 use crate::error::{Error, ErrorKind};
-use crate::store::Store;
-
-/// The prefix of the interface's name in the container.
-const PREFIX: &str = "wg";
+use crate::store::{DockerNetwork, Store};
 
 /// How long a call waits for Docker's own API, which is not available while Docker is starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The private network of a new Docker network. The Docker network must use warren's IPAM driver: addresses from
-/// another driver would not be claimed in the region.
-fn requested_network(asked: &wire::CreateNetwork) -> Result<IdOrName<NetworkId>, Error> {
+/// What CreateEndpoint says about an endpoint, and Join does not.
+#[derive(Clone)]
+pub(super) struct CreatedEndpoint {
+    address: Ipv4Addr,
+    ifname_prefix: Option<IfnamePrefix>,
+}
+
+/// The options of a new Docker network. It must use warren's IPAM driver: addresses from another driver would not be
+/// claimed in the region.
+fn requested_network(asked: &wire::CreateNetwork) -> Result<DockerNetwork, Error> {
     let pools = asked.ipv4.iter().flatten();
     if !pools.clone().any(|pool| pool.address_space == ipam::ADDRESS_SPACE) {
         return Err(Error::invalid("the network does not use warren's IPAM driver")
@@ -31,10 +35,14 @@ fn requested_network(asked: &wire::CreateNetwork) -> Result<IdOrName<NetworkId>,
                  or add --ipam-driver warren --ipam-opt network=NAME"));
     }
     let generic = asked.options.as_ref().and_then(|options| options.get(wire::GENERIC));
-    let named = generic.and_then(|options| options.get(engine::NETWORK)).and_then(Value::as_str);
-    let named =
-        named.ok_or_else(|| Error::invalid("no private network specified").hint("add --opt network=NAME"))?;
-    named.parse().map_err(|e| Error::invalid(format!("{e}")))
+    let option = |key: &str| generic?.get(key)?.as_str();
+    let named = option(engine::NETWORK)
+        .ok_or_else(|| Error::invalid("no private network specified").hint("add --opt network=NAME"))?;
+    let network = named.parse().map_err(|e| Error::invalid(format!("{e}")))?;
+    Ok(DockerNetwork {
+        network,
+        ifname_prefix: option(options::IFNAME_PREFIX).and_then(|prefix| prefix.parse().ok()),
+    })
 }
 
 impl<K: Kernel, S: Store + Clone> Driver<K, S> {
@@ -46,24 +54,35 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         Ok(json!({}))
     }
 
-    async fn save_network(&self, id: &str, network: &IdOrName<NetworkId>) -> Result<(), Error> {
+    async fn save_network(&self, id: &str, network: &DockerNetwork) -> Result<(), Error> {
         let written = self.api.agent.store.put_docker_network(id, network).await;
         written.map_err(|e| Error::failed(e.to_string()))
     }
 
+    /// Also creates the network again if the region still has it, so that it exists when `docker network prune` returns.
+    /// Docker already treats the old network's name as free.
     pub(super) async fn delete_network(&self, asked: wire::DeleteNetwork) -> Result<Value, Error> {
         let removed = self.api.agent.store.remove_docker_network(&asked.network).await;
         removed.map_err(|e| Error::failed(e.to_string()))?;
+        if !*self.api.runtime_networks.is_removing.borrow() {
+            self.api.runtime_networks.update().await;
+        }
         Ok(json!({}))
     }
 
-    /// Only stores the address for Join. The container cannot be identified until Join, whose request lacks the
+    /// Only stores the address and the options for Join. The container cannot be identified until Join, whose request lacks the
     /// address.
     pub(super) fn create_endpoint(&self, asked: wire::CreateEndpoint) -> Result<Value, Error> {
         let address = asked.interface.as_ref().and_then(wire::Interface::address).ok_or_else(|| {
             Error::invalid("the endpoint has no address").hint("create the network with --ipam-driver warren")
         })?;
-        self.created.send_modify(|created| _ = created.insert(asked.endpoint, address));
+        if asked.interface.is_some_and(|interface| !interface.mac.is_empty()) {
+            return Err(Error::invalid("an interface in a private network has no MAC address, because it is WireGuard")
+                .hint("omit --mac-address (in Compose: mac_address), or set it for a bridge network of the container"));
+        }
+        let ifname = asked.options.as_ref().and_then(|all| all.get(options::IFNAME)?.as_str());
+        let endpoint = CreatedEndpoint { address, ifname_prefix: ifname.and_then(options::prefix_for) };
+        self.created.send_modify(|created| _ = created.insert(asked.endpoint, endpoint));
         Ok(json!({ "Interface": {} }))
     }
 
@@ -75,15 +94,22 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
     }
 
     async fn bound(&self, asked: wire::JoinRequest) -> Result<JoinResponse, Error> {
-        let binding = self.binding(&asked).await?;
+        let created = self.created.borrow().get(&asked.endpoint).cloned();
+        self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
+        let written = self.api.agent.store.docker_network(&asked.network).ok().flatten();
+        let address = created.as_ref().map(|created| created.address);
+        let binding =
+            self.binding(&asked, written.as_ref().map(|written| written.network.clone()), address).await?;
+        let prefix = created.and_then(|created| created.ifname_prefix).or_else(|| written?.ifname_prefix);
         let context = self.api.agent.clone();
         let bind = {
             let context = context.clone();
             async move { context.bind_endpoint(binding).await }
         };
         let (entry, _) = super::detached(bind).await?;
+        let prefix = prefix.as_ref().map_or(entry.claim.ifname_prefix(), IfnamePrefix::as_str).to_owned();
         let joined = JoinResponse {
-            interface: InterfaceName { source: entry.ifname.clone(), prefix: PREFIX },
+            interface: InterfaceName { source: entry.ifname.clone(), prefix },
             routes: vec![StaticRoute {
                 destination: entry.claim.subnet.to_string(),
                 kind: CONNECTED,
@@ -98,10 +124,12 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
 
     /// The member to create. While Docker is starting, the member's container cannot be identified; the watcher
     /// identifies it later.
-    async fn binding(&self, asked: &wire::JoinRequest) -> Result<EndpointBinding, Error> {
-        let created = self.created.borrow().get(&asked.endpoint).copied();
-        self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
-        let written = self.api.agent.store.docker_network(&asked.network).ok().flatten();
+    async fn binding(
+        &self,
+        asked: &wire::JoinRequest,
+        written: Option<IdOrName<NetworkId>>,
+        created: Option<Ipv4Addr>,
+    ) -> Result<EndpointBinding, Error> {
         let silent = || Error::timeout("Docker did not say which container the endpoint belongs to");
         let endpoint_details = tokio::time::timeout(ENGINE_TIMEOUT, self.endpoint_details(asked))
             .await
@@ -112,7 +140,11 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
             (Err(error), ..) => return Err(error),
         };
         if written.is_none() {
-            self.save_network(&asked.network, &network).await?;
+            self.save_network(
+                &asked.network,
+                &DockerNetwork { network: network.clone(), ifname_prefix: None },
+            )
+            .await?;
         }
         let (endpoint, sandbox) = (asked.endpoint.clone(), asked.sandbox.clone());
         Ok(EndpointBinding { network, address, endpoint, sandbox, spec: naming })
@@ -135,7 +167,9 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
             .address()
             .ok_or_else(|| Error::invalid(format!("container {} has no address", endpoint.name)))?;
         let listed = self.engine.listed(&endpoint.name).await?;
-        let labels = self.engine.own_labels(listed.labels.as_ref(), &listed.image).await?;
+        let known = self.api.state.borrow().journal.inventories.image_labels(&listed.image).cloned();
+        let of_image = self.engine.image_labels(&listed.image, &listed.labels, known).await?;
+        let labels = labels::own(&listed.labels, of_image.as_ref());
         Ok((id, address, labels::naming(&endpoint.name, &labels)?))
     }
 
@@ -160,7 +194,8 @@ fn is_no_response(error: &Error) -> bool {
 
 /// The private network of a Docker network.
 fn private_network(network: &Network) -> Result<IdOrName<NetworkId>, Error> {
-    let (addresses, links) = (network.ipam_option(engine::NETWORK), network.option(engine::NETWORK));
+    let (addresses, links) =
+        (network.ipam.options.get(engine::NETWORK), network.options.get(engine::NETWORK));
     let named = addresses
         .or(links)
         .ok_or_else(|| Error::invalid(format!("Docker network {} has no private network", network.name)))?;

@@ -1,8 +1,6 @@
 //! A client for Docker's API. It is used by the plugin, the watcher for labelled containers, and CLI commands.
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +11,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::connections::Connections;
+use super::labels;
+pub use super::objects::{Container, ContainerConfig, EndpointSettings, Listed, Network};
 use crate::error::{Error, ErrorKind};
 use crate::http::{self, segment};
+use crate::model::RuntimeLabels;
 
 /// The Docker network option that holds the private network's name or id.
 pub const NETWORK: &str = "network";
@@ -22,188 +24,19 @@ pub const NETWORK: &str = "network";
 /// plugin call.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A Docker engine.
+/// A Docker engine. Clones share their connections.
 #[derive(Debug, Clone)]
-pub struct Engine {
-    socket: Arc<PathBuf>,
-}
-
-/// A Docker network.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Network {
-    /// Its name.
-    pub name: String,
-    /// Its driver.
-    #[serde(default)]
-    pub driver: String,
-    #[serde(default)]
-    options: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    labels: Option<BTreeMap<String, String>>,
-    #[serde(rename = "IPAM", default)]
-    ipam: Option<Ipam>,
-    /// Its endpoints by container. Empty if the network comes from a listing.
-    #[serde(default)]
-    pub containers: BTreeMap<String, Endpoint>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Ipam {
-    #[serde(default)]
-    config: serde_json::Value,
-    #[serde(default)]
-    options: Option<BTreeMap<String, String>>,
-}
-
-/// A container's endpoint in a network.
-#[derive(Debug, Clone, Deserialize)]
-pub struct Endpoint {
-    /// The container's name.
-    #[serde(rename = "Name")]
-    pub name: String,
-    /// Its id.
-    #[serde(rename = "EndpointID")]
-    pub endpoint: String,
-    #[serde(rename = "IPv4Address", default)]
-    address: String,
-}
-
-/// A container as `GET /containers/json` lists it.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Listed {
-    #[serde(default)]
-    names: Vec<String>,
-    /// Its labels, including those of its image.
-    #[serde(default)]
-    pub labels: Option<BTreeMap<String, String>>,
-    /// Its image's id.
-    #[serde(rename = "ImageID", default)]
-    pub image: String,
-}
-
-/// The networks of a container.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerNetworks {
-    #[serde(default)]
-    networks: Option<BTreeMap<String, End>>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct End {
-    #[serde(rename = "EndpointID", default)]
-    endpoint: String,
-    #[serde(rename = "Aliases", default)]
-    aliases: Option<Vec<String>>,
-    /// Since Docker 25: the aliases, and the names that Docker adds.
-    #[serde(rename = "DNSNames", default)]
-    names: Option<Vec<String>>,
-}
-
-impl Container {
-    /// Its aliases in the network with the given name or endpoint id. None if it is not in that network.
-    pub fn aliases(&self, network: &str) -> Option<&[String]> {
-        let mut ends = self.network_settings.networks.iter().flatten();
-        let (_, end) = ends.find(|(name, end)| *name == network || end.endpoint == network)?;
-        Some(end.names.as_deref().or(end.aliases.as_deref()).unwrap_or_default())
-    }
-
-    /// Whether its health check is failing.
-    pub fn is_unhealthy(&self) -> bool {
-        self.state.health["Status"] == "unhealthy"
-    }
-}
-
-/// A container as `GET /containers/{id}/json` returns it.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Container {
-    /// The file that is mounted as its resolv.conf.
-    #[serde(default)]
-    pub resolv_conf_path: Option<PathBuf>,
-    /// Its id.
-    pub id: String,
-    /// Its name, with a leading slash.
-    pub name: String,
-    /// Its image's id; empty if it has no image.
-    #[serde(default)]
-    pub image: String,
-    /// Its process ID and health.
-    pub state: ContainerState,
-    /// How it was started.
-    #[serde(default)]
-    pub host_config: HostConfig,
-    /// Its configuration.
-    #[serde(default)]
-    pub config: ContainerConfig,
-    #[serde(default)]
-    network_settings: ContainerNetworks,
-}
-
-/// A container's configuration.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ContainerConfig {
-    /// Its labels, including those of its image.
-    #[serde(default)]
-    pub labels: Option<BTreeMap<String, String>>,
-}
-
-/// A container's runtime state.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ContainerState {
-    /// The ID of its first process; 0 if the container is not running.
-    pub pid: u32,
-    #[serde(default)]
-    health: serde_json::Value,
-}
-
-/// How a container was started.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct HostConfig {
-    /// Its network mode: `host`, `container:<id>` or a network's name.
-    #[serde(default)]
-    pub network_mode: String,
-}
-
-impl Network {
-    /// The value of a label.
-    pub fn label(&self, key: &str) -> Option<&str> {
-        self.labels.as_ref()?.get(key).map(String::as_str)
-    }
-
-    /// Its subnet, if the runtime knows it.
-    pub fn subnet(&self) -> Option<ipnet::Ipv4Net> {
-        self.ipam.as_ref()?.config[0]["Subnet"].as_str()?.parse().ok()
-    }
-
-    /// The value of an option set with `--opt`.
-    pub fn option(&self, key: &str) -> Option<&str> {
-        self.options.as_ref()?.get(key).map(String::as_str)
-    }
-
-    /// The value of an option set with `--ipam-opt`.
-    pub fn ipam_option(&self, key: &str) -> Option<&str> {
-        self.ipam.as_ref()?.options.as_ref()?.get(key).map(String::as_str)
-    }
-}
-
-impl Endpoint {
-    /// Its address.
-    pub fn address(&self) -> Option<Ipv4Addr> {
-        self.address.split('/').next()?.parse().ok()
-    }
-}
+pub struct Engine(Arc<Connections>);
 
 impl Engine {
-    /// A client for the runtime at a socket.
+    /// A client for the runtime at a socket. Like the `docker` command, it starts a socket-activated Docker.
     pub fn new(socket: impl AsRef<Path>) -> Engine {
-        Engine { socket: Arc::new(socket.as_ref().to_owned()) }
+        Engine(Arc::new(Connections::new(socket.as_ref().to_owned(), true)))
+    }
+
+    /// A client for background tasks, which leaves a stopped Docker stopped.
+    pub fn passive(socket: impl AsRef<Path>) -> Engine {
+        Engine(Arc::new(Connections::new(socket.as_ref().to_owned(), false)))
     }
 
     /// A network by name or id, with its endpoints.
@@ -249,8 +82,7 @@ impl Engine {
         let path = format!("/containers/json?all=1&filters={}", segment(&filters));
         let listed: Vec<Listed> = self.get(&path, "its containers").await?;
         // The filter is a regular expression, in which a dot matches any character.
-        let whole = format!("/{name}");
-        let found = listed.into_iter().find(|container| container.names.contains(&whole));
+        let found = listed.into_iter().find(|container| container.name() == name);
         found.ok_or_else(|| Error::not_found(format!("Docker has no container {name}")))
     }
 
@@ -263,37 +95,37 @@ impl Engine {
         self.get(&format!("/containers/{}/json", segment(name)), &format!("container {name}")).await
     }
 
-    /// The labels of a container without those of its image. Runtimes merge both, but an image's author must not decide
-    /// which network a container joins. A label with the same value in both counts as the image's. Works during Join.
+    /// The labels that warren reads of the image of a container with these labels. `known` are those from an earlier
+    /// call. None if the image is missing, or if the container has no labels that could come from it.
     ///
     /// # Errors
-    /// The image does not exist, or the runtime does not respond.
-    pub async fn own_labels(
+    /// The runtime does not respond.
+    pub async fn image_labels(
         &self,
-        labels: Option<&BTreeMap<String, String>>,
         image: &str,
-    ) -> Result<BTreeMap<String, String>, Error> {
-        #[derive(Default, Deserialize)]
+        of_container: &RuntimeLabels,
+        known: Option<RuntimeLabels>,
+    ) -> Result<Option<RuntimeLabels>, Error> {
+        #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Image {
             #[serde(default)]
             config: Option<ContainerConfig>,
         }
-        let Some(labels) = labels.filter(|labels| !labels.is_empty()) else { return Ok(BTreeMap::new()) };
-        let image: Image = if image.is_empty() {
-            Image::default()
-        } else {
-            let image =
-                self.get(&format!("/images/{}/json", segment(image)), &format!("image {image}")).await;
-            image.map_err(|error: Error| match error.kind {
-                ErrorKind::NotFound => Error::invalid(format!(
-                    "cannot tell the container's labels from those of its image: {error}"
-                )),
-                _ => error,
-            })?
+        if known.is_some() || !of_container.keys().any(|key| labels::is_read(key)) {
+            return Ok(known);
+        }
+        if image.is_empty() {
+            return Ok(Some(RuntimeLabels::new()));
+        }
+        let path = format!("/images/{}/json", segment(image));
+        let mut labels = match self.get::<Image>(&path, &format!("image {image}")).await {
+            Ok(image) => image.config.unwrap_or_default().labels,
+            Err(error) if error.kind == ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error),
         };
-        let of_image = image.config.and_then(|config| config.labels).unwrap_or_default();
-        Ok(without_image_labels(labels, &of_image))
+        labels.retain(|key, _| labels::is_read(key));
+        Ok(Some(labels))
     }
 
     /// Whether any container, running or stopped, uses a network.
@@ -306,42 +138,36 @@ impl Engine {
         Ok(!self.get::<Vec<Listed>>(&path, "its containers").await?.is_empty())
     }
 
-    /// The ids of the running containers.
+    /// All containers, running or not. Listing works while Docker holds a container's lock.
     ///
     /// # Errors
     /// The runtime does not respond.
-    pub async fn running(&self) -> Result<Vec<String>, Error> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct Row {
-            id: String,
-        }
-        let filters = json!({ "status": ["running"] }).to_string();
-        let path = format!("/containers/json?filters={}", segment(&filters));
-        let rows: Vec<Row> = self.get(&path, "its containers").await?;
-        Ok(rows.into_iter().map(|row| row.id).collect())
+    pub async fn containers(&self) -> Result<Vec<Listed>, Error> {
+        self.get("/containers/json?all=1", "its containers").await
     }
 
-    /// Subscribes to events about containers that start or change after `since`, in seconds since 1970.
+    /// Subscribes to the events about containers and networks after `since`, in seconds since 1970.
     ///
     /// # Errors
     /// The runtime does not respond.
-    pub async fn changes(&self, since: u64) -> Result<ContainerEvents, Error> {
-        let events = ["start", "rename", "health_status", "connect"];
+    pub async fn changes(&self, since: u64) -> Result<RuntimeEvents, Error> {
+        // Podman says `died` and `remove` where Docker says `die` and `destroy`.
+        let events = "create start rename health_status connect disconnect die died destroy remove";
+        let events: Vec<&str> = events.split(' ').collect();
         let filters = json!({ "type": ["container", "network"], "event": events }).to_string();
         let path = format!("/events?since={since}&filters={}", segment(&filters));
-        let asked = http::stream(&self.socket, Method::GET, &path, Bytes::new());
+        let asked = self.0.stream(&path);
         // No timeout: a runtime may not send the response headers until its first event.
         let response = asked.await.map_err(|error| self.absent(&error))?;
         if !response.status().is_success() {
             let detail = format!("Docker returned {} for its events", response.status());
             return Err(Error::failed(detail));
         }
-        Ok(ContainerEvents { body: response.into_body(), read: Vec::new() })
+        Ok(RuntimeEvents { body: response.into_body(), read: Vec::new() })
     }
 
     fn absent(&self, error: &http::RequestError) -> Error {
-        let detail = format!("no Docker at {}: {error}", self.socket.display());
+        let detail = format!("no Docker at {}: {error}", self.0.socket.display());
         Error::failed(detail).hint("start it, or set `docker.socket` (DOCKER_HOST)")
     }
 
@@ -362,7 +188,7 @@ impl Engine {
     ) -> Result<Bytes, Error> {
         let body =
             if method != Method::POST { Vec::new() } else { serde_json::to_vec(body).unwrap_or_default() };
-        let asked = http::request(&self.socket, method, path, body.into());
+        let asked = self.0.request(method, path, body.into());
         let Ok(answer) = tokio::time::timeout(TIMEOUT, asked).await else {
             let detail = format!("Docker did not respond within {} s ({what})", TIMEOUT.as_secs());
             return Err(Error::timeout(detail));
@@ -381,27 +207,32 @@ impl Engine {
     }
 }
 
-/// The runtime's events about containers.
-pub struct ContainerEvents {
+/// What has changed in a runtime.
+#[derive(Debug, PartialEq)]
+pub enum RuntimeEvent {
+    /// The container with this id has started.
+    Started(String),
+    /// The container with this id has changed in another way.
+    Changed(String),
+    /// A network was created or removed.
+    Networks,
+}
+
+/// A stream of a runtime's events.
+pub struct RuntimeEvents {
     body: Incoming,
     /// Bytes that have been received but not parsed yet.
     read: Vec<u8>,
 }
 
-impl ContainerEvents {
-    /// Waits for the next event. Returns the container's ID and whether it has just started, or `None` if the runtime
-    /// has stopped. Cancel safe.
-    pub async fn next(&mut self) -> Option<(String, bool)> {
+impl RuntimeEvents {
+    /// Waits for the next event. `None` if the runtime has stopped.
+    pub async fn next(&mut self) -> Option<RuntimeEvent> {
         loop {
             while let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.read.drain(..=end).collect();
-                let event: serde_json::Value = serde_json::from_slice(&line).unwrap_or_default();
-                let actor = &event["Actor"];
-                // Only trust this attribute in network events: in container events, the attributes are labels.
-                let connected =
-                    actor["Attributes"]["container"].as_str().filter(|_| event["Type"] == "network");
-                if let Some(id) = connected.or(actor["ID"].as_str()) {
-                    return Some((id.to_owned(), event["Action"] == "start"));
+                if let Some(event) = RuntimeEvent::read(&line) {
+                    return Some(event);
                 }
             }
             let frame = self.body.frame().await?.ok()?;
@@ -417,34 +248,27 @@ fn message(body: &[u8]) -> String {
     text.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned())
 }
 
-/// Removes the labels that a container inherits from its image. Keeps Compose's labels if Compose created the
-/// container, because Compose also writes the project and service labels into the images that it builds.
-fn without_image_labels(
-    labels: &BTreeMap<String, String>,
-    of_image: &BTreeMap<String, String>,
-) -> BTreeMap<String, String> {
-    let is_own = |key: &str| labels.contains_key(key) && labels.get(key) != of_image.get(key);
-    let is_from_compose = is_own("com.docker.compose.config-hash");
-    let own = labels
-        .iter()
-        .filter(|(key, _)| is_own(key) || is_from_compose && key.starts_with("com.docker.compose."));
-    own.map(|(key, value)| (key.clone(), value.clone())).collect()
-}
+impl RuntimeEvent {
+    /// The id of the container that the event is about.
+    pub fn container(&self) -> Option<&str> {
+        match self {
+            RuntimeEvent::Started(id) | RuntimeEvent::Changed(id) => Some(id),
+            RuntimeEvent::Networks => None,
+        }
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_service_that_compose_has_built_keeps_its_project() {
-        let labels = |keys: &[&str]| keys.iter().map(|key| ((*key).to_owned(), "x".to_owned())).collect();
-        let (project, hash) = ("com.docker.compose.project", "com.docker.compose.config-hash");
-        let (image, container) = (labels(&[project, "warren.app"]), labels(&[project, hash, "warren.app"]));
-        assert_eq!(without_image_labels(&container, &image), labels(&[project, hash]));
-        assert_eq!(
-            without_image_labels(&container, &container),
-            labels(&[]),
-            "an image cannot pose as Compose"
-        );
+    fn read(line: &[u8]) -> Option<RuntimeEvent> {
+        let event: serde_json::Value = serde_json::from_slice(line).ok()?;
+        let actor = &event["Actor"];
+        // Only trust this attribute in network events: in container events, the attributes are labels.
+        let connected = actor["Attributes"]["container"].as_str();
+        Some(match (event["Type"].as_str()?, event["Action"].as_str()?) {
+            ("network", "connect" | "disconnect") => {
+                RuntimeEvent::Changed(connected.or(actor["ID"].as_str())?.to_owned())
+            }
+            ("network", _) => RuntimeEvent::Networks,
+            (_, "start") => RuntimeEvent::Started(actor["ID"].as_str()?.to_owned()),
+            _ => RuntimeEvent::Changed(actor["ID"].as_str()?.to_owned()),
+        })
     }
 }

@@ -97,14 +97,26 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
         let address = match chosen {
             Some(chosen) if self.has(&pool.network, chosen) => chosen,
             chosen => {
+                let container =
+                    match (asked.options.and_then(|mut all| all.remove(wire::CONTAINER_NAME)), chosen) {
+                        (None, None) => self.returning_container(&pool.network).await,
+                        (name, _) => name,
+                    };
                 let context = self.api.agent.clone();
                 let reserve = async move {
-                    context.reserve_address(pool.network, Some(pool.subnet), chosen, None).await
+                    context.reserve_address(pool.network, Some(pool.subnet), chosen, container).await
                 };
                 super::detached(reserve).await?.address
             }
         };
         Ok(json!({ "Address": format!("{address}/32"), "Data": {} }))
+    }
+
+    /// The name of the container that is requesting an address, if it had one in this network before.
+    async fn returning_container(&self, network: &IdOrName<NetworkId>) -> Option<String> {
+        let (network, journal) =
+            (network.id(&self.api.config.region), self.api.state.borrow().journal.clone());
+        self.requesters.identify(|name| journal.former_address(network, name).is_some()).await
     }
 
     /// Whether an endpoint on this host already has the address. This happens after a restart, when Docker requests the

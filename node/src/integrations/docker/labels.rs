@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use gossip::id::Name;
 use gossip::record::Discovery;
 
 use crate::attach::{MemberSpec, app_of_container};
 use crate::error::Error;
+use crate::model::RuntimeLabels;
 
 /// The label with a container's replica number in its Compose service.
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
@@ -19,6 +21,37 @@ const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// The label that is `True` for containers of `docker compose run`.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
+/// The label that Compose gives to its containers, but not to the images that it builds.
+const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
+
+/// Whether warren reads this label.
+pub(in crate::integrations) fn is_read(key: &str) -> bool {
+    key.starts_with("warren.")
+        || [COMPOSE_NUMBER, COMPOSE_SERVICE, COMPOSE_PROJECT, COMPOSE_ONE_OFF, COMPOSE_HASH].contains(&key)
+}
+
+/// The labels of a container without those of its image. Runtimes merge both, but an image's author must not decide
+/// which network a container joins. A label with the same value in both counts as the image's, and so does every label
+/// of warren's if the image is unknown. Compose's labels are kept if Compose created the container, because Compose also
+/// writes the project and the service into the images that it builds.
+pub(in crate::integrations) fn own(
+    labels: &RuntimeLabels,
+    of_image: Option<&RuntimeLabels>,
+) -> RuntimeLabels {
+    let differs = |key: &str| labels.get(key) != of_image.and_then(|of_image| of_image.get(key));
+    let is_from_compose = labels.contains_key(COMPOSE_HASH) && differs(COMPOSE_HASH);
+    let is_own =
+        |key: &str| (of_image.is_some() && differs(key)) || (is_from_compose && !key.starts_with("warren."));
+    let own = labels.iter().filter(|(key, _)| is_read(key) && is_own(key));
+    own.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+/// The project and the service of a container of Compose, as its user wrote them. None for one of `compose run`.
+pub(in crate::integrations) fn compose_service(labels: &RuntimeLabels) -> Option<(&str, &str)> {
+    let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
+    (!is_one_off).then_some((labels.get(COMPOSE_PROJECT)?, labels.get(COMPOSE_SERVICE)?))
+}
+
 /// A container's aliases and Compose project, without names that are invalid in DNS. The result is marked healthy.
 pub(in crate::integrations) fn discovery(
     name: &str,
@@ -30,9 +63,14 @@ pub(in crate::integrations) fn discovery(
         ..Discovery::default()
     };
     let names = std::iter::once(name).chain(aliases.iter().map(String::as_str));
-    for name in names.filter_map(|name| name.to_ascii_lowercase().parse().ok()) {
-        if !discovery.aliases.contains(&name) {
-            discovery.aliases.push(name);
+    for name in names.map(str::to_ascii_lowercase) {
+        if name.contains('.') {
+            let name = name.trim_end_matches('.').parse().ok();
+            let name = name.filter(|name| !discovery.dotted_names.contains(name));
+            discovery.dotted_names.extend(name);
+        } else {
+            let name = name.parse().ok().filter(|name| !discovery.aliases.contains(name));
+            discovery.aliases.extend(name);
         }
     }
     discovery
@@ -48,7 +86,7 @@ fn escaped(name: &str) -> String {
     format!("x{name:.53}-{:08x}", u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
 }
 
-fn project_name(project: &str) -> Option<gossip::id::Name> {
+fn project_name(project: &str) -> Option<Name> {
     project.parse().or_else(|_| escaped(project).parse()).ok()
 }
 
@@ -101,6 +139,18 @@ mod tests {
 
     fn of(labels: &[(&str, &str)]) -> Result<MemberSpec, Error> {
         naming("c", &labels.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect())
+    }
+
+    #[test]
+    fn only_compose_can_give_a_container_the_labels_of_its_image() {
+        let labels = |keys: &[&str]| keys.iter().map(|key| ((*key).to_owned(), "x".to_owned())).collect();
+        let (project, hash) = (COMPOSE_PROJECT, COMPOSE_HASH);
+        let (image, container) = (labels(&[project, "warren.app"]), labels(&[project, hash, "warren.app"]));
+        assert_eq!(own(&container, Some(&image)), labels(&[project, hash]));
+        assert_eq!(own(&container, Some(&container)), labels(&[]), "an image cannot pose as Compose");
+        assert_eq!(own(&container, Some(&labels(&[]))), container);
+        assert_eq!(own(&container, None), labels(&[project, hash]), "the image may have set warren.app");
+        assert_eq!(own(&image, None), labels(&[]));
     }
 
     #[test]

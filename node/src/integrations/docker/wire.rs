@@ -38,6 +38,9 @@ pub(super) struct CreateEndpoint {
     pub(super) endpoint: String,
     #[serde(rename = "Interface", default)]
     pub(super) interface: Option<Interface>,
+    /// Includes the user's `--driver-opt` values.
+    #[serde(rename = "Options", default)]
+    pub(super) options: Option<BTreeMap<String, Value>>,
 }
 
 /// The addressing that the IPAM driver assigned to an endpoint.
@@ -45,6 +48,9 @@ pub(super) struct CreateEndpoint {
 pub(super) struct Interface {
     #[serde(rename = "Address", default)]
     address: String,
+    /// Empty unless the user chose one.
+    #[serde(rename = "MacAddress", default)]
+    pub(super) mac: String,
 }
 
 impl Interface {
@@ -90,7 +96,7 @@ pub(super) struct InterfaceName {
     #[serde(rename = "SrcName")]
     pub(super) source: String,
     #[serde(rename = "DstPrefix")]
-    pub(super) prefix: &'static str,
+    pub(super) prefix: String,
 }
 
 /// A route in the container.
@@ -133,5 +139,7 @@ pub(super) struct Address {
 
 /// The key and value that mark a request for a gateway address.
 pub(super) const GATEWAY: (&str, &str) = ("RequestAddressType", "com.docker.network.gateway");
+/// The key in RequestAddress that holds the container's name, since Docker 29.
+pub(super) const CONTAINER_NAME: &str = "com.docker.network.endpoint.name";
 /// The key in CreateNetwork that holds the user's `--opt` values.
 pub(super) const GENERIC: &str = "com.docker.network.generic";

@@ -1,0 +1,63 @@
+//! What needs attention on this host, although nothing is broken yet.
+
+use std::collections::BTreeSet;
+
+use super::{ApiState, members, region};
+use crate::model::Entry;
+use crate::state::AgentState;
+use crate::text::count;
+
+/// All warnings, each with a suggested fix.
+pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
+    let mut warnings = members::warnings(state);
+    warnings.extend(api.findings.borrow().values().flat_map(|findings| findings.warnings.clone()));
+    warnings.extend(
+        state.journal.live().flat_map(|entry| [unlisted_domains(entry), too_many_names(entry)]).flatten(),
+    );
+    warnings.extend(too_many_stopped_services(api, state));
+    warnings.extend(region::warnings(api, state));
+    warnings
+}
+
+/// Names with dots whose domain the network does not list.
+fn unlisted_domains(entry: &Entry) -> Option<String> {
+    let names = entry.discovery.dotted_names.iter().filter(|name| !entry.claim.publishes(name));
+    let names: Vec<&str> = names.map(|name| name.as_str()).collect();
+    let domains: BTreeSet<&str> = names.iter().filter_map(|name| Some(name.split_once('.')?.1)).collect();
+    let options: Vec<String> = domains.iter().map(|domain| format!("--domain {domain}")).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "other hosts cannot resolve {} of container {}: run `warren network update {} {}`",
+            names.join(", "),
+            entry.container,
+            entry.network(),
+            options.join(" ")
+        )
+    })
+}
+
+/// Names that do not fit into the member's record.
+fn too_many_names(entry: &Entry) -> Option<String> {
+    let [all, published] = [entry.discovery.clone(), entry.record().discovery]
+        .map(|names| names.aliases.len() + names.dotted_names.len());
+    (published < all).then(|| {
+        format!(
+            "container {} has too many names in {}, so other hosts cannot resolve {}: use fewer or shorter aliases",
+            entry.container,
+            entry.network(),
+            count(all - published, "name")
+        )
+    })
+}
+
+/// Stopped services that do not fit into the host's record.
+fn too_many_stopped_services<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Option<String> {
+    let published = state.view.hosts.get(&api.config.host)?.records.host.stopped_services.iter().count();
+    let all = state.journal.stopped_services().iter().count();
+    (published < all).then(|| {
+        format!(
+            "only {published} of this host's {all} stopped Compose services are published, so the names of the others may \
+             resolve to another project's containers: remove stopped containers with `docker container prune`"
+        )
+    })
+}

@@ -1,0 +1,71 @@
+//! What this host remembers about its runtimes' containers, running or not, for the times when a runtime cannot say.
+//! Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use gossip::record::{MemberRecord, MemberState, Services};
+use serde::{Deserialize, Serialize};
+
+use super::Journal;
+
+/// The labels of a container or an image.
+pub type RuntimeLabels = BTreeMap<String, String>;
+
+/// What is known about the containers of one runtime.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inventory {
+    /// The Compose services that have a container.
+    pub services: Services,
+    /// The labels that warren reads, by image id. A rebuild can remove an image that containers still use.
+    pub image_labels: BTreeMap<String, RuntimeLabels>,
+}
+
+/// The inventories of all runtimes, by socket.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inventories(BTreeMap<PathBuf, Inventory>);
+
+impl Inventories {
+    /// Whether nothing is known.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The inventory of a runtime.
+    pub fn get(&self, socket: &Path) -> Inventory {
+        self.0.get(socket).cloned().unwrap_or_default()
+    }
+
+    /// Replaces the inventory of a runtime.
+    pub fn set(&mut self, socket: PathBuf, inventory: Inventory) {
+        self.0.insert(socket, inventory);
+        self.0.retain(|_, inventory| *inventory != Inventory::default());
+    }
+
+    /// Forgets the runtimes that are no longer watched.
+    pub fn retain(&mut self, is_watched: impl Fn(&PathBuf) -> bool) {
+        self.0.retain(|socket, _| is_watched(socket));
+    }
+
+    /// The labels of an image.
+    pub fn image_labels(&self, image: &str) -> Option<&RuntimeLabels> {
+        self.0.values().find_map(|inventory| inventory.image_labels.get(image))
+    }
+}
+
+impl Journal {
+    /// The Compose services that have a container on this host, but no ready member. Derived from the members, so that
+    /// a service is published as stopped together with the release of its member.
+    pub fn stopped_services(&self) -> Services {
+        if self.inventories.is_empty() {
+            return Services::default();
+        }
+        let ready = self.live().filter(|e| e.state == MemberState::Ready);
+        let ready: Vec<(_, MemberRecord)> = ready.map(|e| (e.network, e.record())).collect();
+        let running: BTreeSet<_> =
+            ready.iter().flat_map(|(network, record)| record.services(*network)).collect();
+        let all = self.inventories.0.values().flat_map(|inventory| inventory.services.iter());
+        all.filter(|service| !running.contains(service)).collect()
+    }
+}
