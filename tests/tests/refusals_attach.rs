@@ -177,6 +177,23 @@ fn refused_ignoring_wg0(container: &Container, more: &[&str], code: i32, words: 
     assert!(container.netns().run("ip route show table all proto 87").is_empty());
 }
 
+/// The kernel reuses inodes, so the name that `--pid` makes up may belong to an unrelated container next.
+#[test]
+fn only_a_named_container_gets_its_address_back() {
+    let lab = Lab::new("attach-again");
+    let hosts = lab.region(&["a"]);
+    let container = hosts[0].container_of_process("c1");
+    let pid = container.pid().to_string();
+    let address = |more: &[&str]| {
+        let attach = ["attach", "--network", PN, "--app", AP, "--pid", &pid, "-o", "json"];
+        let attached = hosts[0].warren(&[&attach, more].concat()).json();
+        hosts[0].warren(&["detach", "--network", PN, attached["member"].as_str().unwrap()]).ok();
+        attached["address"].clone()
+    };
+    assert_ne!(address(&[]), address(&[]));
+    assert_eq!(address(&["--id", "db"]), address(&["--id", "db"]));
+}
+
 #[test]
 fn attach_refuses_taken_names_addresses_and_ordinals() {
     let lab = Lab::new("taken");
