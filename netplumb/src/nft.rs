@@ -122,17 +122,17 @@ pub fn observe() -> Result<BTreeMap<String, GuardRules>, NftError> {
 /// A hash of the table, its chains and its rules. This is much faster than [`observe`], because it does not decode the
 /// rules.
 pub(crate) fn fingerprint() -> io::Result<[u8; 32]> {
-    let (mut socket, mut hash, name) = (NftSocket::open()?, Blake2s256::new(), format!("{TABLE}\0"));
+    let (socket, mut hash, name) = (NftSocket::open()?, Blake2s256::new(), format!("{TABLE}\0"));
     for request in [
         NfTablesMessage::GetTable(TableMessage { attributes: vec![] }),
         NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }),
         NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] }),
     ] {
-        socket.dump_raw(request, |attributes| {
+        for attributes in socket.dump_raw(request)? {
             if attributes.windows(name.len()).any(|bytes| bytes == name.as_bytes()) {
                 hash.update(attributes);
             }
-        })?;
+        }
     }
     Ok(hash.finalize().into())
 }

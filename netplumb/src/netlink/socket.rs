@@ -7,18 +7,16 @@ use std::io;
 use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::dump::{HEADER_BYTES, kind, messages};
+use crate::dump::{HEADER_BYTES, is_interrupted, kind, messages, until_consistent};
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
-/// Maximum attempts per dump. A dump is incomplete if the table changes while it is being read.
-const DUMPS_MAX: usize = 10;
 
 /// A netlink socket. It stays in the namespace it was opened in, whichever thread uses it. Calls may block.
 pub(crate) struct Rtnl {
@@ -90,15 +88,10 @@ impl Rtnl {
 
     /// Reads a whole table. Skips entries that cannot be parsed, such as exotic links in a container.
     pub(crate) fn dump(&mut self, message: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
-        for _ in 0..DUMPS_MAX {
-            let answers = self.ask([(message.clone(), NLM_F_DUMP)])?;
-            match answers.error {
-                Some(error) => return Err(error),
-                None if answers.interrupted => {}
-                None => return Ok(answers.entries),
-            }
-        }
-        Err(io::Error::other("the table kept changing while being read"))
+        until_consistent(|| {
+            let Answers { entries, interrupted, error } = self.ask([(message.clone(), NLM_F_DUMP)])?;
+            error.map_or(Ok((!interrupted).then_some(entries)), Err)
+        })
     }
 
     /// Reads the entries of a table that match `message`. Filtering happens in the kernel, because a container's table
@@ -134,6 +127,7 @@ impl Rtnl {
         while missing > 0 {
             let (bytes, _) = self.socket.recv_from_full()?;
             for message in messages(&bytes) {
+                answers.interrupted |= is_interrupted(message);
                 let message = without_unused_attributes(message);
                 let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&message) else {
                     continue;
@@ -141,7 +135,6 @@ impl Rtnl {
                 if message.header.sequence_number.wrapping_sub(first) >= asked {
                     continue;
                 }
-                answers.interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
                 let error = match message.payload {
                     NetlinkPayload::InnerMessage(entry) => {
                         answers.entries.push(entry);

@@ -4,6 +4,7 @@
 //! Interfaces carry the member's mark ([`interface_group`]) from their creation, so that another program's
 //! interface of the same name is never touched.
 
+mod device;
 mod kernel;
 mod userspace;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED, NlasIterator};
+use netlink_packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED};
 use netlink_packet_netfilter::nftables::{
     ExpressionAttribute, Expressions, InetHookNumber, MetaKey, NfTablesMessage, Operator, Register,
     SetAttribute, SetDescription, SetElementList, SetElementMessage, SetFlags, SetMessage,
@@ -23,7 +23,7 @@ use super::rule::{
 };
 use super::socket::BatchEnd;
 use super::{FLOWS, MEMBER, Table, append, create, create_table, delete_table, discard_table, socket};
-use crate::dump::dump;
+use crate::dump::{attributes, dump, nested};
 
 /// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
 struct IpFamily {
@@ -237,21 +237,18 @@ impl FlowSet {
     fn read(&self, socket: &Socket, table: &str, family: &IpFamily) -> io::Result<FlowCounts> {
         const NFGENMSG_BYTES: usize = 4;
         const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-        let attributes =
-            vec![SetElementList::Table(table.to_owned()), SetElementList::Set(self.name(family))];
+        let set = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(self.name(family))];
         let request = NetfilterMessage::new(
             NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0),
-            NfTablesMessage::GetSetElement(SetElementMessage { attributes }),
+            NfTablesMessage::GetSetElement(SetElementMessage { attributes: set }),
         );
-        let mut counts = FlowCounts::new();
-        let is_complete = dump(socket, request, DUMP_BYTES_MAX, |reply| {
+        let (counts, is_complete) = dump(socket, request, DUMP_BYTES_MAX, |reply| -> Vec<_> {
             let list =
                 reply.get(NFGENMSG_BYTES..).and_then(|all| nested(all, &[NFTA_SET_ELEM_LIST_ELEMENTS]));
-            let elements = NlasIterator::new(list.unwrap_or_default()).map_while(Result::ok);
-            counts.extend(elements.filter_map(|element| parse_element(element.value())));
+            attributes(list.unwrap_or_default()).filter_map(|(_, element)| parse_element(element)).collect()
         })?;
         if is_complete {
-            Ok(counts)
+            Ok(counts.into_iter().collect())
         } else {
             Err(io::Error::other("another program has replaced warren's nftables sets"))
         }
@@ -287,14 +284,4 @@ fn parse_element(element: &[u8]) -> Option<(SocketAddr, u64)> {
     let port = port.first_chunk().map_or(0, |port| u16::from_be_bytes(*port));
     let packets = u64::from_be_bytes(*nested(element, &PACKETS)?.first_chunk()?);
     Some((SocketAddr::new(address, port), packets))
-}
-
-/// The value at a path of attribute types.
-fn nested<'a>(attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
-    path.iter().try_fold(attributes, |attributes, kind| {
-        let found =
-            NlasIterator::new(attributes).map_while(Result::ok).find(|found| found.kind() == *kind)?;
-        let length = usize::from(found.length());
-        found.into_inner().get(4..length)
-    })
 }

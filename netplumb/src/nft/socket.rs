@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload,
 };
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use netlink_packet_netfilter::none::ControlMessage;
@@ -15,18 +15,13 @@ use netlink_packet_netfilter::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::dump::messages;
+use crate::dump::{dump, is_interrupted, messages, until_consistent};
 
 /// The nftables subsystem id, sent in a batch's begin and end messages.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
-/// The dump is incomplete because the table changed (include/uapi/linux/netlink.h).
-const NLM_F_DUMP_INTR: u16 = 0x10;
-
-/// Length of the netlink header and the netfilter header.
-const HEADERS_BYTES: usize = 20;
-
-const DUMPS: usize = 4;
+/// Length of the netfilter header.
+const NFGENMSG_BYTES: usize = 4;
 
 /// What the kernel does with a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,30 +66,14 @@ impl NftSocket {
     /// Reads all replies to `request`. Skips objects that cannot be decoded, because another program must have created
     /// or modified them.
     pub(super) fn dump(&mut self, request: &NfTablesMessage) -> io::Result<Vec<NfTablesMessage>> {
-        for _ in 0..DUMPS {
-            if let Some(found) = self.dump_once(request)? {
-                return Ok(found);
-            }
-        }
-        Err(io::Error::new(io::ErrorKind::Interrupted, "firewall rules kept changing while being read"))
+        until_consistent(|| self.dump_once(request))
     }
 
-    /// Passes the undecoded attributes of each reply to `visit`.
-    pub(super) fn dump_raw(
-        &mut self,
-        request: NfTablesMessage,
-        mut visit: impl FnMut(&[u8]),
-    ) -> io::Result<()> {
-        let bytes = self.message(NLM_F_REQUEST | NLM_F_DUMP, 0, request.into());
-        self.socket.send(&bytes, 0)?;
-        loop {
-            for message in messages(&self.socket.recv_from_full()?.0) {
-                if matches!(u16::from_ne_bytes([message[4], message[5]]), NLMSG_DONE | NLMSG_ERROR) {
-                    return Ok(());
-                }
-                visit(message.get(HEADERS_BYTES..).unwrap_or_default());
-            }
-        }
+    /// The undecoded attributes of each reply.
+    pub(super) fn dump_raw(&self, request: NfTablesMessage) -> io::Result<Vec<Vec<u8>>> {
+        let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request);
+        let attributes = |reply: &[u8]| reply.get(NFGENMSG_BYTES..).map(<[u8]>::to_vec);
+        Ok(dump(&self.socket, request, usize::MAX, attributes)?.0)
     }
 
     fn dump_once(&mut self, request: &NfTablesMessage) -> io::Result<Option<Vec<NfTablesMessage>>> {
@@ -104,11 +83,11 @@ impl NftSocket {
         let mut found = Vec::new();
         let mut interrupted = false;
         loop {
-            for message in self.receive()? {
-                let Some(message) = message.filter(|m| m.header.sequence_number == sequence) else {
+            for message in messages(&self.socket.recv_from_full()?.0) {
+                interrupted |= is_interrupted(message);
+                let Some(message) = decode(message).filter(|m| m.header.sequence_number == sequence) else {
                     continue;
                 };
-                interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
                 match message.payload {
                     NetlinkPayload::InnerMessage(NetfilterMessage {
                         inner: NetfilterMessageInner::NfTables(object),
@@ -153,7 +132,7 @@ impl NftSocket {
     fn acknowledged(&self, first: u32, last: u32, end: u32) -> io::Result<()> {
         let mut missing = last - first;
         while missing > 0 {
-            for message in self.receive()?.into_iter().flatten() {
+            for message in messages(&self.socket.recv_from_full()?.0).filter_map(decode) {
                 if !(first..=end).contains(&message.header.sequence_number) {
                     continue;
                 }
@@ -166,12 +145,6 @@ impl NftSocket {
             }
         }
         Ok(())
-    }
-
-    /// Receives the messages of one datagram. None stands for a message that cannot be decoded.
-    fn receive(&self) -> io::Result<Vec<Option<NetlinkMessage<NetfilterMessage>>>> {
-        let (bytes, _) = self.socket.recv_from_full()?;
-        Ok(messages(&bytes).map(|message| NetlinkMessage::deserialize(message).ok()).collect())
     }
 
     fn message(&mut self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {
@@ -191,4 +164,8 @@ impl NftSocket {
         message.serialize(&mut bytes);
         bytes
     }
+}
+
+fn decode(message: &[u8]) -> Option<NetlinkMessage<NetfilterMessage>> {
+    NetlinkMessage::deserialize(message).ok()
 }

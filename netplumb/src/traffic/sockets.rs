@@ -63,7 +63,9 @@ pub fn tcp_sockets() -> io::Result<(Vec<TcpSocket>, bool)> {
             socket_id,
         });
         let socket = Socket::new(NETLINK_SOCK_DIAG)?;
-        is_complete &= dump(&socket, request, DUMP_BYTES_MAX, |reply| sockets.extend(parse(reply)))?;
+        let (found, has_all) = dump(&socket, request, DUMP_BYTES_MAX, parse)?;
+        sockets.extend(found);
+        is_complete &= has_all;
     }
     Ok((sockets, is_complete))
 }

@@ -36,8 +36,19 @@ fn peer(number: u16) -> (PublicKey, Peer) {
     (key, peer)
 }
 
+/// A local member whose address is not that of any peer below [`MANY`].
+pub fn last_member() -> Identity {
+    Identity { address: Ipv4Addr::new(10, 240, 3, 254), ..Identity::new("a", 1, HOSTS[0]) }
+}
+
+/// The op that applies a change to `wg0` of the member `a`.
+fn in_container(container: &Space, change: ContainerChange) -> Op {
+    let interface = InterfaceRef { netns: container.netns(), ifname: "wg0".to_owned() };
+    Op::Container { network: NETWORK.to_owned(), member: "a".to_owned(), interface, change }
+}
+
 /// The desired state for one local member that has a peer for each of `numbers`.
-fn with_peers(here: &Identity, container: &Space, numbers: impl Iterator<Item = u16>) -> Desired {
+pub fn with_peers(here: &Identity, container: &Space, numbers: impl Iterator<Item = u16>) -> Desired {
     let containers = BTreeMap::from([(here.id.clone(), container.netns())]);
     let mut network = network(HOSTS[0], std::slice::from_ref(here), &containers);
     network.peers = numbers.map(peer).collect();
@@ -49,7 +60,7 @@ fn with_peers(here: &Identity, container: &Space, numbers: impl Iterator<Item = 
 async fn a_thousand_peers_can_be_set_read_and_removed() {
     let host = Host::with(Backend::Kernel);
     let container = Space::new();
-    let here = Identity { address: Ipv4Addr::new(10, 240, 3, 254), ..Identity::new("a", 1, HOSTS[0]) };
+    let here = last_member();
     let mut reconciler = Reconciler::new(host.kernel.clone());
     let alone = with_peers(&here, &container, 0..0);
     let journal = owned_objects(&alone);
@@ -101,13 +112,7 @@ async fn interfaces_that_are_not_owned_are_never_created_or_changed() {
     let mut world = world();
     world.attach().await;
     let container = &world.containers[0];
-    let interface = InterfaceRef { netns: container.netns(), ifname: "wg0".to_owned() };
-    let set = |change| Op::Container {
-        network: NETWORK.to_owned(),
-        member: "a".to_owned(),
-        interface: interface.clone(),
-        change,
-    };
+    let set = |change| in_container(container, change);
     let ops = [
         set(ContainerChange::Peers(BTreeMap::from([peer(7)]))),
         set(ContainerChange::RemovePeers(BTreeSet::from([peer(7).0]))),
@@ -181,4 +186,33 @@ async fn members_can_be_built_with_either_backend() {
         let took = build_members(World::of([Host::with(backend), Host::with(backend)])).await;
         println!("one member with {whose} WireGuard: {took}");
     }
+}
+
+/// The kernel sends 1,000 peers in several messages, and lets other requests run in between.
+#[tokio::test]
+#[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
+async fn peers_that_change_during_a_dump_are_neither_missed_nor_repeated() {
+    let (host, container) = (Host::with(Backend::Kernel), Space::new());
+    let all = with_peers(&last_member(), &container, 1..MANY);
+    let journal = owned_objects(&all);
+    assert_clean(&Reconciler::new(host.kernel.clone()).reconcile(&all, &journal, Prune::All).await);
+    // One request replaces the first peer in the kernel's list with one at its end, so their number never changes.
+    let replace = async {
+        for number in 1..100 {
+            let (former, settings) = peer(number);
+            let peers = BTreeMap::from([(former, (peer(MANY + number).0, settings))]);
+            host.kernel.apply(&in_container(&container, ContainerChange::ReplacePeers(peers))).await.unwrap();
+        }
+    };
+    let mut counts = BTreeSet::new();
+    let read = async {
+        loop {
+            counts.insert(host.kernel.traffic(&journal).await.len());
+        }
+    };
+    tokio::select! { () = replace => {}, () = read => {} }
+    counts.insert(host.kernel.traffic(&journal).await.len());
+    // A reading is empty if every attempt was interrupted.
+    counts.remove(&0);
+    assert_eq!(counts, BTreeSet::from([1021]));
 }

@@ -2,28 +2,29 @@
 //!
 //! The library has pitfalls that this module works around:
 //! - It creates a missing interface, so every call first checks that ours exists, in the same namespace.
-//! - Its dumps split large peers, so parts are merged by key.
+//! - It takes an interrupted dump for a complete one, so `device` reads interfaces instead.
 //! - Its errors contain keys, so their messages are dropped.
 //! - It cannot update a peer without creating it, so only the reconciler may write to an interface.
 //! - Its userspace backend can start `wireguard-go`, so it is never used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::SystemTime;
 
 use netlink_packet_route::link::InfoKind;
 use rtnetlink::LinkWireguard;
-use wireguard_control::{Backend, Device, DeviceUpdate, InterfaceName, PeerConfigBuilder, PeerInfo};
+use wireguard_control::{Backend, DeviceUpdate, InterfaceName, PeerConfigBuilder};
 
+use super::device::{KernelPeer, read};
 use super::{PeerTraffic, WireguardStatus, interface_group, refused};
 use crate::error::Error;
 use crate::netlink::link::Link;
 use crate::netlink::socket::Rtnl;
 use crate::netns;
 use crate::observed::ObservedPeer;
-use crate::state::{AllowedIps, InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
+use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
 /// Keepalive interval in seconds, used only to trigger a handshake. The kernel initiates one when a keepalive is set,
 /// and the keepalive is disabled again immediately afterwards.
@@ -110,12 +111,11 @@ pub(super) fn observe(seen: &Link) -> io::Result<Option<WireguardStatus>> {
     if !is_wireguard(seen) {
         return Ok(None);
     }
-    let read = read(&seen.name)?;
-    Ok(Some(WireguardStatus {
-        public_key: read.public_key.as_ref().map(|key| PublicKey(key.0)),
-        port: read.listen_port.unwrap_or_default(),
-        peers: merge(&read.peers),
-    }))
+    let device = read(&seen.name)?;
+    let observed =
+        |(key, KernelPeer { endpoint, allowed_ips, .. })| (key, ObservedPeer { endpoint, allowed_ips });
+    let peers = device.peers.into_iter().map(observed).collect();
+    Ok(Some(WireguardStatus { public_key: device.public_key, port: device.port, peers }))
 }
 
 /// The interface's private key. Runs in the container's namespace.
@@ -123,7 +123,7 @@ pub(super) fn private_key(seen: &Link) -> io::Result<Option<PrivateKey>> {
     if !is_wireguard(seen) {
         return Ok(None);
     }
-    Ok(read(&seen.name)?.private_key.map(|key| PrivateKey(key.0)))
+    Ok(read(&seen.name)?.private_key)
 }
 
 /// The member's traffic with each of its peers.
@@ -131,7 +131,12 @@ pub(super) fn traffic(member: &str, interface: &InterfaceRef) -> Vec<PeerTraffic
     let read = interface
         .netns
         .enter(|| require_owned(member, &interface.ifname).and_then(|()| read(&interface.ifname)));
-    read.ok().and_then(Result::ok).map(|device| exchanged(&device.peers)).unwrap_or_default()
+    let peers = read.ok().and_then(Result::ok).unwrap_or_default().peers;
+    let exchanged = |(peer, KernelPeer { handshake, received, sent, .. })| {
+        let handshake = handshake.map(|time| SystemTime::now().duration_since(time).unwrap_or_default());
+        PeerTraffic { peer, handshake, received, sent }
+    };
+    peers.into_iter().map(exchanged).collect()
 }
 
 fn update(member: &str, interface: &InterfaceRef, peers: Vec<PeerConfigBuilder>) -> Result<(), Error> {
@@ -151,10 +156,6 @@ fn require_owned(member: &str, ifname: &str) -> io::Result<()> {
     let link = Rtnl::open()?.link(ifname)?;
     let is_owned = |link: &Link| link.group == interface_group(member) && is_wireguard(link);
     if link.as_ref().is_some_and(is_owned) { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENODEV)) }
-}
-
-fn read(ifname: &str) -> io::Result<Device> {
-    Device::get(&ifname.parse::<InterfaceName>()?, Backend::Kernel).map_err(without_keys)
 }
 
 /// Strips an error's message. If the error has no errno, its message contains the whole netlink message, including the
@@ -189,64 +190,9 @@ fn peer_configs(key: &PublicKey, peer: &Peer) -> Vec<PeerConfigBuilder> {
     }
 }
 
-/// Merges the parts of peers that a dump has split.
-fn merge(parts: &[PeerInfo]) -> BTreeMap<PublicKey, ObservedPeer> {
-    let mut peers: BTreeMap<PublicKey, ObservedPeer> = BTreeMap::new();
-    for part in parts {
-        let fresh = ObservedPeer { endpoint: None, allowed_ips: AllowedIps::default() };
-        let peer = peers.entry(PublicKey(part.config.public_key.0)).or_insert(fresh);
-        if let Some(SocketAddr::V4(endpoint)) = part.config.endpoint {
-            peer.endpoint = Some(endpoint);
-        }
-        peer.allowed_ips.extend(part.config.allowed_ips.iter().map(|allowed| -> IpAddr { allowed.address }));
-    }
-    peers
-}
-
-fn exchanged(parts: &[PeerInfo]) -> Vec<PeerTraffic> {
-    let mut peers: BTreeMap<PublicKey, PeerTraffic> = BTreeMap::new();
-    for part in parts {
-        let (key, stats) = (PublicKey(part.config.public_key.0), &part.stats);
-        let peer =
-            peers.entry(key).or_insert(PeerTraffic { peer: key, handshake: None, received: 0, sent: 0 });
-        let since = |time: SystemTime| SystemTime::now().duration_since(time).unwrap_or_default();
-        peer.handshake = peer.handshake.or(stats.last_handshake_time.map(since));
-        peer.received += stats.rx_bytes;
-        peer.sent += stats.tx_bytes;
-    }
-    peers.into_values().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A part of a peer from a split dump. Only the first part has an endpoint and statistics.
-    fn part(peer: u8, endpoint: Option<&str>, allowed: &str, bytes: u64) -> PeerInfo {
-        let mut part = PeerInfo::from_public_key(wireguard_control::Key([peer; 32]));
-        part.config.endpoint = endpoint.map(|endpoint| endpoint.parse().unwrap());
-        part.config.allowed_ips = vec![allowed.parse().unwrap()];
-        (part.stats.rx_bytes, part.stats.tx_bytes) = (bytes, bytes);
-        part.stats.last_handshake_time = (bytes > 0).then(SystemTime::now);
-        part
-    }
-
-    #[test]
-    fn the_parts_of_a_split_peer_are_merged() {
-        let cut = [
-            part(1, Some("10.240.0.1:51820"), "10.240.0.1/32", 7),
-            part(1, None, "fd00::1/128", 0),
-            part(2, Some("10.240.0.2:51820"), "10.240.0.2/32", 9),
-        ];
-        let peers = merge(&cut);
-        assert_eq!(peers.len(), 2);
-        let one = &peers[&PublicKey([1; 32])];
-        assert_eq!(one.endpoint, Some("10.240.0.1:51820".parse().unwrap()));
-        assert_eq!(one.allowed_ips, ["10.240.0.1".parse().unwrap(), "fd00::1".parse().unwrap()].into());
-        let figures = exchanged(&cut);
-        assert_eq!(figures.iter().map(|is| (is.received, is.sent)).collect::<Vec<_>>(), [(7, 7), (9, 9)]);
-        assert!(figures.iter().all(|is| is.handshake.is_some()));
-    }
 
     #[test]
     fn errors_do_not_contain_keys() {
