@@ -6,6 +6,7 @@
 //! Planning is idempotent: the plan is empty if both states already match, and a plan that was interrupted can be
 //! computed again.
 
+mod container;
 mod diff;
 #[cfg(test)]
 pub(crate) mod fixtures;

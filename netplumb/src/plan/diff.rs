@@ -1,7 +1,7 @@
 //! Compares observed and desired state: the network's own objects, then those of each member. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
@@ -10,11 +10,12 @@ use crate::observed::{
     ObservedMember, ObservedNetwork, PeerTable, PortFlags, Vxlan, port_name,
 };
 use crate::op::{BindingChange, ContainerChange, FabricChange, Op};
+use crate::plan::container::DesiredContainer;
 use crate::plan::peers::{self, PeerChanges};
 use crate::plan::{Plan, Prune};
 use crate::state::{
-    Desired, Fabric, Guard, GuardRules, IPV6_MTU_MIN, InterfaceConfig, InterfaceRef, Mac, Member, Network,
-    OwnedMember, OwnedObjects, Peer, Vtep,
+    Desired, Fabric, InterfaceConfig, InterfaceRef, Mac, Member, Network, OwnedMember, OwnedObjects, Peer,
+    Vtep,
 };
 
 /// Maximum number of entries or peers in one op. Keeps each op short.
@@ -445,47 +446,6 @@ impl MemberDiff<'_, '_> {
             _ => &mut stages.additions,
         };
         stage.push(Op::Container { network, member, interface: self.interface.clone(), change });
-    }
-}
-
-/// The desired objects in the container.
-struct DesiredContainer {
-    prefixes: BTreeSet<IpNet>,
-    guard: Option<GuardRules>,
-    addresses: BTreeSet<IpNet>,
-    routes: BTreeMap<IpNet, IpAddr>,
-}
-
-impl DesiredContainer {
-    fn of(member: &Member, ipv6: bool) -> DesiredContainer {
-        let address6 = member.address6.filter(|_| ipv6 && member.mtu >= IPV6_MTU_MIN);
-        let (subnet, ula) = (member.subnet.trunc(), member.ula.trunc());
-        let prefixes = [Some(subnet.into()), ipv6.then_some(ula.into())].into_iter().flatten().collect();
-        let mut addresses = BTreeSet::from([IpNet::from(IpAddr::V4(member.address))]);
-        let mut routes = BTreeMap::from([(IpNet::V4(subnet), IpAddr::V4(member.address))]);
-        if let Some(address6) = address6 {
-            addresses.insert(IpAddr::V6(address6).into());
-            routes.insert(ula.into(), address6.into());
-        }
-        let guard = match member.guard {
-            Guard::None => None,
-            Guard::Table { listener } => Some(GuardRules {
-                ifname: member.ifname.clone(),
-                address: member.address,
-                subnet,
-                address6,
-                ula: ipv6.then_some(ula),
-                listener,
-            }),
-        };
-        DesiredContainer { prefixes, guard, addresses, routes }
-    }
-
-    fn address6(&self) -> Option<Ipv6Addr> {
-        self.addresses.iter().find_map(|address| match address {
-            IpNet::V6(address) => Some(address.addr()),
-            IpNet::V4(_) => None,
-        })
     }
 }
 
