@@ -54,6 +54,18 @@ pub enum Error {
          `wireguard.backend` to `auto`"
     )]
     NoWireguard,
+    /// The interface works, but each of its peers costs a kernel thread.
+    #[error(
+        "the kernel starts a thread for each WireGuard peer of {ifname}, so this host may run out of threads, and \
+         turning that off failed ({source}): allow the agent to mount and write sysfs, or set `wireguard.backend` to \
+         `userspace`"
+    )]
+    PeerThreads {
+        /// Name of the interface.
+        ifname: String,
+        /// The kernel's error.
+        source: io::Error,
+    },
     /// TUN devices are not available.
     #[error(
         "cannot create TUN devices ({0}): load the module `tun`, and give the agent access to /dev/net/tun"

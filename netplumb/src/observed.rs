@@ -176,6 +176,8 @@ pub struct ObservedInterface {
     pub public_key: Option<PublicKey>,
     /// UDP port in the binding namespace.
     pub port: u16,
+    /// The kernel starts a thread for each peer.
+    pub has_peer_threads: bool,
     /// Addresses, without link-local ones.
     pub addresses: BTreeSet<IpNet>,
     /// Peers by public key.
@@ -390,6 +392,7 @@ impl ObservedContainer {
                     up: false,
                     public_key: Some(config.private_key.public()),
                     port: *port,
+                    has_peer_threads: false,
                     addresses: BTreeSet::new(),
                     peers: PeerTable::default(),
                 });
@@ -407,6 +410,7 @@ impl ObservedContainer {
         match change {
             ContainerChange::InterfaceKey(key) => device.public_key = Some(key.public()),
             ContainerChange::InterfaceMtu(mtu) => device.mtu = *mtu,
+            ContainerChange::StopPeerThreads => device.has_peer_threads = false,
             ContainerChange::InterfaceUp => device.up = true,
             ContainerChange::Address(address) => _ = device.addresses.insert(*address),
             ContainerChange::RemoveAddress(address) => {

@@ -142,6 +142,8 @@ pub enum ContainerChange {
     InterfaceKey(PrivateKey),
     /// Sets the interface's MTU, in bytes.
     InterfaceMtu(u32),
+    /// Makes the kernel handle received packets without a thread for each peer.
+    StopPeerThreads,
     /// Adds an address to the interface, as /32 or /128.
     Address(IpNet),
     /// Removes an address from the interface.
@@ -190,6 +192,11 @@ impl Op {
             change,
             ContainerChange::Address(IpNet::V6(_)) | ContainerChange::Route { destination: IpNet::V6(_), .. }
         )
+    }
+
+    /// Whether the member works even if this op fails.
+    pub fn is_optional(&self) -> bool {
+        self.is_ipv6_only() || matches!(self, Op::Container { change: ContainerChange::StopPeerThreads, .. })
     }
 
     /// Name of the operation in reports and metrics.
@@ -274,6 +281,7 @@ impl ContainerChange {
             ContainerChange::Interface { .. }
                 | ContainerChange::RemoveInterface
                 | ContainerChange::InterfaceKey(_)
+                | ContainerChange::StopPeerThreads
                 | ContainerChange::Peers(_)
                 | ContainerChange::ReplacePeers(_)
                 | ContainerChange::RemovePeers(_)
@@ -291,6 +299,7 @@ impl ContainerChange {
             ContainerChange::RemoveInterface => "remove-interface",
             ContainerChange::InterfaceKey(_) => "interface-key",
             ContainerChange::InterfaceMtu(_) => "interface-mtu",
+            ContainerChange::StopPeerThreads => "stop-peer-threads",
             ContainerChange::Address(_) => "address",
             ContainerChange::RemoveAddress(_) => "remove-address",
             ContainerChange::InterfaceUp => "interface-up",

@@ -390,13 +390,13 @@ impl Report {
     }
 
     /// The first error that affects this member: on one of its own objects, or on one it shares with the network's
-    /// other members. Ignores a missing IPv6 address, see [`Report::lacks_ipv6`].
+    /// other members. Ignores optional ops, such as the IPv6 address: see [`Report::lacks_ipv6`].
     pub fn member_error(&self, network: &str, member: &str) -> Option<&Error> {
         let unobserved = self.unobserved.iter().find(|(name, _)| name == network).map(|(_, error)| error);
         unobserved.or_else(|| {
             self.errors()
                 .filter(|(op, _)| op.network() == network && op.member().is_none_or(|id| id == member))
-                .find(|(op, _)| !op.is_ipv6_only())
+                .find(|(op, _)| !op.is_optional())
                 .map(|(_, error)| error)
         })
     }

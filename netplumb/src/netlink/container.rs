@@ -31,6 +31,7 @@ pub(crate) fn apply(
     match change {
         ContainerChange::RemoveInterface => wireguard.remove(member, interface),
         ContainerChange::InterfaceKey(key) => wireguard.set_key(member, interface, key),
+        ContainerChange::StopPeerThreads => wireguard.stop_peer_threads(member, interface),
         ContainerChange::ReplacePeers(peers) => wireguard.replace_peers(member, interface, peers),
         ContainerChange::Peers(peers) => {
             wireguard.set_peers(&[PeerUpdate { member, interface, peers }]).pop().unwrap_or(Ok(()))

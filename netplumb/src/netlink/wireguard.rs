@@ -6,6 +6,7 @@
 
 mod device;
 mod kernel;
+mod threads;
 mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,7 @@ pub(crate) enum Wireguard {
 struct WireguardStatus {
     public_key: Option<PublicKey>,
     port: u16,
+    has_peer_threads: bool,
     peers: BTreeMap<PublicKey, ObservedPeer>,
 }
 
@@ -148,6 +150,14 @@ impl Wireguard {
         }
     }
 
+    /// Stops the kernel's thread for each peer. The engine has no such threads.
+    pub(crate) fn stop_peer_threads(&self, member: &str, interface: &InterfaceRef) -> Result<(), Error> {
+        match self {
+            Wireguard::Kernel => kernel::stop_peer_threads(member, interface),
+            Wireguard::Userspace(_) => Ok(()),
+        }
+    }
+
     /// Updates the MTU in the engine. Kernel WireGuard uses the link's MTU and needs no update.
     pub(crate) fn set_mtu(&self, member: &str, mtu: u32) -> Result<(), Error> {
         match self {
@@ -219,11 +229,12 @@ impl Wireguard {
             Wireguard::Kernel => kernel::observe(seen)?,
             Wireguard::Userspace(engine) => userspace::observe(engine, member)?,
         };
-        Ok(status.map(|WireguardStatus { public_key, port, peers }| ObservedInterface {
+        Ok(status.map(|WireguardStatus { public_key, port, has_peer_threads, peers }| ObservedInterface {
             mtu: seen.mtu,
             up: seen.up,
             public_key,
             port,
+            has_peer_threads,
             addresses: BTreeSet::new(),
             peers: peers.into_iter().collect(),
         }))

@@ -326,6 +326,9 @@ impl MemberDiff<'_, '_> {
                 if current.mtu != member.mtu {
                     self.add_to_container(ContainerChange::InterfaceMtu(member.mtu));
                 }
+                if current.has_peer_threads {
+                    self.add_to_container(ContainerChange::StopPeerThreads);
+                }
             }
             None => {
                 if current.is_some() {

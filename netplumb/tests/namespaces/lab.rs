@@ -180,7 +180,7 @@ impl Identity {
     }
 
     pub fn address6(&self) -> Ipv6Addr {
-        Ipv6Addr::new(0xfd00, 0, 0, 1, 0, 0, 0, self.address.octets()[3].into())
+        Ipv6Addr::new(0xfd00, 0, 0, 1, 0, 0, 0, u32::from(self.address) as u16)
     }
 
     pub fn public(&self) -> PublicKey {

@@ -6,4 +6,5 @@ mod datapath;
 mod inspect;
 mod kernel;
 mod lab;
+mod threads;
 mod wireguard;

@@ -211,6 +211,7 @@ impl Towards<'_> {
                 (StepKind::Peer, "WireGuard has a peer for the other member that should not exist")
             }
             ContainerChange::Peers(_)
+            | ContainerChange::StopPeerThreads
             | ContainerChange::ReplacePeers(_)
             | ContainerChange::RemovePeers(_)
             | ContainerChange::RemoveUnreachableRoutes(_)

@@ -18,7 +18,7 @@ use rtnetlink::LinkWireguard;
 use wireguard_control::{Backend, DeviceUpdate, InterfaceName, PeerConfigBuilder};
 
 use super::device::{KernelPeer, read};
-use super::{PeerTraffic, WireguardStatus, interface_group, refused};
+use super::{PeerTraffic, WireguardStatus, interface_group, refused, threads};
 use crate::error::Error;
 use crate::netlink::link::Link;
 use crate::netlink::socket::Rtnl;
@@ -29,6 +29,9 @@ use crate::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 /// Keepalive interval in seconds, used only to trigger a handshake. The kernel initiates one when a keepalive is set,
 /// and the keepalive is disabled again immediately afterwards.
 const HANDSHAKE_KEEPALIVE_S: u16 = 25;
+
+/// A temporary peer without addresses. The kernel refuses to turn off the threads of an interface that has no peers.
+const PLACEHOLDER: PublicKey = PublicKey(*b"warren's placeholder, not a peer");
 
 /// Checks whether the kernel supports WireGuard by creating an interface in a temporary namespace.
 pub(crate) fn kernel_has_wireguard() -> bool {
@@ -62,9 +65,25 @@ pub(super) fn create(
             _ => refused("create", interface, error),
         })?;
     }
+    // The interface works even if this fails. Its next observation finds the threads, and a second failure is reported.
+    if let Err(error) = stop_peer_threads(member, interface) {
+        tracing::debug!(member, "{error}");
+    }
     let key = wireguard_control::Key(config.private_key.0);
     let update = DeviceUpdate::new().set_private_key(key).set_listen_port(port);
     apply(member, interface, update)
+}
+
+/// Stops the threads of the interface's peers, and keeps the kernel from starting any for later peers.
+pub(super) fn stop_peer_threads(member: &str, interface: &InterfaceRef) -> Result<(), Error> {
+    let ifname = &interface.ifname;
+    if !interface.netns.enter(|| threads::are_on(ifname))? {
+        return Ok(());
+    }
+    update(member, interface, vec![builder(&PLACEHOLDER)])?;
+    let stopped = interface.netns.enter(|| threads::turn_off(ifname));
+    update(member, interface, vec![builder(&PLACEHOLDER).remove()])?;
+    stopped?.map_err(|source| Error::PeerThreads { ifname: ifname.clone(), source })
 }
 
 /// Replaces the private key. The kernel still decrypts with existing sessions, and starts a handshake for the
@@ -115,7 +134,8 @@ pub(super) fn observe(seen: &Link) -> io::Result<Option<WireguardStatus>> {
     let observed =
         |(key, KernelPeer { endpoint, allowed_ips, .. })| (key, ObservedPeer { endpoint, allowed_ips });
     let peers = device.peers.into_iter().map(observed).collect();
-    Ok(Some(WireguardStatus { public_key: device.public_key, port: device.port, peers }))
+    let has_peer_threads = threads::are_on(&seen.name);
+    Ok(Some(WireguardStatus { public_key: device.public_key, port: device.port, has_peer_threads, peers }))
 }
 
 /// The interface's private key. Runs in the container's namespace.

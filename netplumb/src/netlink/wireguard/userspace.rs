@@ -133,6 +133,7 @@ pub(super) fn observe(engine: &EngineClient, member: &str) -> io::Result<Option<
     Ok(Some(WireguardStatus {
         public_key: Some(state.public_key),
         port: address.map_or(0, |address| address.port()),
+        has_peer_threads: false,
         peers: peers.collect(),
     }))
 }
