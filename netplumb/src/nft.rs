@@ -3,7 +3,7 @@
 //! Linux accepts packets for any of its addresses on any interface (the weak host model). A neighbour in the
 //! container's other networks could therefore reach its private address, or forge packets that appear to come from
 //! members. One chain per member prevents this. A shared chain redirects port 53 of the DNS listener's address to its
-//! real port.
+//! real port, together with a NAT chain if the container has its own user namespace.
 //!
 //! All functions work in the calling thread's network namespace.
 
@@ -23,7 +23,7 @@ use netlink_packet_netfilter::nftables::{
     TableAttribute, TableFlags, TableMessage,
 };
 
-use self::rule::Rule;
+use self::rule::{PortMapping, Rule, base_chain, is_chain, nat};
 use self::socket::{BatchEnd, NftSocket};
 use crate::state::GuardRules;
 
@@ -33,6 +33,7 @@ const MEMBER: &str = "member-";
 /// The name prefix of the [`flows`] tables.
 const FLOWS: &str = "warren-flows-";
 const DNS: &str = "dns";
+const DNS_NAT: &str = "dns-nat";
 const MEMBER_HOOK: InetHookNumber = InetHookNumber::PreRouting;
 const DNS_HOOK: InetHookNumber = InetHookNumber::LocalOut;
 
@@ -45,11 +46,14 @@ pub enum NftError {
     /// The kernel cannot store this member id or interface name.
     #[error("invalid name {0:?}: a member id must be 1 to 100 bytes long, and an interface name 1 to 15")]
     Name(String),
-    /// Any other kernel error.
+    /// The kernel allows neither way of redirecting DNS queries in this namespace.
     #[error(
-        "failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace. Some \
-         kernels also refuse these rules in a container that has its own user namespace"
+        "the container has its own user namespace, so its DNS queries need NAT with conntrack zones, which the kernel \
+         does not provide ({0}): load the modules nft_ct, nft_nat and nft_chain_nat on the host"
     )]
+    NoNat(io::Error),
+    /// Any other kernel error.
+    #[error("failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace")]
     Kernel {
         /// The operation.
         action: &'static str,
@@ -66,9 +70,31 @@ pub fn install(member: &str, rules: &GuardRules) -> Result<(), NftError> {
     }
     let mut socket = open()?;
     let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-    socket
-        .batch(installation(&chain, rules, &table), BatchEnd::Commit)
-        .map_err(|error| nft_error("install firewall rules", error))
+    let requests = |mapping| installation(&chain, rules, mapping, &table);
+    send_with_port_mapping(&mut socket, requests, BatchEnd::Commit, "install firewall rules")
+}
+
+/// Sends the batch for the port mapping that suits the socket's namespace. Uses NAT in a user namespace without trying
+/// the other mapping first, because a refused batch blocks for milliseconds while a container may be starting.
+fn send_with_port_mapping(
+    socket: &mut NftSocket,
+    requests: impl Fn(PortMapping) -> Vec<NfTablesMessage>,
+    end: BatchEnd,
+    action: &'static str,
+) -> Result<(), NftError> {
+    let needs_nat = socket.is_in_user_namespace();
+    let mut send = |mapping| socket.batch(requests(mapping), end).map_err(|error| nft_error(action, error));
+    if !needs_nat {
+        return send(PortMapping::Rewrite);
+    }
+    match send(PortMapping::Nat) {
+        // Older kernels still allow rewriting.
+        Err(NftError::Unsupported(missing)) => send(PortMapping::Rewrite).map_err(|error| match error {
+            NftError::Unsupported(_) => error,
+            _ => NftError::NoNat(missing),
+        }),
+        sent => sent,
+    }
 }
 
 /// Removes the rules of `member` if they exist. Removing the last member also removes the table.
@@ -148,11 +174,10 @@ pub fn is_supported() -> bool {
         listener: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1),
     };
     let tried = open().and_then(|mut socket| {
-        socket
-            .batch(installation("probe", &sample, &Table::default()), BatchEnd::DryRun)
-            .map_err(|error| nft_error("test firewall rules", error))
+        let requests = |mapping| installation("probe", &sample, mapping, &Table::default());
+        send_with_port_mapping(&mut socket, requests, BatchEnd::DryRun, "test firewall rules")
     });
-    !matches!(tried, Err(NftError::Unsupported(_)))
+    !matches!(tried, Err(NftError::Unsupported(_) | NftError::NoNat(_)))
 }
 
 /// The table's current content, by chain name.
@@ -251,32 +276,48 @@ impl Table {
     }
 
     fn intact_members(&self) -> BTreeMap<String, GuardRules> {
-        let dns = self.chains.get(DNS).filter(|dns| rule::is_base_chain(&dns.attributes, DNS_HOOK));
+        let dns = self.chains.get(DNS).filter(|dns| is_chain(&dns.attributes, &base_chain(DNS_HOOK)));
+        let nat = self.chains.get(DNS_NAT).filter(|found| is_chain(&found.attributes, &nat::chain()));
         let (Some(dns), false) = (dns, self.dormant) else { return BTreeMap::new() };
         let members = self.chains.iter().filter_map(|(name, chain)| {
             let member = name.strip_prefix(MEMBER)?;
-            let rules = rule::parse(&chain.rules, &dns.rules)?;
-            rule::is_base_chain(&chain.attributes, MEMBER_HOOK).then(|| (member.to_owned(), rules))
+            let rules = rule::parse(&chain.rules, &dns.rules, nat.map_or(&[], |nat| &nat.rules))?;
+            is_chain(&chain.attributes, &base_chain(MEMBER_HOOK)).then(|| (member.to_owned(), rules))
         });
         members.collect()
     }
 }
 
 /// The batch that changes `table` to contain `rules`.
-fn installation(chain: &str, rules: &GuardRules, table: &Table) -> Vec<NfTablesMessage> {
+fn installation(
+    chain: &str,
+    rules: &GuardRules,
+    mapping: PortMapping,
+    table: &Table,
+) -> Vec<NfTablesMessage> {
     let mut requests = vec![create_table(TABLE)];
     requests.extend(rule::fallback::sets(TABLE).map(NfTablesMessage::NewSet));
-    requests.extend(replacement(chain, MEMBER_HOOK, rule::guard(rules), table));
-    requests.extend(replacement(DNS, DNS_HOOK, rule::dns(rules.listener), table));
+    requests.extend(replacement(chain, base_chain(MEMBER_HOOK), rule::guard(rules), table));
+    requests.extend(replacement(DNS, base_chain(DNS_HOOK), rule::dns(rules.listener, mapping), table));
+    if mapping == PortMapping::Nat {
+        requests.extend(replacement(DNS_NAT, nat::chain(), nat::rules(rules.listener), table));
+    } else if table.chains.contains_key(DNS_NAT) {
+        requests.extend([flush(TABLE, DNS_NAT), delete(TABLE, DNS_NAT)]);
+    }
     requests
 }
 
-fn replacement(chain: &str, hook: InetHookNumber, rules: Vec<Rule>, table: &Table) -> Vec<NfTablesMessage> {
+fn replacement(
+    chain: &str,
+    base: Vec<ChainAttribute>,
+    rules: Vec<Rule>,
+    table: &Table,
+) -> Vec<NfTablesMessage> {
     let mut requests = Vec::new();
     match table.chains.get(chain) {
-        Some(found) if rule::is_base_chain(&found.attributes, hook) => requests.push(flush(TABLE, chain)),
-        Some(_) => requests.extend([flush(TABLE, chain), delete(TABLE, chain), create(TABLE, chain, hook)]),
-        None => requests.push(create(TABLE, chain, hook)),
+        Some(found) if is_chain(&found.attributes, &base) => requests.push(flush(TABLE, chain)),
+        Some(_) => requests.extend([flush(TABLE, chain), delete(TABLE, chain), create(TABLE, chain, base)]),
+        None => requests.push(create(TABLE, chain, base)),
     }
     requests.extend(rules.into_iter().map(|rule| append(TABLE, chain, rule)));
     requests
@@ -317,10 +358,10 @@ fn discard_table(table: &str) -> Vec<NfTablesMessage> {
     vec![create_table(table), delete_table(table)]
 }
 
-fn create(table: &str, chain: &str, hook: InetHookNumber) -> NfTablesMessage {
+fn create(table: &str, chain: &str, base: Vec<ChainAttribute>) -> NfTablesMessage {
     let mut attributes =
         vec![ChainAttribute::Table(table.to_owned()), ChainAttribute::Name(chain.to_owned())];
-    attributes.extend(rule::base_chain(hook));
+    attributes.extend(base);
     NfTablesMessage::NewChain(ChainMessage { attributes })
 }
 

@@ -10,9 +10,12 @@ mod veth;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsFd as _;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use netplumb::engine::{Framing, open_tun};
+use netplumb::nft::redirect::{Bypass, RedirectOwner};
 use netplumb::nft::{self, NftError};
 use netplumb::state::GuardRules;
 use support::Netns;
@@ -35,6 +38,18 @@ fn second() -> GuardRules {
     let address = "10.250.0.2".parse().unwrap();
     let subnet = "10.250.0.0/22".parse().unwrap();
     GuardRules { ifname: "wg1".to_owned(), address, subnet, address6: None, ula: None, ..rules() }
+}
+
+/// A network namespace that belongs to a user namespace of its own, as with `--userns-remap` or `--uidmap`.
+fn in_user_namespace() -> Netns {
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--user", "--net", "sh", "-c", "echo; read line"]);
+    let mut child = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+    let netns = std::fs::File::open(format!("/proc/{}/ns/net", child.id())).unwrap();
+    child.kill().unwrap();
+    child.wait().unwrap();
+    Netns::entered_by(move || rustix::thread::move_into_link_name_space(netns.as_fd(), None))
 }
 
 fn install(netns: &Netns, member: &'static str, rules: GuardRules) {
@@ -84,14 +99,17 @@ fn nft_lists_the_expected_rules() {
 
 #[test]
 fn a_copy_of_a_query_reaches_another_name_server_only_while_the_listener_is_closed() {
-    let netns = Netns::new();
-    netns.sh("ip link set lo up");
-    install(&netns, "m1", rules());
+    [Netns::new(), in_user_namespace()].iter().for_each(check_copies_of_queries);
+}
+
+fn check_copies_of_queries(netns: &Netns) {
+    install(netns, "m1", rules());
     netns.run(|| {
         let [listener, _other, client] =
             [LISTENER, "127.0.0.9:53", "0.0.0.0:0"].map(|at| UdpSocket::bind(at).unwrap());
         let send = |id: &[u8], server: &str| client.send_to(id, (server, 53)).is_ok();
         assert!(send(b"01", "127.240.0.53") && !send(b"01", "127.0.0.9"));
+        assert!(send(b"01", "127.240.0.53"), "a repeated query is not a copy");
         assert!(send(b"02", "127.0.0.9"), "a different query is not blocked");
         // Simulate a closed listener by connecting it to another address, so that it refuses the client. Closing the
         // socket is unreliable, because a child process of another test may hold a copy of it.
@@ -204,7 +222,11 @@ fn arrives(sender: &Netns, from: &str, receiver: &Netns, to: &str, timeout: Dura
 
 #[test]
 fn a_neighbour_can_neither_reach_the_private_address_nor_forge_its_subnet() {
-    let (container, neighbour) = (Netns::new(), Netns::new());
+    [Netns::new(), in_user_namespace()].into_iter().for_each(check_guard);
+}
+
+fn check_guard(container: Netns) {
+    let neighbour = Netns::new();
     join(&container, "172.31.9.1/24", &neighbour, "172.31.9.2/24");
     let _tun = container.run(|| open_tun("wg0", Framing::Plain).unwrap());
     container.sh("ip addr add 10.240.0.2/32 dev wg0; ip addr add fd00:0:0:1::2/128 dev wg0 nodad");
@@ -301,4 +323,60 @@ fn the_dns_listener_answers_on_port_53_without_taking_it_from_the_app() {
     let answers = netns.run(|| (lookup_udp("127.0.0.1:53"), lookup_tcp("127.0.0.1:53")));
     assert_eq!(answers, ("app".to_owned(), "app".to_owned()));
     assert_ne!(tracked().trim(), "0", "conntrack must be active for the check above");
+}
+
+#[test]
+fn in_a_user_namespace_the_dns_listener_answers_through_nat_whose_rules_are_repaired() {
+    let netns = in_user_namespace();
+    assert!(netns.run(nft::is_supported));
+    netns.run(|| {
+        serve(LISTENER, "warren");
+        serve("0.0.0.0:53", "app");
+    });
+    for edit in [
+        "nft flush chain inet warren dns-nat",
+        "nft insert rule inet warren dns-nat accept",
+        "nft 'flush chain inet warren dns-nat; delete chain inet warren dns-nat; add chain inet warren dns-nat'",
+        "nft flush ruleset",
+    ] {
+        install(&netns, "m1", rules());
+        assert_eq!(observe(&netns), expected(&[("m1", rules())]), "before {edit}");
+        for (server, name) in [("127.240.0.53:53", "warren"), ("127.0.0.1:53", "app")] {
+            assert_eq!(netns.run(move || [lookup_udp(server), lookup_tcp(server)]), [name; 2]);
+        }
+        netns.sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
+        netns.sh(edit);
+        assert_eq!(observe(&netns), BTreeMap::new(), "{edit}");
+    }
+}
+
+/// Clients such as nginx send all their queries from one socket.
+#[test]
+fn a_socket_follows_the_redirect_as_it_begins_and_ends() {
+    for netns in [Netns::new(), in_user_namespace()] {
+        netns.sh("nft 'table inet docker { chain out { type nat hook output priority -100; \
+                  ip daddr 127.0.0.11 udp dport 53 dnat ip to 127.0.0.11:5300; }; }'");
+        netns.run(|| {
+            serve("127.0.0.11:5300", "docker");
+            serve("127.0.0.11:61053", "warren");
+            let [client, relay] = ["127.0.0.1:0", "127.240.0.11:0"].map(|at| UdpSocket::bind(at).unwrap());
+            let ask = |socket: &UdpSocket, port: u16| {
+                let mut answer = [0; 6];
+                socket.set_read_timeout(Some(ARRIVES)).unwrap();
+                socket.connect(("127.0.0.11", port)).unwrap();
+                socket.send(b"?").and_then(|_| socket.recv(&mut answer)).map_or(*b"nobody", |_| answer)
+            };
+            let (mut owner, listener) = (RedirectOwner::open().unwrap(), "127.0.0.11:61053".parse().unwrap());
+            let open = Bypass::Open { source: [127, 240, 0, 11].into(), lease: Duration::from_secs(600) };
+            for _ in 0..2 {
+                assert_eq!([ask(&client, 53), ask(&relay, 53)], [*b"docker"; 2]);
+                owner.install(listener, open).unwrap();
+                assert_eq!([ask(&client, 53), ask(&relay, 53)], [*b"warren", *b"docker"]);
+                owner.install(listener, Bypass::Closed).unwrap();
+                assert_eq!([ask(&client, 53), ask(&relay, 53)], [*b"warren"; 2]);
+                assert_eq!(ask(&client, 5300), *b"nobody");
+                owner.remove().unwrap();
+            }
+        });
+    }
 }

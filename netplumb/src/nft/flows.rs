@@ -18,8 +18,8 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use super::rule::{
     DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6,
-    Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, compare, expression, load,
-    load_into, meta, padded_name, verdict,
+    Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, base_chain, compare, expression,
+    load, load_into, meta, padded_name, verdict,
 };
 use super::socket::BatchEnd;
 use super::{FLOWS, MEMBER, Table, append, create, create_table, delete_table, discard_table, socket};
@@ -128,7 +128,7 @@ fn install(member: &str, ifname: &str) -> io::Result<()> {
         ("sent", InetHookNumber::LocalOut, tcp_rules(ifname)),
         ("received", InetHookNumber::LocalIn, udp_rules(ifname)),
     ] {
-        requests.push(create(&table, chain, hook));
+        requests.push(create(&table, chain, base_chain(hook)));
         requests.extend(rules.into_iter().map(|rule| append(&table, chain, rule)));
     }
     socket.batch(requests, BatchEnd::Commit)?;

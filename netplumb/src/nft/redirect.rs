@@ -12,10 +12,11 @@ use netlink_packet_netfilter::nftables::{
     SetElementMessage, SetFlags, SetMessage, TableAttribute, TableFlags, TableMessage,
 };
 
+use super::rule::{PortMapping, base_chain, nat};
 use super::socket::{BatchEnd, NftSocket};
 use super::{
-    DNS, DNS_HOOK, NftError, append, create, create_table, delete_table, discard_table, flush, nft_error,
-    open, rule,
+    DNS, DNS_HOOK, DNS_NAT, NftError, append, create, create_table, delete_table, discard_table, flush,
+    nft_error, open, rule, send_with_port_mapping,
 };
 
 /// The table for [`Bypass::Open`]. The kernel deletes it when the last copy of its owner's socket is closed.
@@ -54,20 +55,8 @@ impl RedirectOwner {
 
     /// Redirects port 53 of the listener's address to the listener. Replaces an earlier redirect in one transaction.
     pub fn install(&mut self, listener: SocketAddrV4, bypass: Bypass) -> Result<(), NftError> {
-        let (table, mut requests, rules) = match bypass {
-            Bypass::Closed => (
-                CLOSED_TABLE,
-                vec![create_owned_table(), delete_table(TABLE), create_table(CLOSED_TABLE)],
-                rule::exclusive_dns(listener),
-            ),
-            Bypass::Open { source, lease } => {
-                let requests = [removal(), vec![create_owned_table()], renewal(*listener.ip(), lease).into()];
-                (TABLE, requests.concat(), rule::leased_dns(listener, source, LEASE))
-            }
-        };
-        requests.extend([create(table, DNS, DNS_HOOK), flush(table, DNS)]);
-        requests.extend(rules.into_iter().map(|rule| append(table, DNS, rule)));
-        self.0.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("redirect DNS queries", error))
+        let requests = |mapping| installation(listener, bypass, mapping);
+        send_with_port_mapping(&mut self.0, requests, BatchEnd::Commit, "redirect DNS queries")
     }
 
     /// Extends the lease of an installed [`Bypass::Open`]. Its rules need no repair: only their owner can change them.
@@ -93,6 +82,26 @@ impl From<OwnedFd> for RedirectOwner {
     fn from(copy: OwnedFd) -> RedirectOwner {
         RedirectOwner(NftSocket::adopt(copy))
     }
+}
+
+fn installation(listener: SocketAddrV4, bypass: Bypass, mapping: PortMapping) -> Vec<NfTablesMessage> {
+    let (table, mut requests, rules) = match bypass {
+        Bypass::Closed => (
+            CLOSED_TABLE,
+            vec![create_owned_table(), delete_table(TABLE), create_table(CLOSED_TABLE)],
+            rule::exclusive_dns(listener, mapping),
+        ),
+        Bypass::Open { source, lease } => {
+            let requests = [removal(), vec![create_owned_table()], renewal(*listener.ip(), lease).into()];
+            (TABLE, requests.concat(), rule::leased_dns(listener, mapping, source, LEASE))
+        }
+    };
+    let nat = (mapping == PortMapping::Nat).then(|| (DNS_NAT, nat::chain(), nat::rules(listener)));
+    for (chain, base, rules) in [(DNS, base_chain(DNS_HOOK), rules)].into_iter().chain(nat) {
+        requests.extend([create(table, chain, base), flush(table, chain)]);
+        requests.extend(rules.into_iter().map(|rule| append(table, chain, rule)));
+    }
+    requests
 }
 
 fn create_owned_table() -> NfTablesMessage {

@@ -4,6 +4,7 @@
 //! expressions it returns.
 
 pub(super) mod fallback;
+pub(super) mod nat;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -48,18 +49,31 @@ const GUARD_IFNAME: usize = 0;
 const GUARD_ADDRESS: usize = 2;
 const DNS_ADDRESS: usize = 1;
 
-/// The attributes of a base chain at `hook`.
+/// How queries for port 53 reach the listener's real port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PortMapping {
+    /// Rules rewrite the port in each packet, and conntrack does not see it.
+    Rewrite,
+    /// Destination NAT. It needs the [`nat`] chain as well.
+    Nat,
+}
+
+/// The attributes of a base chain that filters at `hook`.
 pub(super) fn base_chain(hook: InetHookNumber) -> Vec<ChainAttribute> {
+    chain_of_type("filter", hook, PRIORITY_RAW)
+}
+
+fn chain_of_type(kind: &str, hook: InetHookNumber, priority: u32) -> Vec<ChainAttribute> {
     vec![
-        ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(PRIORITY_RAW)]),
+        ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority)]),
         ChainAttribute::Policy(NF_ACCEPT),
-        ChainAttribute::Type("filter".to_owned()),
+        ChainAttribute::Type(kind.to_owned()),
     ]
 }
 
-/// Whether `found` describes one of our base chains at `hook`.
-pub(super) fn is_base_chain(found: &[ChainAttribute], hook: InetHookNumber) -> bool {
-    base_chain(hook).iter().all(|wanted| {
+/// Whether `found` describes a chain with the `wanted` attributes.
+pub(super) fn is_chain(found: &[ChainAttribute], wanted: &[ChainAttribute]) -> bool {
+    wanted.iter().all(|wanted| {
         found.iter().any(|attribute| match (wanted, attribute) {
             (ChainAttribute::Hook(wanted), ChainAttribute::Hook(found)) => subset(wanted, found),
             _ => wanted == attribute,
@@ -88,7 +102,7 @@ pub(super) fn guard(rules: &GuardRules) -> Vec<Rule> {
 }
 
 /// The rules of the shared chain.
-pub(super) fn dns(listener: SocketAddrV4) -> Vec<Rule> {
+pub(super) fn dns(listener: SocketAddrV4, mapping: PortMapping) -> Vec<Rule> {
     // Most packets have nothing to do with DNS, and skip the other rules.
     let skip = vec![
         meta(MetaKey::Oifname),
@@ -97,12 +111,15 @@ pub(super) fn dns(listener: SocketAddrV4) -> Vec<Rule> {
         compare(Operator::NotEqual, DNS_PORT.to_be_bytes().to_vec()),
         verdict(NF_ACCEPT),
     ];
-    [vec![skip], port_mapping(listener), fallback::rules(listener).into()].concat()
+    [vec![skip], fallback::around(port_mapping(listener, mapping), listener, mapping)].concat()
 }
 
-/// Rules that map port 53 of the listener's address to its real port and back. They
-/// bypass conntrack, so that the container can use port 53 itself and lookups leave no connection entries.
-fn port_mapping(listener: SocketAddrV4) -> Vec<Rule> {
+/// Rules that map port 53 of the listener's address to its real port and back, so that the container can use port 53
+/// itself.
+fn port_mapping(listener: SocketAddrV4, mapping: PortMapping) -> Vec<Rule> {
+    if mapping == PortMapping::Nat {
+        return nat::selection(listener);
+    }
     let (address, port) = (*listener.ip(), listener.port());
     vec![
         rewrite(UDP, DESTINATION4, address, DESTINATION_PORT, DNS_PORT, port),
@@ -114,14 +131,19 @@ fn port_mapping(listener: SocketAddrV4) -> Vec<Rule> {
 
 /// Like [`port_mapping`], but applies only while the listener's address is in `set`, and never to queries from
 /// `source`.
-pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) -> Vec<Rule> {
+pub(super) fn leased_dns(
+    listener: SocketAddrV4,
+    mapping: PortMapping,
+    source: Ipv4Addr,
+    set: &str,
+) -> Vec<Rule> {
     let lookup = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(Register::Reg1)];
     let condition = [
         expression("lookup", Expressions::Lookup(lookup)),
         load(NETWORK_HEADER, SOURCE4, 4),
         compare(Operator::NotEqual, source.octets().to_vec()),
     ];
-    let mut rules = port_mapping(listener);
+    let mut rules = port_mapping(listener, mapping);
     for query in rules.iter_mut().filter(|rule| loaded_from(rule) == Some(DESTINATION4)) {
         // Replaces the comparison of the destination address.
         query.splice(3..4, condition.clone());
@@ -130,8 +152,8 @@ pub(super) fn leased_dns(listener: SocketAddrV4, source: Ipv4Addr, set: &str) ->
 }
 
 /// Like [`port_mapping`], but also drops packets for other ports of the listener's address.
-pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
-    let mut rules = port_mapping(listener);
+pub(super) fn exclusive_dns(listener: SocketAddrV4, mapping: PortMapping) -> Vec<Rule> {
+    let mut rules = port_mapping(listener, mapping);
     rules.push(vec![
         meta(MetaKey::Nfproto),
         compare(Operator::Equal, vec![NFPROTO_IPV4]),
@@ -144,8 +166,8 @@ pub(super) fn exclusive_dns(listener: SocketAddrV4) -> Vec<Rule> {
     rules
 }
 
-/// The [`GuardRules`] of both chains. None unless the chains are complete and unchanged.
-pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule]) -> Option<GuardRules> {
+/// The [`GuardRules`] of the chains. None unless they are complete and unchanged. Without NAT, `found_nat` is empty.
+pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule], found_nat: &[Rule]) -> Option<GuardRules> {
     let [accept, destination, source, ipv6 @ ..] = found_guard else { return None };
     let mut rules = GuardRules {
         ifname: name(comparison(accept, GUARD_IFNAME)?)?,
@@ -153,7 +175,7 @@ pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule]) -> Option<GuardRul
         subnet: Ipv4Net::new(array(comparison(source, GUARD_ADDRESS)?)?.into(), mask_length(source)?).ok()?,
         address6: None,
         ula: None,
-        listener: parse_listener(found_dns.get(1)?)?,
+        listener: parse_listener(found_nat.first().or(found_dns.get(1))?)?,
     };
     for rule in ipv6 {
         let address = Ipv6Addr::from(array(comparison(rule, GUARD_ADDRESS)?)?);
@@ -162,7 +184,10 @@ pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule]) -> Option<GuardRul
             _ => rules.ula = Some(Ipv6Net::new(address, mask_length(rule)?).ok()?),
         }
     }
-    let whole = same(&guard(&rules), found_guard) && same(&dns(rules.listener), found_dns);
+    let mapping = if found_nat.is_empty() { PortMapping::Rewrite } else { PortMapping::Nat };
+    let whole = same(&guard(&rules), found_guard)
+        && same(&dns(rules.listener, mapping), found_dns)
+        && (found_nat.is_empty() || same(&nat::rules(rules.listener), found_nat));
     whole.then_some(rules)
 }
 
@@ -293,10 +318,14 @@ pub(super) fn and(mask: Vec<u8>) -> Vec<ExpressionAttribute> {
 }
 
 fn immediate(value: Vec<u8>) -> Vec<ExpressionAttribute> {
+    immediate_into(Register::Reg1, value)
+}
+
+fn immediate_into(register: Register, value: Vec<u8>) -> Vec<ExpressionAttribute> {
     expression(
         "immediate",
         Expressions::Immediate(vec![
-            Immediate::DestinationRegister(Register::Reg1),
+            Immediate::DestinationRegister(register),
             Immediate::Data(DataAttribute::Value(value)),
         ]),
     )

@@ -1,7 +1,7 @@
 //! A netfilter netlink socket with dumps and atomic batches (include/uapi/linux/netfilter/nfnetlink.h).
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
@@ -61,6 +61,22 @@ impl NftSocket {
         let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };
         while socket.recv_from_full().is_ok() {}
         NftSocket { socket, sequence: 0 }
+    }
+
+    /// Whether the socket's network namespace belongs to a user namespace other than the initial one.
+    pub(super) fn is_in_user_namespace(&self) -> bool {
+        const SIOCGSKNS: libc::Ioctl = 0x894c;
+        /// The initial user namespace has a fixed inode (USER_NS_INIT_INO).
+        const INITIAL: u64 = 0xefff_fffd;
+        let related = |of: BorrowedFd<'_>, request: libc::Ioctl| {
+            // SAFETY: both requests take no argument, and return a new descriptor or -1.
+            let namespace = unsafe { libc::ioctl(of.as_raw_fd(), request) };
+            // SAFETY: nothing else owns the new descriptor.
+            (namespace >= 0).then(|| unsafe { OwnedFd::from_raw_fd(namespace) })
+        };
+        let owner =
+            related(self.as_fd(), SIOCGSKNS).and_then(|netns| related(netns.as_fd(), libc::NS_GET_USERNS));
+        owner.is_some_and(|owner| rustix::fs::fstat(owner).is_ok_and(|owner| owner.st_ino != INITIAL))
     }
 
     /// Reads all replies to `request`. Skips objects that cannot be decoded, because another program must have created

@@ -17,12 +17,16 @@ pub struct Netns {
 
 impl Netns {
     pub fn new() -> Netns {
+        // SAFETY: only the network namespace is unshared, no memory or descriptors.
+        Netns::entered_by(|| unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) })
+    }
+
+    /// The namespace that `enter` moves the calling thread to.
+    pub fn entered_by(enter: impl FnOnce() -> rustix::io::Result<()> + Send + 'static) -> Netns {
         let (jobs, work) = mpsc::channel::<Job>();
         let (born, birth) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            // SAFETY: only the network namespace is unshared, no memory or descriptors.
-            unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
-                .expect("these tests need root to create network namespaces");
+            enter().expect("these tests need root to create network namespaces");
             born.send(rustix::thread::gettid().as_raw_nonzero().get()).unwrap();
             work.into_iter().for_each(|job| job());
         });

@@ -12,9 +12,9 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::{
-    DESTINATION_PORT, DESTINATION4, DNS_PORT, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
-    SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare, expression, immediate, load, load_into, meta,
-    packets, store, verdict,
+    DESTINATION_PORT, DESTINATION4, DNS_PORT, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6,
+    PortMapping, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare, expression, immediate, load,
+    load_into, meta, packets, store, verdict,
 };
 
 /// The set of queries that the listener has just received, by source port and DNS id.
@@ -51,7 +51,7 @@ const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NFT_DYNSET_OP_DELETE: u32 = 2;
 const NFT_LOOKUP_F_INV: u32 = 1;
 
-/// The sets that the [`rules`] need.
+/// The sets that the rules need.
 pub(in crate::nft) fn sets(table: &str) -> [SetMessage; 2] {
     [set(table, 1, QUERIES, QUERIES_TIMEOUT_MS), set(table, 2, DROPPED, DROPPED_TIMEOUT_MS)]
 }
@@ -89,31 +89,38 @@ fn key_description() -> Vec<u8> {
     item(KEY_TYPEOF, &list(&[number(CONCATENATION), list(&[SOURCE_PORT, DNS_ID].map(field))]))
 }
 
-/// The fallback rules. They must follow the rules that map port 53 to the listener's port. If the listener is closed,
+/// Adds the fallback rules to `mapped`, the rules that map port 53 to the listener's port. If the listener is closed,
 /// the kernel refuses a query before the client's system call returns. The query is therefore removed from `QUERIES`
 /// before the client sends its copies, and the copies get through.
-pub(super) fn rules(listener: SocketAddrV4) -> [Rule; 6] {
+pub(super) fn around(mapped: Vec<Rule>, listener: SocketAddrV4, mapping: PortMapping) -> Vec<Rule> {
     let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
+    let is_rewritten = mapping == PortMapping::Rewrite;
     let remember = [
         packets(DESTINATION4, address, UDP.0),
-        field_is(DESTINATION_PORT, port),
+        field_is(DESTINATION_PORT, if is_rewritten { port } else { DNS_PORT.to_be_bytes() }),
         key(IPV4_HEADER),
         vec![lookup(DROPPED, NFT_LOOKUP_F_INV)],
         key(IPV4_HEADER),
         vec![change_set(QUERIES, NFT_DYNSET_OP_UPDATE)],
     ];
     // Rewrite the quoted port to 53: the client's socket ignores an ICMP error that quotes the listener's real port.
+    // NAT does that by itself.
+    let requote =
+        vec![immediate(DNS_PORT.to_be_bytes().to_vec()), store(QUOTED + DESTINATION_PORT, 2, ICMP_CHECKSUM)];
     let refuse = [
         packets(SOURCE4, address, ICMP),
         field_is(0, PORT_UNREACHABLE),
         field_is(QUOTED + DESTINATION_PORT, port),
-        vec![immediate(DNS_PORT.to_be_bytes().to_vec()), store(QUOTED + DESTINATION_PORT, 2, ICMP_CHECKSUM)],
+        if is_rewritten { requote } else { Vec::new() },
         key(IPV4_HEADER + QUOTED),
         vec![change_set(QUERIES, NFT_DYNSET_OP_DELETE)],
     ];
-    let [note4, drop4] = drop_copies(NFPROTO_IPV4, IPV4_HEADER);
-    let [note6, drop6] = drop_copies(NFPROTO_IPV6, IPV6_HEADER);
-    [note4, drop4, note6, drop6, remember.concat(), refuse.concat()]
+    let copies = [drop_copies(NFPROTO_IPV4, IPV4_HEADER), drop_copies(NFPROTO_IPV6, IPV6_HEADER)].concat();
+    let (remember, refuse) = (vec![remember.concat()], vec![refuse.concat()]);
+    // A query must not be taken for its own copy. A rewritten one has another port by then, and the rules that select
+    // one for NAT end the chain.
+    if is_rewritten { [mapped, copies, remember, refuse] } else { [remember, mapped, copies, refuse] }
+        .concat()
 }
 
 /// Records the copies of a query in `DROPPED`, and drops them. This takes two rules, because the kernel skips the rest

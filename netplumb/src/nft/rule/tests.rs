@@ -27,19 +27,21 @@ fn rules_can_be_written_and_parsed() {
         subnet("10.240.0.2/32"),
     ];
     for rules in cases {
-        assert_eq!(parse(&guard(&rules), &dns(rules.listener)), Some(rules));
+        let (guard, listener) = (guard(&rules), rules.listener);
+        assert_eq!(parse(&guard, &dns(listener, PortMapping::Rewrite), &[]), Some(rules.clone()));
+        assert_eq!(parse(&guard, &dns(listener, PortMapping::Nat), &nat::rules(listener)), Some(rules));
     }
 }
 
 #[test]
 fn attributes_added_by_the_kernel_are_ignored() {
-    let (mut guard, dns) = (guard(&rules()), dns(rules().listener));
+    let (mut guard, dns) = (guard(&rules()), dns(rules().listener, PortMapping::Rewrite));
     for attribute in guard.iter_mut().flatten().flatten() {
         if let ExpressionAttribute::Data(Expressions::Bitwise(attributes)) = attribute {
             attributes.insert(0, Bitwise::Op(0));
         }
     }
-    assert_eq!(parse(&guard, &dns), Some(rules()));
+    assert_eq!(parse(&guard, &dns, &[]), Some(rules()));
 }
 
 #[test]
@@ -57,8 +59,8 @@ fn a_changed_chain_is_not_accepted() {
         ("dns tracked", |_, dns| drop(dns[3].pop())),
     ];
     for (name, edit) in cases {
-        let (mut guard, mut dns) = (guard(&rules()), dns(rules().listener));
+        let (mut guard, mut dns) = (guard(&rules()), dns(rules().listener, PortMapping::Rewrite));
         edit(&mut guard, &mut dns);
-        assert_eq!(parse(&guard, &dns), None, "{name}");
+        assert_eq!(parse(&guard, &dns, &[]), None, "{name}");
     }
 }
