@@ -125,8 +125,13 @@ fn the_kernels_wireguard_is_used_where_it_exists() {
     assert!(addresses.contains(&format!("{}/32", fixture.webs[1].1.address).as_str()), "{peer:?}");
     assert_ne!(peer[2], "0", "a handshake has completed");
     assert!(fixture.inside("wg show wg0 persistent-keepalive").trim().ends_with("off"));
-    let sent = fixture.hosts[0].metric("warren_wireguard_transmit_bytes_total", &[]);
-    assert!(sent > 0.0, "{sent}");
+    for direction in ["transmit", "receive"] {
+        let bytes = fixture.hosts[0].metric(&format!("warren_wireguard_{direction}_bytes_total"), &[]);
+        assert!(bytes > 1000.0, "{direction}: {bytes}");
+    }
+    assert!(
+        fixture.hosts[0].get("/metrics").unwrap().body.contains("warren_wireguard_handshake_age_seconds{")
+    );
     fixture.is_clean_after_detach();
 }
 

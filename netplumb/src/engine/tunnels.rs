@@ -143,7 +143,8 @@ impl Tunnels {
             let position = self.key_position(&config.key).unwrap_or_else(|position| position);
             self.by_key.insert(position, slot);
             if let Some(peer) = &mut self.peers[slot as usize] {
-                peer.key = config.key;
+                // As in the kernel, counters belong to a key. Otherwise the agent would count these bytes again.
+                (peer.key, peer.received, peer.sent) = (config.key, 0, 0);
                 is_live = peer.is_live();
             }
         } else {

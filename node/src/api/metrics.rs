@@ -71,14 +71,9 @@ fn wireguard(samples: &mut Samples, traffic: &[Traffic]) {
     let mut networks: Vec<&str> = traffic.iter().map(|t| &*t.network).collect();
     networks.dedup();
     for network in networks {
-        let peers = || traffic.iter().filter(|t| &*t.network == network);
-        let labels = [("network", network)];
-        let sent: u64 = peers().map(|t| t.sent).sum();
-        samples.add("wireguard_transmit_bytes_total", &labels, sent as f64);
-        let received: u64 = peers().map(|t| t.received).sum();
-        samples.add("wireguard_receive_bytes_total", &labels, received as f64);
-        if let Some(age) = peers().filter_map(|t| t.last_handshake).max() {
-            samples.add("wireguard_handshake_age_seconds", &labels, age.as_secs_f64());
+        let peers = traffic.iter().filter(|t| &*t.network == network);
+        if let Some(age) = peers.filter_map(|t| t.last_handshake).max() {
+            samples.add("wireguard_handshake_age_seconds", &[("network", network)], age.as_secs_f64());
         }
     }
 }

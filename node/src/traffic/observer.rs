@@ -52,6 +52,7 @@ impl Observer {
         // Dropping a sender closes the capture. An open capture would keep the container's namespace alive.
         let mut taps: BTreeMap<MemberId, oneshot::Sender<()>> = BTreeMap::new();
         let (turn, mut journal) = (Arc::default(), Weak::new());
+        let mut is_first = true;
         while let Ok(state) = states
             .wait_for(|state| Arc::as_ptr(&state.journal) != journal.as_ptr())
             .await
@@ -69,7 +70,9 @@ impl Observer {
                     // Ignore errors here: the next reading retries and reports them.
                     let earlier =
                         spawn_blocking(move || own.netns.enter(|| read_flows(&own)).ok()?.ok()?).await;
-                    tally.lock().await.add_member(party(&host, entry), earlier.ok().flatten());
+                    // A member from the previous run has counted bytes even if it has no flow counters.
+                    let earlier = earlier.ok().flatten().or(is_first.then(Flows::default));
+                    tally.lock().await.add_member(party(&host, entry), earlier);
                 }
                 if entry.claim.observes_requests() && !taps.contains_key(&entry.member) {
                     let interface = InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() };
@@ -85,6 +88,7 @@ impl Observer {
                     taps.insert(entry.member.clone(), sender);
                 }
             }
+            is_first = false;
             for (id, network) in self.all().await {
                 if !network.tally.lock().await.retain_members(|member| ready.contains_key(member)) {
                     self.networks.lock().await.remove(&id);

@@ -16,7 +16,7 @@ use netplumb::state::PublicKey;
 use tokio::time::Instant;
 
 pub(super) use self::reading::{MemberReading, SocketSummary};
-use super::counts::{Latencies, Totals};
+use super::counts::{Count, Latencies, Totals};
 use super::directory::{Directory, Party};
 use super::exchanges::Exchange;
 use super::log::{LogPage, LogQuery, RequestRing};
@@ -41,6 +41,8 @@ pub(super) struct Tally {
     edges: BTreeMap<(Workload, Workload), EdgeTally>,
     /// The request log of each app. None unless the network allows observing requests.
     logs: Option<BTreeMap<AppId, RequestRing>>,
+    /// Bytes that members have received from and sent to all their peers, including those that have left.
+    bytes: (Count, Count),
     period_start: Instant,
     /// The time of the last reading.
     pub read_at: Option<Instant>,
@@ -90,6 +92,7 @@ impl Tally {
             servers: BTreeMap::new(),
             edges: BTreeMap::new(),
             logs: None,
+            bytes: Default::default(),
             period_start: now,
             read_at: None,
             interval: None,

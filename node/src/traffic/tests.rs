@@ -9,6 +9,7 @@ use std::time::Duration;
 use gossip::liveness::Liveness::Alive;
 use gossip::record::MemberState;
 use netplumb::nft::flows::Flows;
+use netplumb::state::PublicKey;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -17,6 +18,7 @@ use super::directory::Party;
 use super::exchanges::Exchange;
 use super::tally::{MemberReading, Tally};
 use super::*;
+use crate::metrics::{Metrics, Samples};
 use crate::model::Entry;
 use crate::projection::fixtures::{entry, pn, view};
 
@@ -98,6 +100,29 @@ fn totals_neither_jump_after_a_restart_nor_fall_when_counters_start_again() {
     assert_eq!(read(Some(flows(4)), 20), (14, 2.0, 10.0, false));
     assert_eq!(read(None, 20), (14, 0.0, 0.0, true));
     assert_eq!(read(Some(flows(u64::MAX)), 20).0, u64::MAX);
+}
+
+#[test]
+fn wireguard_totals_grow_only_by_new_bytes() {
+    let Counting { mut tally, api, now } = Counting::new(Some(Flows::default()));
+    let mut read = |peers: &[(u8, u64)]| {
+        let bytes = peers.iter().map(|(key, bytes)| (PublicKey([*key; 32]), (*bytes, 2 * bytes))).collect();
+        let reading = MemberReading { member: api.member.clone(), flows: Ok(None), sockets: None, bytes };
+        tally.add_readings(vec![reading], now);
+        let mut samples = Samples::default();
+        tally.sample(&mut samples, now);
+        let text = Metrics::default().encode(samples).unwrap();
+        ["receive", "transmit"].map(|direction| {
+            let line = text.lines().find(|line| line.starts_with(&format!("warren_wireguard_{direction}")));
+            line.unwrap().rsplit(' ').next().unwrap().parse::<f64>().unwrap()
+        })
+    };
+    assert_eq!(read(&[(1, 5000), (2, 7000)]), [0.0, 0.0], "bytes from before the agent's start");
+    assert_eq!(read(&[(1, 5100), (2, 7010)]), [110.0, 220.0]);
+    assert_eq!(read(&[(1, 5101)]), [111.0, 222.0], "a peer has left");
+    assert_eq!(read(&[]), [111.0, 222.0], "the peers could not be read");
+    assert_eq!(read(&[(1, 5102)]), [112.0, 224.0]);
+    assert_eq!(read(&[(1, 8), (3, 30)]), [150.0, 300.0], "the engine has restarted, and a peer is new");
 }
 
 #[test]

@@ -165,9 +165,14 @@ impl Tally {
         }
     }
 
-    /// Counts the bytes that a member has exchanged with its clients.
+    /// Counts the bytes that a member has exchanged with all its peers, and with each of its clients.
     fn add_bytes(&mut self, member: &CountedMember, bytes: &BTreeMap<PublicKey, (u64, u64)>, now: Instant) {
         let (Some(before), directory) = (&member.bytes, self.directory.clone()) else { return };
+        for (key, (received, sent)) in bytes {
+            let before = before.get(key).copied().unwrap_or_default();
+            self.bytes.0 += increase(before.0, *received);
+            self.bytes.1 += increase(before.1, *sent);
+        }
         let flows = member.flows.accepted.keys().chain(member.flows.datagrams.keys());
         let addresses = flows.map(SocketAddr::ip).chain(member.sockets.incoming.keys().copied());
         let clients: BTreeMap<_, _> =

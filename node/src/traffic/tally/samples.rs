@@ -12,6 +12,8 @@ impl Tally {
     pub fn sample(&self, samples: &mut Samples, now: Instant) {
         let network = self.directory.network.to_string();
         let network = ("network", network.as_str());
+        samples.add("wireguard_receive_bytes_total", &[network], self.bytes.0.0 as f64);
+        samples.add("wireguard_transmit_bytes_total", &[network], self.bytes.1.0 as f64);
         for (workload, server) in &self.servers {
             let labels = [network, ("app", &workload.app), ("type", &workload.process)];
             let edges = self.edges.iter().filter(|((_, to), _)| to == workload);
