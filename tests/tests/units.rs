@@ -76,6 +76,11 @@ fn agent_and_engine_services_restart_independently() {
     };
     let (_, to) = (attach("c1"), attach("c2"));
     assert_eq!(lost(&machine, &to, "true"), 0);
+    machine.run("ip -n c1 link set wg0 down").ok();
+    eventually(seconds(5), "the agent sees the change long before its next audit", || {
+        let ping = machine.run(&format!("ip netns exec c1 ping -n -c 1 -W 1 {to}"));
+        want(ping.code == 0, &ping)
+    });
 
     let (agent, engine) = (machine.main_pid("warren"), machine.main_pid("warren-engine"));
     assert_eq!(machine.status()["engine"]["pid"], engine, "the agent uses systemd's engine");
