@@ -125,6 +125,13 @@ fn the_kernels_wireguard_is_used_where_it_exists() {
     assert!(addresses.contains(&format!("{}/32", fixture.webs[1].1.address).as_str()), "{peer:?}");
     assert_ne!(peer[2], "0", "a handshake has completed");
     assert!(fixture.inside("wg show wg0 persistent-keepalive").trim().ends_with("off"));
+    // Another test's new interface has a thread for a moment.
+    eventually(seconds(5), "no peer has a kernel thread", || {
+        let processes = std::fs::read_dir("/proc").unwrap().flatten();
+        let names = processes.filter_map(|entry| std::fs::read_to_string(entry.path().join("comm")).ok());
+        let threads: Vec<String> = names.filter(|name| name.starts_with("napi/wg0")).collect();
+        want(threads.is_empty(), threads)
+    });
     for direction in ["transmit", "receive"] {
         let bytes = fixture.hosts[0].metric(&format!("warren_wireguard_{direction}_bytes_total"), &[]);
         assert!(bytes > 1000.0, "{direction}: {bytes}");
