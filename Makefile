@@ -8,10 +8,10 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e e2e-kernel upgrade-check chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 19
 
 demo: ## three hosts on this machine, with a check for each feature
 	@.ci/deps demo
@@ -43,6 +43,16 @@ unit: ## unit tests of every crate
 e2e: ## hosts and containers as network namespaces, with real agents and packets
 	$(BUILD) --bin warren --bin warren-demo
 	@CARGO="$(CARGO)" .ci/tests e2e
+
+differential: ## random Docker commands on a bridge and on warren: make differential SEEDS=1..200 [DOCKER=newest]
+	@.ci/deps test
+	$(BUILD) --bin warren
+	WARREN_SEEDS=$(SEEDS) $(if $(filter newest,$(DOCKER)),.ci/newest-docker) $(CARGO) test --workspace --test differential -- --nocapture
+
+e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without installing it
+	@.ci/deps test
+	$(BUILD) --bin warren
+	.ci/newest-docker $(CARGO) test --workspace --no-fail-fast --test differential --test docker_life --test docker_options -- --test-threads=2
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run

@@ -6,8 +6,9 @@
 //! The programs come from `PATH`. `.ci/newest-docker` runs a test with a newer Docker than the machine's.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -132,8 +133,8 @@ impl Docker {
                 let end: Vec<&str> = text.lines().rev().take(8).collect();
                 panic!("dockerd cannot run on this machine; it exited with {status}:\n{}", end.join("\n"));
             }
-            let answer = self.run(&["version", "--format", "{{.Server.Version}}"]);
-            want(answer.code == 0, &answer.stderr)
+            let answer = self.get("/version").map_err(|e| e.to_string())?;
+            want(answer["Version"].is_string(), answer)
         });
         *self.daemon() = Some(child);
     }
@@ -190,6 +191,18 @@ impl Docker {
         command.env("BUILDX_CONFIG", self.dir.join("buildx")).current_dir(dir);
         let output = command.args(args).output().unwrap_or_else(|e| panic!("cannot run {program}: {e}"));
         Outcome::of(format!("{program} {}", args.join(" ")), &output)
+    }
+
+    /// Reads a path of the daemon's API, which takes far less CPU than `docker`. Errors are JSON too.
+    pub fn get(&self, path: &str) -> io::Result<Value> {
+        let mut stream = UnixStream::connect(self.socket())?;
+        stream.set_read_timeout(Some(seconds(60)))?;
+        // The response to HTTP/1.0 is not split into chunks.
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let (_, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok(serde_json::from_str(body)?)
     }
 
     /// Creates a Docker network called `name` for a private network.

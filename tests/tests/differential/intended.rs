@@ -1,0 +1,48 @@
+//! The intended differences between a bridge and a private network. The Docker guide has the same table.
+//!
+//! | | on a bridge | on warren |
+//! |---|---|---|
+//! | several projects or containers use the name `db` | it resolves to all of them | a project that has a service or an alias `db`, running or not, finds only its own |
+//! | a service's container joins another network with `docker network connect` | it has only its own name there | it also has the service's name |
+//! | a name has a dot, or only digits | it resolves | it resolves on its own host; with a dot, on all hosts if it is below a `--domain` |
+//! | several containers of a host start at once, on Docker 28 or older | each may get its address back | they get new addresses |
+//! | a container's name is taken | `run` and `rename` fail | they fail only on the same host |
+//! | a prune finds the network unused | it is removed | it comes back |
+
+use crate::steps::{DOMAIN, NETWORKS};
+use crate::survey::{Answerers, Containers, Listed, Question};
+
+/// Turns the answer that `asker` got on the bridge into the one that it must get on warren, whose containers are given.
+///
+/// This applies the first three rows. Addresses are compared only when a single container starts, the steps avoid names
+/// that are taken on the other host, and a prune creates the bridge again.
+pub fn expected(
+    mut answer: Answerers,
+    asker: &Listed,
+    question: &Question,
+    containers: &Containers,
+) -> Answerers {
+    let name = question.text(containers);
+    let has_dot = name.contains('.') && !name.ends_with(DOMAIN);
+    if has_dot || name.bytes().all(|byte| byte.is_ascii_digit()) {
+        answer.retain(|answerer| containers[answerer].host == asker.host);
+    } else if let Some((project, _)) = &asker.service {
+        let is_own = |container: &Listed| container.service.as_ref().is_some_and(|(of, _)| of == project);
+        let has_name = |(own_name, container): (&String, &Listed)| {
+            answer.contains(own_name) || container.aliases.iter().any(|alias| alias == name)
+        };
+        if containers.iter().filter(|(_, container)| is_own(container)).any(has_name) {
+            answer.retain(|answerer| is_own(&containers[answerer]));
+        }
+    }
+    // In the projects' own network, both sides know the service's name.
+    if !asker.networks.contains_key(NETWORKS[0]) {
+        let connected = containers.iter().filter(|(_, container)| {
+            container.service.as_ref().is_some_and(|(_, service)| service == name)
+                && container.pid != 0
+                && container.networks.contains_key(NETWORKS[1])
+        });
+        answer.extend(connected.map(|(name, _)| name.clone()));
+    }
+    answer
+}
