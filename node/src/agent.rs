@@ -43,6 +43,7 @@ mod join;
 #[cfg(test)]
 mod joining_tests;
 mod leave;
+mod network_change;
 mod networks;
 mod pending_attaches;
 mod persist;
@@ -77,7 +78,7 @@ pub use diagnose::ping;
 pub use handle::Handle;
 pub use host_requests::DiagnosticRequest;
 pub use issue::answer_joining_hosts;
-pub use networks::NetworkChange;
+pub use network_change::NetworkChange;
 pub use shutdown::Agent;
 pub use start::{Environment, start};
 

@@ -1,18 +1,17 @@
 //! Creates, updates and removes networks. An explicitly created network exists even when it has no members.
 
-use std::collections::BTreeSet;
 use std::iter;
 
-use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, NetworkId};
-use gossip::record::{MemberState, NetworkRecord, Setting, Toggle};
+use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::record::{MemberState, NetworkRecord, Toggle};
 use gossip::view::Host;
 use ipnet::Ipv4Net;
 use netplumb::kernel::Kernel;
 
-use super::EventLoop;
 use super::add_member::with_name;
 use super::allocate::retry_at;
 use super::command::{Blocked, Round};
+use super::{EventLoop, NetworkChange};
 use crate::allocation::allocator::AddressRequirement;
 use crate::allocation::{Attempt, Requirements};
 use crate::attach::check_network_name;
@@ -25,43 +24,6 @@ use crate::text::count;
 /// Maximum number of networks created on one host. The limit exists because every host in the region stores a record of
 /// each network.
 const CREATED_MAX: usize = 512;
-/// Space for domains in a network's record, in bytes. Each takes three more than its length.
-const DOMAINS_BYTES_MAX: usize = 500;
-
-/// A change to the settings of a network. What it omits stays as it is.
-#[derive(Debug, Default, PartialEq)]
-pub struct NetworkChange {
-    /// Whether queries for public names are forwarded.
-    pub forward: Option<bool>,
-    /// Whether HTTP requests are observed.
-    pub requests: Option<bool>,
-    /// Domains to add.
-    pub add_domains: BTreeSet<DomainName>,
-    /// Domains to remove.
-    pub remove_domains: BTreeSet<DomainName>,
-    /// How the names of new interfaces start.
-    pub ifname_prefix: Option<IfnamePrefix>,
-}
-
-impl NetworkChange {
-    /// The record with the new domains and interface prefix. Changed settings get `counter`.
-    fn apply_names(&self, mut record: NetworkRecord, counter: u64) -> Result<NetworkRecord, Error> {
-        let before: BTreeSet<DomainName> = record.domains().cloned().collect();
-        let value = &(&before | &self.add_domains) - &self.remove_domains;
-        if value.iter().map(|domain| domain.as_str().len() + 3).sum::<usize>() > DOMAINS_BYTES_MAX {
-            let message =
-                format!("the domains of a network are limited to {DOMAINS_BYTES_MAX} characters in all");
-            return Err(Error::invalid(message).hint("list a parent domain instead, or remove unused ones"));
-        }
-        if value != before {
-            record.domains = Some(Setting { counter, value });
-        }
-        if let Some(value) = self.ifname_prefix.clone().filter(|new| new.as_str() != record.ifname_prefix()) {
-            record.ifname_prefix = Some(Setting { counter, value });
-        }
-        Ok(record)
-    }
-}
 
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     /// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`

@@ -145,5 +145,5 @@ pub(super) fn host_record(here: &LocalHost, issues: bool, journal: &Journal, cou
         removed_hosts: journal.removed_hosts().clone(),
         ..HostRecord::new(here.host.clone(), vtep, here.underlay_mtu)
     }
-    .with_stopped_services(&journal.stopped_services())
+    .with_stopped_services(&journal.inventories.stopped_services(journal.live()))
 }

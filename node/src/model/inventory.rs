@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use gossip::record::{MemberRecord, MemberState, Services};
 use serde::{Deserialize, Serialize};
 
-use super::Journal;
+use super::Entry;
 
 /// The labels of a container or an image.
 pub type RuntimeLabels = BTreeMap<String, String>;
@@ -52,20 +52,18 @@ impl Inventories {
     pub fn image_labels(&self, image: &str) -> Option<&RuntimeLabels> {
         self.0.values().find_map(|inventory| inventory.image_labels.get(image))
     }
-}
 
-impl Journal {
-    /// The Compose services that have a container on this host, but no ready member. Derived from the members, so that
-    /// a service is published as stopped together with the release of its member.
-    pub fn stopped_services(&self) -> Services {
-        if self.inventories.is_empty() {
+    /// The Compose services that have a container on this host, but no ready one among `members`. Derived from the
+    /// members, so that a service is published as stopped together with the release of its member.
+    pub fn stopped_services<'e>(&self, members: impl Iterator<Item = &'e Entry>) -> Services {
+        if self.is_empty() {
             return Services::default();
         }
-        let ready = self.live().filter(|e| e.state == MemberState::Ready);
+        let ready = members.filter(|e| e.state == MemberState::Ready);
         let ready: Vec<(_, MemberRecord)> = ready.map(|e| (e.network, e.record())).collect();
         let running: BTreeSet<_> =
             ready.iter().flat_map(|(network, record)| record.services(*network)).collect();
-        let all = self.inventories.0.values().flat_map(|inventory| inventory.services.iter());
+        let all = self.0.values().flat_map(|inventory| inventory.services.iter());
         all.filter(|service| !running.contains(service)).collect()
     }
 }

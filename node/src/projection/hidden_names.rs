@@ -21,8 +21,12 @@ impl HiddenNames {
     /// Computes what the members in the journal need.
     pub fn of(view: &View, journal: &Journal) -> HiddenNames {
         let mut hidden = HiddenNames::default();
-        if journal.live().any(|e| e.discovery.project.is_some()) {
-            hidden.absent = services(view, false).collect();
+        let own: BTreeSet<_> =
+            journal.live().filter_map(|e| Some((e.network, e.discovery.project.as_ref()?))).collect();
+        if !own.is_empty() {
+            let is_own =
+                |(network, project, _): &(NetworkId, &Name, &Name)| own.contains(&(*network, *project));
+            hidden.absent = services(view, false).filter(is_own).collect();
         }
         if journal.live().any(|e| e.endpoint_id().is_some() && !e.is_identified()) {
             let mut projects: BTreeMap<(NetworkId, &Name), &Name> = BTreeMap::new();

@@ -1,0 +1,50 @@
+//! A change to the settings of a network. Pure.
+
+use std::collections::BTreeSet;
+
+use gossip::id::{DomainName, IfnamePrefix};
+use gossip::record::{NetworkRecord, Setting};
+
+use crate::error::Error;
+
+/// Space for domains in a network's record, in bytes. Each takes three more than its length.
+const DOMAINS_BYTES_MAX: usize = 500;
+
+/// A change to the settings of a network. What it omits stays as it is.
+#[derive(Debug, Default, PartialEq)]
+pub struct NetworkChange {
+    /// Whether queries for public names are forwarded.
+    pub forward: Option<bool>,
+    /// Whether HTTP requests are observed.
+    pub requests: Option<bool>,
+    /// Domains to add.
+    pub add_domains: BTreeSet<DomainName>,
+    /// Domains to remove.
+    pub remove_domains: BTreeSet<DomainName>,
+    /// How the names of new interfaces start.
+    pub ifname_prefix: Option<IfnamePrefix>,
+}
+
+impl NetworkChange {
+    /// The record with the new domains and interface prefix. Changed settings get `counter`.
+    pub(super) fn apply_names(
+        &self,
+        mut record: NetworkRecord,
+        counter: u64,
+    ) -> Result<NetworkRecord, Error> {
+        let before: BTreeSet<DomainName> = record.domains().cloned().collect();
+        let value = &(&before | &self.add_domains) - &self.remove_domains;
+        if value.iter().map(|domain| domain.as_str().len() + 3).sum::<usize>() > DOMAINS_BYTES_MAX {
+            let message =
+                format!("the domains of a network are limited to {DOMAINS_BYTES_MAX} characters in all");
+            return Err(Error::invalid(message).hint("list a parent domain instead, or remove unused ones"));
+        }
+        if value != before {
+            record.domains = Some(Setting { counter, value });
+        }
+        if let Some(value) = self.ifname_prefix.clone().filter(|new| new.as_str() != record.ifname_prefix()) {
+            record.ifname_prefix = Some(Setting { counter, value });
+        }
+        Ok(record)
+    }
+}
