@@ -165,6 +165,15 @@ text_id!(
 );
 
 impl DomainName {
+    /// The domain to suggest for this name: its parent, unless that is a top-level domain.
+    pub fn likely_domain(&self) -> &str {
+        self.0
+            .split_once('.')
+            .map(|(_, parent)| parent)
+            .filter(|parent| parent.contains('.'))
+            .unwrap_or(&self.0)
+    }
+
     /// Whether this name is `domain` or lies below it.
     pub fn is_in(&self, domain: &DomainName) -> bool {
         self.0.strip_suffix(domain.as_str()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))

@@ -315,7 +315,7 @@ pub fn interface(
     match asked {
         Some(name) if is_taken(name) => {
             Err(Error::conflict(format!("the container already has an interface {name}"))
-                .hint(format!("omit --ifname to use the first free {prefix}N")))
+                .hint("omit --ifname to get a free name"))
         }
         Some(name) => Ok(name.to_owned()),
         None => Ok((0..).map(|n| format!("{prefix}{n}")).find(|name| !is_taken(name)).unwrap_or_default()),

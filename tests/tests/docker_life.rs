@@ -189,6 +189,8 @@ fn a_project_never_finds_another_project_s_service_while_it_has_its_own() {
         resolves(&app, true, name, &[]);
         resolves(&wiki, true, name, &[blog]);
     }
+    let explained = hosts[0].warren(&words("explain store-app db"));
+    assert!(explained.stderr.contains("the db of its project store, on b, is not running"), "{explained:?}");
     compose(1, "store", "rm -f db");
     resolves(&app, true, "db", &[blog]);
 }

@@ -19,7 +19,9 @@ fn names_with_dots_resolve_on_every_host_in_the_domains_of_the_network() {
     let address = shop.start_container("kafka.site.test", options);
     let warning = shop.reports("warnings", "kafka1.example.lan");
     assert!(
-        warning.contains("`warren network update shop --domain com --domain example.lan --domain site.test`"),
+        warning.contains(
+            "`warren network update shop --domain example.com --domain example.lan --domain site.test`"
+        ),
         "{warning}"
     );
     let is_forwarded = |name: &str| {
@@ -29,12 +31,18 @@ fn names_with_dots_resolve_on_every_host_in_the_domains_of_the_network() {
         });
     };
     is_forwarded("kafka1.example.lan");
+    let explain = || shop.other.warren(&words("explain client kafka1.example.lan"));
+    eventually(seconds(10), "explain names the missing domain", || {
+        let explained = explain();
+        want(explained.stderr.contains("--domain example.lan"), explained)
+    });
 
     shop.host.warren(&words("network update shop --domain Example.LAN.")).ok();
     shop.host.warren(&words("network update shop --domain site.test")).ok();
     for name in ["kafka1.example.lan", "BROKER.example.lan", "kafka.site.test"] {
         resolves(shop.client.netns(), false, name, &[address]);
     }
+    explain().ok();
     ["www.example.lan", "example.lan", "example.com"].into_iter().for_each(is_forwarded);
     shop.reports("warnings", "cannot resolve example.com of container kafka.site.test");
 
@@ -42,6 +50,12 @@ fn names_with_dots_resolve_on_every_host_in_the_domains_of_the_network() {
     is_forwarded("kafka1.example.lan");
     let domains = shop.other.warren(&words("network inspect shop -o json")).json()["domains"].take();
     assert_eq!(domains, serde_json::json!(["site.test"]));
+    for (line, says) in
+        [("shop --remove-domain typo.lan", "no domain typo.lan"), ("shpo --domain a.lan", "shpo not found")]
+    {
+        let refused = shop.host.warren(&words(&format!("network update {line}")));
+        assert!(refused.code != 0 && refused.stderr.contains(says), "{refused:?}");
+    }
     shop.host.warren(&words("network update shop --domain a..b")).refused(2, &["domain name", "a..b"]);
 }
 
@@ -80,6 +94,7 @@ fn the_private_interface_gets_the_name_that_the_network_or_docker_asks_for() {
         assert_eq!(interface(container), given);
     }
     shop.reports("warnings", "container numbered in shop: its interface is backend0, not backend");
+    shop.host.warren(&words("network update shop --ifname-prefix eth0")).refused(2, &["use eth"]);
     shop.host.warren(&words("network update shop --ifname-prefix a/b")).refused(2, &["interface prefix"]);
 }
 
@@ -110,6 +125,10 @@ fn options_that_cannot_work_are_refused_or_reported() {
     shop.start_container("odd", "--link client:customer --link-local-ip 169.254.1.1");
     shop.reports("warnings", "customer does not resolve");
     shop.reports("warnings", "--link-local-ip");
+    shop.run("network disconnect shop odd").ok();
+    shop.run("network connect --driver-opt colour=red --alias 2048 shop odd").ok();
+    shop.reports("warnings", "no option colour");
+    shop.reports("warnings", "alias \"2048\"");
     let aliases: String = (0..40).map(|n| format!("--network-alias a-rather-long-alias-{n} ")).collect();
     shop.start_container("famous", &aliases);
     shop.reports("warnings", "container famous has too many names");

@@ -258,7 +258,9 @@ fn a_podman_container_keeps_its_address_and_leaves_after_a_rename() {
     assert!(!warnings(host).contains("container db"), "{}", warnings(host));
 
     podman.line("rename db old").ok();
-    podman.line(&format!("run -d --name db --network shop {IMAGE} sleep 100000")).ok();
+    let started =
+        podman.line(&format!("run -d --name db --network shop --dns 192.0.2.53 {IMAGE} sleep 100000"));
+    assert!(started.ok().stderr.contains("--dns 192.0.2.53 has no effect"), "{started:?}");
     podman.line("network disconnect shop old").ok();
     let left = addresses(host);
     assert!(left.len() == 1 && left != address, "{left:?}");

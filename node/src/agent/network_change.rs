@@ -33,6 +33,10 @@ impl NetworkChange {
         counter: u64,
     ) -> Result<NetworkRecord, Error> {
         let before: BTreeSet<DomainName> = record.domains().cloned().collect();
+        if let Some(unknown) = self.remove_domains.difference(&before).next() {
+            let error = Error::not_found(format!("the network has no domain {unknown}"));
+            return Err(error.hint("`warren network inspect` lists its domains"));
+        }
         let value = &(&before | &self.add_domains) - &self.remove_domains;
         if value.iter().map(|domain| domain.as_str().len() + 3).sum::<usize>() > DOMAINS_BYTES_MAX {
             let message =

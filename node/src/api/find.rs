@@ -48,6 +48,9 @@ fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
     {
         return true;
     }
+    if record.discovery.dotted_names.iter().any(|name| name.as_str().eq_ignore_ascii_case(text)) {
+        return true;
+    }
     let in_network = network.and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
     let mut labels = in_network.unwrap_or(text).rsplitn(3, '.');
     let (name, process, ordinal) = (labels.next(), labels.next(), labels.next());
@@ -66,10 +69,14 @@ fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
 pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(PathEnd, PathEnd), Error> {
     let (froms, tos) = (find_any(state, zone, from)?, find_any(state, zone, to)?);
     let pairs = froms.iter().flat_map(|a| tos.iter().map(move |b| (a, b)));
-    let mut pairs = pairs.filter(|(a, b)| a.network == b.network && a.member != b.member);
-    if let Some((a, b)) = pairs.next() {
-        return Ok((a.clone(), b.clone()));
+    let mut unresolved = None;
+    for (a, b) in pairs.filter(|(a, b)| a.network == b.network && a.member != b.member) {
+        match check_resolves(state, (from, a), (to, b)) {
+            Ok(()) => return Ok((a.clone(), b.clone())),
+            Err(error) => unresolved = unresolved.or(Some(error)),
+        }
     }
+    unresolved.map_or(Ok(()), Err)?;
     let same = froms.iter().any(|a| tos.contains(a));
     let (detail, hint) = if same {
         (format!("{from} and {to} are the same container"), "name two different containers".to_owned())
@@ -80,6 +87,46 @@ pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(Pat
         (detail, "containers reach each other only within a network: attach both to the same one".to_owned())
     };
     Err(Error::not_found(detail).hint(hint))
+}
+
+/// Fails if `name` is one of the names of `to`, but does not lead there from the member that the user calls `asker`.
+fn check_resolves(
+    state: &AgentState,
+    (asker, from): (&str, &PathEnd),
+    (name, to): (&str, &PathEnd),
+) -> Result<(), Error> {
+    let discovery = |end: &PathEnd| {
+        let record =
+            state.view.hosts.get(&end.host)?.records.members.get(&(end.network, end.member.clone()))?;
+        Some(&record.discovery)
+    };
+    let (Some(own), Some(other)) = (discovery(from), discovery(to)) else { return Ok(()) };
+    let dotted = other.dotted_names.iter().find(|dotted| dotted.as_str().eq_ignore_ascii_case(name));
+    let networks = state.ledger().networks;
+    // Docker resolves such a name on the container's own host.
+    if let Some(name) =
+        dotted.filter(|name| from.host != to.host && !networks.publishes_name(to.network, name))
+    {
+        let (network, domain) = (networks.written(to.network), name.likely_domain());
+        return Err(Error::not_found(format!(
+            "{name} resolves only on {}: {network} does not list its domain",
+            to.host
+        ))
+        .hint(format!("run `warren network update {network} --domain {domain}`")));
+    }
+    let Some(project) = own.project.as_ref().filter(|_| own.project != other.project) else { return Ok(()) };
+    let is_it = |service: (NetworkId, &Name, &Name)| {
+        (service.0, service.1, service.2.as_str()) == (to.network, project, name)
+    };
+    let mut running =
+        live(&state.view).filter(|(_, network, _, record)| record.services(**network).any(is_it));
+    let mut stopped =
+        state.view.remaining_hosts().filter(|(_, host)| host.records.host.stopped_services.iter().any(is_it));
+    let host = running.next().map(|(host, ..)| host).or_else(|| stopped.next().map(|(host, _)| host));
+    host.map_or(Ok(()), |host| {
+        Err(Error::not_found(format!("{name} does not resolve for {asker}: the {name} of its project {project}, on {host}, is not running"))
+            .hint("start that container, or remove it to use another project's"))
+    })
 }
 
 /// Like [`find`], but fails if no member matches.

@@ -173,7 +173,7 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
     let change = NetworkChange {
         forward: request.forward,
         add_domains: domains(&request.add_domains)?,
-        ifname_prefix: request.ifname_prefix,
+        ifname_prefix: checked_prefix(request.ifname_prefix)?,
         ..NetworkChange::default()
     };
     api.agent.clone().create_network(network.clone(), subnet, request.ipv6).await?;
@@ -191,9 +191,22 @@ pub(super) async fn update<K: netplumb::Kernel, S: Store + Clone>(
 ) -> Result<Json<NetworkDetail>, Error> {
     let NetworkSettings { forward, requests, add_domains, remove_domains, ifname_prefix } = update;
     let (add_domains, remove_domains) = (domains(&add_domains)?, domains(&remove_domains)?);
+    let ifname_prefix = checked_prefix(ifname_prefix)?;
+    // Tell a mistyped name from a network without members here.
+    detail(&api, &network)?;
     let change = NetworkChange { forward, requests, add_domains, remove_domains, ifname_prefix };
     api.agent.clone().update_network(network.clone(), change).await?;
     Ok(Json(detail(&api, &network)?))
+}
+
+/// Refuses a whole name such as `eth0`, which would become `eth00`.
+fn checked_prefix(prefix: Option<IfnamePrefix>) -> Result<Option<IfnamePrefix>, Error> {
+    let text = prefix.as_ref().map_or("", IfnamePrefix::as_str);
+    match text.trim_end_matches(|c: char| c.is_ascii_digit()) {
+        start if start == text => Ok(prefix),
+        start => Err(Error::invalid(format!("the interface prefix {text} ends in a number"))
+            .hint(format!("use {start}, which gives {start}0"))),
+    }
 }
 
 /// Reads domains as people write them: in any case, as `*.example.lan`, with a final dot, or several with commas.

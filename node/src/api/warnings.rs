@@ -22,8 +22,8 @@ pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String>
 /// Names with dots whose domain the network does not list.
 fn unlisted_domains(entry: &Entry) -> Option<String> {
     let names = entry.discovery.dotted_names.iter().filter(|name| !entry.claim.publishes(name));
-    let names: Vec<&str> = names.map(|name| name.as_str()).collect();
-    let domains: BTreeSet<&str> = names.iter().filter_map(|name| Some(name.split_once('.')?.1)).collect();
+    let (names, domains): (Vec<&str>, BTreeSet<&str>) =
+        names.map(|name| (name.as_str(), name.likely_domain())).unzip();
     let options: Vec<String> = domains.iter().map(|domain| format!("--domain {domain}")).collect();
     (!names.is_empty()).then(|| {
         format!(

@@ -43,7 +43,7 @@ pub struct What {
     /// The ordinal within app and type [default: the lowest free one]
     #[arg(long)]
     pub ordinal: Option<u32>,
-    /// Name of the interface in the container [default: the first free wgN]
+    /// Name of the interface in the container [default: the first free wgN, unless the network has another prefix]
     #[arg(long)]
     pub ifname: Option<String>,
     /// IPv4 address [default: the one it had last, or any free one]

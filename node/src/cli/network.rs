@@ -44,7 +44,7 @@ enum NetworkCommand {
         /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host; repeatable
         #[arg(long = "domain", value_name = "DOMAIN")]
         domains: Vec<String>,
-        /// Name the interfaces of new members PREFIX0, PREFIX1 and so on [default: unchanged, or wg for a new network]
+        /// Name the private interface of new containers PREFIX0; `eth` gives eth0 [default: unchanged, or wg for a new network]
         #[arg(long, value_name = "PREFIX")]
         ifname_prefix: Option<IfnamePrefix>,
     },
@@ -70,7 +70,7 @@ enum NetworkCommand {
         /// Remove a domain that --domain added; repeatable
         #[arg(long = "remove-domain", value_name = "DOMAIN", group = "settings")]
         remove_domains: Vec<String>,
-        /// Name the interfaces of new members PREFIX0, PREFIX1 and so on [default: unchanged]
+        /// Name the private interface of new containers PREFIX0; `eth` gives eth0 [default: unchanged]
         #[arg(long, value_name = "PREFIX", group = "settings")]
         ifname_prefix: Option<IfnamePrefix>,
     },

@@ -64,7 +64,7 @@ impl Caller {
     }
 }
 
-const OMIT_IFNAME: &str = "omit --ifname to use the first free wgN";
+const OMIT_IFNAME: &str = "omit --ifname to get a free name";
 const OTHER_ID: &str = "choose another --id";
 const NAME_THE_APP: &str = "with --app, with the label warren.app, or in the configuration";
 

@@ -121,12 +121,22 @@ fn setup(client: &Client, netns: &str, mut exec: SetupRequest) -> Result<Value, 
         container_id: Some(exec.container_id.clone()).filter(|id| !id.is_empty()),
         stable_name: None,
         aliases: dns_aliases(&exec),
-        warnings: exec.ignored(),
+        warnings: exec.ignored().into_iter().chain(ignored_dns(&exec)).collect(),
     };
     let attached = client.attach(&network, &exec.container_name, &request)?;
     let is_relevant = |text: &&String| !(text.ends_with(NEEDS_BRIDGE) && has_default_route(netns));
     request.warnings.iter().filter(is_relevant).for_each(|text| warn(text));
     Ok(status(&attached))
+}
+
+/// The warning for `podman run --dns`. Podman does not tell a plugin about it, so this reads Podman's command line.
+fn ignored_dns(exec: &SetupRequest) -> Option<String> {
+    let server: std::net::IpAddr = podman::argument("--dns")?.split(',').next()?.parse().ok()?;
+    let (container, network) = (&exec.container_name, &exec.network.name);
+    Some(format!(
+        "container {container} in {network}: --dns {server} has no effect: Podman does not pass it to network \
+         plugins; join with --annotation warren.network instead"
+    ))
 }
 
 /// Whether the MAC address is a member's. `podman network reload` asks for the one that the last `setup` returned.

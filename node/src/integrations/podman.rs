@@ -14,19 +14,19 @@ const RUN_ROOT: &str = "/run/containers/storage";
 /// The path of a container's resolv.conf, derived from the Podman process that called our netavark plugin. Querying
 /// Podman would block, because that process holds the container's lock.
 pub(super) fn resolv_conf(container_id: &str) -> Option<PathBuf> {
-    let roots = [run_root_argument(), configured_run_root(), Some(RUN_ROOT.into())];
+    let roots = [argument("--runroot").map(PathBuf::from), configured_run_root(), Some(RUN_ROOT.into())];
     let drivers = roots.into_iter().flatten().flat_map(fs::read_dir).flatten().flatten();
     let mut files = drivers.map(|driver| driver.path().join(container_id).join(PODMAN_RESOLV_CONF));
     files.find(|file| file.parent().is_some_and(|directory| directory.is_dir()))
 }
 
-/// The `--runroot` option of the Podman process that started netavark.
-fn run_root_argument() -> Option<PathBuf> {
+/// The value of an option of the Podman process that started netavark.
+pub(super) fn argument(option: &str) -> Option<String> {
     let netavark =
         fs::read_to_string(format!("/proc/{}/status", std::os::unix::process::parent_id())).ok()?;
     let podman = netavark.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim();
     let arguments = fs::read_to_string(format!("/proc/{podman}/cmdline")).ok()?;
-    arguments.split(['\0', '=']).skip_while(|word| *word != "--runroot").nth(1).map(PathBuf::from)
+    arguments.split(['\0', '=']).skip_while(|word| *word != option).nth(1).map(str::to_owned)
 }
 
 fn configured_run_root() -> Option<PathBuf> {

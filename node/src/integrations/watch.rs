@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::NetworkId;
@@ -22,7 +23,7 @@ use super::hints::Caller;
 use super::networks::ContainerRuntime;
 use crate::api::ApiState;
 use crate::error::{Error, ErrorKind};
-use crate::model::{Entry, RuntimeLabels};
+use crate::model::{Entry, Journal, RuntimeLabels};
 use crate::store::Store;
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
@@ -101,8 +102,9 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
             self.adopt(&container.id, true).await;
         }
         loop {
-            self.report().await?;
-            match self.next(backlog).await {
+            let journal = self.api.state.borrow().journal.clone();
+            self.report(&journal).await?;
+            match self.next(backlog, &journal).await {
                 Some(RuntimeEvent::Started(id)) => self.adopt(&id, true).await,
                 Some(RuntimeEvent::Changed(id)) => self.adopt(&id, false).await,
                 Some(RuntimeEvent::Networks) => self.read_networks().await?,
@@ -111,11 +113,15 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
         }
     }
 
-    /// The next change, or the next container that is due for a retry.
-    async fn next(&self, backlog: &watch::Sender<Backlog>) -> Option<RuntimeEvent> {
+    /// The next change, or the next container that is due for a retry. None if the findings may have changed since the
+    /// `reported` journal: the agent can learn an interface's name after the runtime's last event.
+    async fn next(&self, backlog: &watch::Sender<Backlog>, reported: &Arc<Journal>) -> Option<RuntimeEvent> {
         let due = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id))).min();
         let (mut queued, mut event) = (backlog.subscribe(), None);
+        let (mut state, is_incomplete) =
+            (self.api.state.clone(), reported.live().any(Entry::is_awaiting_runtime));
         tokio::select! {
+            true = async { state.wait_for(|now| !Arc::ptr_eq(&now.journal, reported)).await.is_ok() }, if is_incomplete => None,
             () = async { _ = queued.wait_for(|backlog| !backlog.is_empty()).await } => {
                 backlog.send_modify(|backlog| event = backlog.pop());
                 event
@@ -136,9 +142,8 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
     }
 
     /// Passes the inventory to the agent, and the findings to the API.
-    async fn report(&self) -> Result<(), Error> {
-        let journal = self.api.state.borrow().journal.clone();
-        let mut findings = self.survey.findings(&journal, self.runtime.is_docker);
+    async fn report(&self, journal: &Journal) -> Result<(), Error> {
+        let mut findings = self.survey.findings(journal, self.runtime.is_docker);
         findings.problems.extend(self.failed.iter().filter_map(|(id, failed)| {
             let container =
                 &self.survey.containers.get(id).filter(|of| of.container.state.pid != 0)?.container;

@@ -61,8 +61,8 @@ pub(in crate::integrations) fn of_endpoint(
             SYSCTLS => continue,
             IFNAME if value == ifname => continue,
             IFNAME => format!(
-                "its interface is {ifname}, not {value}, because Docker numbers the interfaces of network plugins. Choose \
-                 a name that ends in 0"
+                "its interface is {ifname}, not {value}, because Docker numbers the interfaces of network plugins. A name \
+                 that ends in 0 is exact from the container's next start"
             ),
             _ => format!("warren has no option {key}. Remove it from --driver-opt (in Compose: driver_opts)"),
         });

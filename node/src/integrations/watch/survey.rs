@@ -76,12 +76,15 @@ impl Survey {
                     findings.problems.push(stranded(surveyed, &network.name, settings));
                 }
                 let mut moved = journal.live().filter(|e| !e.is_awaiting_runtime());
-                let entry = moved.find(|e| e.endpoint_id() == Some(&settings.endpoint));
-                let of_entry =
-                    entry.map(|e| options::of_endpoint(settings, &e.ifname, |name| self.has(name)));
-                let sentence =
-                    |what| format!("container {} in {}: {what}", surveyed.container.name(), network.name);
-                findings.warnings.extend(of_entry.into_iter().flatten().map(sentence));
+                let Some(entry) = moved.find(|e| e.endpoint_id() == Some(&settings.endpoint)) else {
+                    continue;
+                };
+                let of_options = options::of_endpoint(settings, &entry.ifname, |name| self.has(name));
+                let all = of_options.into_iter().chain(invalid_aliases(&surveyed.container, settings));
+                let name = surveyed.container.name();
+                findings
+                    .warnings
+                    .extend(all.map(|what| format!("container {name} in {}: {what}", network.name)));
             }
         }
         findings
@@ -123,6 +126,17 @@ fn chosen_aliases<'a>(container: &'a Container, aliases: &'a [String]) -> impl I
     aliases
         .iter()
         .filter(|alias| *alias != container.name() && Some(alias.as_str()) != container.id.get(..12))
+}
+
+/// Warnings about aliases that only Docker's own resolver accepts.
+fn invalid_aliases(container: &Container, settings: &EndpointSettings) -> Vec<String> {
+    let is_invalid = |alias: &&String| {
+        let names = labels::discovery(alias, &[], &RuntimeLabels::new());
+        names.aliases.is_empty() && names.dotted_names.is_empty()
+    };
+    let invalid = chosen_aliases(container, &settings.aliases).filter(is_invalid);
+    let why = "Use a name that is not a number, and that starts and ends with a letter or digit";
+    invalid.map(|alias| format!("other hosts cannot resolve its alias {alias:?}. {why}")).collect()
 }
 
 /// The problem of a stopped container that refers to an earlier network of the same name.
