@@ -134,7 +134,7 @@ fn options_that_cannot_work_are_refused_or_reported() {
     shop.reports("warnings", "container famous has too many names");
     let options = "--opt com.docker.network.driver.mtu=1200 --opt com.docker.network.bridge.enable_icc=false \
                    --subnet 10.99.0.0/24 --gateway 10.99.0.1 --aux-address printer=10.99.0.5";
-    shop.docker.network("tuned", "tuned", &words(options));
+    shop.docker.network("tuned", tests::ids::PN, &words(options));
     for option in ["driver.mtu", "enable_icc", "--gateway", "--aux-address"] {
         shop.reports("warnings", option);
     }

@@ -49,6 +49,7 @@ pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: Pa
             ended = watcher.work(&backlog, &subscribed) => ended,
         };
         tracing::debug!("cannot watch containers: {error}");
+        watcher.api.findings.send_modify(|all| _ = all.remove(&watcher.socket));
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
@@ -144,7 +145,10 @@ impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
     /// Passes the inventory to the agent, and the findings to the API.
     async fn report(&self, journal: &Journal) -> Result<(), Error> {
         let mut findings = self.survey.findings(journal, self.runtime.is_docker);
-        findings.problems.extend(self.failed.iter().filter_map(|(id, failed)| {
+        // Give the first two retries a chance: Docker does not describe a container until it has started.
+        let lasting =
+            self.failed.iter().filter(|(_, of)| of.next.is_none() || of.pause > 2 * RETRY_DELAYS[0]);
+        findings.problems.extend(lasting.filter_map(|(id, failed)| {
             let container =
                 &self.survey.containers.get(id).filter(|of| of.container.state.pid != 0)?.container;
             Some(format!("cannot attach or update container {}: {}", container.name(), failed.why))
