@@ -165,6 +165,11 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
         runs(host, &previous, &previous);
         replace_agent(host, &current, &webs);
         runs(host, &current, &previous);
+        if upgraded == 0 {
+            // Old agents must accept a record with settings that they do not know, and pass it on intact.
+            host.warren(&["network", "update", NETWORK, "--domain", "shop.lan", "--ifname-prefix", "wgnet"])
+                .ok();
+        }
         region_works(&hosts, &webs, &format!("agent{upgraded}"));
         host.kill_engine();
         runs(host, &current, &current);
@@ -182,6 +187,8 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
         }
     }
 
+    let network = hosts[2].warren(&["network", "inspect", NETWORK, "-o", "json"]).json();
+    assert_eq!((&network["domains"][0], &network["ifname_prefix"]), (&"shop.lan".into(), &"wgnet".into()));
     let lookups = all_answered(polls, &webs);
     let pause = flows.into_iter().map(|flow| flow.stop().expect("the connection survives")).max().unwrap();
     eprintln!("from {}: {lookups} lookups answered, TCP paused for at most {pause:.0?}", previous.display());

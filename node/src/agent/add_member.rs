@@ -53,23 +53,14 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             return Ok(AddOutcome::Leftovers);
         }
         self.subnet_check(&container).check(&written, network, subnet)?;
-        let is_assigned = |name: &str| self.members_in(&container).any(|e| e.ifname == name);
-        let prefix = known.as_ref().map_or(DEFAULT_IFNAME_PREFIX, NetworkRecord::ifname_prefix);
-        let ifname = interface(options.ifname.as_deref(), prefix, &container, is_assigned)?;
+        let ifname = self.ifname(options.ifname.as_deref(), known.as_ref(), &container)?;
         let app = app?;
         let app_id = app.id(network);
         let stable_name = options.stable_name.as_deref().unwrap_or(&name);
-        let requirements = Requirements {
-            network,
-            subnet,
-            address: self.address_requirement(network, options.address, Some(stable_name)),
-            ordinal: Some(OrdinalRequirement {
-                app: app_id,
-                process: options.process.clone(),
-                chosen: options.ordinal,
-            }),
-        };
-        let allocation = self.allocate(&requirements, attempt)?;
+        let address = self.address_requirement(network, options.address, Some(stable_name));
+        let (process, chosen) = (options.process.clone(), options.ordinal);
+        let ordinal = Some(OrdinalRequirement { app: app_id, process, chosen });
+        let allocation = self.allocate(&Requirements { network, subnet, address, ordinal }, attempt)?;
         let address = allocation.address.ok_or_else(|| Error::failed("no address was allocated"))?;
         self.subnet_check(&container).check(&written, network, allocation.network.subnet)?;
         let private_key = netplumb::state::PrivateKey::generate();
@@ -106,6 +97,17 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         };
         self.journal_mut().insert(entry.clone());
         Ok(AddOutcome::New(Box::new(entry), self.hosts_in(network)))
+    }
+
+    /// The name of a new member's interface. `network` is None if no host publishes the network yet.
+    fn ifname(
+        &self,
+        asked: Option<&str>,
+        network: Option<&NetworkRecord>,
+        container: &Container,
+    ) -> Result<String, Error> {
+        let prefix = network.map_or(DEFAULT_IFNAME_PREFIX, NetworkRecord::ifname_prefix);
+        interface(asked, prefix, container, |name| self.members_in(container).any(|e| e.ifname == name))
     }
 
     /// The address to allocate: the chosen one, or else the one that this name had last, or else any.

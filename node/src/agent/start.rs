@@ -90,8 +90,7 @@ where
     let dns = start_dns(&config, dns_listener, &restored.entries, &metrics);
 
     let view = Arc::new(gossip.persisted_view());
-    restored.inventories.retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
-    let journal = Arc::new(restored.journal(Instant::now() + settings.cool_down));
+    let journal = Arc::new(restored.journal(&config, Instant::now() + settings.cool_down));
     let (state, states) =
         watch::channel(AgentState::starting(view.clone(), journal.clone(), facts.clone(), NOT_JOINED));
     let (commands, receive_commands) = mpsc::channel(256);
@@ -183,13 +182,14 @@ struct Restored {
 
 impl Restored {
     /// Moves the restored state into a journal. Released addresses are reused after `cool_down_ends`.
-    fn journal(&mut self, cool_down_ends: Instant) -> Journal {
+    fn journal(&mut self, config: &Config, cool_down_ends: Instant) -> Journal {
         let mut journal =
             Journal::restore(mem::take(&mut self.entries), mem::take(&mut self.networks), cool_down_ends);
         journal.set_draining(self.draining);
         *journal.invitations_mut() = mem::take(&mut self.invitations);
         journal.former_addresses = mem::take(&mut self.former_addresses);
         journal.inventories = mem::take(&mut self.inventories);
+        journal.inventories.retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
         for (node_id, generation) in mem::take(&mut self.removed_hosts) {
             journal.remove_host(node_id, generation);
         }

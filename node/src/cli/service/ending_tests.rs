@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use axum::serve::Listener;
-use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::id::{HostId, NetworkId};
 use gossip::memory::MemoryNetwork;
 use gossip::record::MemberState;
 use gossip::trust::Statements;
@@ -31,7 +31,7 @@ use crate::dns::{DnsService, DnsSockets};
 use crate::model::{Item, ItemId};
 use crate::projection::fixtures::entry;
 use crate::state::Event;
-use crate::store::{MemoryStore, Store, StoredState};
+use crate::store::{DockerNetwork, MemoryStore, Store, StoredState};
 
 const CASE: &str = "WARREN_TEST_PANIC";
 const THIS: &str = "cli::service::ending_tests::a_panic_anywhere_ends_the_process";
@@ -203,11 +203,11 @@ impl Store for PanickingStore {
         self.store.remove(id).await
     }
 
-    async fn put_docker_network(&self, id: &str, network: &IdOrName<NetworkId>) -> io::Result<()> {
+    async fn put_docker_network(&self, id: &str, network: &DockerNetwork) -> io::Result<()> {
         self.store.put_docker_network(id, network).await
     }
 
-    fn docker_network(&self, id: &str) -> io::Result<Option<IdOrName<NetworkId>>> {
+    fn docker_network(&self, id: &str) -> io::Result<Option<DockerNetwork>> {
         self.store.docker_network(id)
     }
 

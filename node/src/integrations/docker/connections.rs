@@ -60,6 +60,14 @@ impl Connections {
         connection.send(Method::GET, &format!("{prefix}{path}"), Bytes::new()).await
     }
 
+    pub(super) fn has_idle(&self) -> bool {
+        self.idle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .any(|idle| !idle.connection.is_closed())
+    }
+
     async fn take(&self) -> Result<Versioned, RequestError> {
         let idle = {
             let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);

@@ -39,6 +39,11 @@ impl Engine {
         Engine(Arc::new(Connections::new(socket.as_ref().to_owned(), false)))
     }
 
+    /// Whether the runtime has responded on a connection that is still open.
+    pub fn is_connected(&self) -> bool {
+        self.0.has_idle()
+    }
+
     /// A network by name or id, with its endpoints.
     ///
     /// # Errors
