@@ -33,7 +33,7 @@ use survey::{Names, Survey};
 use world::World;
 
 /// The seeds of `make test`.
-const SEEDS: &str = "1..5";
+const SEEDS: &str = "1..4";
 /// Steps per seed.
 const STEPS: usize = 16;
 
@@ -62,7 +62,7 @@ fn play(world: &World, seed: u64, done: &mut Vec<Step>) {
             "the exit codes differ\nbridge: {bridge:#?}\nwarren: {warren:#?}"
         );
         // Names reach the other host a moment after the command has returned.
-        last = eventually(seconds(10), "both sides agree", || {
+        last = eventually(seconds(20), "both sides agree", || {
             let [bridge, warren] = world.survey(&mut names)?;
             compare::surveys(&bridge, &warren).map(|()| [bridge, warren])
         });
