@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::ApiState;
 use crate::allocation::Ledger;
 use crate::config::Config;
+use crate::model::Journal;
 use crate::projection;
 use crate::state::{AgentState, JournalStatus, KernelStatus};
 use crate::text::count;
@@ -40,7 +41,11 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
     problems.extend(unreachable_hosts(&state.view, &networks, &state.broken_tunnels, port, Instant::now()));
     problems.extend(overlapping_networks(state));
-    problems.extend(stuck_members(state, &api.agent.kernel_status.borrow(), gossip::unix_ns() / 1_000_000));
+    problems.extend(stuck_members(
+        &state.journal,
+        &api.agent.kernel_status.borrow(),
+        gossip::unix_ns() / 1_000_000,
+    ));
     problems.extend(api.findings.borrow().values().flat_map(|findings| findings.problems.clone()));
     problems.extend(
         state.unpublished.iter().map(|(key, error)| {
@@ -174,8 +179,8 @@ fn kernel_errors(status: &KernelStatus) -> impl Iterator<Item = String> {
 }
 
 /// Containers that Docker has started although their members are not ready. Docker does not wait for the agent.
-fn stuck_members(state: &AgentState, status: &KernelStatus, now_ms: u64) -> Vec<String> {
-    let stuck = state.journal.live().filter(|entry| entry.is_unfinished()).filter_map(|entry| {
+fn stuck_members(journal: &Journal, status: &KernelStatus, now_ms: u64) -> Vec<String> {
+    let stuck = journal.live().filter(|entry| entry.is_unfinished()).filter_map(|entry| {
         let is_late = Duration::from_millis(now_ms.saturating_sub(entry.key_since_ms)) > JOINING_MAX;
         let why = match status.failed.get(&entry.member) {
             Some(error) => format!("{error}; {}", error.hint.as_deref().unwrap_or("run `warren doctor`")),
@@ -257,7 +262,21 @@ fn overlapping_networks(state: &AgentState) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Error;
+    use crate::model::{Entry, RuntimeEndpoint};
     use crate::projection::fixtures::{entry, view};
+
+    #[test]
+    fn a_running_container_that_has_not_joined_is_a_problem_once_it_has_failed_or_is_late() {
+        let endpoint = Some(RuntimeEndpoint::Joined { id: "e".into() });
+        let entry = Entry { endpoint, key_since_ms: 0, ..entry(1, MemberState::Joining) };
+        let (mut journal, mut status) = (Journal::default(), KernelStatus::default());
+        journal.insert(entry.clone());
+        assert_eq!(stuck_members(&journal, &status, 1_000), [""; 0]);
+        assert!(stuck_members(&journal, &status, 21_000)[0].contains("is running, but has not joined"));
+        status.failed.insert(entry.member, Error::failed("rules refused").hint("load nft_nat"));
+        assert!(stuck_members(&journal, &status, 1_000)[0].ends_with("rules refused; load nft_nat"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn problems_list_only_hosts_that_share_a_network() {

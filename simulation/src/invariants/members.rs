@@ -152,9 +152,13 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     for (_, host, state) in cluster.agents() {
         let stored = host.store.items();
         let (mut changed, removed) = state.journal.diff(&stored);
-        // On a full disk, the agent deletes the entry of a released member instead of writing it.
-        let is_released = |item: &Item| matches!(item, Item::Member(e) if e.state == MemberState::Released);
-        changed.retain(|item| !is_released(item) || stored.contains_key(&item.id()));
+        // On a full disk, the agent deletes the entry of a released member instead of writing it, and cannot create the
+        // file of former addresses.
+        let may_be_missing = |item: &Item| match item {
+            Item::Member(entry) => entry.state == MemberState::Released,
+            item => matches!(item, Item::FormerAddresses(_)),
+        };
+        changed.retain(|item| !may_be_missing(item) || stored.contains_key(&item.id()));
         let is_written = changed.is_empty() && removed.is_empty();
         ensure!(is_written, "{} has yet to write {changed:?} and remove {removed:?}", host.label());
         let unpublished = &state.unpublished;
