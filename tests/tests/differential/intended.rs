@@ -1,13 +1,5 @@
-//! The intended differences between a bridge and a private network. The Docker guide has the same table.
-//!
-//! | | on a bridge | on warren |
-//! |---|---|---|
-//! | several projects or containers use the name `db` | it resolves to all of them | a project that has a service or an alias `db`, running or not, finds only its own |
-//! | a service's container joins another network with `docker network connect` | it has only its own name there | it also has the service's name |
-//! | a name has a dot, or only digits | it resolves | it resolves on its own host; with a dot, on all hosts if it is below a `--domain` |
-//! | several containers of a host start at once, on Docker 28 or older | each may get its address back | they get new addresses |
-//! | a container's name is taken | `run` and `rename` fail | they fail only on the same host |
-//! | a prune finds the network unused | it is removed | it comes back |
+//! The intended differences between a bridge and a private network: the table "Differences from a bridge" in
+//! `docs/guides/docker.md`.
 
 use crate::steps::{DOMAIN, NETWORKS};
 use crate::survey::{Answerers, Containers, Listed, Question};
