@@ -109,7 +109,7 @@ fn attach_is_idempotent_and_detach_removes_the_member() {
     assert_removed(&hosts, &first, &c2);
     let back = c1.join(PN, AP, "web");
     assert_ne!(back.member, first.member);
-    assert_ne!(back.address, first.address, "the old address is in cool-down");
+    assert_eq!(back.address, first.address, "the cool-down keeps an address only from other containers");
     assert_eq!(back.ordinal, first.ordinal, "the ordinal is reused");
     c1.detach(PN).ok();
     c2.detach(PN).ok();

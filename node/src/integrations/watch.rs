@@ -29,8 +29,8 @@ use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
 use survey::{Survey, Surveyed};
 
-/// The delay before connecting again to a runtime that does not respond.
-const RECONNECT_DELAY: Duration = Duration::from_secs(2);
+/// The shortest and the usual delay before connecting again to a runtime that does not respond.
+const RECONNECT_DELAYS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 /// How long the list of containers waits for the subscription. Podman 4 confirms it only with the first event.
 const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial and maximum delay before a failed attach is retried.
@@ -50,7 +50,12 @@ pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: Pa
         };
         tracing::debug!("cannot watch containers: {error}");
         watcher.api.findings.send_modify(|all| _ = all.remove(&watcher.socket));
-        tokio::time::sleep(RECONNECT_DELAY).await;
+        // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
+        // would lose its address.
+        let is_unidentified = |entry: &Entry| entry.endpoint_id().is_some() && !entry.is_identified();
+        let mut state = watcher.api.state.clone();
+        tokio::time::sleep(RECONNECT_DELAYS[0]).await;
+        _ = timeout(RECONNECT_DELAYS[1], state.wait_for(|now| now.journal.live().any(is_unidentified))).await;
     }
 }
 
