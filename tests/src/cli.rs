@@ -58,6 +58,13 @@ impl Outcome {
     pub fn rows(&self) -> Vec<Value> {
         self.json().as_array().unwrap_or_else(|| panic!("`{}` printed no array", self.command)).clone()
     }
+
+    /// The token that a successful `warren up` or `warren invite` has printed.
+    #[track_caller]
+    pub fn token(&self) -> String {
+        let token = self.ok().stdout.split_whitespace().find(|word| word.starts_with("wr1."));
+        token.unwrap_or_else(|| panic!("no token in {}", self.stdout)).to_owned()
+    }
 }
 
 /// The result of an attach.

@@ -32,6 +32,7 @@ pub mod sabotage;
 pub mod site;
 pub mod sniffer;
 pub mod stage;
+pub mod topology;
 pub mod traffic;
 pub mod wait;
 

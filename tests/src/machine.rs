@@ -1,5 +1,7 @@
 //! A test machine: a systemd-nspawn container on an overlay of the local root filesystem.
 
+mod cgroup;
+
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,8 @@ use std::sync::{Mutex, PoisonError};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::Value;
 
-use crate::cli::Outcome;
+use self::cgroup::Cgroup;
+use crate::cli::{Attached, Outcome};
 use crate::host::cable;
 use crate::lab::Lab;
 use crate::netns::Netns;
@@ -28,6 +31,9 @@ cert = "host-a.pem"
 key = "host-a.key"
 "#;
 
+/// Where a user might put the binary.
+pub const WARREN: &str = "/root/bin/warren";
+
 /// A machine's init system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Init {
@@ -41,6 +47,7 @@ pub enum Init {
 pub struct Machine {
     dir: PathBuf,
     unshare: Child,
+    _cgroup: Cgroup,
 }
 
 impl Machine {
@@ -83,8 +90,10 @@ impl Machine {
             .unwrap_or_else(|e| panic!("cannot mount an overlay at {}: {e}", root.display()));
         // Killing systemd-nspawn would leave the machine running. Run both in a PID namespace, which is destroyed when
         // `unshare` is killed.
-        let mut command = process::command("unshare", Place::Here);
+        let cgroup = Cgroup::create(&format!("warren-{}-{number}", std::process::id()));
+        let mut command = process::command("sh", Place::Here);
         command
+            .args(["-c", &cgroup.script(), "sh", "unshare"])
             .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])
             .args(["--quiet", "--register=no", "--keep-unit", "--private-network", "--console=pipe"])
             .args(["--link-journal=no", "--bind=/dev/net/tun", "--machine", name])
@@ -101,7 +110,7 @@ impl Machine {
             .stdout(fs::File::create(dir.join("boot.log")).expect("a log file"))
             .stderr(fs::File::create(dir.join("nspawn.log")).expect("a log file"));
         let unshare = process::spawn(command).unwrap_or_else(|e| panic!("unshare: {e}"));
-        let machine = Machine { dir, unshare };
+        let machine = Machine { dir, unshare, _cgroup: cgroup };
         let (line, ready): (_, &[&str]) = match init {
             Init::Systemd => ("systemctl is-system-running", &["running", "degraded"]),
             Init::Nothing => ("ps -C sleep -o comm=", &["sleep"]),
@@ -112,6 +121,35 @@ impl Machine {
             want(ready.contains(&state.stdout.trim()), (&state, log()))
         });
         machine
+    }
+
+    /// Starts a machine that has only the binary, at [`WARREN`].
+    #[track_caller]
+    pub fn with_binary(init: Init, name: &str) -> Machine {
+        Machine::start(init, name, |_| (), &[(&process::warren(), WARREN)])
+    }
+
+    /// Runs that binary with these arguments.
+    pub fn warren(&self, arguments: &str) -> Outcome {
+        self.run(&format!("{WARREN} {arguments}"))
+    }
+
+    /// Attaches a new namespace with this name to the network `private`.
+    #[track_caller]
+    pub fn attach(&self, name: &str) -> Attached {
+        let attach = format!("{WARREN} attach --network private --netns /run/netns/{name} -o json");
+        self.run(&format!("ip netns add {name} && {attach}")).json().into()
+    }
+
+    /// Waits until packets of the full size pass between such a namespace and another member.
+    #[track_caller]
+    pub fn reaches(&self, name: &str, other: &Attached) {
+        eventually(seconds(30), "the containers talk", || {
+            let mtu = format!("$(cat /sys/class/net/{}/mtu)", other.ifname);
+            let ping = format!("ping -c 1 -W 1 -M do -s $(({mtu} - 28)) {}", other.address);
+            let outcome = self.run(&format!("ip netns exec {name} sh -c '{ping}'"));
+            want(outcome.code == 0, outcome)
+        });
     }
 
     /// Gives the machine an `eth0` on a lab's switch, with the address 192.0.2.`number` and a default route.

@@ -1,0 +1,56 @@
+//! A control group for one machine. In a shared one, each machine's systemd would remove the groups of the others'
+//! services, which then fail to start.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::wait::{clock, pause, seconds};
+
+/// Where systemd tracks processes, and how `/proc/self/cgroup` names each hierarchy.
+const HIERARCHIES: [(&str, &str); 3] = [
+    ("/sys/fs/cgroup/systemd", ":name=systemd:/"),
+    ("/sys/fs/cgroup/unified", "0::/"),
+    ("/sys/fs/cgroup", "0::/"),
+];
+
+/// A group below this process's own. Removed on drop.
+pub(super) struct Cgroup(Vec<PathBuf>);
+
+impl Cgroup {
+    pub(super) fn create(name: &str) -> Cgroup {
+        let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let mounted = HIERARCHIES.iter().filter(|(root, _)| Path::new(root).join("cgroup.procs").exists());
+        let dirs = mounted.filter_map(|(root, key)| {
+            let (_, below) = own.lines().find_map(|line| line.split_once(key))?;
+            let dir = Path::new(root).join(below).join(name);
+            fs::create_dir(&dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
+            Some(dir)
+        });
+        Cgroup(dirs.collect())
+    }
+
+    /// A shell script that enters the group and runs its arguments.
+    pub(super) fn script(&self) -> String {
+        let moves: String =
+            self.0.iter().map(|dir| format!("echo $$ >'{}/cgroup.procs'; ", dir.display())).collect();
+        moves + "exec \"$@\""
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        // The machine's processes take a moment to end.
+        let deadline = clock() + seconds(5);
+        while !self.0.iter().all(|dir| remove(dir)) && clock() < deadline {
+            pause(seconds(1) / 50);
+        }
+    }
+}
+
+/// Returns whether the group is gone.
+fn remove(dir: &Path) -> bool {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()) {
+        remove(&entry.path());
+    }
+    fs::remove_dir(dir).is_ok() || !dir.exists()
+}
