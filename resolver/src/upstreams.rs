@@ -1,7 +1,7 @@
 //! Reads the host's name servers from resolv.conf.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
@@ -74,12 +74,13 @@ fn parse(text: &str) -> Vec<SocketAddr> {
     servers
 }
 
-/// Parses an address. A link-local IPv6 address includes the interface index (`fe80::1%2`).
+/// Parses an address. A link-local IPv6 address includes its interface, by name or index (`fe80::1%eth0`).
 fn parse_server(address: &str) -> Option<SocketAddr> {
-    match address.parse::<IpAddr>() {
-        Ok(address) => Some(SocketAddr::new(address, DNS_PORT)),
-        Err(_) => format!("[{address}]:{DNS_PORT}").parse().ok(),
-    }
+    let Some((address, interface)) = address.split_once('%') else {
+        return Some(SocketAddr::new(address.parse().ok()?, DNS_PORT));
+    };
+    let scope = nix::net::if_::if_nametoindex(interface).ok().or_else(|| interface.parse().ok())?;
+    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, scope).into())
 }
 
 fn is_ours(address: IpAddr) -> bool {
@@ -98,9 +99,10 @@ mod tests {
         let text = "# nameserver 192.0.2.9\n; nameserver 192.0.2.8\nsearch example.org\n\
                     nameserver 192.0.2.1\n nameserver\t2001:db8::1 # no comment here\nnameserver 127.240.0.53\n\
                     nameserver ::ffff:127.240.0.53\nnameserver 192.0.2.1\nnameserver 127.0.0.53\n\
-                    nameserver fe80::1%2\nnameserver nonsense\nnameserver\nnameservers 192.0.2.7\n";
+                    nameserver fe80::1%2\nnameserver fe80::9%lo\r\nnameserver nonsense\nnameserver\nnameservers 192.0.2.7\n";
         let servers: Vec<_> = parse(text).iter().map(ToString::to_string).collect();
-        let expected = ["192.0.2.1:53", "[2001:db8::1]:53", "127.0.0.53:53", "[fe80::1%2]:53"];
+        let expected =
+            ["192.0.2.1:53", "[2001:db8::1]:53", "127.0.0.53:53", "[fe80::1%2]:53", "[fe80::9%1]:53"];
         assert_eq!(servers, expected);
     }
 

@@ -54,7 +54,7 @@ pub(super) fn rewrite(text: &str, ours: IpAddr, others: &[IpAddr], order: Server
     let is_kept = |line: &&str| address(line).is_none() && !line.is_empty() && !line.starts_with(INHERITED);
     // Remove the `rotate` option, because it makes glibc send queries for private names to the other servers.
     let rest = text.lines().filter(is_kept).map(|line| {
-        line.split_whitespace().filter(|word| *word != "rotate").collect::<Vec<_>>().join(" ") + "\n"
+        line.split_ascii_whitespace().filter(|word| *word != "rotate").collect::<Vec<_>>().join(" ") + "\n"
     });
     first.into_iter().chain(others).chain(rest).collect()
 }
@@ -65,7 +65,7 @@ fn name_server(line: &str) -> Option<IpAddr> {
 
 fn address(line: &str) -> Option<&str> {
     let line = line.strip_prefix(DISABLED).unwrap_or(line).trim_start();
-    line.strip_prefix("nameserver")?.split_whitespace().next()
+    line.strip_prefix("nameserver")?.split_ascii_whitespace().next()
 }
 
 #[cfg(test)]

@@ -207,10 +207,11 @@ impl ContainerFile {
 
     fn try_update(&self) -> io::Result<()> {
         let host = host_servers();
-        let text = io::read_to_string(self.open(OFlags::RDONLY)?.take(FILE_BYTES_MAX))?;
-        if text.len() as u64 == FILE_BYTES_MAX {
+        let mut bytes = Vec::new();
+        if self.open(OFlags::RDONLY)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)? as u64 == FILE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+        let text = one_char_per_byte(&bytes);
         // Podman has not written the file's contents yet.
         if text.is_empty() {
             return Ok(());
@@ -241,8 +242,9 @@ impl ContainerFile {
         }
         // Overwrite the file in place, because it is already mounted in the container. Pad the text instead of
         // truncating the file, so that the update takes a single write.
-        let padding = "\n".repeat(text.len().saturating_sub(wanted.len()));
-        self.open(OFlags::WRONLY)?.write_all_at((wanted + &padding).as_bytes(), 0)
+        let mut wanted: Vec<u8> = wanted.chars().map(|c| c as u8).collect();
+        wanted.resize(wanted.len().max(bytes.len()), b'\n');
+        self.open(OFlags::WRONLY)?.write_all_at(&wanted, 0)
     }
 
     /// Opens the file. Fails instead of blocking if the container holds a file lease on it (fcntl(2)).
@@ -263,5 +265,28 @@ pub fn fallbacks() -> Vec<IpAddr> {
 }
 
 fn host_servers() -> Vec<IpAddr> {
-    name_servers::parse(&HOST_FILES.map(|file| fs::read_to_string(file).unwrap_or_default()).join("\n"))
+    name_servers::parse(
+        &HOST_FILES.map(|file| one_char_per_byte(&fs::read(file).unwrap_or_default())).join("\n"),
+    )
+}
+
+/// A resolv.conf has no encoding. This form keeps comments as they are.
+fn one_char_per_byte(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_in_any_encoding_are_kept() {
+        let (file, ours) = (tempfile::NamedTempFile::new().unwrap(), Ipv4Addr::new(127, 240, 0, 53));
+        // Latin-1, then UTF-8 whose second byte is a space in Latin-1.
+        let comments = b"# g\xe9n\xe9r\xe9\n# voil\xc3\xa0\n";
+        fs::write(file.path(), [&comments[..], b"nameserver 192.0.2.1\n"].concat()).unwrap();
+        ContainerFile::new(file.path(), ours, ServerOrder::OursFirst).try_update().unwrap();
+        let servers = b"nameserver 127.240.0.53\nnameserver 192.0.2.1\n";
+        assert_eq!(fs::read(file.path()).unwrap(), [&servers[..], comments].concat());
+    }
 }
