@@ -11,7 +11,7 @@ pub const PORTS_MAX: usize = 16;
 /// Longest service name (RFC 6335, section 5.1).
 const NAME_BYTES_MAX: usize = 15;
 
-/// A published port: `<protocol>/<port>[:<name>]`.
+/// A published port: `<protocol>/<port>[:<name>]`. Docker's forms `<port>` and `<port>/<protocol>` are read too.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Port {
@@ -35,8 +35,9 @@ pub enum Protocol {
 /// Text that is not a valid published port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "port {0:?} is malformed: expected tcp/PORT or udp/PORT, followed by :NAME if the service has one \
-     (up to 15 characters from a-z, 0-9 and '-', with at least one letter and no '--')"
+    "port {0:?} is malformed: expected PORT, tcp/PORT or udp/PORT, followed by :NAME if the service has one \
+     (up to 15 characters from a-z, 0-9 and '-', with at least one letter and no '--'); ports are not \
+     mapped, because containers reach each other on all of them"
 )]
 pub struct MalformedPort(String);
 
@@ -62,12 +63,15 @@ impl FromStr for Port {
 
     fn from_str(text: &str) -> Result<Port, MalformedPort> {
         let read = || {
-            let (protocol, rest) = text.split_once('/')?;
-            let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| p.as_str() == protocol)?;
-            let (number, name) = match rest.split_once(':') {
-                Some((number, name)) => (number, Some(name)),
-                None => (rest, None),
+            let (port, name) = text.split_once(':').map_or((text, None), |(port, name)| (port, Some(name)));
+            let (protocol, number) = match port.split_once('/') {
+                Some((number, protocol)) if number.starts_with(|c: char| c.is_ascii_digit()) => {
+                    (protocol, number)
+                }
+                both => both.unwrap_or(("tcp", port)),
             };
+            let protocols = [Protocol::Tcp, Protocol::Udp];
+            let protocol = protocols.into_iter().find(|p| p.as_str().eq_ignore_ascii_case(protocol))?;
             if !number.bytes().all(|b| b.is_ascii_digit()) || name.is_some_and(|name| !is_service(name)) {
                 return None;
             }
@@ -119,6 +123,14 @@ mod tests {
         for text in ["tcp/1", "udp/65535", "tcp/3000:http", "tcp/80:h-2", "udp/53:12345678901234a"] {
             assert_eq!(text.parse::<Port>().unwrap().to_string(), text);
         }
+        for (text, same) in [
+            ("3000", "tcp/3000"),
+            ("53/udp:dns", "udp/53:dns"),
+            ("80:http", "tcp/80:http"),
+            ("TCP/1", "tcp/1"),
+        ] {
+            assert_eq!(text.parse::<Port>().unwrap().to_string(), same);
+        }
         assert_eq!("tcp/3000".parse::<Port>().unwrap().service(), "3000");
         assert_eq!("tcp/3000:http".parse::<Port>().unwrap().service(), "http");
     }
@@ -127,7 +139,8 @@ mod tests {
     fn malformed_ports_are_rejected() {
         for text in [
             "",
-            "3000",
+            "8080:80",
+            "80/sctp",
             "tcp",
             "tcp/",
             "tcp/0",
@@ -135,7 +148,6 @@ mod tests {
             "tcp/+1",
             "tcp/ 1",
             "sctp/1",
-            "TCP/1",
             "tcp/1:",
             "tcp/1:1",
             "tcp/1:-a",
@@ -147,7 +159,7 @@ mod tests {
             "udp/53:123456789012345a",
         ] {
             let error = text.parse::<Port>().unwrap_err();
-            assert!(error.to_string().contains("expected tcp/PORT"), "{error}");
+            assert!(error.to_string().contains("expected PORT, tcp/PORT"), "{error}");
         }
     }
 }

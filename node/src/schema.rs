@@ -43,7 +43,11 @@ text!(
     "A process type: one DNS label.",
     "^[0-9]*([a-z]([a-z0-9-]*[a-z0-9])?|[0-9]-[a-z0-9-]*[a-z0-9])$"
 );
-text!(Port, "A published port, `tcp/3000:http`.", "^(tcp|udp)/[0-9]{1,5}(:[a-z0-9-]{1,15})?$");
+text!(
+    Port,
+    "A published port, `tcp/3000:http`. Requests may also say `3000` or `3000/tcp`.",
+    "^((tcp|udp)/[0-9]{1,5}|[0-9]{1,5}(/(tcp|udp))?)(:[a-z0-9-]{1,15})?$"
+);
 text!(Ipv4Net, "An IPv4 subnet.", "^[0-9]{1,3}(\\.[0-9]{1,3}){3}/[0-9]{1,2}$");
 text!(Ipv6Net, "An IPv6 prefix.", "^[0-9a-f:]+/[0-9]{1,3}$");
 
@@ -109,7 +113,10 @@ mod tests {
             &["web", "1a", "a-b", "1-2", "a", &"a".repeat(63)],
             &["", "-a", "a-", "12", "Web", "a.b", &"a".repeat(64)],
         );
-        check::<Port, port::Port>(&["tcp/3000", "udp/53:dns"], &["tcp/", "sctp/1", "tcp/1:", "tcp/1:HTTP"]);
+        check::<Port, port::Port>(
+            &["tcp/3000", "udp/53:dns", "80", "53/udp"],
+            &["tcp/", "sctp/1", "tcp/1:", "tcp/1:HTTP"],
+        );
         check::<Ipv4Net, ipnet::Ipv4Net>(&["10.240.0.0/22"], &["10.240.0.0", "10.240/22"]);
         check::<Ipv6Net, ipnet::Ipv6Net>(&["fd00::/48"], &["fd00::", "10.0.0.0/8"]);
     }

@@ -10,7 +10,7 @@ use crate::text::{count, duration};
 
 #[derive(Debug, clap::Args)]
 pub struct InviteArgs {
-    /// How long the token is valid: a number with s, m, h or d, up to 30d
+    /// How long the token is valid: such as 90m, 1h30m or 2d, up to 30d
     #[arg(long, default_value = "1h", value_parser = seconds)]
     ttl: u64,
     /// How many hosts may join with the token
@@ -38,12 +38,9 @@ pub fn text(invitation: &Invitation, ttl_s: u64) -> Vec<String> {
 
 /// Reads a duration such as `90m`.
 fn seconds(text: &str) -> Result<u64, String> {
-    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400)];
-    let read = units.iter().find_map(|(unit, size)| {
-        let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
-        number.checked_mul(*size)
-    });
-    read.ok_or_else(|| "expected a number with s, m, h or d, such as 90m".to_owned())
+    let read = humantime::parse_duration(text.trim());
+    read.map(|duration| duration.as_secs())
+        .map_err(|_| "expected numbers with s, m, h or d, such as 90m or 1h30m".to_owned())
 }
 
 #[cfg(test)]
@@ -52,10 +49,18 @@ mod tests {
 
     #[test]
     fn durations_have_a_unit() {
-        for (text, expected) in [("45s", 45), ("90m", 5400), ("1h", 3600), ("2d", 172_800)] {
+        for (text, expected) in [
+            ("45s", 45),
+            ("90m", 5400),
+            ("1h", 3600),
+            ("2d", 172_800),
+            ("1h30m", 5400),
+            ("1.5h", 5400),
+            ("2 days", 172_800),
+        ] {
             assert_eq!(seconds(text), Ok(expected));
         }
-        for text in ["", "1", "h", "-1h", "1w", "99999999999999999999d", "999999999999999999d"] {
+        for text in ["", "1", "h", "-1h", "1x", "99999999999999999999d", "999999999999999999d"] {
             assert!(seconds(text).is_err(), "{text}");
         }
     }

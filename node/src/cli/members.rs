@@ -49,8 +49,8 @@ pub struct What {
     /// IPv4 address [default: the one it had last, or any free one]
     #[arg(long)]
     pub address: Option<Ipv4Addr>,
-    /// Port to publish as an SRV record, for example tcp/3000 or udp/53:dns; can be repeated
-    #[arg(long = "publish", value_name = "PROTOCOL/PORT[:NAME]")]
+    /// Port to publish as an SRV record, for example 3000, tcp/3000 or udp/53:dns; can be repeated
+    #[arg(long = "publish", value_delimiter = ',', value_name = "PROTOCOL/PORT[:NAME]")]
     pub ports: Vec<Port>,
     /// Whether all containers in the network can resolve public names [default: unchanged, or on for a new network]
     #[arg(long)]
