@@ -6,6 +6,7 @@
 mod discovery;
 mod malformed;
 mod network;
+mod prefixed_names;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -386,8 +387,9 @@ struct Versioned<'a, T> {
 /// Encodes a record with its fields sorted. A host that does not recognize some fields can then re-encode the record
 /// byte for byte, which keeps the seal valid.
 fn encode<T: Serialize>(record: &T) -> String {
-    let fields = serde_json::to_value(Versioned { v: FORMAT, record });
-    fields.expect("records are serializable").to_string()
+    let mut fields = serde_json::to_value(Versioned { v: FORMAT, record }).expect("records are serializable");
+    fields.as_object_mut().into_iter().for_each(prefixed_names::hide);
+    fields.to_string()
 }
 
 fn decode<T: DeserializeOwned>(key: &Key, value: &str) -> Result<T, MalformedRecord> {
@@ -400,5 +402,6 @@ fn decode<T: DeserializeOwned>(key: &Key, value: &str) -> Result<T, MalformedRec
     if version != u64::from(FORMAT) {
         return Err(MalformedRecord::Version { key: key.clone(), version });
     }
+    prefixed_names::restore(&mut fields);
     serde_json::from_value(fields.into()).map_err(malformed)
 }

@@ -33,8 +33,23 @@ pub(super) fn is_valid(text: &str) -> bool {
         && text.bytes().next_back().is_some_and(is_alphanumeric)
         && !is_number(text)
         && !text.strip_prefix("0x").is_some_and(is_hexadecimal)
-        && !PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+        && !is_meant_as_id(text)
         && Uuid::try_parse(text).is_err()
+}
+
+/// Whether a UUID follows the prefix of an id, or the start of one. A mistyped id must not become a new name.
+fn is_meant_as_id(text: &str) -> bool {
+    PREFIXES.iter().filter_map(|prefix| text.strip_prefix(prefix)).any(|rest| {
+        let first = rest.split_once('-').map(|(first, _)| first).unwrap_or_default();
+        Uuid::try_parse(rest).is_ok() || (first.len() == 8 && first.bytes().all(|b| b.is_ascii_hexdigit()))
+    })
+}
+
+impl Name {
+    /// Whether a name starts like an id, as `ap-south` does. Release 3d01b4c refuses such names.
+    pub fn has_id_prefix(text: &str) -> bool {
+        PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+    }
 }
 
 impl NetworkId {
@@ -103,7 +118,7 @@ impl From<AppId> for IdOrName<AppId> {
 impl<Id: FromStr<Err = MalformedId>> FromStr for IdOrName<Id> {
     type Err = MalformedId;
     fn from_str(text: &str) -> Result<Self, MalformedId> {
-        if PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
+        if is_meant_as_id(text) {
             return text.parse().map(IdOrName::Id);
         }
         text.parse().map(IdOrName::Name)
@@ -157,13 +172,24 @@ mod tests {
 
     #[test]
     fn ids_are_read_first_and_names_are_dns_labels() {
-        for text in ["shop", "a", "7zip", "quirky_einstein", "shop-1", "0xyz", "1-2", &"a".repeat(63)] {
+        for text in [
+            "shop",
+            "a",
+            "7zip",
+            "quirky_einstein",
+            "shop-1",
+            "0xyz",
+            "1-2",
+            "ap-south",
+            "pn-1",
+            &"a".repeat(63),
+        ] {
             let written: IdOrName<NetworkId> = text.parse().unwrap();
             assert_eq!(written.name().map(Name::as_str), Some(text));
             assert_eq!(written.to_string(), text);
         }
         for (text, says) in [
-            ("pn-1", "network id \"pn-1\" is malformed: expected pn-<uuid>"),
+            ("pn-ad0fd6a1-d0", "network id \"pn-ad0fd6a1-d0\" is malformed: expected pn-<uuid>"),
             (AP, "expected pn-<uuid>"),
             ("Shop", "name \"Shop\" is malformed: expected 1 to 63 characters from a-z"),
             ("a.b", "name"),

@@ -37,6 +37,12 @@ impl Discovery {
             bytes <= SHARED_BYTES
         };
         self.project = self.project.filter(|name| fits(quoted(name.as_str())));
+        // These names are published last, in a list of their own.
+        let is_prefixed = |name: &Name| Name::has_id_prefix(name.as_str());
+        self.aliases.sort_by_key(is_prefixed);
+        if self.aliases.iter().any(is_prefixed) {
+            fits(r#""aliases2":[],"#.len());
+        }
         self.aliases.retain(|name| fits(quoted(name.as_str())));
         fits(r#""dotted_names":[],"#.len());
         self.dotted_names.retain(|name| fits(quoted(name.as_str())));

@@ -47,7 +47,8 @@ pub fn is_asked() -> bool {
 pub fn run(print: impl Fn(&str)) -> ExitCode {
     let socket = std::env::var_os("WARREN_SOCKET").unwrap_or_else(|| crate::config::DEFAULT_SOCKET.into());
     let client = Client::new(socket.into());
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<String> =
+        std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let mut text = String::new();
     // `info` has no input.
@@ -284,7 +285,7 @@ mod tests {
             (vec!["setup", "/run/netns/x"], json!({}), "invalid netavark request"),
             (vec!["setup", "/run/netns/x"], exec(json!({ "app": "a.b" })), "option app"),
             (vec!["setup"], json!({}), "expected a netavark command"),
-            (vec!["teardown", "/run/netns/x"], exec(json!({ "network": "pn-1" })), "option network"),
+            (vec!["teardown", "/run/netns/x"], exec(json!({ "network": "pn-ad0fd6a1-1" })), "option network"),
             (vec!["jump"], json!({}), "expected a netavark command"),
         ] {
             let error = answer(&client, &arguments, &input.to_string()).unwrap_err();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gossip::id::Name;
+use gossip::id::{AppId, IdOrName, Name};
 use gossip::record::Discovery;
 
 use crate::attach::{MemberSpec, app_of_container};
@@ -87,7 +87,7 @@ fn escaped(name: &str) -> String {
 }
 
 fn project_name(project: &str) -> Option<Name> {
-    project.parse().or_else(|_| escaped(project).parse()).ok()
+    project.parse().ok().filter(|_| !Name::has_id_prefix(project)).or_else(|| escaped(project).parse().ok())
 }
 
 /// Reads the labels of the container `name`. The caller must remove the image's labels first. Without `warren.app`, the
@@ -107,7 +107,11 @@ pub(in crate::integrations) fn naming(
         (Some(app), _) => app.parse().map_err(|e| unread("app", &e))?,
         (None, service) => {
             let name = service.map_or(name, String::as_str);
-            app_of_container(name).or_else(|_| app_of_container(&escaped(name)))?
+            // Release 3d01b4c escaped names such as `ap-proxy`. The app keeps that name; the alias has the plain one.
+            let is_escaped =
+                |app: &IdOrName<AppId>| app.name().is_some_and(|app| Name::has_id_prefix(app.as_str()));
+            let plain = app_of_container(name).ok().filter(|app| !is_escaped(app));
+            plain.map_or_else(|| app_of_container(&escaped(name)), Ok)?
         }
     };
     // A one-off container inherits its service's labels. Give it the process type `run`, so that it does not receive
