@@ -40,6 +40,7 @@ mod seeds;
 mod snapshot;
 mod spread;
 mod task;
+pub mod text_file;
 mod transport;
 pub mod trust;
 pub mod view;

@@ -7,6 +7,7 @@
 pub mod authority;
 pub mod certificate;
 pub mod key;
+mod pem;
 pub mod statement;
 mod store;
 

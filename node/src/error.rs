@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::text::printable;
+use crate::text::{printable, quotable};
 
 /// Why a request or a command failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -112,7 +112,7 @@ impl Error {
     /// Creates an error without a hint. The message is reduced to one printable line, because container runtimes print
     /// it and it may contain text from a label or from another host.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error { kind, message: printable(&message.into()).into_owned(), hint: None }
+        Error { kind, message: printable(&quotable(&message.into())).into_owned(), hint: None }
     }
 
     /// The request is invalid.
@@ -152,16 +152,16 @@ impl Error {
 
     /// Adds a hint that says what to do next.
     pub fn hint(mut self, hint: impl Into<String>) -> Error {
-        self.hint = Some(printable(&hint.into()).into_owned());
+        self.hint = Some(printable(&quotable(&hint.into())).into_owned());
         self
     }
 }
 
 impl From<anyhow::Error> for Error {
-    /// Preserves the hint. Also preserves line breaks in the message, because a TOML error quotes the offending line.
+    /// Preserves the hint.
     fn from(error: anyhow::Error) -> Error {
         let hint = error.downcast_ref::<Error>().and_then(|error| error.hint.clone());
-        Error { kind: ErrorKind::Failed, message: format!("{error:#}"), hint }
+        Error { hint, ..Error::failed(format!("{error:#}")) }
     }
 }
 

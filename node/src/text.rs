@@ -23,6 +23,47 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     shown.into()
 }
 
+/// The most characters in an error.
+const MESSAGE_CHARS_MAX: usize = 2000;
+
+/// Replaces tokens and private keys, which people put in the wrong place by mistake.
+pub fn without_secrets(message: &str) -> String {
+    let is_token = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let text = without(message, "wr1.", "TOKEN", |rest| rest.find(|c| !is_token(c)).unwrap_or(rest.len()));
+    without(&text, "-----BEGIN PRIVATE KEY-----", "PRIVATE-KEY", |rest| {
+        let end = "-----END PRIVATE KEY-----";
+        rest.find(end).map_or(rest.len(), |at| at + end.len())
+    })
+}
+
+/// Makes a message that quotes input fit to show: removes secrets, and cuts a long middle.
+pub fn quotable(message: &str) -> String {
+    let text = without_secrets(message);
+    let length = text.chars().count();
+    if length <= MESSAGE_CHARS_MAX {
+        return text;
+    }
+    let (head, tail) = (text.chars().take(200), text.chars().skip(length - 300));
+    head.chain(" [cut] ".chars()).chain(tail).collect()
+}
+
+/// Replaces each secret that begins with `start` by `name`. `length` measures the rest of the secret.
+fn without(text: &str, start: &str, name: &str, length: impl Fn(&str) -> usize) -> String {
+    let mut parts = text.split(start);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |shown, rest| match length(rest) {
+        // Too short for a secret: a message may explain the format.
+        ..16 => shown + start + rest,
+        length => shown + name + &rest[length..],
+    })
+}
+
+/// The environment variables that are UTF-8. No other can be meant for warren.
+pub fn environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
 /// Controls (C0, DEL, C1), line separators, and bidirectional formatting characters (UAX #9).
 fn is_control(c: char) -> bool {
     let turns =
@@ -115,5 +156,20 @@ mod tests {
         let value = serde_json::json!({ "name": "\u{9b}\u{202e}\x1b\n" });
         let shown = printable(&value.to_string()).into_owned();
         assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), value);
+    }
+
+    #[test]
+    fn messages_lose_secrets_and_long_input() {
+        let key = "-----BEGIN PRIVATE KEY----- MC4CAQAwBQYDK2VwBCIEI -----END PRIVATE KEY-----";
+        for (message, expected) in [
+            ("run `sudo warren up wr1.k7QfZk7QfZ-k7QfZ_k7QfZ`", "run `sudo warren up TOKEN`"),
+            ("copy it from `wr1.` on", "copy it from `wr1.` on"),
+            (&format!("cannot read {key}: no such file"), "cannot read PRIVATE-KEY: no such file"),
+            (&format!("cannot read {}", &key[..50]), "cannot read PRIVATE-KEY"),
+        ] {
+            assert_eq!(quotable(message), expected);
+        }
+        let cut = quotable(&format!("host is {}: too long", "é".repeat(100_000)));
+        assert!(cut.starts_with("host is é") && cut.ends_with("é: too long") && cut.chars().count() < 600);
     }
 }

@@ -7,7 +7,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use blake2::{Blake2b512, Digest as _};
 use ring::signature::{ED25519, UnparsedPublicKey};
 pub use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -15,6 +14,7 @@ use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::FromDer;
 
 use super::key::VerifyingKey;
+use super::pem;
 use crate::id::{HostId, Region};
 
 /// The DNS name in every host certificate. rustls requires one; the host's name is in the `warren://` URI.
@@ -173,7 +173,7 @@ pub fn to_pem(certificate: &CertificateDer<'_>) -> String {
 /// # Errors
 /// The text contains no certificate or is not valid PEM.
 pub fn from_pem(text: &str) -> Result<CertificateDer<'static>, String> {
-    CertificateDer::from_pem_slice(text.as_bytes()).map_err(|error| error.to_string())
+    pem::first(text, "CERTIFICATE").map(Into::into)
 }
 
 /// Reads the first certificate of a PEM file.
@@ -181,7 +181,7 @@ pub fn from_pem(text: &str) -> Result<CertificateDer<'static>, String> {
 /// # Errors
 /// The file cannot be read, contains no certificate, or is not valid PEM.
 pub fn from_pem_file(path: &Path) -> Result<CertificateDer<'static>, String> {
-    CertificateDer::from_pem_file(path).map_err(|error| error.to_string())
+    from_pem(&pem::open(path)?)
 }
 
 /// Reads all certificates of a PEM file.
@@ -189,7 +189,7 @@ pub fn from_pem_file(path: &Path) -> Result<CertificateDer<'static>, String> {
 /// # Errors
 /// The file cannot be read or is not valid PEM.
 pub fn all_from_pem_file(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(|error| error.to_string())
+    Ok(pem::blocks(&pem::open(path)?, "CERTIFICATE")?.into_iter().map(Into::into).collect())
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, MalformedCertificate> {

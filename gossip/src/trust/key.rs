@@ -6,7 +6,6 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde::{Deserialize, Serialize};
 
@@ -147,10 +146,9 @@ impl SigningKey {
     /// # Errors
     /// Returns a description of the problem if the file is unreadable or does not contain an Ed25519 key.
     pub fn from_pem_file(path: &Path) -> Result<Self, String> {
-        let der = PrivateKeyDer::from_pem_file(path).map_err(|error| error.to_string())?;
+        let der = &super::pem::first(&super::pem::open(path)?, "PRIVATE KEY")?;
         // PKCS #8 v2 appends the public key and has different length and version bytes, but the seed is at the same
         // offset.
-        let der = der.secret_der();
         let is_ed25519 = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).is_ok();
         let seed = der.get(PKCS8_PREFIX.len()..).and_then(|rest| rest.first_chunk());
         match seed.filter(|_| is_ed25519) {
@@ -228,10 +226,30 @@ mod tests {
         let read = SigningKey::from_pem_file(file.path()).unwrap();
         assert_eq!(read.verifying_key(), key.verifying_key());
         let ecdsa = rcgen::KeyPair::generate().unwrap().serialize_pem();
-        for (text, expected) in [("", "no items"), (&ecdsa, "not an Ed25519 key")] {
+        for (text, expected) in [("", "no PRIVATE KEY block"), (&ecdsa, "not an Ed25519 key")] {
             std::fs::write(file.path(), text).unwrap();
             let error = SigningKey::from_pem_file(file.path()).unwrap_err();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_key_file_is_read_in_any_layout_and_never_quoted() {
+        let (file, key) = (tempfile::NamedTempFile::new().unwrap(), SigningKey::from_seed([7; 32]));
+        let read = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            SigningKey::from_pem_file(file.path()).map(|key| key.verifying_key())
+        };
+        let pem = key.to_pem();
+        for newline in ["", " ", "\r\n", "\\n", "\n    "] {
+            let text = format!("\u{feff}\"{}\"", pem.replace('\n', newline));
+            assert_eq!(read(&text), Ok(key.verifying_key()), "{newline:?}");
+        }
+        for at in 0..pem.trim_end().len() {
+            for damaged in [pem[..at].to_owned(), format!("{}!{}", &pem[..at], &pem[at + 1..])] {
+                let error = read(&damaged).unwrap_err();
+                assert!(error.len() < 60 && !error.contains(|c: char| c.is_ascii_digit()), "{error}");
+            }
         }
     }
 }

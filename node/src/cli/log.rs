@@ -9,7 +9,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::error::Error;
-use crate::text::printable;
+use crate::text::{printable, without_secrets};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct LogArgs {
@@ -78,7 +78,7 @@ impl Write for Lines {
 }
 
 fn line(event: &[u8]) -> String {
-    printable(String::from_utf8_lossy(event).trim_end_matches('\n')).into_owned() + "\n"
+    printable(&without_secrets(String::from_utf8_lossy(event).trim_end_matches('\n'))).into_owned() + "\n"
 }
 
 #[cfg(test)]

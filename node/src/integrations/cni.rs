@@ -8,7 +8,6 @@ mod names;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -124,12 +123,11 @@ pub fn is_asked() -> bool {
 
 /// Handles the runtime's call.
 pub fn run(print: impl Fn(&str)) -> ExitCode {
-    let mut text = String::new();
     let environment: BTreeMap<String, String> =
-        std::env::vars().filter(|(name, _)| name.starts_with("CNI_")).collect();
-    let read = std::io::stdin().read_to_string(&mut text);
+        crate::text::environment().filter(|(name, _)| name.starts_with("CNI_")).collect();
+    let read = gossip::text_file::read(std::io::stdin());
     let read = read.map_err(|e| CniError::new(UNDECODABLE, format!("cannot read standard input: {e}")));
-    let config = read.and_then(|_| config(&text, &environment));
+    let config = read.and_then(|text| config(&text, &environment));
     let version = config.as_ref().map_or(VERSIONS[2], |config| config.cni_version.as_str()).to_owned();
     match config.and_then(|config| Invocation { environment, config }.answer()) {
         Ok(None) => ExitCode::SUCCESS,
