@@ -31,6 +31,8 @@ pub struct Counters {
     frames: Mutex<BTreeMap<&'static str, u64>>,
     /// When each fault of each host was logged.
     logged: Mutex<BTreeMap<(String, &'static str), Instant>>,
+    /// When and why another host last refused this host's name.
+    name_refused: Mutex<Option<(Instant, String)>>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -102,6 +104,17 @@ impl Counters {
     /// Counts a rejected connection.
     pub(crate) fn rejected(&self, reason: &'static str) {
         self.add("gossip_connections_rejected_total", vec![("reason", reason)], 1);
+    }
+
+    pub(crate) fn set_name_refused(&self, why: &str) {
+        *self.name_refused.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((Instant::now(), why.to_owned()));
+    }
+
+    /// Why another host has refused this host's name within the last minute.
+    pub fn name_refused(&self) -> Option<String> {
+        let last = self.name_refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        last.filter(|(at, _)| at.elapsed() < LOG_PAUSE).map(|(_, why)| why)
     }
 
     /// Counts an incoming connection.

@@ -21,6 +21,8 @@ pub(crate) struct VerifiedCertificate {
     /// The certificate as its host publishes it.
     pub(crate) text: String,
     pub(crate) key: VerifyingKey,
+    /// The start of its validity, in seconds since 1970.
+    pub(crate) since: i64,
     /// The authorities that it was verified with.
     pub(crate) authorities: AuthoritiesVersion,
 }

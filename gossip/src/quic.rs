@@ -41,9 +41,9 @@ use crate::wire::{
 };
 use admission::OpenJoins;
 use hello::{DONE, Ended, Hello, REFUSED};
-use join::JoinQuestion;
+use join::{JoinListener, JoinQuestion};
 use peer::{ConnectionState, Established, HostConnection};
-use serve::Job;
+use serve::{Callers, Job};
 use socket::Socket;
 
 /// Timeout for the handshake and the hello, which take a few round trips.
@@ -152,7 +152,7 @@ impl Quic {
             tasks: Mutex::default(),
         });
         shared.spawn(serve::run_codec(shared.clone(), codec));
-        shared.spawn(serve::accept(shared.clone()));
+        shared.spawn(serve::accept(shared.clone(), shared.endpoint.clone(), Callers::All));
         Ok(Self { shared })
     }
 }
@@ -240,6 +240,20 @@ impl Quic {
         self.shared.joins.pop().await
     }
 
+    /// Receives such requests at a further address too.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub fn listen_for_joins(
+        &self,
+        address: SocketAddr,
+        identity: &Identity,
+    ) -> std::io::Result<JoinListener> {
+        let listener = JoinListener::bind(address, identity)?;
+        self.shared.spawn(serve::accept(self.shared.clone(), listener.0.clone(), Callers::JoiningHosts));
+        Ok(listener)
+    }
+
     async fn ask_over(&self, established: &Established, body: &[u8]) -> Result<Vec<u8>, Ended> {
         let (mut send, mut recv) = established.connection.open_bi().await.map_err(Ended::from_connection)?;
         send.write_all(&[serve::REQUEST]).await?;
@@ -305,6 +319,7 @@ impl Shared {
             Ok(established) => self.spawn(serve::connection(self.clone(), established, Some(peer.clone()))),
             Err(ended) => {
                 self.report_rejection(peer.address, &ended);
+                self.note_refusal(&ended);
                 return Err(ended);
             }
         }
@@ -353,7 +368,7 @@ impl Shared {
     async fn identify(&self, connection: &quinn::Connection) -> Result<Hello, Ended> {
         let own = Hello { trust: self.trust.current().fingerprint(), ..self.own.clone() };
         let hello = hello::exchange(connection, &own).await?;
-        let certificate = distrust::verify(connection, &self.trust.current()).map_err(Ended::ByUs)?;
+        let certificate = distrust::verify(connection, &self.trust).map_err(Ended::ByUs)?;
         hello::check(&self.own, &hello, (certificate.region, certificate.host)).map_err(Ended::ByUs)?;
         Ok(hello)
     }
@@ -431,6 +446,13 @@ impl Shared {
         let is_simultaneous = old.hello.incarnation == new.hello.incarnation
             && new.opened_at < old.opened_at + 2 * HANDSHAKE_BOUND;
         is_simultaneous && old.dialled != new.dialled && old.dialled == own_is_lower
+    }
+
+    /// Remembers that an authenticated host has refused this host's name.
+    fn note_refusal(&self, ended: &Ended) {
+        if let Ended::ByPeer(Rejection::Name(why)) = ended {
+            self.counters.set_name_refused(why);
+        }
     }
 
     /// Counts a rejection, and logs it unless it was logged recently.

@@ -56,17 +56,20 @@ pub(crate) enum InvalidSeal {
     Untrusted(#[from] Untrusted),
     #[error("the certificate in the records belongs to {0}")]
     OtherHost(HostId),
+    #[error("the host's name has passed to another machine")]
+    Replaced,
     #[error("the seal does not match the records")]
     Signature,
 }
 
 impl InvalidSeal {
-    /// Whether the sender must have forged the records. An honest sender may not know of a recent revocation or a new
-    /// CA.
+    /// Whether the sender must have forged the records. An honest sender may not know of a recent revocation, a new CA
+    /// or a new machine.
     pub(crate) fn is_forgery(&self) -> bool {
         !matches!(
             self,
             InvalidSeal::Untrusted(Untrusted::Revoked(_) | Untrusted::Authority | Untrusted::Time { .. })
+                | InvalidSeal::Replaced
         )
     }
 }
@@ -184,11 +187,15 @@ impl SealVerifier {
         if known.is_none_or(|known| known.text != text || known.authorities != authorities) {
             let verify = || verify_certificate(trust, (self.now_ns)(), node_id, text);
             let certificate = self.interner.certificate(&(node_id, text, authorities), verify)?;
+            self.trust.note_certificate(node_id, certificate.key, certificate.since);
             self.hosts.insert(node_id.to_owned(), VerifiedHost { certificate, last: Default::default() });
         }
         let host = self.hosts.get_mut(node_id).expect("the entry exists or was just inserted");
         match trust.revoked().get(&host.certificate.key) {
             Some(revocation) => Err(Untrusted::Revoked(revocation.clone()).into()),
+            None if self.trust.is_replaced(node_id, &host.certificate.key, host.certificate.since) => {
+                Err(InvalidSeal::Replaced)
+            }
             None => Ok(host),
         }
     }
@@ -208,7 +215,12 @@ fn verify_certificate(
     // Ignore expiry here: an expired certificate blocks new connections, but records published earlier stay valid.
     let now = i64::try_from(now_ns / 1_000_000_000).unwrap_or(i64::MAX);
     let key = trust.verify(&der, &[], now.max(validity.from).min(validity.to))?.key;
-    Ok(VerifiedCertificate { text: text.to_owned(), key, authorities: trust.authorities_version() })
+    Ok(VerifiedCertificate {
+        text: text.to_owned(),
+        key,
+        since: validity.from,
+        authorities: trust.authorities_version(),
+    })
 }
 
 #[cfg(test)]

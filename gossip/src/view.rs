@@ -202,6 +202,12 @@ impl View {
         self.hosts.iter().filter(|(host, _)| !self.removed_hosts.contains_key(host))
     }
 
+    /// The hosts that can issue certificates, except those that were removed or have expired.
+    pub fn issuers(&self) -> impl Iterator<Item = (&HostId, &Host)> {
+        self.remaining_hosts()
+            .filter(|(_, host)| host.records.host.issues && host.liveness != Liveness::Expired)
+    }
+
     /// The hosts that are up, and whose members can therefore appear in DNS.
     pub fn hosts_up(&self) -> impl Iterator<Item = (&HostId, &Host)> {
         self.hosts.iter().filter(|(_, host)| host.liveness.is_up())
@@ -275,13 +281,18 @@ pub struct KnownHost {
 }
 
 impl KnownHost {
-    /// Its tunnel endpoint's address, if its `host` record is readable.
-    pub fn vtep(&self) -> Option<IpAddr> {
+    /// Its `host` record, if that is readable.
+    pub fn host_record(&self) -> Option<HostRecord> {
         let value = self.key_values.get(&Key::Host.to_string())?;
         match Record::decode(&self.host.node_id(), &Key::Host.to_string(), value) {
-            Ok(Record::Host(record)) => Some(record.vtep),
+            Ok(Record::Host(record)) => Some(record),
             _ => None,
         }
+    }
+
+    /// Its tunnel endpoint's address.
+    pub fn vtep(&self) -> Option<IpAddr> {
+        self.host_record().map(|record| record.vtep)
     }
 }
 

@@ -27,6 +27,11 @@ pub trait Kernel: Send + Sync + 'static {
     /// Errors: [`Error::NoSuchAddress`].
     fn underlay_mtu(&self, address: IpAddr) -> impl Future<Output = Result<u32, Error>> + Send;
 
+    /// The IPv4 destinations that the host has routes to, apart from default routes.
+    fn host_routes(&self) -> impl Future<Output = Result<Vec<ipnet::Ipv4Net>, Error>> + Send {
+        std::future::ready(Ok(Vec::new()))
+    }
+
     /// Waits until a link, address or route of the host may have changed. Cancel safe.
     fn underlay_changed(&self) -> impl Future<Output = ()> + Send;
 
@@ -127,6 +132,10 @@ impl<K: Kernel> Kernel for Arc<K> {
 
     fn underlay_mtu(&self, address: IpAddr) -> impl Future<Output = Result<u32, Error>> + Send {
         (**self).underlay_mtu(address)
+    }
+
+    fn host_routes(&self) -> impl Future<Output = Result<Vec<ipnet::Ipv4Net>, Error>> + Send {
+        (**self).host_routes()
     }
 
     fn underlay_changed(&self) -> impl Future<Output = ()> + Send {

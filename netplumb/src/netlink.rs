@@ -9,6 +9,7 @@ mod echo;
 mod link;
 mod neighbour;
 mod observe;
+pub mod port_probe;
 pub(crate) mod probe;
 mod route;
 mod search;
@@ -26,7 +27,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub use underlay::{default_address, source_address, underlay_mtu};
+pub use underlay::{
+    default_address, delivery_error, host_addresses, host_routes, is_reachable, source_address, underlay_mtu,
+};
 
 use crate::engine::EngineClient;
 use crate::error::Error;
@@ -143,6 +146,10 @@ impl Kernel for NetlinkKernel {
 
     async fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
         self.blocking(move |host| host.underlay_mtu(address)).await
+    }
+
+    async fn host_routes(&self) -> Result<Vec<ipnet::Ipv4Net>, Error> {
+        self.blocking(|host| underlay::routes_at(&mut lock(&host.underlay))).await
     }
 
     async fn underlay_changed(&self) {

@@ -37,9 +37,11 @@ mod event_log;
 pub(crate) mod fixtures;
 mod handle;
 mod host_changes;
+mod host_names;
 mod host_requests;
 mod issue;
 mod join;
+mod joining_hosts;
 #[cfg(test)]
 mod joining_tests;
 mod leave;
@@ -47,6 +49,7 @@ mod network_change;
 mod networks;
 mod pending_attaches;
 mod persist;
+mod port_probes;
 mod reconcile;
 mod recover;
 mod region;
@@ -77,7 +80,7 @@ pub use attach::Propagation;
 pub use diagnose::ping;
 pub use handle::Handle;
 pub use host_requests::DiagnosticRequest;
-pub use issue::answer_joining_hosts;
+pub use joining_hosts::answer_joining_hosts;
 pub use network_change::NetworkChange;
 pub use shutdown::Agent;
 pub use start::{Environment, start};
@@ -161,11 +164,19 @@ struct Settings {
     boot_id: String,
     /// The address at which other hosts reach this agent.
     advertise: SocketAddr,
+    /// The tunnel endpoint that other hosts send to.
+    vtep: SocketAddr,
 }
 
 impl Settings {
     fn new(config: &Config, timings: gossip::Timings, boot_id: String) -> Self {
-        Self { timings, cool_down: config.cool_down(), boot_id, advertise: config.gossip.advertise }
+        Self {
+            timings,
+            cool_down: config.cool_down(),
+            boot_id,
+            advertise: config.gossip.advertise,
+            vtep: config.underlay.published(),
+        }
     }
 }
 
@@ -280,8 +291,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         self.request_own_members();
         self.release_unused_endpoints();
         self.rotate_old_keys();
-        self.release_names();
-        if self.expire_removed_hosts()
+        if self.release_names()
+            | self.note_issuers()
+            | self.expire_removed_hosts()
             | self.expire_removed_networks()
             | self.resources.disputes.tick(Instant::now())
         {

@@ -27,6 +27,7 @@ mod rotate_keys;
 mod routes;
 mod status;
 mod traffic;
+mod trust_problems;
 mod warnings;
 
 use std::convert::Infallible;

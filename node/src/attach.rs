@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
-pub use subnet_check::{SubnetCheck, nets, new_subnet};
+pub use subnet_check::{SubnetCheck, hidden_routes, nets, nets_of_hosts, new_subnet};
 
 use crate::error::Error;
 use crate::schema;

@@ -103,7 +103,7 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
             span(now - validity.to)
         );
         return Some(Error::failed(message).hint(
-            "run `warren invite` on another host, then `warren up` with the token here; or check this machine's clock",
+            "run `warren invite` on an issuer, then `warren up` with the token here; or check this machine's clock",
         ));
     }
     if now < validity.from {
@@ -115,7 +115,7 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
             "the certificate expires in {} and has not been renewed",
             span(validity.to - now)
         ))
-        .hint("start the agent on a host that can issue certificates, or use `warren region issue`")
+        .hint("start the agent on an issuer, or copy ca.key to a host's state directory, or use `warren region issue`")
     })
 }
 
@@ -124,7 +124,8 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
 pub struct Certificates {
     /// This host's identity. A renewal replaces its certificate.
     pub identity: Arc<Identity>,
-    config: Arc<Config>,
+    /// The configuration that names the files.
+    pub config: Arc<Config>,
     renewal_error: Arc<Mutex<Option<String>>>,
 }
 

@@ -1,6 +1,5 @@
 //! The command line.
 
-mod address;
 mod agent;
 mod certificate;
 mod config;
@@ -44,6 +43,7 @@ use crate::config::DEFAULT_SOCKET;
 use crate::error::Error;
 use crate::integrations::{cni, hook, netavark};
 use crate::store::DirStore;
+use crate::text::quotable;
 
 /// Private networks for containers, without a controller.
 #[derive(Debug, Parser)]
@@ -159,8 +159,17 @@ pub fn main() -> ExitCode {
 }
 
 fn run_with(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    // On usage errors, clap prints the usage and exits with 2.
-    let cli = Cli::parse_from(arguments);
+    let cli = Cli::try_parse_from(arguments).unwrap_or_else(|error| {
+        let text = error.to_string();
+        match quotable(&text) {
+            // clap quotes the wrong argument.
+            shown if error.use_stderr() && text.starts_with("error") && shown != text => {
+                clap::Error::raw(error.kind(), shown.trim_start_matches("error: ")).exit()
+            }
+            // Prints the usage or the help, and exits with 2 or 0.
+            _ => error.exit(),
+        }
+    });
     match dispatch(cli) {
         Ok(code) => code,
         Err(error) => {

@@ -1,6 +1,7 @@
 //! The agent's configuration. Flags override environment variables, which override the file.
 
 mod file;
+mod lists;
 #[cfg(test)]
 pub(crate) mod reference;
 mod sources;
@@ -9,8 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use gossip::id::{HostId, Region};
+use gossip::text_file;
 
 use self::file::ConfigFile;
 use crate::error::Error;
@@ -78,6 +79,8 @@ pub struct Config {
     pub unguarded: bool,
     /// Values derived from the other settings; the file cannot set them.
     pub thresholds: Thresholds,
+    /// The file that was loaded, and its settings at that time.
+    pub(crate) loaded: Option<(PathBuf, toml::Table)>,
 }
 
 /// Finds the underlay address of a host that has none configured, given the state directory and the seeds.
@@ -143,20 +146,31 @@ impl Tls {
 /// The network between the hosts.
 #[derive(Debug, Clone)]
 pub struct Underlay {
-    /// The address at which other hosts reach this one.
+    /// The local address of the tunnels. Other hosts reach this one there, unless `public` is set.
     pub address: IpAddr,
     /// The configuration key that sets the address. If there is none, the agent detects the address and tracks changes
     /// to it.
     pub address_key: Option<&'static str>,
+    /// The address that 1:1 NAT maps to `address`.
+    pub public: Option<IpAddr>,
     /// The UDP port for VXLAN.
     pub vxlan_port: u16,
+    /// An upper limit for the MTU, for paths that carry less than the interface.
+    pub mtu: Option<u32>,
 }
 
 impl Underlay {
+    /// The tunnel endpoint that other hosts send to.
+    pub fn published(&self) -> SocketAddr {
+        SocketAddr::new(self.public.unwrap_or(self.address), self.vxlan_port)
+    }
+
     /// Adds a hint to an error about the address.
     pub fn explain(&self, error: &netplumb::Error) -> Error {
         let key = self.address_key.unwrap_or("underlay.address");
-        Error::failed(error.to_string()).hint(format!("set `{key}` to an address of this host"))
+        Error::failed(error.to_string()).hint(format!(
+            "set `{key}` to an address of this host; an address that NAT maps to this host belongs in `underlay.public`"
+        ))
     }
 }
 
@@ -237,7 +251,9 @@ impl Config {
             underlay: Underlay {
                 address: address.ip(),
                 address_key: Some("underlay.address"),
+                public: None,
                 vxlan_port: DEFAULT_VXLAN_PORT,
+                mtu: None,
             },
             dns: Dns { forward: false, ..Dns::default() },
             docker: Docker { plugin: None, socket: none() },
@@ -249,7 +265,15 @@ impl Config {
             rotate_keys: None,
             unguarded: false,
             thresholds: Thresholds::default(),
+            loaded: None,
         }
+    }
+
+    /// The configuration file, if its settings have changed since it was loaded.
+    pub fn changed_file(&self) -> Option<&Path> {
+        let (path, loaded) = self.loaded.as_ref()?;
+        let text = text_file::open(path).ok()?;
+        (text.parse::<toml::Table>().ok().as_ref() != Some(loaded)).then_some(path)
     }
 
     /// The gossip interval, given the number of known hosts.
@@ -277,7 +301,7 @@ impl Config {
             Some(path) => (path.to_owned(), true),
             None => (PathBuf::from(DEFAULT_PATH), false),
         };
-        match std::fs::read_to_string(&path) {
+        match text_file::open(&path) {
             Ok(text) => Config::parse(&path, &text, environment, overrides, find_address),
             Err(e) if !named && e.kind() == std::io::ErrorKind::NotFound => Config::parse(
                 &path,
@@ -291,9 +315,10 @@ impl Config {
                     "{why:#}; the file does not exist: run `warren up`, or pass a configuration with --config"
                 )
             }),
-            Err(e) => Err(e).with_context(|| {
-                format!("cannot read {}: pass the configuration file with --config", path.display())
-            }),
+            Err(e) => anyhow::bail!(
+                "cannot read {}: {e}; pass the configuration file with --config",
+                path.display()
+            ),
         }
     }
 
@@ -308,8 +333,9 @@ impl Config {
         overrides: &[(String, String)],
         find_address: FindAddress<'_>,
     ) -> anyhow::Result<Config> {
-        let table = text.parse::<toml::Table>();
-        let mut table = table.with_context(|| format!("{} is not valid TOML", path.display()))?;
+        let mut table =
+            text.parse::<toml::Table>().map_err(|e| not_toml(path, text, e.message(), e.span()))?;
+        let loaded = Some((path.to_owned(), table.clone()));
         for (variable, value) in environment {
             if let Some(key) = variable.strip_prefix("WARREN_").and_then(sources::key_of_variable) {
                 sources::set(&mut table, key, &value)?;
@@ -322,151 +348,18 @@ impl Config {
             .clone()
             .try_into()
             .map_err(|e| anyhow::anyhow!("{}: {}", path.display(), sources::explain(&e, &table)))?;
-        file.check(path.parent().unwrap_or(Path::new(".")), find_address)
+        Ok(Config { loaded, ..file.check(path.parent().unwrap_or(Path::new(".")), find_address)? })
     }
+}
+
+/// The error for a file that is not TOML. It does not quote the line, because the file may be a key given by mistake.
+pub fn not_toml(path: &Path, text: &str, why: &str, span: Option<std::ops::Range<usize>>) -> Error {
+    let before = span.and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let (line, column) =
+        (before.split('\n').count(), before.chars().rev().take_while(|c| *c != '\n').count() + 1);
+    Error::invalid(format!("{} is not valid TOML: line {line}, column {column}: {why}", path.display()))
+        .hint("correct the file, or move it aside")
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MINIMAL: &str = r#"
-        region = "osc-fr1"
-        host = "host-a"
-        [gossip]
-        listen = "192.0.2.1:7946"
-        [tls]
-        ca = "ca.pem"
-        cert = "/etc/x/host.pem"
-        key = "host.key"
-    "#;
-
-    fn load(text: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> anyhow::Result<Config> {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("agent.toml");
-        std::fs::write(&path, text).unwrap();
-        let own = |(k, v): &(&str, &str)| (k.to_string(), v.to_string());
-        let flags: Vec<_> = flags.iter().map(own).collect();
-        Config::load(Some(&path), environment.iter().map(own), &flags, &|_, seeds| {
-            seeds.first().context("no default route")?;
-            Ok("192.0.2.7".parse()?)
-        })
-    }
-
-    #[test]
-    fn a_minimal_file_gets_defaults() {
-        let config = load(MINIMAL, &[], &[]).unwrap();
-        assert_eq!(config.gossip.advertise, config.gossip.listen);
-        assert_eq!(config.underlay.address.to_string(), "192.0.2.1");
-        assert_eq!(config.underlay.vxlan_port, 4789);
-        assert_eq!(config.dns.listener().to_string(), "127.240.0.53:61053");
-        assert_eq!(config.http.to_string(), "127.0.0.1:9479");
-        assert_eq!(config.socket(), Path::new("/run/warren/warren.sock"));
-        assert_eq!(config.watch, [Path::new("/var/run/docker.sock"), Path::new("/run/podman/podman.sock")]);
-        assert!(config.tls.ca.is_absolute(), "relative paths are resolved against the file's directory");
-        assert_eq!(config.tls.cert, Path::new("/etc/x/host.pem"));
-    }
-
-    #[test]
-    fn addresses_can_be_ipv4_or_ipv6() {
-        let flags =
-            [("gossip.listen", "[2001:db8::1]:7946"), ("gossip.seeds", "[2001:db8::2]:7946,b.example:7946")];
-        let config = load(MINIMAL, &[], &flags).unwrap();
-        assert_eq!(config.underlay.address.to_string(), "2001:db8::1");
-        assert_eq!(config.gossip.seeds.len(), 2);
-        // Listens on all addresses, advertises one of them, and uses another one for tunnels.
-        let any = [
-            ("gossip.listen", "[::]:7946"),
-            ("gossip.advertise", "[2001:db8::1]:7946"),
-            ("underlay.address", "192.0.2.1"),
-        ];
-        assert!(load(MINIMAL, &[], &any).unwrap().underlay.address.is_ipv4());
-    }
-
-    #[test]
-    fn an_address_that_is_not_configured_is_found() {
-        let text = MINIMAL.replace("listen = \"192.0.2.1:7946\"", "seeds = [\"192.0.2.2:7946\"]");
-        let config = load(&text, &[], &[]).unwrap();
-        assert_eq!(config.gossip.listen.to_string(), "192.0.2.7:7946");
-        assert_eq!(config.gossip.advertise, config.gossip.listen);
-        assert_eq!((config.underlay.address, config.underlay.address_key), (config.gossip.listen.ip(), None));
-        // A wildcard address with a custom port does not set the underlay address.
-        let config = load(&text, &[], &[("gossip.listen", "0.0.0.0:7000")]).unwrap();
-        assert_eq!(config.gossip.advertise.to_string(), "192.0.2.7:7000");
-        assert_eq!(config.underlay.address_key, None);
-        // Each of these keys sets the underlay address.
-        for (key, value, listen) in [
-            ("underlay.address", "192.0.2.8", "192.0.2.8:7946"),
-            ("gossip.advertise", "192.0.2.8:7946", "192.0.2.8:7946"),
-            ("gossip.listen", "192.0.2.8:7000", "192.0.2.8:7000"),
-        ] {
-            let config = load(&text, &[], &[(key, value)]).unwrap();
-            assert_eq!(config.gossip.listen.to_string(), listen, "{key}");
-            assert_eq!(config.underlay.address.to_string(), "192.0.2.8", "{key}");
-            assert_eq!(config.underlay.address_key, Some(key));
-        }
-        // The gossip section is optional.
-        let alone = MINIMAL.replace("[gossip]\n        listen = \"192.0.2.1:7946\"", "");
-        assert!(load(&alone, &[], &[]).unwrap_err().to_string().contains("no default route"));
-    }
-
-    #[test]
-    fn flags_override_environment_variables_which_override_the_file() {
-        let environment =
-            [("WARREN_HOST", "host-e"), ("WARREN_GOSSIP_SEEDS", "192.0.2.2:7946, b.example:7946")];
-        let config = load(MINIMAL, &environment, &[("host", "host-f"), ("dns.ttl_s", "7")]).unwrap();
-        assert_eq!(config.host.as_str(), "host-f");
-        assert_eq!(config.gossip.seeds, ["192.0.2.2:7946", "b.example:7946"]);
-        assert_eq!(config.dns.ttl_s, 7);
-    }
-
-    #[test]
-    fn variables_of_containers_are_not_configuration() {
-        assert!(load(MINIMAL, &[("WARREN_NETWORK_ID", "pn-x"), ("WARREN_SOCKET", "/x")], &[]).is_ok());
-    }
-
-    #[test]
-    fn errors_say_what_is_expected() {
-        let cases: &[(&str, &str, &str)] = &[
-            ("", "regoin = \"x\"", "did you mean `region`"),
-            ("", "[gossip]\nlisten = \"192.0.2.1:1\"\nsead = []", "did you mean `seeds`"),
-            ("region = \"osc-fr1\"", "region = \"Fr 1\"", "a-z, 0-9"),
-            ("192.0.2.1:7946", "0.0.0.0:7946", "no default route"),
-            ("[tls]", "advertise = \"0.0.0.0:7946\"\n[tls]", "gossip.advertise"),
-            ("192.0.2.1:7946", "nonsense", "invalid socket address"),
-            ("[tls]", "seeds = [\"b\"]\n[tls]", "not `address:port`"),
-            ("[tls]", "interval_ms = 1\n[tls]", "20 to 60000"),
-            ("[tls]", "advertise = \"[2001:db8::1]:1\"\n[tls]", "different address families"),
-            ("[tls]", "seeds = [\"[2001:db8::1]:1\"]\n[tls]", "expected an IPv4"),
-            ("[tls]", "[underlay]\naddress = \"fe80::1\"\n[tls]", "underlay.address"),
-            ("[tls]", "[dns]\nlisten = \"10.0.0.1\"\n[tls]", "127.0.0.0/8"),
-            ("[tls]", "[tls]\nlifetime_s = 5", "10 to 315360000"),
-            ("[tls]", "[wireguard]\nbackend = \"fast\"\n[tls]", "unknown variant"),
-            ("[tls]", "[wireguard]\nthreads = 0\n[tls]", "1 to 64"),
-            ("[tls]", "[wireguard]\nthreads = 65\n[tls]", "1 to 64"),
-            ("[tls]", "[wireguard]\nrotate_keys_h = 0\n[tls]", "1 to 87600"),
-            ("[tls]", "[tls", "not valid TOML"),
-        ];
-        for (old, new, expected) in cases {
-            let text = if old.is_empty() { format!("{new}\n{MINIMAL}") } else { MINIMAL.replace(old, new) };
-            // Replace the existing `[gossip]` section, because the TOML parser rejects duplicate sections.
-            let text = if new.starts_with("[gossip]") {
-                MINIMAL.replace("[gossip]\n        listen = \"192.0.2.1:7946\"", new)
-            } else {
-                text
-            };
-            let error = format!("{:#}", load(&text, &[], &[]).unwrap_err());
-            assert!(error.contains(expected), "{new:?} gave {error:?}, expected {expected:?}");
-        }
-    }
-
-    #[test]
-    fn the_file_of_the_config_flag_must_exist() {
-        let error =
-            Config::load(Some(Path::new("/nonexistent/agent.toml")), std::iter::empty(), &[], &|_, _| {
-                unreachable!("the file is read first")
-            })
-            .unwrap_err();
-        assert!(error.to_string().contains("--config"));
-    }
-}
+mod tests;

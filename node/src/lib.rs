@@ -4,6 +4,7 @@
 //! view. Pure functions ([`projection`]) turn the view into the desired kernel state and into DNS zones. Requests
 //! arrive through the API ([`api`]) and from container runtimes ([`integrations`]).
 
+pub mod address;
 pub mod agent;
 pub mod allocation;
 pub mod api;
@@ -20,6 +21,7 @@ pub mod http;
 pub mod integrations;
 pub mod metrics;
 pub mod model;
+pub mod port_probe;
 pub mod projection;
 #[cfg(test)]
 mod reference;

@@ -158,6 +158,11 @@ impl Metrics {
         let _ = self.gossip.set(counters);
     }
 
+    /// See [`gossip::Counters::name_refused`].
+    pub fn name_refused(&self) -> Option<String> {
+        self.gossip.get()?.name_refused()
+    }
+
     /// Adds the resolver's counters.
     pub fn set_resolver(&self, counters: Arc<resolver::Counters>) {
         let _ = self.resolver.set(counters);

@@ -20,7 +20,9 @@ use gossip::{KnownHost, View};
 use crate::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId};
 use crate::state::Event;
 
-pub use directory::{DirStore, forget_region, known_hosts, lock_directory};
+pub use directory::{
+    DirStore, forget_region, known_hosts, lock_directory, reached_address, save_reached_address,
+};
 pub use file::{is_disk_full, write_public, write_whole};
 pub use memory::MemoryStore;
 

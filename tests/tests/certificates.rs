@@ -6,7 +6,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use gossip::invitation::{JoinRefused, Token, request_certificate};
+use gossip::invitation::{JoinRefused, JoinRoute, Token, request_certificate};
 use gossip::trust::certificate::to_pem;
 use gossip::trust::key::SigningKey;
 use tests::flow::Flow;
@@ -22,7 +22,12 @@ fn join(lab: &Lab, host: &Host, token: &str) -> Result<(), JoinRefused> {
     let key = SigningKey::generate();
     let admission = host.netns().enter(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(request_certificate(&token, &host.name().parse().unwrap(), address, &key))
+        runtime.block_on(request_certificate(
+            &token,
+            &host.name().parse().unwrap(),
+            &JoinRoute::direct(&token, address),
+            &key,
+        ))
     })?;
     let region = lab.dir().join("region");
     set_cas(host, &admission.cas.iter().map(to_pem).collect::<String>());

@@ -41,7 +41,8 @@ fn finds(host: &Host, more: &[&str], check: &str, state: &str, words: &str) {
 fn doctor_reports_what_is_wrong_with_a_host() {
     let lab = Lab::new("doctor");
     let hosts = lab.region(&["a", "b"]);
-    finds(&hosts[0], &[], "vxlan", "unknown", "no network has members on both this host and b");
+    let empty = doctor(&hosts[0], &[]);
+    assert!(empty.ok().stdout.contains("packets of 1500 bytes pass to and from b"), "{empty:?}");
     let containers = [hosts[0].container("c-a"), hosts[1].container("c-b")];
     containers.iter().for_each(|container| _ = container.join(PN, AP, "web"));
     eventually(seconds(20), "all checks pass", || {

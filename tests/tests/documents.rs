@@ -146,3 +146,15 @@ fn every_statement_about_an_attacker_names_a_test_that_exists() {
     let unbacked: Vec<&str> = rows.into_iter().filter(|row| !is_backed(row)).collect();
     assert!(unbacked.is_empty(), "the last cell must name tests that exist:\n{}", unbacked.join("\n"));
 }
+
+#[test]
+fn the_table_of_setups_lists_exactly_their_tests() {
+    let source = fs::read_to_string(root().join("tests/tests/setups.rs")).expect("a source file");
+    let tests: BTreeSet<String> =
+        syn::parse_file(&source).expect("Rust").items.iter().flat_map(tests_in).collect();
+    let page = &documents()[Path::new("docs/operations.md")];
+    let section =
+        page.split("\n## ").find(|section| section.starts_with("Networks between")).expect("the section");
+    let listed = section.lines().filter_map(|row| row.strip_suffix("` |")?.rsplit('`').next());
+    assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), tests);
+}

@@ -97,6 +97,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             &[
                 "node/src/cli/run.rs",
                 "node/src/cli/engine.rs",
+                "node/src/cli/service.rs",
                 "node/src/cli/up/systemd.rs",
                 "node/src/integrations/docker/connections.rs",
                 "node/src/integrations/podman.rs",

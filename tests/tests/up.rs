@@ -4,15 +4,12 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use tests::machine::{Foreground, Init, Machine};
+use tests::machine::{Foreground, Init, Machine, WARREN};
 use tests::{Lab, process};
-
-/// Where a user might put the binary.
-const WARREN: &str = "/root/bin/warren";
 
 /// Starts a machine on the lab's switch with only the binary installed.
 fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
-    let machine = Machine::start(init, name, |_| (), &[(&process::warren(), WARREN)]);
+    let machine = Machine::with_binary(init, name);
     machine.connect(lab, number);
     machine
 }
@@ -53,20 +50,12 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     host.run(&format!("{WARREN} down")).refused(4, &["not in a region", "warren up"]);
 }
 
-/// Extracts the token from the output of `warren up` or `warren invite`.
-#[track_caller]
-fn token(printed: &str) -> String {
-    let token = printed.split_whitespace().find(|word| word.starts_with("wr1."));
-    token.unwrap_or_else(|| panic!("no token in {printed}")).to_owned()
-}
-
 #[test]
 fn hosts_move_to_another_region_leave_it_and_return() {
     let lab = Lab::new("up-join");
     let [a, b, c] = [("host-a", 1), ("host-b", 2), ("host-c", 3)]
         .map(|(name, number)| machine(&lab, Init::Systemd, name, number));
-    let first = a.run(&format!("{WARREN} up --region lab")).ok().stdout.clone();
-    let up = format!("{WARREN} up {}", token(&first));
+    let up = format!("{WARREN} up {}", a.warren("up --region lab").token());
     // A common mistake: running `warren up` without a token on both hosts creates two regions.
     b.run(&format!("{WARREN} up --region mistake")).ok();
     let joined = b.run(&up).ok().stdout.clone();
@@ -78,12 +67,12 @@ fn hosts_move_to_another_region_leave_it_and_return() {
     assert_eq!(b.main_pid("warren"), agent);
 
     c.run(&up).refused(1, &["was used by host-b", "run `warren invite` on host-a"]);
-    let invite = || token(&a.run("warren invite").ok().stdout);
+    let invite = || a.run("warren invite").token();
     c.run(&format!("{WARREN} up --host host-b {}", invite()))
         .refused(6, &["host-b belongs to another machine", "--host"]);
     // A host cannot accidentally leave a region that has other hosts.
     c.run(&format!("{WARREN} up --region other")).ok();
-    let other = token(&c.run("warren invite").ok().stdout);
+    let other = c.run("warren invite").token();
     b.run(&format!("warren up {other}")).refused(6, &["another region, lab", "warren down"]);
     a.run("warren down").refused(6, &["key of the region's CA", "--yes"]);
 
@@ -100,11 +89,11 @@ fn hosts_move_to_another_region_leave_it_and_return() {
 fn up_failures_include_a_hint() {
     process::need(&["setpriv"]);
     let lab = Lab::new("up-refused");
-    let host = Machine::start(Init::Systemd, "host-a", |_| (), &[(&process::warren(), WARREN)]);
+    let host = Machine::with_binary(Init::Systemd, "host-a");
     let up = |arguments: &str| host.run(&format!("{WARREN} up {arguments}"));
     up("").refused(2, &["no default route", "underlay.address"]);
     host.connect(&lab, 1);
-    up("--address 192.0.2.9").refused(1, &["192.0.2.9"]);
+    up("--address 192.0.2.9").refused(1, &["192.0.2.9", "--public"]);
     up("wr1.k7QfZ").refused(2, &["mistyped"]);
     host.run(&format!("echo wr9.k7QfZ | {WARREN} up -")).refused(2, &["another version"]);
     host.run(&format!("setpriv --reuid 65534 --clear-groups {WARREN} up --region lab"))

@@ -111,6 +111,24 @@ fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
     }
 }
 
+/// Names that start like ids, which an old agent refuses, must not hide a member from it.
+#[track_caller]
+fn prefixed_names_reach_old_hosts(new: &Host, old: &Host, web: &Member) {
+    let member = Member::attach(new, "ap-proxy");
+    eventually(seconds(10), "the old host reaches the member", || {
+        let answer = web.container.ask_tcp(member.attached.address, PORT).map_err(|e| e.to_string())?;
+        want(answer == member.container.name(), answer)
+    });
+    member.reaches(web);
+    let id = new.warren(&["network", "create", "ap-south", "-o", "json"]).json()["network"].clone();
+    eventually(seconds(10), "the old host knows the network", || {
+        let networks = old.warren(&["networks", "-o", "json"]).rows();
+        want(networks.iter().any(|network| network["network"] == id), networks)
+    });
+    new.warren(&["detach", "--network", NETWORK, member.container.name()]).ok();
+    new.warren(&["network", "rm", "ap-south"]).ok();
+}
+
 /// Pairs each member with the next, wrapping around.
 fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
     members.iter().zip(members.iter().cycle().skip(1))
@@ -169,6 +187,7 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
             // Old agents must accept a record with settings that they do not know, and pass it on intact.
             host.warren(&["network", "update", NETWORK, "--domain", "shop.lan", "--ifname-prefix", "wgnet"])
                 .ok();
+            prefixed_names_reach_old_hosts(host, &hosts[2], &webs[2]);
         }
         region_works(&hosts, &webs, &format!("agent{upgraded}"));
         host.kill_engine();

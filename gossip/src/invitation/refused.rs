@@ -1,6 +1,6 @@
 //! The reasons why a host can fail to get a certificate. Pure.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -39,10 +39,18 @@ pub enum JoinRefused {
         address: SocketAddr,
     },
     /// No host answers.
-    #[error("no host answers at {}; check that an agent is running there, and allow its UDP port", list(.addresses))]
+    #[error("no host answers at {}", list(.addresses))]
     Unreachable {
         /// The addresses that were tried.
         addresses: Vec<SocketAddr>,
+    },
+    /// Other hosts could not reach the joining host at its address.
+    #[error("this host is behind NAT: the region sees it as {seen}, not as {address}")]
+    Nat {
+        /// The address that the host wanted to publish.
+        address: IpAddr,
+        /// The source address of its request.
+        seen: IpAddr,
     },
     /// A host answers, but cannot reach the issuer.
     #[error(
@@ -64,13 +72,21 @@ pub enum JoinRefused {
     },
     /// The name belongs to another key.
     #[error(
-        "the name {host} belongs to another machine; choose another name, or run `warren region revoke {host}` on {issuer} if that machine is gone"
+        "the name {host} belongs to another machine; if that machine is gone, run `warren hosts rm {host}` on {issuer}"
     )]
     NameTaken {
         /// The name.
         host: HostId,
         /// The issuer that has the other key on record.
         issuer: HostId,
+    },
+    /// The name belongs to a key that can issue certificates, which stays valid until it is revoked.
+    #[error(
+        "the name {host} belongs to an issuer; if that machine is gone, revoke it with `warren region revoke {host}`"
+    )]
+    IssuersName {
+        /// The name.
+        host: HostId,
     },
     /// A live host is already using the address.
     #[error("{address} is the address of {host}; give each host an address of its own")]
@@ -108,6 +124,7 @@ impl JoinRefused {
             self,
             JoinRefused::Unreachable { .. }
                 | JoinRefused::IssuerUnreachable { .. }
+                | JoinRefused::Nat { .. }
                 | JoinRefused::OtherRegion { .. }
                 | JoinRefused::Altered
         )

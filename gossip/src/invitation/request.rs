@@ -1,6 +1,6 @@
 //! A joining host's request, and the response. Pure.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,16 @@ pub struct WantedCertificate {
     pub address: SocketAddr,
     /// The joining host's time, in seconds since 1970.
     pub at: i64,
+    /// The address that the request is sent from. None skips the check for NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<IpAddr>,
+}
+
+impl WantedCertificate {
+    /// Whether a request that arrives `from` this address has passed through NAT that the host does not know of.
+    pub fn is_behind_nat(&self, from: IpAddr) -> bool {
+        self.source.is_some_and(|source| ![source, self.address.ip()].contains(&from.to_canonical()))
+    }
 }
 
 /// A [`WantedCertificate`] in the form that the token's key signs.
@@ -77,6 +87,9 @@ pub struct IssuedCertificate {
     pub statements: Statements,
     /// Gossip addresses of other hosts.
     pub seeds: Vec<SocketAddr>,
+    /// The issuer's VXLAN port. Release 3d01b4c sends none.
+    #[serde(default)]
+    pub vxlan_port: Option<u16>,
 }
 
 #[cfg(test)]
@@ -89,7 +102,7 @@ mod tests {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), addresses);
         let (key, thief) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();
-        let wanted = WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7 };
+        let wanted = WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None };
         let signed = JoinRequest::sign(&token, &key, &wanted);
         let request = JoinRequest::verify(&signed).unwrap();
         assert_eq!((request.key, &request.wanted), (key.verifying_key(), &wanted));
@@ -110,7 +123,7 @@ mod tests {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), Vec::new());
         let (key, theirs) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();
-        let wanted = WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7 };
+        let wanted = WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None };
         let request = serde_json::to_string(&Signed::new(&wanted, &key)).unwrap();
         let request = request.replace(&key.verifying_key().to_string(), &theirs.verifying_key().to_string());
         let request = serde_json::from_str(&request).unwrap();

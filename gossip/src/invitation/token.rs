@@ -15,11 +15,13 @@ use crate::trust::certificate::CertificateHash;
 use crate::trust::key::SigningKey;
 
 /// Maximum number of addresses in a token. More would make it too long to copy.
-pub const ADDRESSES_MAX: usize = 3;
+const ADDRESSES_MAX: usize = 6;
+/// Release 3d01b4c refuses a longer list. It ignores the bytes after the list, so the other addresses go there.
+const FIRST_ADDRESSES_MAX: usize = 3;
 
 const PREFIX: &str = "wr1.";
 const CHECKSUM_BYTES: usize = 4;
-/// Maximum length of a token. It leaves room for 3 IPv6 addresses and a 63-character host name.
+/// Maximum length of a token. It leaves room for 6 IPv6 addresses and a 63-character host name.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// An invitation to a region. Its text is secret: anyone who has it can join.
@@ -91,7 +93,12 @@ impl fmt::Debug for Token {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_stdvec(self).map_err(|_| fmt::Error)?;
+        let (first, rest) = self.addresses.split_at(self.addresses.len().min(FIRST_ADDRESSES_MAX));
+        let token = Token { addresses: first.to_vec(), ..self.clone() };
+        let mut bytes = postcard::to_stdvec(&token).map_err(|_| fmt::Error)?;
+        if !rest.is_empty() {
+            bytes = postcard::to_extend(rest, bytes).map_err(|_| fmt::Error)?;
+        }
         bytes.extend(hash::<CHECKSUM_BYTES>(&[&bytes]));
         write!(f, "{PREFIX}{}", BASE64.encode(bytes))
     }
@@ -100,23 +107,45 @@ impl fmt::Display for Token {
 impl FromStr for Token {
     type Err = MalformedToken;
 
-    /// Ignores whitespace, because an email client or a terminal may have wrapped the text.
+    /// Finds the token in what a person has copied: the text may have quotes, a whole command or more around it, and an
+    /// email client or a terminal may have wrapped it. The checksum shows where the token ends.
     fn from_str(text: &str) -> Result<Self, MalformedToken> {
-        let text: String = text.split_whitespace().collect();
-        let Some(encoded) = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_BYTES_MAX) else {
-            let version = text.strip_prefix("wr").and_then(|rest| rest.split_once('.'));
-            let is_version = version.is_some_and(|(number, _)| number.parse::<u32>().is_ok_and(|n| n != 1));
-            return Err(if is_version { MalformedToken::Version } else { MalformedToken::Mistyped });
-        };
-        let bytes = BASE64.decode(encoded).map_err(|_| MalformedToken::Mistyped)?;
-        let (bytes, checksum) = bytes.split_last_chunk().ok_or(MalformedToken::Mistyped)?;
-        if *checksum != hash::<CHECKSUM_BYTES>(&[bytes]) {
-            return Err(MalformedToken::Mistyped);
+        for (start, _) in text.match_indices(PREFIX) {
+            let mut encoded = String::new();
+            for word in text[start + PREFIX.len()..].split_whitespace() {
+                let end = word.find(|c| !is_base64(c));
+                encoded.push_str(&word[..end.unwrap_or(word.len())]);
+                if encoded.len() > TEXT_BYTES_MAX {
+                    break;
+                }
+                match (decode(&encoded), end) {
+                    (Some(token), _) => return Ok(token),
+                    (None, Some(_)) => break,
+                    (None, None) => {}
+                }
+            }
         }
-        let token: Self = postcard::from_bytes(bytes).map_err(|_| MalformedToken::Mistyped)?;
-        let is_usable = (1..=ADDRESSES_MAX).contains(&token.addresses.len());
-        if is_usable { Ok(token) } else { Err(MalformedToken::Mistyped) }
+        let mut versions = text.split("wr").skip(1).filter_map(|rest| rest.split_once('.')?.0.parse().ok());
+        Err(match versions.next() {
+            Some(2_u32..) => MalformedToken::Version,
+            _ => MalformedToken::Mistyped,
+        })
     }
+}
+
+fn is_base64(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '-' || c == '_'
+}
+
+fn decode(encoded: &str) -> Option<Token> {
+    let bytes = BASE64.decode(encoded).ok()?;
+    let (bytes, checksum) = bytes.split_last_chunk()?;
+    if *checksum != hash::<CHECKSUM_BYTES>(&[bytes]) {
+        return None;
+    }
+    let (mut token, rest): (Token, _) = postcard::take_from_bytes(bytes).ok()?;
+    token.addresses.extend(postcard::from_bytes::<Vec<SocketAddr>>(rest).unwrap_or_default());
+    (1..=ADDRESSES_MAX).contains(&token.addresses.len()).then_some(token)
 }
 
 #[cfg(test)]
@@ -135,8 +164,35 @@ mod tests {
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token.clone()));
         assert_eq!(format!(" {}\n  {}\n", &text[..40], &text[40..]).parse(), Ok(token.clone()), "wrapped");
-        assert_eq!(token.addresses().len(), ADDRESSES_MAX);
+        assert_eq!(token.addresses().len(), 4);
         assert!(!format!("{token:?}").contains(&text[10..20]));
+    }
+
+    #[test]
+    fn a_token_is_found_in_what_people_copy() {
+        let token = token();
+        for text in [
+            format!("\"{token}\""),
+            format!("'{token}'\r\n"),
+            format!("\u{feff}“{token}”."),
+            format!("sudo warren up {token} --host b"),
+            format!("Add a host with this command, within the next hour:\n  warren up {token}\nmore"),
+            format!(r#"{{"token":"{token}","uses":1}}"#),
+            format!("warren up wr1.… {token}"),
+        ] {
+            assert_eq!(text.parse(), Ok(token.clone()), "{text}");
+        }
+    }
+
+    #[test]
+    fn release_3d01b4c_reads_the_first_addresses_of_the_longest_token() {
+        let addresses = vec!["[2001:db8:1:2:3:4:5:6]:65535".parse().unwrap(); 9];
+        let token = Token::new(&b"ca"[..].into(), "a".repeat(63).parse().unwrap(), addresses);
+        let text = token.to_string();
+        assert!(text.len() <= TEXT_BYTES_MAX);
+        assert_eq!(text.parse::<Token>().unwrap().addresses().len(), ADDRESSES_MAX);
+        let old: Token = postcard::from_bytes(&BASE64.decode(&text[PREFIX.len()..]).unwrap()).unwrap();
+        assert_eq!(old.addresses, token.addresses[..3]);
     }
 
     #[test]

@@ -113,14 +113,19 @@ impl ViewBuilder {
     fn accept(&mut self, node_id: &Arc<str>, accepted: Accepted, now: Instant) {
         let Some(track) = self.hosts.get_mut(node_id) else { return };
         track.pending = track.pending.split_off(&(accepted.generation + 1));
-        let (host, records) = (accepted.host.clone(), accepted.records.clone());
+        let (host, generation, records) =
+            (accepted.host.clone(), accepted.generation, accepted.records.clone());
         let before = track.accepted.replace(accepted);
         self.changed.insert(node_id.clone());
         if let Some(before) = before {
             if before.host != host {
                 self.dropped.insert(before.host.clone());
             }
-            self.note_vanished(&before, &records, now);
+            // The members of a replaced machine are not coming back.
+            let key = |records: &HostRecords| records.seal.as_ref().and_then(Seal::key);
+            if before.generation == generation || key(&before.records) == key(&records) {
+                self.note_vanished(&before, &records, now);
+            }
         }
     }
 

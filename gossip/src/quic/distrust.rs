@@ -1,4 +1,5 @@
-//! Connections to hosts that the region no longer trusts, because they were revoked or their CA was replaced.
+//! Connections to hosts that the region no longer trusts, because they were revoked, or their CA or their key
+//! was replaced.
 
 use std::time::Duration;
 
@@ -11,29 +12,33 @@ use super::peer::Kind;
 use crate::config::unix_s;
 use crate::spread;
 use crate::trust::certificate::HostCertificate;
-use crate::trust::{Statements, Trust, TrustStore, Untrusted};
+use crate::trust::{Statements, TrustStore, Untrusted};
 use crate::wire::Rejection;
 
 /// Timeout for delivering the proof of revocation to a revoked host.
 const PROOF_BOUND: Duration = Duration::from_secs(1);
 
 /// Verifies the certificate of an open connection again, because the TLS handshake accepts revoked hosts.
-pub(super) fn verify(connection: &Connection, trust: &Trust) -> Result<HostCertificate, Rejection> {
+pub(super) fn verify(connection: &Connection, trust: &TrustStore) -> Result<HostCertificate, Rejection> {
     let chain = presented(connection).unwrap_or_default();
     let (certificate, issuers) =
         chain.split_first().ok_or_else(|| Rejection::Tls("no certificate was presented".to_owned()))?;
-    trust.verify(certificate, issuers, unix_s()).map_err(|error| match error {
+    let verified = trust.current().verify(certificate, issuers, unix_s()).map_err(|error| match error {
         Untrusted::Revoked(revocation) => Rejection::Revoked(revocation),
         error => Rejection::Tls(error.to_string()),
-    })
+    })?;
+    if trust.is_replaced(&verified.host.node_id(), &verified.key, verified.validity.from) {
+        return Err(Rejection::Name(format!("the name {} has passed to another machine", verified.host)));
+    }
+    Ok(verified)
 }
 
 /// Waits until the host at the other end is no longer trusted.
 pub(super) async fn distrusted(connection: &Connection, trust: &TrustStore) -> Rejection {
     let mut changes = trust.subscribe();
     loop {
-        let now = changes.borrow_and_update().clone();
-        if let Err(rejection) = verify(connection, &now) {
+        changes.mark_unchanged();
+        if let Err(rejection) = verify(connection, trust) {
             return rejection;
         }
         // Cannot fail: `trust` owns the channel's sender.

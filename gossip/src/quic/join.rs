@@ -1,7 +1,8 @@
 //! Requests from hosts that have no certificate yet. Such a host connects with a separate ALPN protocol and may send
 //! one request. Only this module handles these connections.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
@@ -13,6 +14,7 @@ use tokio::time;
 use super::hello::{DONE, Ended, presented};
 use super::verifier::JOIN_ALPN;
 use super::{HANDSHAKE_BOUND, Shared, lock, tls};
+use crate::identity::Identity;
 use crate::trust::certificate::{CertificateHash, SERVER_NAME};
 use crate::wire::{RESPONSE_BYTES_MAX, Rejection};
 
@@ -30,10 +32,28 @@ const BUSY: VarInt = VarInt::from_u32(2);
 pub struct JoinQuestion {
     /// The sender's address.
     pub from: SocketAddr,
+    /// The local address that the request was sent to, if the kernel tells it.
+    pub to: Option<IpAddr>,
     /// The request, which is untrusted input.
     pub body: Vec<u8>,
     /// The channel for the response.
     pub reply: oneshot::Sender<Vec<u8>>,
+}
+
+/// A further address at which this host receives join requests, until the value is dropped.
+#[derive(Debug)]
+pub struct JoinListener(pub(super) Endpoint);
+
+impl JoinListener {
+    pub(super) fn bind(address: SocketAddr, identity: &Identity) -> io::Result<JoinListener> {
+        Endpoint::server(tls::server(identity).map_err(io::Error::other)?, address).map(JoinListener)
+    }
+}
+
+impl Drop for JoinListener {
+    fn drop(&mut self) {
+        self.0.close(DONE, b"");
+    }
 }
 
 /// Why a host did not respond to a request.
@@ -74,7 +94,8 @@ async fn answer(shared: &Shared, connection: &Connection) -> Option<()> {
     let (mut send, body) = time::timeout(HANDSHAKE_BOUND, receiving).await.ok()??;
     shared.counters.message("in", "join", body.len());
     let (reply, answer) = oneshot::channel();
-    shared.joins.push(JoinQuestion { from: connection.remote_address(), body, reply });
+    let to = connection.local_ip().map(|address| address.to_canonical());
+    shared.joins.push(JoinQuestion { from: connection.remote_address(), to, body, reply });
     let answer = time::timeout(ANSWER_BOUND, answer).await.ok()?.ok()?;
     shared.counters.message("out", "join", answer.len());
     time::timeout(DELIVERY_BOUND, deliver(&mut send, &answer)).await.ok()?
@@ -89,16 +110,13 @@ async fn deliver(send: &mut SendStream, answer: &[u8]) -> Option<()> {
 /// Sends a join request to the host at `at`, provided that its certificate chains to `ca`. Returns the certificates
 /// that the host presented, including the CA's, and its response.
 pub(crate) async fn ask(
+    from: IpAddr,
     at: SocketAddr,
     ca: CertificateHash,
     question: &[u8],
 ) -> Result<(Vec<CertificateDer<'static>>, Vec<u8>), Unanswered> {
     let silent = |error: &dyn std::fmt::Display| Unanswered::Silent(error.to_string());
-    let any = match at {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let endpoint = Endpoint::client(any).map_err(|error| silent(&error))?;
+    let endpoint = Endpoint::client((from, 0).into()).map_err(|error| silent(&error))?;
     let config = tls::joining(ca).map_err(|error| silent(&error))?;
     let connecting = endpoint.connect_with(config, at, SERVER_NAME).map_err(|error| silent(&error))?;
     let connected = time::timeout(HANDSHAKE_BOUND, connecting).await.map_err(|error| silent(&error))?;

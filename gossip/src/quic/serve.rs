@@ -10,7 +10,7 @@ use chitchat::ChitchatEnvelope;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quinn::{Connection, Incoming, RecvStream, SendStream, VarInt};
+use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream, VarInt};
 use tokio::sync::oneshot;
 use tokio::time::{self, Instant};
 
@@ -91,10 +91,17 @@ async fn encode(shared: &Arc<Shared>, codec: &mut Codec, to: SocketAddr, envelop
     }
 }
 
+/// Who may connect to an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Callers {
+    All,
+    JoiningHosts,
+}
+
 /// Accepts connections for as long as the endpoint is open.
-pub(super) async fn accept(shared: Arc<Shared>) {
+pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint, callers: Callers) {
     let admission = Arc::new(Mutex::new(OpenHandshakes::default()));
-    while let Some(incoming) = shared.endpoint.accept().await {
+    while let Some(incoming) = endpoint.accept().await {
         let (from, proved) = (incoming.remote_address(), incoming.remote_address_validated());
         let known = lock(&shared.peers).contains_key(&from);
         let decision = lock(&admission).decide(from, proved, known, Instant::now());
@@ -103,7 +110,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
                 shared.counters.handshake("begun");
                 let (serving, admission) = (shared.clone(), admission.clone());
                 let succeeded = move || lock(&admission).succeeded(ticket);
-                shared.spawn(admit(serving, incoming, succeeded));
+                shared.spawn(admit(serving, incoming, callers, succeeded));
             }
             AdmissionDecision::Retry => {
                 shared.counters.handshake("retried");
@@ -128,13 +135,16 @@ enum Admitted {
     Joining(Connection),
 }
 
-async fn admit(shared: Arc<Shared>, incoming: Incoming, succeeded: impl FnOnce()) {
+async fn admit(shared: Arc<Shared>, incoming: Incoming, callers: Callers, succeeded: impl FnOnce()) {
     let address = incoming.remote_address();
     let admitting = async {
         let connection =
             incoming.accept().map_err(Ended::from_connection)?.await.map_err(Ended::from_connection)?;
         if join::is_wanted(&connection) {
             return Ok(Admitted::Joining(connection));
+        }
+        if callers == Callers::JoiningHosts {
+            return Err(Ended::Silent);
         }
         shared.establish(connection, false).await.map(Admitted::Host)
     };
@@ -173,6 +183,7 @@ pub(super) async fn connection(
         }
     };
     shared.report_rejection(established.hello.advertise, &ended);
+    shared.note_refusal(&ended);
     for peer in alias.into_iter().chain([shared.peer(established.hello.advertise)]) {
         peer.unset(&established, || {
             ended.refusal().map_or(ConnectionState::Down, |refusal| ConnectionState::Refused(refusal.clone()))

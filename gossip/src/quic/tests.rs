@@ -291,7 +291,7 @@ async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     let host = bind(&Identity::new(vec![certificate], key, trust).unwrap()).await;
     let answering = async { host.recv_join().await.unwrap().reply.send(b"late".to_vec()).unwrap() };
     let hash = CertificateHash::of(ca.certificate());
-    let ((), answer) = tokio::join!(answering, join::ask(host.advertise(), hash, b""));
+    let ((), answer) = tokio::join!(answering, join::ask([127, 0, 0, 1].into(), host.advertise(), hash, b""));
     assert_eq!(answer.unwrap().1, b"late");
 }
 
@@ -307,13 +307,20 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
         }
     };
     let asking = async {
-        let (presented, answer) = join::ask(host.advertise(), hash, b"hello").await.unwrap();
+        let (presented, answer) =
+            join::ask([127, 0, 0, 1].into(), host.advertise(), hash, b"hello").await.unwrap();
         assert!(presented.contains(ca.certificate()));
         assert_eq!(answer, b"reply to hello");
         let long = vec![0; 5000];
-        assert!(matches!(join::ask(host.advertise(), hash, &long).await, Err(Unanswered::Silent(_))));
+        assert!(matches!(
+            join::ask([127, 0, 0, 1].into(), host.advertise(), hash, &long).await,
+            Err(Unanswered::Silent(_))
+        ));
         let other = CertificateHash::of(authority().certificate());
-        assert!(matches!(join::ask(host.advertise(), other, b"").await, Err(Unanswered::OtherCa)));
+        assert!(matches!(
+            join::ask([127, 0, 0, 1].into(), host.advertise(), other, b"").await,
+            Err(Unanswered::OtherCa)
+        ));
 
         // Try the gossip protocol without a certificate.
         let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();

@@ -1,12 +1,14 @@
 //! Trust state shared by the components of an agent.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fmt, io};
 
 use tokio::sync::watch;
 
+use super::key::VerifyingKey;
 use super::statement::InvalidStatement;
-use super::{Statements, Trust};
+use super::{AuthoritiesVersion, Statements, Trust};
 
 /// Writes the statements to disk.
 type Save = Box<dyn Fn(&Statements) -> io::Result<()> + Send + Sync>;
@@ -16,6 +18,19 @@ type Save = Box<dyn Fn(&Statements) -> io::Result<()> + Send + Sync>;
 pub struct TrustStore {
     trust: Arc<watch::Sender<Arc<Trust>>>,
     save: Arc<OnceLock<Save>>,
+    /// The newest certificate of each host, by node id.
+    holders: Arc<Mutex<BTreeMap<String, NameHolder>>>,
+}
+
+/// The key that has a host's name. When a name gets a certificate for a new key, older keys lose it. That needs no
+/// revocation: every host sees the new certificate in the records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct NameHolder {
+    key: VerifyingKey,
+    /// The start of the certificate's validity, in seconds since 1970.
+    since: i64,
+    /// The authorities that the certificate was verified with.
+    authorities: AuthoritiesVersion,
 }
 
 impl fmt::Debug for TrustStore {
@@ -27,7 +42,11 @@ impl fmt::Debug for TrustStore {
 impl TrustStore {
     /// Creates a store with this initial state.
     pub fn new(trust: Trust) -> Self {
-        Self { trust: Arc::new(watch::Sender::new(Arc::new(trust))), save: Arc::default() }
+        Self {
+            trust: Arc::new(watch::Sender::new(Arc::new(trust))),
+            save: Arc::default(),
+            holders: Arc::default(),
+        }
     }
 
     /// Restores the saved trust state, and saves every later change.
@@ -51,6 +70,27 @@ impl TrustStore {
     /// Returns a receiver that is notified of each change.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
         self.trust.subscribe()
+    }
+
+    /// Whether a host's name has passed to another key after `since`.
+    pub(crate) fn is_replaced(&self, node_id: &str, key: &VerifyingKey, since: i64) -> bool {
+        let holder = self.holders().get(node_id).copied();
+        holder.filter(|holder| holder.key != *key && holder.since > since).is_some_and(|holder| {
+            let trust = self.current();
+            holder.authorities == trust.authorities_version() && !trust.revoked().contains_key(&holder.key)
+        })
+    }
+
+    /// Notes a valid certificate that starts at `since`, unless its key has been replaced.
+    pub fn note_certificate(&self, node_id: &str, key: VerifyingKey, since: i64) {
+        if !self.is_replaced(node_id, &key, since) {
+            let authorities = self.current().authorities_version();
+            self.holders().insert(node_id.to_owned(), NameHolder { key, since, authorities });
+        }
+    }
+
+    fn holders(&self) -> MutexGuard<'_, BTreeMap<String, NameHolder>> {
+        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds statements, and saves them to disk before notifying subscribers. Returns whether any were new.

@@ -15,7 +15,7 @@ use super::command::{AddOutcome, Blocked, Round};
 use crate::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use crate::allocation::{Attempt, Requirements};
 use crate::attach::{
-    AttachOptions, AttachRequest, PODMAN_RESOLV_CONF, SubnetCheck, interface, nets, new_subnet,
+    AttachOptions, AttachRequest, PODMAN_RESOLV_CONF, SubnetCheck, interface, nets, nets_of_hosts, new_subnet,
 };
 use crate::error::Error;
 use crate::model::Entry;
@@ -221,13 +221,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         })
     }
 
-    /// Chooses the subnet for a network that no host publishes yet, avoiding `occupied` and the hosts' own addresses.
+    /// Chooses the subnet for a network that no host publishes yet, avoiding `occupied` and the hosts' networks.
     pub(super) fn new_subnet(
         &self,
         network: &IdOrName<NetworkId>,
         occupied: impl Iterator<Item = IpNet>,
     ) -> Ipv4Net {
-        let hosts = self.view.hosts.values().map(|host| IpNet::from(host.records.host.vtep));
+        let hosts = nets_of_hosts(&self.view, &self.facts);
         let id = network.id(&self.here.region);
         new_subnet(network, id, &self.resources.ledger.networks, occupied.chain(hosts))
     }

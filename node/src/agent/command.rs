@@ -89,7 +89,13 @@ pub(super) enum Command {
     /// reason why there is none.
     Diagnose(HostId, DiagnosticRequest, Duration, oneshot::Sender<Result<Vec<u8>, String>>),
     /// Create an invitation to the region that `ca` identifies.
-    Invite { ca: CertificateDer<'static>, expires: i64, uses: usize, reply: oneshot::Sender<Token> },
+    Invite {
+        ca: CertificateDer<'static>,
+        expires: i64,
+        uses: usize,
+        alternatives: Vec<SocketAddr>,
+        reply: oneshot::Sender<Token>,
+    },
     /// Redeem an invitation.
     Redeem(Box<JoinRequest>, oneshot::Sender<Result<(), JoinRefused>>),
     /// Record that a host name belongs to a key.
@@ -236,8 +242,8 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Command::RemoveHost(host, reply) => {
                 self.change(reply, |agent| agent.remove_host(&host)).await;
             }
-            Command::Invite { ca, expires, uses, reply } => {
-                self.change(reply, |agent| agent.invite(&ca, expires, uses)).await;
+            Command::Invite { ca, expires, uses, alternatives, reply } => {
+                self.change(reply, |agent| agent.invite(&ca, expires, uses, alternatives)).await;
             }
             Command::Redeem(request, reply) => {
                 self.change(reply, |agent| agent.redeem(&request)).await;

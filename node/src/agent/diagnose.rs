@@ -1,9 +1,11 @@
 //! Diagnoses the path between two containers for `warren explain`: reports this host's records and kernel state, and
 //! the results of pings.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use gossip::id::{HostId, MemberId};
 use gossip::record::MemberState;
 use netplumb::kernel::{EchoRequest, EchoResult, EchoSource, Kernel};
@@ -25,6 +27,8 @@ use crate::store::Store;
 pub(super) const FIRST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit for subsequent pings, once the first has been answered.
 const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
+/// How often a ping is sent before it counts as unanswered.
+const COPIES: u32 = 5;
 /// Size of a small probe packet in bytes; the same as the default of `ping`.
 pub(super) const SMALL: u32 = 84;
 
@@ -125,7 +129,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             owns_address,
             mtu: netplumb::state::wg_mtu(self.desired.mtu),
             fabric_mtu: self.desired.mtu,
-            vtep: SocketAddr::new(self.here.vtep.address, self.here.vtep.port).to_string(),
+            vtep: self.settings.vtep.to_string(),
         }
     }
 
@@ -149,12 +153,28 @@ pub(super) struct Echoes<'a, K> {
 impl<K: Kernel> Echoes<'_, K> {
     /// Sends a small packet and, if it is answered, a packet of `full` bytes.
     async fn small_and_full(&self, full: u32) -> (PingResult, PingResult) {
-        let small = self.send(SMALL, FIRST_TIMEOUT).await;
-        let long = if small.arrived() { self.send(full, NEXT_TIMEOUT).await } else { PingResult::Timeout };
-        // Retry once: one lost packet does not mean that the path's MTU is too small.
-        let long =
-            if small.arrived() && !long.arrived() { self.send(full, NEXT_TIMEOUT).await } else { long };
-        (small, long)
+        let small = self.send_repeatedly(SMALL, FIRST_TIMEOUT).await;
+        let PingResult::Reply(us) = small else { return (small, PingResult::Timeout) };
+        (small, self.send_repeatedly(full, 2 * NEXT_TIMEOUT + Duration::from_micros(us)).await)
+    }
+
+    /// Sends copies of a packet until one is answered, because a lost packet does not mean that the path is blocked.
+    async fn send_repeatedly(&self, packet_bytes: u32, timeout: Duration) -> PingResult {
+        let copy = async |number: u32| {
+            let delay = timeout * number / (2 * COPIES);
+            tokio::time::sleep(delay).await;
+            self.send(packet_bytes, timeout - delay).await
+        };
+        let (mut copies, mut last) =
+            ((0..COPIES).map(copy).collect::<FuturesUnordered<_>>(), PingResult::Timeout);
+        while let Some(result) = copies.next().await {
+            match result {
+                PingResult::Reply(_) => return result,
+                PingResult::Failed(_) => last = result,
+                PingResult::Timeout => {}
+            }
+        }
+        last
     }
 
     /// Finds the largest packet size below `full` bytes that gets a reply.
@@ -162,7 +182,11 @@ impl<K: Kernel> Echoes<'_, K> {
         let (mut passes, mut fails) = (SMALL, full);
         while fails - passes > 1 {
             let middle = passes.midpoint(fails);
-            if self.send(middle, NEXT_TIMEOUT).await.arrived() { passes = middle } else { fails = middle }
+            if self.send_repeatedly(middle, NEXT_TIMEOUT).await.arrived() {
+                passes = middle
+            } else {
+                fails = middle
+            }
         }
         passes
     }

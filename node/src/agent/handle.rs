@@ -15,6 +15,7 @@ use super::NetworkChange;
 use super::command::Command;
 use super::host_requests::DiagnosticRequest;
 use super::pending_attaches::PendingAttaches;
+use super::port_probes::PortFaults;
 use crate::certificates::Certificates;
 use crate::error::Error;
 use crate::model::{Inventory, ItemId};
@@ -44,6 +45,8 @@ pub struct Handle<K, S> {
     pub(super) certificates: Option<Certificates>,
     /// Attaches in progress.
     pub pending_attaches: PendingAttaches,
+    /// The hosts whose VXLAN port this one cannot use, or the reverse.
+    pub port_faults: PortFaults,
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
     /// The region's name, used to derive network ids from network names.
@@ -61,6 +64,7 @@ impl<K, S: Clone> Clone for Handle<K, S> {
             unguarded: self.unguarded,
             certificates: self.certificates.clone(),
             pending_attaches: self.pending_attaches.clone(),
+            port_faults: self.port_faults.clone(),
             traffic: self.traffic.clone(),
             region: self.region.clone(),
         }
@@ -130,6 +134,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     /// Removes a dead host from the region. The removal is on disk when this returns.
     pub async fn remove_host(self, host: HostId) -> Result<(), Error> {
         self.send(|reply| Command::RemoveHost(host, reply)).await??;
+        self.wait_for_disk(ItemId::Invitations).await.map_err(lost_at_restart)?;
         self.wait_for_disk(ItemId::RemovedHosts).await.map_err(lost_at_restart)
     }
 

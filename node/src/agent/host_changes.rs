@@ -30,7 +30,7 @@ pub(super) async fn watch_host<K: Kernel>(
     certificates: Option<Certificates>,
     facts: watch::Sender<HostFacts>,
 ) {
-    let (address, address_key) = (facts.borrow().address, facts.borrow().address_key);
+    let HostFacts { address, address_key, mtu_max, .. } = *facts.borrow();
     let mut steps = ClockSteps { read: (Instant::now(), (clock)()), sum_s: 0 };
     let mut trust = certificates.as_ref().map(|of| of.identity.trust.subscribe());
     loop {
@@ -41,16 +41,17 @@ pub(super) async fn watch_host<K: Kernel>(
             () = facts.closed() => return,
         }
         let mtu = match kernel.underlay_mtu(address).await {
-            Ok(mtu) => Some(mtu),
+            Ok(mtu) => Some(mtu.min(mtu_max)),
             Err(netplumb::Error::NoSuchAddress(_)) => None,
             Err(error) => {
                 tracing::warn!("failed to read the MTU of the underlay, keeping the last one: {error}");
                 facts.borrow().mtu
             }
         };
+        let routes = kernel.host_routes().await.map_or_else(|_| facts.borrow().routes.clone(), Arc::from);
         let clock_set_s = steps.sum_s(Instant::now(), (clock)());
         let (certificate, issues) = read_certificate(certificates.as_ref());
-        let read = HostFacts { address, address_key, mtu, certificate, issues, clock_set_s };
+        let read = HostFacts { address, address_key, mtu, mtu_max, routes, certificate, issues, clock_set_s };
         facts.send_if_modified(|last| {
             let is_changed = *last != read;
             *last = read;

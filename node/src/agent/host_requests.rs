@@ -13,8 +13,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::EventLoop;
+use super::port_probes::send_probes;
 use crate::allocation::{AllocationRequest, AllocationResponse, Attempt};
 use crate::explain::{PathQuery, ProbeRequest};
+use crate::port_probe::{Passage, ProbeOrder};
 use crate::store::Store;
 use crate::traffic::LogQuery;
 
@@ -80,6 +82,10 @@ pub enum DiagnosticRequest {
     Drift,
     /// Report your current time in milliseconds since 1970.
     Clock,
+    /// Send probes to my VXLAN port, then respond.
+    SendPortProbes(ProbeOrder),
+    /// This is what I receive from you. Report what you receive from me, as a [`Passage`].
+    MeasurePort(Passage),
     /// Report the traffic of your members in a network, as a [`crate::traffic::HostReport`].
     Traffic(NetworkId),
     /// List the latest HTTP requests to your members of an app, as a [`crate::traffic::LogPage`].
@@ -113,6 +119,22 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             Ok(HostRequest::Diagnose(DiagnosticRequest::Drift)) => self.report_drift(request.reply),
             Ok(HostRequest::Diagnose(DiagnosticRequest::Clock)) => {
                 respond(&self.events.now_ms(), request.reply);
+            }
+            Ok(HostRequest::Diagnose(DiagnosticRequest::SendPortProbes(order))) => {
+                let state = self.state.subscribe();
+                self.tasks.spawn(async move {
+                    if let Some(sent) = send_probes(&request.from, order, state).await {
+                        respond(&sent, request.reply);
+                    }
+                });
+            }
+            Ok(HostRequest::Diagnose(DiagnosticRequest::MeasurePort(outbound))) => {
+                let (handle, state) = (self.handle.clone(), self.state.borrow().clone());
+                self.tasks.spawn(async move {
+                    if let Some(inbound) = handle.measure_for(&request.from, outbound, &state).await {
+                        respond(&inbound, request.reply);
+                    }
+                });
             }
             Ok(HostRequest::Diagnose(DiagnosticRequest::Traffic(network))) => {
                 let (handle, state) = (self.handle.clone(), self.state.borrow().clone());

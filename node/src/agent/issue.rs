@@ -1,21 +1,15 @@
 //! Issues certificates to invited hosts, and renews the certificates of existing hosts before they expire.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, Token};
-use gossip::quic::Quic;
-use gossip::quic::join::JoinQuestion;
 use gossip::trust::Untrusted;
-use gossip::trust::certificate::CertificateDer;
-use gossip::trust::key::VerifyingKey;
-use gossip::trust::statement::Signed;
+use gossip::trust::certificate::{CertificateDer, HostCertificate};
 use gossip::unix_s;
 use netplumb::kernel::Kernel;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
 use super::command::Command;
 use super::host_requests::{CertificateRequest, HostRequest, respond};
@@ -29,6 +23,8 @@ use crate::store::Store;
 const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of seed addresses sent to a new host.
 const SEEDS_MAX: usize = 5;
+/// Maximum number of hosts in a token.
+const TOKEN_HOSTS_MAX: usize = 3;
 
 /// A new invitation.
 #[derive(Debug, Clone)]
@@ -39,38 +35,17 @@ pub struct NewInvitation {
     pub expires: i64,
 }
 
-/// Handles join requests from hosts without a certificate. A new host may contact any host of the region, which relays
-/// the request to the issuer. Returns when the transport closes.
-pub async fn answer_joining_hosts<K: Kernel, S: Store + Clone>(wire: Arc<Quic>, agent: Handle<K, S>) {
-    let mut answering = JoinSet::new();
-    while let Some(JoinQuestion { from, body, reply }) = wire.recv_join().await {
-        while answering.try_join_next().is_some() {}
-        // The request is untrusted: ignore it unless its signatures are valid.
-        let signed = serde_json::from_slice::<Signed>(&body).ok();
-        let request = signed.and_then(|signed| Some((JoinRequest::verify(&signed)?, signed)));
-        let Some((JoinRequest { issuer, wanted, .. }, signed)) = request else {
-            tracing::debug!(%from, "invalid join request");
-            continue;
-        };
-        let agent = agent.clone();
-        answering.spawn(async move {
-            let outcome = agent.request_certificate(issuer.clone(), CertificateRequest::Join(signed)).await;
-            let outcome =
-                outcome.unwrap_or_else(|error| Err(JoinRefused::IssuerUnreachable { issuer, error }));
-            if let Err(refusal) = &outcome {
-                tracing::warn!(%from, host = %wanted.host, "a host cannot join: {refusal}");
-            }
-            respond(&outcome, reply);
-        });
-    }
-}
-
 impl<K: Kernel, S: Store> Handle<K, S> {
-    /// Invites hosts to the region.
+    /// Invites hosts to the region. The token also lists the `alternatives` to this host's address.
     ///
     /// # Errors
     /// This host cannot issue certificates, or the invitation cannot be written to disk.
-    pub async fn invite(&self, lifetime: Duration, uses: usize) -> Result<NewInvitation, Error> {
+    pub async fn invite(
+        &self,
+        lifetime: Duration,
+        uses: usize,
+        alternatives: Vec<SocketAddr>,
+    ) -> Result<NewInvitation, Error> {
         let ca = match &self.certificates {
             Some(certificates) if certificates.authority()?.is_some() => certificates.ca(),
             _ => None,
@@ -88,7 +63,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
             return Err(Error::conflict("this host cannot issue certificates").hint(hint));
         };
         let expires = unix_s() + lifetime.as_secs().cast_signed();
-        let token = self.send(|reply| Command::Invite { ca, expires, uses, reply }).await?;
+        let token = self.send(|reply| Command::Invite { ca, expires, uses, alternatives, reply }).await?;
         self.wait_for_disk(ItemId::Invitations).await?;
         Ok(NewInvitation { token, expires })
     }
@@ -142,8 +117,12 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         // crash.
         self.wait_for_disk(ItemId::Invitations).await.map_err(failed)?;
         let chain = certificates.issue(&authority, &host, &key);
+        if let Ok(issued) = HostCertificate::read(&chain[0]) {
+            certificates.identity.trust.note_certificate(&host.node_id(), key, issued.validity.from);
+        }
         let seeds = self.send(Command::ListSeeds).await.map_err(failed)?;
-        Ok(IssuedCertificate { chain, statements: trust.statements(), seeds })
+        let vxlan_port = Some(certificates.config.underlay.vxlan_port);
+        Ok(IssuedCertificate { chain, statements: trust.statements(), seeds, vxlan_port })
     }
 }
 
@@ -166,8 +145,15 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 
     /// Adds an invitation to the journal.
-    pub(super) fn invite(&mut self, ca: &CertificateDer<'_>, expires: i64, uses: usize) -> Token {
-        let token = Token::new(ca, self.here.host.clone(), self.seeds());
+    pub(super) fn invite(
+        &mut self,
+        ca: &CertificateDer<'_>,
+        expires: i64,
+        uses: usize,
+        alternatives: Vec<SocketAddr>,
+    ) -> Token {
+        let addresses = self.seeds().into_iter().take(TOKEN_HOSTS_MAX).chain(alternatives).collect();
+        let token = Token::new(ca, self.here.host.clone(), addresses);
         let key = token.key().verifying_key();
         let now = self.now_s();
         self.journal_mut().invitations_mut().add(key, expires, uses, now);
@@ -187,56 +173,28 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             return Err(JoinRefused::AddressTaken { address, host: other });
         }
         let (here, owner, now) = (self.here.host.clone(), self.owner(host), self.now_s());
-        self.journal_mut().invitations_mut().redeem(request, &here, owner, now)?;
+        let is_issuers = self.issuer_key(host).is_some();
+        self.journal_mut().invitations_mut().redeem(request, &here, owner, now).map_err(|refusal| {
+            match refusal {
+                JoinRefused::NameTaken { host, .. } if is_issuers => JoinRefused::IssuersName { host },
+                refusal => refusal,
+            }
+        })?;
         let what = format!("{host} at {address} got a certificate by invitation");
         tracing::info!("{what}");
         self.events.add(EventKind::HostAdmitted, what);
         Ok(())
     }
 
-    /// Records that a host name belongs to a key, before the host's certificate is renewed. The host must have sealed
-    /// its records with that key. Otherwise, an issuer could create certificates for hosts that no operator can see,
-    /// and get other issuers to renew them.
-    pub(super) fn claim_name(&mut self, host: HostId, key: VerifyingKey) -> Result<(), JoinRefused> {
-        if self.published_key(&host) != Some(key) {
-            return Err(JoinRefused::Altered);
+    /// Notes that an issuer will renew this host's certificate. Returns whether that is new.
+    pub(super) fn note_issuers(&mut self) -> bool {
+        let expiry = self.handle.certificates.as_ref().map(|of| of.identity.certificate().validity.to);
+        let is_new = self.journal.invitations().renewable_until != expiry
+            && self.region.view.issuers().next().is_some();
+        if is_new {
+            self.journal_mut().invitations_mut().renewable_until = expiry;
         }
-        if self.owner(&host).is_some_and(|owner| owner != key) {
-            return Err(JoinRefused::NameTaken { host, issuer: self.here.host.clone() });
-        }
-        self.journal_mut().invitations_mut().set_owner(host, key);
-        Ok(())
-    }
-
-    /// Releases the names of hosts that have left or were revoked: they may return with another key.
-    pub(super) fn release_names(&mut self) {
-        let names =
-            self.region.hosts_that_left().filter(|host| self.journal.invitations().owner(host).is_some());
-        let revoked = self.journal.invitations().owners().iter().filter(|(_, key)| self.is_revoked(key));
-        for host in names.chain(revoked.map(|(host, _)| host)).cloned().collect::<Vec<_>>() {
-            self.journal_mut().invitations_mut().remove_owner(&host);
-        }
-    }
-
-    /// The key that a host's name belongs to. None if the key was revoked or the host has left.
-    fn owner(&self, host: &HostId) -> Option<VerifyingKey> {
-        if self.region.hosts_that_left().any(|left| left == host) {
-            return None;
-        }
-        let own = self.handle.certificates.as_ref().filter(|_| *host == self.here.host);
-        let own = own.map(|of| of.identity.key().verifying_key());
-        let issued = || self.journal.invitations().owner(host).copied();
-        let owner = own.or_else(issued).or_else(|| self.published_key(host));
-        owner.filter(|key| !self.is_revoked(key))
-    }
-
-    fn published_key(&self, host: &HostId) -> Option<VerifyingKey> {
-        self.region.view.hosts.get(host)?.records.seal.as_ref()?.key()
-    }
-
-    fn is_revoked(&self, key: &VerifyingKey) -> bool {
-        let certificates = self.handle.certificates.as_ref();
-        certificates.is_some_and(|of| of.identity.trust.current().revoked().contains_key(key))
+        is_new
     }
 
     fn now_s(&self) -> i64 {

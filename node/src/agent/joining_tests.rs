@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::invitation::{
-    Admission, JoinRefused, JoinRequest, Token, WantedCertificate, request_certificate,
+    Admission, JoinRefused, JoinRequest, JoinRoute, Token, WantedCertificate, request_certificate,
 };
 use gossip::quic::Quic;
 use gossip::trust::authority::Authority;
@@ -51,7 +51,7 @@ struct Host {
     wire: Arc<Quic>,
     certificates: Certificates,
     dir: TempDir,
-    _joins: JoinSet<()>,
+    _joins: JoinSet<Option<std::net::IpAddr>>,
 }
 
 impl Host {
@@ -95,7 +95,7 @@ impl Host {
         };
         let agent = start(config, environment).await.unwrap();
         let mut joins = JoinSet::new();
-        joins.spawn(answer_joining_hosts(wire.clone(), agent.handle.clone()));
+        joins.spawn(answer_joining_hosts(wire.clone(), agent.handle.clone(), agent.state.clone()));
         Host { agent, wire, certificates, dir, _joins: joins }
     }
 
@@ -128,7 +128,7 @@ impl Host {
     }
 
     async fn invite(&self, uses: usize) -> Token {
-        self.agent.handle.invite(HOUR, uses).await.unwrap().token
+        self.agent.handle.invite(HOUR, uses, Vec::new()).await.unwrap().token
     }
 }
 
@@ -140,7 +140,8 @@ fn through(token: &Token, addresses: &[SocketAddr]) -> Token {
 }
 
 async fn join(token: &Token, name: &str, key: &SigningKey) -> Result<Admission, JoinRefused> {
-    request_certificate(token, &id(name), "127.0.9.250:7946".parse().unwrap(), key).await
+    request_certificate(token, &id(name), &JoinRoute::direct(token, "127.0.9.250:7946".parse().unwrap()), key)
+        .await
 }
 
 /// The identity that a new host gets when it joins.
@@ -189,21 +190,23 @@ async fn a_stolen_token_is_of_no_use_after_its_host_has_joined() {
         assert_eq!(refusal, JoinRefused::NameTaken { host: id(name), issuer: id("a") });
     }
     let address = first.address();
-    let refusal = request_certificate(&token, &id("c"), address, &SigningKey::generate()).await;
+    let refusal =
+        request_certificate(&token, &id("c"), &JoinRoute::direct(&token, address), &SigningKey::generate())
+            .await;
     assert_eq!(refusal.unwrap_err(), JoinRefused::AddressTaken { address, host: id("a") });
 }
 
 #[tokio::test]
 async fn tokens_expire_and_clocks_must_agree() {
     let first = Host::start(&create_ca(), ("a", 21), &[]).await;
-    let token = first.agent.handle.invite(Duration::from_secs(1), 1).await.unwrap().token;
+    let token = first.agent.handle.invite(Duration::from_secs(1), 1, Vec::new()).await.unwrap().token;
     sleep(Duration::from_millis(2100)).await;
     let refusal = join(&token, "b", &SigningKey::generate()).await.unwrap_err();
     assert_eq!(refusal, JoinRefused::Expired { issuer: id("a") });
 
     let token = first.invite(1).await;
     let address = "127.0.9.250:7946".parse().unwrap();
-    let wanted = WantedCertificate { host: id("b"), address, at: unix_s() - 86_400 };
+    let wanted = WantedCertificate { host: id("b"), address, at: unix_s() - 86_400, source: None };
     let request = JoinRequest::sign(&token, &SigningKey::generate(), &wanted);
     let asked = first.agent.handle.request_certificate(id("a"), CertificateRequest::Join(request)).await;
     let refusal = asked.unwrap().unwrap_err().to_string();
@@ -281,7 +284,7 @@ async fn a_key_can_be_taken_offline_and_brought_back_while_the_agent_runs() {
     let token = first.invite(1).await;
     let issuers = |state: &AgentState| state.view.hosts.values().any(|host| host.records.host.issues);
     second.shows("a can issue", issuers).await;
-    let error = second.agent.handle.invite(HOUR, 1).await.unwrap_err();
+    let error = second.agent.handle.invite(HOUR, 1, Vec::new()).await.unwrap_err();
     assert_eq!((error.kind, error.hint.as_deref()), (ErrorKind::Conflict, Some("run `warren invite` on a")));
 
     fs::remove_file(first.issuer_key()).unwrap();

@@ -135,8 +135,13 @@ impl Region {
 }
 
 /// This host's record about itself.
-pub(super) fn host_record(here: &LocalHost, issues: bool, journal: &Journal, counter: u64) -> HostRecord {
-    let vtep = SocketAddr::new(here.vtep.address, here.vtep.port);
+pub(super) fn host_record(
+    here: &LocalHost,
+    vtep: SocketAddr,
+    issues: bool,
+    journal: &Journal,
+    counter: u64,
+) -> HostRecord {
     HostRecord {
         counter,
         draining: journal.draining(),

@@ -3,6 +3,7 @@
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::record::REMOVED_HOSTS_MAX;
+use gossip::view::{Host, RecordSource};
 use netplumb::kernel::Kernel;
 
 use super::EventLoop;
@@ -25,6 +26,11 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
             return Ok(());
         }
         let Some(known) = view.hosts.get(host) else {
+            // The view forgets a host after a day, but its issuer keeps its name.
+            if self.journal.invitations().owners().contains_key(host) && self.issuer_key(host).is_none() {
+                self.journal_mut().invitations_mut().free_name(host.clone());
+                return Ok(());
+            }
             return Err(Error::not_found(format!("the region has no host {host}"))
                 .hint("`warren hosts` lists the region's hosts"));
         };
@@ -68,7 +74,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 return true;
             }
             let known = view.hosts.iter().find(|(host, _)| host.node_id() == *node_id);
-            known.is_some_and(|(_, host)| !host.liveness.is_up() && host.generation <= newest)
+            // After a restart, the stored view may still show the host as up.
+            let is_back = |host: &Host| host.liveness.is_up() && host.source != RecordSource::Disk;
+            known.is_some_and(|(_, host)| !is_back(host) && host.generation <= newest)
         };
         let removals = self.journal.removed_hosts().iter();
         let expired = removals.filter(|(node_id, newest)| !is_needed(node_id, **newest));

@@ -26,6 +26,7 @@ use super::host_changes::{read_certificate, watch_host};
 use super::join::{Joiner, start_delay};
 use super::pending_attaches::PendingAttaches;
 use super::persist::{JournalWriter, persist};
+use super::port_probes::PortFaults;
 use super::reconcile::{Target, reconcile};
 use super::recover::{Recovery, release_dead_entries};
 use super::region::Region;
@@ -94,8 +95,7 @@ where
     let (state, states) =
         watch::channel(AgentState::starting(view.clone(), journal.clone(), facts.clone(), NOT_JOINED));
     let (commands, receive_commands) = mpsc::channel(256);
-    let (progress, join) = mpsc::channel(1);
-    let (stop, receive_stop) = oneshot::channel();
+    let ((progress, join), (stop, receive_stop)) = (mpsc::channel(1), oneshot::channel());
     let mut spawned =
         spawn_tasks(&kernel, &store, &clock, certificates.clone(), &facts, restored.items, &metrics);
     let handle = Handle {
@@ -107,6 +107,7 @@ where
         unguarded: config.unguarded,
         certificates: certificates.clone(),
         pending_attaches: PendingAttaches::default(),
+        port_faults: PortFaults::new(config.host.clone()),
         traffic: Arc::default(),
         region: config.region.clone(),
     };
@@ -158,8 +159,22 @@ async fn read_facts<K: Kernel>(
 ) -> anyhow::Result<(u32, HostFacts)> {
     let Underlay { address, address_key, .. } = config.underlay;
     let mtu = kernel.underlay_mtu(address).await.map_err(|error| config.underlay.explain(&error))?;
+    let mtu_max = config.underlay.mtu.unwrap_or(u32::MAX);
+    let (mtu, routes) = (mtu.min(mtu_max), kernel.host_routes().await?.into());
     let (certificate, issues) = read_certificate(certificates);
-    Ok((mtu, HostFacts { address, address_key, mtu: Some(mtu), certificate, issues, clock_set_s: 0 }))
+    Ok((
+        mtu,
+        HostFacts {
+            address,
+            address_key,
+            mtu: Some(mtu),
+            mtu_max,
+            routes,
+            certificate,
+            issues,
+            clock_set_s: 0,
+        },
+    ))
 }
 
 /// The state restored from the agent's previous run.

@@ -199,7 +199,13 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     }
 
     fn host_record(&self) -> HostRecord {
-        host_record(&self.here, self.facts.issues, &self.journal, self.resources.ledger.counter_max)
+        host_record(
+            &self.here,
+            self.settings.vtep,
+            self.facts.issues,
+            &self.journal,
+            self.resources.ledger.counter_max,
+        )
     }
 
     /// The records that this host publishes when it joins.

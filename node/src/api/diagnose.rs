@@ -9,6 +9,7 @@ use axum::extract::State;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use netplumb::Kernel;
+use rand::seq::IteratorRandom as _;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,13 +23,17 @@ use crate::explain::{
     Explanation, HostSide, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, ProbeResults, check_path,
     probe_targets,
 };
+use crate::port_probe::PortProbe;
 use crate::schema;
+use crate::state::AgentState;
 use crate::store::Store;
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for a host's probes. Allows for the loss of the first packets and the search for the path MTU.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(9);
+/// How many hosts one diagnosis sends port probes to.
+const PORTS_PROBED_MAX: usize = 32;
 /// Maximum size of a ping packet, in bytes.
 const PACKET_BYTES_MAX: u32 = 65_535;
 /// Minimum size of a ping packet, in bytes: the IP and ICMP headers.
@@ -104,6 +109,9 @@ async fn sides<K: Kernel, S: Store + Clone>(
 pub struct HostDiagnosis {
     /// What a reconciliation would repair now.
     pub drift: Vec<String>,
+    /// Subnets that overlap this host's routes, and VXLAN ports that differ.
+    #[serde(default)]
+    pub underlay: Vec<String>,
     /// The other hosts.
     pub hosts: Vec<RemoteHost>,
 }
@@ -120,6 +128,9 @@ pub struct RemoteHost {
     pub response_us: Option<u64>,
     /// The result of a ping through VXLAN; null if the hosts share no network.
     pub vxlan: Option<PingResult>,
+    /// The result of probes between the VXLAN ports; null if the host did not respond, runs an older version, or was
+    /// not among the 32 hosts that one call probes.
+    pub port_probe: Option<PortProbe>,
 }
 
 pub(super) async fn doctor<K: Kernel, S: Store + Clone>(
@@ -136,14 +147,24 @@ pub(super) async fn doctor<K: Kernel, S: Store + Clone>(
     let others = others.filter(|(_, h)| !matches!(h.liveness, Liveness::Expired | Liveness::Restarting));
     let mut probes: BTreeMap<&HostId, ProbeRequest> =
         probe_targets(&state.view, here).map(|(host, _, probe)| (host, probe)).collect();
-    let hosts = others.map(|(host, _)| remote_host(&api, host, probes.remove(host)));
-    Json(HostDiagnosis { drift, hosts: futures::future::join_all(hosts).await })
+    let others: Vec<&HostId> = others.map(|(host, _)| host).collect();
+    let probed: Vec<&HostId> = others
+        .iter()
+        .copied()
+        .filter(|host| state.view.hosts[*host].liveness.is_up())
+        .sample(&mut rand::rng(), PORTS_PROBED_MAX);
+    let hosts = others
+        .iter()
+        .map(|host| remote_host(&api, host, probes.remove(host), probed.contains(host).then_some(&state)));
+    let underlay = super::warnings::of_underlay(&api, &state, &state.ledger());
+    Json(HostDiagnosis { drift, underlay, hosts: futures::future::join_all(hosts).await })
 }
 
 async fn remote_host<K: Kernel, S: Store + Clone>(
     api: &ApiState<K, S>,
     host: &HostId,
     probe: Option<ProbeRequest>,
+    port_probe: Option<&AgentState>,
 ) -> RemoteHost {
     let clock = async {
         let (before_ns, asked) = (gossip::unix_ns(), Instant::now());
@@ -157,9 +178,10 @@ async fn remote_host<K: Kernel, S: Store + Clone>(
         let probes = ask::<_, _, ProbeResults>(api, api.config.host.clone(), probe, PROBE_TIMEOUT);
         probes.await.ok().map(|probes| probes.fabric)
     };
-    let (clock, vxlan) = tokio::join!(clock, vxlan);
+    let port_probe = async { api.agent.probe_ports(host, port_probe?).await };
+    let (clock, vxlan, port_probe) = tokio::join!(clock, vxlan, port_probe);
     let (clock_ahead_ms, response_us) = clock.unzip();
-    RemoteHost { host: host.clone(), clock_ahead_ms, response_us, vxlan }
+    RemoteHost { host: host.clone(), clock_ahead_ms, response_us, vxlan, port_probe }
 }
 
 pub(super) async fn ask<K: Kernel, S: Store + Clone, T: DeserializeOwned>(

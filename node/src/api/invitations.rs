@@ -63,7 +63,8 @@ pub(super) async fn invite<K: netplumb::Kernel, S: Store + Clone>(
         let message = format!("an invitation cannot admit {uses} hosts");
         return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
     }
-    let invited = api.agent.invite(lifetime, uses).await?;
+    let alternatives = crate::address::alternatives(&api.config, &api.state.borrow());
+    let invited = api.agent.invite(lifetime, uses, alternatives).await?;
     Ok(Json(Invitation {
         token: invited.token.to_string(),
         issuer: invited.token.issuer().clone(),

@@ -11,7 +11,7 @@ use gossip::record::MemberState;
 use gossip::view::Host;
 use tokio::time::Instant;
 
-use super::ApiState;
+use super::{ApiState, trust_problems};
 use crate::allocation::Ledger;
 use crate::config::Config;
 use crate::model::Journal;
@@ -25,7 +25,14 @@ const JOINING_MAX: Duration = Duration::from_secs(20);
 /// All problems, the most important first. A cause comes before the problems that it may lead to.
 pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     // Problems that affect all containers on this host.
-    let mut problems: Vec<String> = not_ready(state, &api.config).into_iter().collect();
+    let now = gossip::unix_s();
+    let (refused, expired) =
+        (trust_problems::refused_here(api, state, now), trust_problems::expired_hosts(&state.view, now));
+    let mut problems: Vec<String> = trust_problems::no_issuer(api, state, now).into_iter().collect();
+    let is_silence_explained = refused.is_some()
+        || (!expired.is_empty() && expired.len() + 1 == state.view.remaining_hosts().count());
+    problems.extend(refused.or_else(|| trust_problems::expiry(&state.view, &expired)));
+    problems.extend(not_ready(state, &api.config).filter(|_| !is_silence_explained));
     let known = problems.clone();
     problems.extend(state.host.problems().filter(|problem| !known.contains(problem)));
     if api.metrics.engine().is_some_and(|engine| engine.process.is_none()) {
@@ -39,7 +46,20 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     problems.extend(other_address_family(state, &api.config));
     problems.extend(kernel_errors(&api.agent.kernel_status.borrow()));
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
-    problems.extend(unreachable_hosts(&state.view, &networks, &state.broken_tunnels, port, Instant::now()));
+    if !is_silence_explained {
+        problems.extend(unreachable_hosts(
+            &state.view,
+            &networks,
+            &state.broken_tunnels,
+            port,
+            Instant::now(),
+        ));
+    }
+    let ports = api.agent.port_faults.of_live_hosts(&state.view).into_iter();
+    let ports = ports.filter(|(host, _)| !state.broken_tunnels.contains_key(host));
+    problems.extend(
+        ports.filter_map(|(host, probe)| probe.fault(&host)).map(|(what, fix)| format!("{what}: {fix}")),
+    );
     problems.extend(overlapping_networks(state));
     problems.extend(stuck_members(
         &state.journal,

@@ -12,8 +12,8 @@ use gossip::trust::{Statements, Trust};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
 use super::input::Body;
+use super::{ApiState, trust_problems};
 use crate::error::Error;
 use crate::region::{HostCertificates, hosts_losing_trust};
 use crate::schema;
@@ -193,14 +193,7 @@ pub(super) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<St
             format!("warren region issuer rm {host}"),
         )
     });
-    let mut warnings: Vec<String> = removals.collect();
-    let issuers: Vec<_> = state.view.remaining_hosts().filter(|(_, host)| host.records.host.issues).collect();
-    if let ([(only, _)], 2..) = (&issuers[..], state.view.remaining_hosts().count()) {
-        warnings.push(format!(
-            "only {only} can issue and renew certificates; add a second issuer with `warren region issuer add HOST`"
-        ));
-    }
-    warnings
+    removals.chain(trust_problems::few_issuers(&state.view, &api.config.host)).collect()
 }
 
 pub(super) async fn inspect<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<RegionDetail> {

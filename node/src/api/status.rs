@@ -54,6 +54,13 @@ pub struct Status {
     pub addresses: Vec<NetworkClaims>,
     /// When the host's certificate expires, in seconds since 1970.
     pub certificate_expires: i64,
+    /// The hosts that can issue certificates.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub issuers: Vec<HostId>,
+    /// Whether the configuration file has changed since the agent started.
+    #[serde(default)]
+    pub restart_needed: bool,
     /// The WireGuard implementation: `kernel` or `userspace`.
     pub wireguard: String,
     /// The engine process.
@@ -187,13 +194,15 @@ pub(super) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
         ready: problems::not_ready(&state, &api.config).is_none(),
         draining: state.journal.draining(),
         problems: problems::all(api, &state, &ledger),
-        warnings: warnings::all(api, &state),
+        warnings: warnings::all(api, &state, &ledger),
         hosts,
         networks: ledger.networks.len(),
         members: state.journal.live().count(),
         claims,
         addresses: ledger.networks.iter().map(|(id, r)| NetworkClaims::of(&ledger, id, &r)).collect(),
         certificate_expires: api.metrics.certificate_expiry(),
+        issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
+        restart_needed: api.config.changed_file().is_some(),
         wireguard: api.wireguard.to_owned(),
         engine: api.metrics.engine().map(EngineProcess::from),
         nameserver: api.config.dns.listen,

@@ -3,20 +3,43 @@
 use std::collections::BTreeSet;
 
 use super::{ApiState, members, region};
+use crate::allocation::Ledger;
+use crate::attach::hidden_routes;
 use crate::model::Entry;
 use crate::state::AgentState;
 use crate::text::count;
 
 /// All warnings, each with a suggested fix.
-pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
+pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     let mut warnings = members::warnings(state);
+    warnings.extend(of_underlay(api, state, ledger));
     warnings.extend(api.findings.borrow().values().flat_map(|findings| findings.warnings.clone()));
     warnings.extend(
         state.journal.live().flat_map(|entry| [unlisted_domains(entry), too_many_names(entry)]).flatten(),
     );
     warnings.extend(too_many_stopped_services(api, state));
     warnings.extend(region::warnings(api, state));
+    warnings.extend(api.config.changed_file().map(|file| {
+        format!(
+            "{} has changed since the agent started: apply it with `warren up`, or restart the agent",
+            file.display()
+        )
+    }));
     warnings
+}
+
+/// The warnings about the hosts' networks, which `warren doctor` repeats.
+pub(super) fn of_underlay<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+    let port = api.config.underlay.vxlan_port;
+    let other = state.view.hosts_up().find(|(_, host)| host.records.host.port != port);
+    let mismatch = other.map(|(host, other)| {
+        let theirs = other.records.host.port;
+        format!(
+            "this host uses UDP {port} for VXLAN, but {host} uses {theirs}, so firewalls have to allow both: run `warren up \
+             --vxlan-port PORT` with the same port on all hosts"
+        )
+    });
+    hidden_routes(&ledger.networks, &state.host.routes).into_iter().chain(mismatch).collect()
 }
 
 /// Names with dots whose domain the network does not list.

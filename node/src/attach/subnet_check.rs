@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use gossip::View;
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::Container;
@@ -11,9 +12,37 @@ use crate::allocation::networks::Networks;
 use crate::allocation::{DEFAULT_SUBNET, vni_candidate};
 use crate::error::Error;
 use crate::projection;
+use crate::state::HostFacts;
 
-/// The range for automatically assigned subnets.
-const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12);
+/// The ranges for automatically assigned subnets. The second one serves hosts that route all of the first.
+const RANGES: [Ipv4Net; 2] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12),
+    Ipv4Net::new_assert(Ipv4Addr::new(100, 80, 0, 0), 12),
+];
+/// The usual size of a cloud's private network. Its hosts reach most of it by their default route, so their routes do
+/// not show it.
+const HOST_NETWORK_PREFIX: u8 = 16;
+
+/// What a new subnet must avoid for the hosts' sake: this host's routes, and the surroundings of each host's address.
+pub fn nets_of_hosts<'a>(view: &'a View, here: &'a HostFacts) -> impl Iterator<Item = IpNet> + 'a {
+    let addresses = view.hosts.values().map(|host| host.records.host.vtep).chain([here.address]);
+    let around = addresses.filter_map(|address| IpNet::new(address, HOST_NETWORK_PREFIX).ok());
+    around.chain(here.routes.iter().copied().map(IpNet::V4))
+}
+
+/// Describes the networks whose subnets hide one of this host's routes from their containers.
+pub fn hidden_routes(networks: &Networks, routes: &[Ipv4Net]) -> Vec<String> {
+    let hidden = networks.iter().filter_map(|(id, record)| {
+        let route = routes.iter().find(|route| overlap(&IpNet::V4(**route), &record.subnet.into()))?;
+        Some(format!(
+            "the subnet {} of network {} overlaps this host's route to {route}, so the network's containers cannot reach \
+             those addresses: move them to a network created with another --subnet",
+            record.subnet,
+            networks.written(id)
+        ))
+    });
+    hidden.collect()
+}
 
 /// The subnet of a new network. A network created by id gets the default subnet. A named network gets a subnet of its
 /// own, outside of `occupied`, so that a container can join several named networks.
@@ -36,9 +65,11 @@ pub fn new_subnet(
 /// candidate number `start` and wraps around.
 fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start: usize) -> Option<Ipv4Net> {
     let taken: Vec<IpNet> = occupied.chain(networks.iter().map(|(_, record)| record.subnet.into())).collect();
-    let candidates: Vec<Ipv4Net> = RANGE.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();
-    let in_order = candidates.iter().cycle().skip(start % candidates.len()).take(candidates.len());
-    in_order.copied().find(|candidate| !taken.iter().any(|net| overlap(net, &IpNet::V4(*candidate))))
+    RANGES.iter().find_map(|range| {
+        let candidates: Vec<Ipv4Net> = range.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();
+        let in_order = candidates.iter().cycle().skip(start % candidates.len()).take(candidates.len());
+        in_order.copied().find(|candidate| !taken.iter().any(|net| overlap(net, &IpNet::V4(*candidate))))
+    })
 }
 
 /// Checks a network's subnet for overlaps with a container's addresses, routes and other networks.
@@ -158,11 +189,12 @@ mod tests {
         };
         let none = Networks::default();
         let shop = subnet("shop", &none, &[]);
-        assert!(shop != DEFAULT_SUBNET && RANGE.contains(&shop) && shop.prefix_len() == 22, "{shop}");
+        assert!(shop != DEFAULT_SUBNET && RANGES[0].contains(&shop) && shop.prefix_len() == 22, "{shop}");
         assert_eq!(subnet("shop", &none, &[]), shop, "every host chooses the same subnet");
         assert_ne!(subnet("test", &none, &[]), shop);
         assert_ne!(subnet("shop", &none, &[&shop.to_string()]), shop);
-        assert_eq!(subnet("shop", &none, &["10.240.0.0/12"]), DEFAULT_SUBNET, "no subnet is free");
+        assert!(RANGES[1].contains(&subnet("shop", &none, &["10.0.0.0/8"])));
+        assert_eq!(subnet("shop", &none, &["10.0.0.0/8", "100.64.0.0/10"]), DEFAULT_SUBNET, "none is free");
         assert_eq!(subnet(&NetworkId::random().to_string(), &none, &[]), DEFAULT_SUBNET);
         let mut view = fixtures::TestRegion::of(&["a"]);
         let record = NetworkRecord { subnet: shop, ..fixtures::network_record(1, 10) };

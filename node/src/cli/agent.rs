@@ -1,6 +1,8 @@
 //! `warren agent`: assembles the agent and runs it until it is stopped.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::IpAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +12,14 @@ use gossip::quic::Quic;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch::Receiver;
 use tokio::task::JoinSet;
 
 use super::config::ConfigArgs;
+use super::engine;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
-use super::{address, engine};
+use crate::address::{self, AddressChange};
 use crate::agent::Handle;
 use crate::agent::{self, Environment};
 use crate::api::{Api, ApiState};
@@ -26,6 +30,7 @@ use crate::error::Error;
 use crate::heap;
 use crate::integrations::docker::Plugin;
 use crate::integrations::{cdi, networks, watch};
+use crate::state::AgentState;
 use crate::store::{DirStore, Store};
 
 /// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
@@ -59,16 +64,18 @@ pub fn run(args: AgentArgs) -> Result<ExitCode, Error> {
         tracing::info!(%region, %host, %address, mtu, "configuration, certificates and underlay are valid");
         return Ok(ExitCode::SUCCESS);
     }
-    start(config, &args.log, || {})
+    start(config, &args.log, std::env::args_os().skip(1).collect(), || {})
 }
 
-/// Runs the agent until it is stopped; `beside` runs in another thread.
+/// Runs the agent until it is stopped; `beside` runs in another thread. If the agent moves to another address, the
+/// program starts again with the arguments `again`.
 ///
 /// # Errors
 /// The agent cannot start.
 pub fn start(
     config: Config,
     log: &LogArgs,
+    again: Vec<OsString>,
     beside: impl FnOnce() + Send + 'static,
 ) -> Result<ExitCode, Error> {
     service::exit_on_panic();
@@ -84,7 +91,10 @@ pub fn start(
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
     runtime.spawn(heap::return_free_memory());
-    runtime.block_on(serve(config, certificates, inherited, log))?;
+    if let Some(address) = runtime.block_on(serve(config, certificates, inherited, log))? {
+        tracing::warn!("restarting at {address}, the address at which this host reaches the region");
+        return Err(service::restart(&again));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -100,16 +110,17 @@ pub fn check_underlay(config: &Config) -> Result<u32, Error> {
     let known: Vec<_> = known.iter().filter_map(|known| Some((&known.host, known.vtep()?))).collect();
     match crate::projection::check_address_family(known.into_iter(), address) {
         Some(why) => Err(Error::failed(why).hint("to move the whole region, stop all of its agents first")),
-        None => Ok(mtu),
+        None => Ok(config.underlay.mtu.map_or(mtu, |limit| limit.min(mtu))),
     }
 }
 
+/// Returns the address to move to, if that is why the agent has stopped.
 async fn serve(
     config: Arc<Config>,
     certificates: Certificates,
     mut inherited: Inherited,
     log: &LogArgs,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<IpAddr>> {
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("cannot create run_dir {}", config.run_dir.display()))?;
     // Lock the directory: a second agent would remove the namespaces that this agent keeps there.
@@ -155,31 +166,42 @@ async fn serve(
     };
     let mut integrations = start_integrations(&api, &mut inherited);
     integrations.1.spawn(follow_networks);
-    integrations.1.spawn(agent::answer_joining_hosts(wire, agent.handle.clone()));
+    let mut joins = JoinSet::new();
+    joins.spawn(agent::answer_joining_hosts(wire, agent.handle.clone(), agent.state.clone()));
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
     let api = Api::serve(api, socket).await?;
     tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
     service::ready(&format!("serving host {} of region {}", config.host, config.region));
-    tokio::select! {
-        _ = stop.recv() => {}
-        _ = interrupt.recv() => {}
-        () = run_watchdog(&agent.handle) => {}
-        // Exit, because sockets, records and tunnels all use the old address. The engine holds the containers' sockets
-        // until the restart. The region is not notified, because nothing can be sent from the old address.
-        new = address::changed(&config, agent.state.clone()) => {
-            let message = format!("this host's address changed from {} to {new}", config.underlay.address);
-            bail!(Error::failed(message).hint("restart the agent to use the new address (automatic under systemd)"));
-        }
-    }
+    let moved = tokio::select! {
+        _ = stop.recv() => None,
+        _ = interrupt.recv() => None,
+        () = run_watchdog(&agent.handle) => None,
+        Some(Ok(Some(reached))) = joins.join_next() => Some(reached),
+        moved = next_address(&config, agent.state.clone()) => Some(moved?),
+    };
     tracing::info!("stopping");
     service::stopping();
-    drop((api, integrations));
+    drop((api, integrations, joins));
     agent.stop().await;
     if !is_inherited {
         let _ = std::fs::remove_file(config.socket());
     }
-    Ok(())
+    Ok(moved)
+}
+
+/// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes
+/// a restart. The engine holds the containers' sockets meanwhile.
+async fn next_address(config: &Config, state: Receiver<AgentState>) -> Result<IpAddr, Error> {
+    match address::changed(config, state).await {
+        AddressChange::Moved(new) => Ok(new),
+        // The region is not notified, because nothing can be sent from the old address.
+        AddressChange::Replaced(new) => {
+            let message = format!("this host's address changed from {} to {new}", config.underlay.address);
+            Err(Error::failed(message)
+                .hint("restart the agent to use the new address (automatic under systemd)"))
+        }
+    }
 }
 
 /// Starts the Docker plugin, the container watchers, the traffic observer and the CDI file writer. They stop when the
@@ -196,6 +218,7 @@ fn start_integrations(
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
+    tasks.spawn(api.agent.clone().repeat_failed_port_probes(api.state.clone()));
     let docker = plugin.as_ref().map(|_| &config.docker.socket);
     for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {
         tasks.spawn(watch::follow(api.clone(), socket.clone()));

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::address;
+use crate::address;
 use crate::config::{Config, FindAddress};
 use crate::error::{Error, ErrorKind};
 
@@ -33,7 +33,7 @@ impl ConfigArgs {
     }
 
     fn load_with(&self, find_address: FindAddress<'_>) -> Result<Config, Error> {
-        Config::load(self.config.as_deref(), std::env::vars(), &self.overrides, find_address)
+        Config::load(self.config.as_deref(), crate::text::environment(), &self.overrides, find_address)
             .map_err(|e| Error { kind: ErrorKind::Invalid, ..e.context("configuration").into() })
     }
 }

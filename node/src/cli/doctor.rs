@@ -18,9 +18,9 @@ use tokio::time::Instant;
 
 use self::checks::{Finding, Health};
 use self::ports::PortOwner;
-use super::address;
 use super::config::ConfigArgs;
 use super::output::Output;
+use crate::address;
 use crate::api::{HostDiagnosis, Status};
 use crate::certificates;
 use crate::client::Client;

@@ -5,11 +5,11 @@ use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use super::address;
 use super::log::LogArgs;
 use super::output::Output;
 use super::reset::{self, gone};
 use super::up::{ConfigDocument, InstalledFiles, Membership, Progress, require_root, systemd};
+use crate::address;
 use crate::certificates::{CA_KEY, NEXT_CA_KEY};
 use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR, Tls};
 use crate::error::Error;
@@ -59,9 +59,14 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     settings.save()?;
     remove_state(&config)?;
     let region = is_member.then_some(config.region.as_str());
-    out.one(&serde_json::json!({ "left": region }), region.unwrap_or_default(), || {
+    let (host, is_known) = (&config.host, membership.reaches_region());
+    out.one(&serde_json::json!({ "left": region, "region_informed": is_known }), region.unwrap_or_default(), || {
         vec![match region {
-            Some(region) => format!("{} has left region {region}.", config.host),
+            Some(region) if is_known => format!("{host} has left region {region}."),
+            Some(region) => format!(
+                "Removed warren from {host}, but could not tell region {region}. To free the name, run `warren hosts rm \
+                 {host}` on another host."
+            ),
             None => "Removed what an unfinished `warren up` had created.".to_owned(),
         }]
     });
@@ -69,12 +74,21 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
 }
 
 /// Describes the irreversible effects of `warren down`, for the confirmation prompt.
-fn losses(config: &Config, Membership { members, other_hosts, .. }: &Membership) -> Vec<String> {
+fn losses(
+    config: &Config,
+    Membership { members, other_hosts, other_issuers, .. }: &Membership,
+) -> Vec<String> {
     let members = (*members > 0)
         .then(|| format!("{} would be cut off from private networks", count(*members, "container")));
     let has_key = *other_hosts > 0 && config.state_dir.join(CA_KEY).exists();
-    let key = has_key.then(|| {
-        "the key of the region's CA would be deleted, and no host could join the region any more".to_owned()
+    let key = has_key.then(|| match other_issuers.first() {
+        Some(issuer) => format!(
+            "the key of the region's CA would be deleted: {issuer} still issues certificates, but changing the issuers \
+             needs a copy of ca.key"
+        ),
+        None => "the key of the region's CA would be deleted, and no host could join the region or renew its certificate \
+                 any more"
+            .to_owned(),
     });
     members.into_iter().chain(key).collect()
 }

@@ -26,7 +26,8 @@ enum HostsCommand {
         long_about = "Remove a dead host from the region and release the addresses and ordinals of its members now, \
                       instead of after 24 hours. Hosts that are unreachable now apply the removal when they reconnect.\n\nA \
                       live host cannot be removed. If a removed host returns, it joins the region again, and its \
-                      containers get new addresses if theirs are taken.\n\nYou do not need this command to replace a \
+                      containers get new addresses if theirs are taken. A new machine may join under the name of a \
+                      removed host, unless that was an issuer; the old machine is then refused.\n\nYou do not need this command to replace a \
                       container: start the new one on another host with the same --ordinal or --address, and it takes \
                       over from the dead host."
     )]

@@ -1,12 +1,17 @@
 //! Integration with the service manager: inherited sockets (sd_listen_fds(3)), notifications (sd_notify(3)), and an
 //! exit when any part of the process panics.
 
+use std::ffi::OsString;
 use std::os::unix::net::UnixListener;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
+
+use crate::error::Error;
 
 /// Listeners from the service manager. Connections made before this process started wait in the backlog.
 pub struct Inherited(Vec<UnixListener>);
@@ -53,6 +58,22 @@ pub fn watchdog() -> Option<Duration> {
 /// Notifies the watchdog.
 pub fn alive() {
     notify(&[NotifyState::Watchdog]);
+}
+
+/// Starts the agent again with [`exec`]. Under a service manager, which holds the sockets, this returns an error to exit
+/// with instead.
+pub fn restart(arguments: &[OsString]) -> Error {
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        return Error::failed("the agent has to restart").hint("the service manager starts it again");
+    }
+    exec(arguments)
+}
+
+/// Replaces this process with a new run of the program. Returns only if that fails.
+pub fn exec(arguments: &[OsString]) -> Error {
+    let error = std::env::current_exe()
+        .map_or_else(|error| error, |program| Command::new(program).args(arguments).exec());
+    Error::failed(format!("cannot restart warren: {error}")).hint("run the command again")
 }
 
 /// The exit code after a panic, the same as Rust's own.

@@ -4,41 +4,37 @@ mod config_document;
 mod files;
 mod join;
 mod membership;
+mod paths;
 mod program;
 mod progress;
 mod region_name;
+mod report;
+mod routes;
 mod runtimes;
 pub mod systemd;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
-use serde::Serialize;
 
 use super::doctor::{port_owners, ports::PortOwner};
 use super::log::LogArgs;
 use super::output::{self, Output};
-use super::{address, agent, certificate, invite, pause};
-use crate::api::{HostDiagnosis, Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
-use crate::certificates;
-use crate::client::Client;
+use super::{agent, certificate};
 use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls};
-use crate::error::{Error, ErrorKind};
-use crate::text::count;
+use crate::error::Error;
+use crate::{address, certificates};
 
 use self::membership::is_agent_running;
+use self::report::Report;
 
 pub use config_document::ConfigDocument;
 pub use files::InstalledFiles;
 pub use membership::Membership;
 pub use progress::Progress;
-
-/// How long the agent may take to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -58,25 +54,21 @@ pub struct UpArgs {
     /// Name of this host [default: its hostname]
     #[arg(long)]
     host: Option<HostId>,
-    /// Address at which other hosts reach this one [default: the one that the default route uses]
+    /// Address of this host that warren uses [default: the one with a route to the region]
     #[arg(long)]
     address: Option<IpAddr>,
+    /// Address at which other hosts reach this one, if 1:1 NAT maps it to this host
+    #[arg(long, value_name = "ADDRESS")]
+    public: Option<IpAddr>,
     /// UDP port of the agent [default: 7946]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
-}
-
-/// What `warren up` reports.
-#[derive(Serialize)]
-struct HostUp {
-    region: String,
-    host: HostId,
-    address: SocketAddr,
-    /// Number of hosts in the region.
-    hosts: usize,
-    /// An invitation for the next host. Only a host that can issue certificates invites others.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    invitation: Option<Invitation>,
+    /// UDP port for VXLAN [default: the inviting host's, or 4789]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    vxlan_port: Option<u16>,
+    /// Set by `warren up` when it starts over after the host has joined
+    #[arg(long, hide = true, overrides_with = "joined")]
+    joined: bool,
 }
 
 pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
@@ -86,19 +78,21 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     systemd::stop_failing(&mut progress)?;
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     let mut config = choose(&args, &mut settings)?;
-    agent::check_underlay(&config)?;
     if !is_agent_running(&config) {
-        check_ports(&config)?;
+        check_gossip_port(&config)?;
     }
     let is_new_region = token.is_none() && !config.tls.ca.exists();
-    let is_certified = match &token {
-        Some(token) => join::join(token, &mut config, &mut settings, &mut progress)?,
-        None => ensure_certificate(&config, &settings)?,
-    };
+    let mut has_joined = false;
+    if let Some(token) = &token {
+        has_joined = join::join(token, &args, &config, &mut settings, &mut progress)?;
+        config = settings.check(&address::find)?;
+    }
+    agent::check_underlay(&config)?;
+    check_vxlan_port(&config)?;
+    let is_certified = has_joined || (token.is_none() && ensure_certificate(&config, &settings)?);
     let running = Membership::read(&config)?;
-    let has_changed = settings.save()? || is_certified || running.has_old_program();
-    let report =
-        Report { config: config.clone(), has_joined: is_certified && token.is_some(), is_new_region, out };
+    let has_changed = settings.save()? || is_certified || running.is_outdated();
+    let report = Report { config: config.clone(), has_joined: has_joined || args.joined, is_new_region, out };
     let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() {
         let is_installed = systemd::install(&files, &mut progress)?;
@@ -130,7 +124,8 @@ fn install_plugins(files: &InstalledFiles) {
 fn run_in_foreground(config: Config, report: Report, mut progress: Progress) -> Result<ExitCode, Error> {
     let log = LogArgs::warnings();
     log.start()?;
-    agent::start(config, &log, move || {
+    let again = ["agent".to_owned()].into_iter().chain(log.flags()).map(Into::into).collect();
+    agent::start(config, &log, again, move || {
         report.print(&mut progress).unwrap_or_else(|error| output::error(&error));
         output::note("this machine has no systemd, so the agent runs in the foreground; Ctrl-C stops it");
     })
@@ -142,14 +137,29 @@ pub fn require_root() -> Result<(), Error> {
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let line = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
+    let words: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let line = words.join(" ");
     Err(Error::permission_denied("only root can change this host").hint(format!("run `sudo warren {line}`")))
 }
 
 /// Fills in missing settings and applies the arguments.
 fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error> {
-    let find_address: FindAddress<'_> =
-        &|dir, seeds| args.address.map_or_else(|| address::find(dir, seeds), Ok);
+    // The address of a joining host depends on which address in the token answers.
+    let find = if args.token.is_some() { address::unused } else { address::find };
+    let find_address: FindAddress<'_> = &|dir, seeds| {
+        args.address.or(args.public.filter(|_| args.token.is_some())).map_or_else(|| find(dir, seeds), Ok)
+    };
+    if let Some(Err(error)) = args.address.map(netplumb::netlink::underlay_mtu) {
+        let hint =
+            "choose one that `ip address` lists; if NAT maps the address to this host, use --public instead";
+        return Err(Error::failed(error.to_string()).hint(hint));
+    }
+    if let Some(public) = args.public {
+        settings.set("underlay.public", public.to_string())?;
+    }
+    if let Some(port) = args.vxlan_port {
+        settings.set("underlay.vxlan_port", i64::from(port))?;
+    }
     let is_new = !settings.has("region");
     if is_new {
         let region = args.region.clone().unwrap_or_else(region_name::random);
@@ -195,21 +205,21 @@ fn choose(args: &UpArgs, settings: &mut ConfigDocument) -> Result<Config, Error>
     Ok(config)
 }
 
-/// # Errors
-/// Another program is using the gossip port or the VXLAN port.
-fn check_ports(config: &Config) -> Result<(), Error> {
-    let in_use = |port, owner: &PortOwner, hint: &str| {
-        Err(Error::conflict(format!("UDP port {port} is in use by {owner}")).hint(hint))
-    };
+fn port_in_use(port: u16, owner: &PortOwner, flag: &str) -> Error {
+    Error::conflict(format!("UDP port {port} is in use by {owner}"))
+        .hint(format!("stop that program, or choose another port with {flag}"))
+}
+
+fn check_gossip_port(config: &Config) -> Result<(), Error> {
     let port = config.gossip.listen.port();
-    if let Some(owner) = port_owners(port).first() {
-        return in_use(port, owner, "stop that program, or choose another port with --port");
-    }
+    port_owners(port).first().map_or(Ok(()), |owner| Err(port_in_use(port, owner, "--port")))
+}
+
+/// A socket without a process is the kernel's, and probably serves this host's own VXLAN devices.
+fn check_vxlan_port(config: &Config) -> Result<(), Error> {
     let port = config.underlay.vxlan_port;
-    match port_owners(port).iter().find(|owner| !matches!(owner, PortOwner::Kernel)) {
-        Some(owner) => in_use(port, owner, "stop that program, or set underlay.vxlan_port on every host"),
-        None => Ok(()),
-    }
+    let process = port_owners(port).into_iter().find(|owner| matches!(owner, PortOwner::Process { .. }));
+    process.map_or(Ok(()), |owner| Err(port_in_use(port, &owner, "--vxlan-port")))
 }
 
 /// Creates the host's certificate if it has no valid one, and the region's CA if this is the first host. Returns
@@ -245,84 +255,4 @@ fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool
 /// Whether the configuration specifies certificate files. `warren up` never changes such files.
 fn has_operators_certificate(settings: &ConfigDocument) -> bool {
     ["tls.ca", "tls.cert", "tls.key"].iter().any(|key| settings.has(key))
-}
-
-/// What `warren up` prints once the agent is ready.
-struct Report {
-    config: Config,
-    has_joined: bool,
-    is_new_region: bool,
-    out: Output,
-}
-
-impl Report {
-    /// Waits until the agent is ready, and prints what to do next.
-    fn print(&self, progress: &mut Progress) -> Result<(), Error> {
-        let client = Client::new(self.config.socket());
-        let status = wait_until_ready(&client, progress)?;
-        if self.is_new_region {
-            client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
-        }
-        let hosts = status.hosts.values().sum();
-        let address = self.config.gossip.advertise;
-        let (nearest, invitation) =
-            if self.has_joined { (nearest(&client)?, None) } else { (None, invite(&client)?) };
-        let up = HostUp { region: status.region.to_string(), host: status.host, address, hosts, invitation };
-        self.out.one(&up, &up.region, || {
-            let next =
-                up.invitation.iter().flat_map(|of| invite::text(of, InvitationRequest::default().ttl_s));
-            std::iter::once(up.text(nearest)).chain(next).collect()
-        });
-        Ok(())
-    }
-}
-
-impl HostUp {
-    fn text(&self, nearest: Option<(HostId, u64)>) -> String {
-        let hosts = count(self.hosts, "host");
-        match nearest {
-            Some((host, us)) => {
-                let (ms, tenths) = (us / 1000, us % 1000 / 100);
-                format!("Joined {}: {hosts}, {host} answers in {ms}.{tenths} ms.", self.region)
-            }
-            None if self.hosts > 1 => {
-                format!("{} is up in region {} ({}): {hosts}.", self.host, self.region, self.address.ip())
-            }
-            None => format!("Region {} is up on {} ({}).", self.region, self.host, self.address.ip()),
-        }
-    }
-}
-
-/// An invitation for another host, if this one can issue certificates.
-fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
-    match client.post("/v1/invitations", &InvitationRequest::default()) {
-        Err(error) if error.kind == ErrorKind::Conflict => Ok(None),
-        invited => invited.map(Some),
-    }
-}
-
-/// The host that responds fastest, and its response time in microseconds.
-fn nearest(client: &Client) -> Result<Option<(HostId, u64)>, Error> {
-    let diagnosis: HostDiagnosis = client.get("/v1/doctor")?;
-    let responses = diagnosis.hosts.into_iter().filter_map(|other| Some((other.host, other.response_us?)));
-    Ok(responses.min_by_key(|(_, us)| *us))
-}
-
-fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<Status, Error> {
-    loop {
-        let why = match client.get::<Status>("/v1/status") {
-            Ok(status) if status.ready => return Ok(status),
-            Ok(mut status) => status.problems.drain(..).next().unwrap_or_default(),
-            Err(error) if error.kind == ErrorKind::NoAgent => "the agent is starting".to_owned(),
-            Err(error) => return Err(error),
-        };
-        if progress.elapsed() > READY_TIMEOUT {
-            let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
-            return Err(Error::unavailable(message).hint("the agent will keep trying; see `warren status`"));
-        }
-        // Show the reason only after a few seconds, because every agent briefly reports problems while it joins.
-        let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
-        progress.waits_for(&format!("waiting for the region{reason}"));
-        pause(Duration::from_millis(20));
-    }
 }

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use gossip::id::{HostId, Region};
+use gossip::record::UNDERLAY_MTUS;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Config, DEFAULT_CDI, DEFAULT_DOCKER_SOCKET, DEFAULT_PLUGIN, DEFAULT_PODMAN_SOCKET, DEFAULT_STATE_DIR,
-    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Thresholds, Tls, Underlay,
+    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Thresholds, Tls, Underlay, lists,
 };
 
 /// The maximum for `wireguard.threads`: more than any host needs.
@@ -74,11 +75,13 @@ pub(super) struct ConfigFile {
 struct GossipSection {
     /// Address and UDP port of this agent, for example `192.0.2.1:7946`. Default: `underlay.address` with port 7946.
     listen: Option<SocketAddr>,
-    /// Address and port at which other hosts reach this agent. Default: the value of `gossip.listen`, with
-    /// `underlay.address` instead of `0.0.0.0` or `::`.
+    /// Address and port at which other hosts reach this agent. Default: `underlay.public` or else the address of
+    /// `gossip.listen` or the underlay, with the port of `gossip.listen`.
     advertise: Option<SocketAddr>,
-    /// Hosts to join through, as `address:port` or `name:port`. The agent tries them until one answers. A region of one
-    /// host has none.
+    /// Hosts to join through, as `address` or `name`, with `:port` unless that is 7946. The agent tries them until one
+    /// answers. A region of one host has none.
+    #[serde(deserialize_with = "lists::seeds")]
+    #[schemars(with = "Vec<String>")]
     seeds: Vec<String>,
     /// Time between gossip rounds in milliseconds, 20 to 60000. Default: 500, or 1000 in a region of more than 500
     /// hosts.
@@ -119,16 +122,50 @@ impl TlsSection {
 #[serde(default, deny_unknown_fields)]
 struct UnderlaySection {
     /// Address of this host's tunnel endpoint. All hosts of a region use one address family. Default: the address of
-    /// `gossip.advertise` or `gossip.listen`. If neither is set, the source address of the default route, which the
-    /// agent follows when it changes.
+    /// `gossip.advertise` or `gossip.listen`. If neither is set, the source address of the route to the seeds, or of the
+    /// default route, which the agent follows when it changes.
     address: Option<IpAddr>,
-    /// UDP port for VXLAN, the same on all hosts.
+    /// Address at which other hosts reach this one, if 1:1 NAT maps it to `underlay.address`.
+    public: Option<IpAddr>,
+    /// UDP port for VXLAN. Use the same on all hosts.
     vxlan_port: u16,
+    /// Largest packet between the hosts in bytes, 1280 to 65536. Default: the MTU of the interface.
+    mtu: Option<u32>,
 }
 
 impl Default for UnderlaySection {
     fn default() -> UnderlaySection {
-        UnderlaySection { address: None, vxlan_port: DEFAULT_VXLAN_PORT }
+        UnderlaySection { address: None, public: None, vxlan_port: DEFAULT_VXLAN_PORT, mtu: None }
+    }
+}
+
+impl UnderlaySection {
+    fn check(self, address: IpAddr, address_key: Option<&'static str>) -> anyhow::Result<Underlay> {
+        let UnderlaySection { public, vxlan_port, mtu, .. } = self;
+        let is_unusable = |address: IpAddr| {
+            address.to_canonical() != address
+                || address.is_multicast()
+                || !(address.is_loopback() || netplumb::netlink::is_reachable(address))
+        };
+        for (key, address) in
+            [(address_key.unwrap_or("underlay.address"), Some(address)), ("underlay.public", public)]
+        {
+            if let Some(address) = address.filter(|address| is_unusable(*address)) {
+                bail!(
+                    "{key} is {address}: expected an address at which other hosts reach this one, not a link-local one"
+                );
+            }
+        }
+        if let Some(public) = public.filter(|public| public.is_ipv6() != address.is_ipv6()) {
+            bail!("underlay.public is {public}: expected an address in the family of {address}");
+        }
+        if vxlan_port == 0 {
+            bail!("underlay.vxlan_port is 0: expected 1 to 65535");
+        }
+        if let Some(mtu) = mtu.filter(|mtu| !UNDERLAY_MTUS.contains(mtu)) {
+            bail!("underlay.mtu is {mtu}: expected {} to {}", UNDERLAY_MTUS.start(), UNDERLAY_MTUS.end());
+        }
+        Ok(Underlay { address, address_key, public, vxlan_port, mtu })
     }
 }
 
@@ -143,8 +180,9 @@ struct DnsSection {
     listen: Ipv4Addr,
     /// Name servers for all other names, as `address` or `address:port`. Default: those of the host's
     /// `/etc/resolv.conf`.
+    #[serde(deserialize_with = "lists::upstreams")]
     #[schemars(with = "Option<Vec<String>>")]
-    upstreams: Option<Vec<Upstream>>,
+    upstreams: Option<Vec<SocketAddr>>,
     /// Whether containers on this host can resolve public names.
     forward: bool,
 }
@@ -154,14 +192,6 @@ impl Default for DnsSection {
         let Dns { zone, ttl_s, listen, forward, .. } = Dns::default();
         DnsSection { zone, ttl_s, listen, upstreams: None, forward }
     }
-}
-
-/// An upstream with or without its port.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-enum Upstream {
-    Socket(SocketAddr),
-    Address(IpAddr),
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -259,14 +289,8 @@ impl ConfigFile {
             Some(host) => host,
             None => hostname()?,
         };
-        let underlay = Underlay { address, address_key, vxlan_port: self.underlay.vxlan_port };
-        let gossip = self.gossip.check(underlay.address)?;
-        if underlay.address.to_canonical() != underlay.address || is_link_local(underlay.address) {
-            bail!(
-                "underlay.address is {}: expected an address at which other hosts reach this one, not a link-local one",
-                underlay.address
-            );
-        }
+        let underlay = self.underlay.check(address, address_key)?;
+        let gossip = self.gossip.check(&underlay)?;
         let dns = self.dns.check(self.unguarded)?;
         let threads = self.wireguard.threads;
         if !(1..=THREADS_MAX).contains(&threads) {
@@ -302,6 +326,7 @@ impl ConfigFile {
             rotate_keys: rotate_keys_h.map(|hours| Duration::from_secs(3600 * u64::from(hours))),
             unguarded: self.unguarded,
             thresholds: Thresholds::default(),
+            loaded: None,
         })
     }
 
@@ -309,6 +334,7 @@ impl ConfigFile {
     fn configured_address(&self) -> Option<(&'static str, IpAddr)> {
         let GossipSection { advertise, listen, .. } = &self.gossip;
         let listen = listen.map(|socket| socket.ip()).filter(|address| !address.is_unspecified());
+        let advertise = advertise.filter(|_| self.underlay.public.is_none());
         [
             ("underlay.address", self.underlay.address),
             ("gossip.advertise", advertise.map(|socket| socket.ip())),
@@ -320,9 +346,16 @@ impl ConfigFile {
 }
 
 impl GossipSection {
-    fn check(self, underlay: IpAddr) -> anyhow::Result<Gossip> {
-        let listen = self.listen.unwrap_or(SocketAddr::new(underlay, GOSSIP_PORT));
-        let reached = if listen.ip().is_unspecified() { underlay } else { listen.ip() };
+    fn check(self, underlay: &Underlay) -> anyhow::Result<Gossip> {
+        let listen = self.listen.unwrap_or(SocketAddr::new(underlay.address, GOSSIP_PORT));
+        if listen.port() == underlay.vxlan_port {
+            bail!(
+                "underlay.vxlan_port is {}, the port of gossip.listen: expected another port",
+                listen.port()
+            );
+        }
+        let local = if listen.ip().is_unspecified() { underlay.address } else { listen.ip() };
+        let reached = underlay.public.unwrap_or(local);
         let advertise = self.advertise.unwrap_or(SocketAddr::new(reached, listen.port()));
         if advertise.ip().is_unspecified() || advertise.port() == 0 {
             bail!(
@@ -330,14 +363,8 @@ impl GossipSection {
             );
         }
         check_family("gossip.listen", listen.ip(), advertise.ip())?;
-        for seed in &self.seeds {
-            let port = seed.rsplit_once(':').and_then(|(name, port)| (!name.is_empty()).then_some(port));
-            if port.and_then(|p| p.parse::<u16>().ok()).is_none_or(|p| p == 0) {
-                bail!("gossip.seeds: {seed:?} is not `address:port` or `name:port`");
-            }
-            if let Ok(seed) = seed.parse::<SocketAddr>() {
-                check_family("gossip.seeds", seed.ip(), advertise.ip())?;
-            }
+        for seed in self.seeds.iter().filter_map(|seed| seed.parse::<SocketAddr>().ok()) {
+            check_family("gossip.seeds", seed.ip(), advertise.ip())?;
         }
         let interval = match self.interval_ms {
             Some(ms) if !(20..=60_000).contains(&ms) => {
@@ -358,14 +385,7 @@ impl DnsSection {
             ttl_s: self.ttl_s,
             listen: self.listen,
             port: if unguarded { 53 } else { Dns::default().port },
-            upstreams: self.upstreams.map(|list| {
-                list.into_iter()
-                    .map(|upstream| match upstream {
-                        Upstream::Socket(socket) => socket,
-                        Upstream::Address(address) => SocketAddr::new(address, 53),
-                    })
-                    .collect()
-            }),
+            upstreams: self.upstreams,
             forward: self.forward,
         };
         if !dns.listen.is_loopback() {
@@ -391,13 +411,6 @@ fn check_family(key: &str, address: IpAddr, advertise: IpAddr) -> anyhow::Result
         );
     }
     Ok(())
-}
-
-fn is_link_local(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    }
 }
 
 fn hostname() -> anyhow::Result<HostId> {

@@ -24,14 +24,17 @@ seeds = [\"192.0.2.1:7946\"] # set by `warren up`
 
 Your own additions and changes are preserved. `warren down` removes only the lines with that comment.
 
-The agent finds this host's address from its default route. If other hosts reach this one at another address, set
+The agent [finds this host's address](../operations.md#the-address-of-a-host) by itself, unless you set
 `underlay.address`.
 
 A key can also be set by an environment variable (`WARREN_GOSSIP_LISTEN` for `gossip.listen`) or a flag (`--set
 gossip.listen=…`). Flags override environment variables, and these override the file. Unknown keys are errors.
 
 `warren agent --check` checks the configuration and reports what is wrong. Changes take effect when the agent restarts,
-which does not interrupt traffic.
+which does not interrupt traffic; `warren up` does that.
+
+This file and PEM files may be UTF-8, UTF-16 or Latin-1, with any line endings, and at most 1 MiB. A list of addresses may
+also be one string with commas.
 ";
 
 pub(crate) fn page() -> String {

@@ -18,7 +18,9 @@ pub(super) const KEYS: &[&str] = &[
     "tls.key",
     "tls.lifetime_s",
     "underlay.address",
+    "underlay.public",
     "underlay.vxlan_port",
+    "underlay.mtu",
     "dns.zone",
     "dns.ttl_s",
     "dns.listen",
@@ -42,6 +44,8 @@ pub(super) fn key_of_variable(rest: &str) -> Option<&'static str> {
 /// or a string.
 pub(super) fn set(table: &mut toml::Table, key: &str, text: &str) -> anyhow::Result<()> {
     let value = match text.parse::<toml::Value>() {
+        // A name may look like a number or a date.
+        Ok(value) if !value.is_str() && ["region", "host"].contains(&key) => text.into(),
         Ok(value) => value,
         Err(_) if ["seeds", "upstreams", "sockets"].iter().any(|list| key.ends_with(list)) => {
             toml::Value::Array(

@@ -1,6 +1,6 @@
 //! The invitations of this host, and the names that it has issued certificates for. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::HostId;
 use gossip::invitation::{JoinRefused, JoinRequest};
@@ -15,8 +15,15 @@ const KEPT_S: i64 = 7 * 86_400;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Invitations {
     open: BTreeMap<VerifyingKey, OpenInvitation>,
-    /// A name belongs to its key until that key is revoked, however long the host is down.
+    /// A name belongs to its key however long the host is down.
     names: BTreeMap<HostId, VerifyingKey>,
+    /// The names of removed hosts, which a new key may take. Their old keys stay in `names`, so that they can be revoked.
+    #[serde(default)]
+    free_names: BTreeSet<HostId>,
+    /// The expiry of this host's certificate when the region last had an issuer. It tells a region that has lost its
+    /// issuers from one whose operator issues certificates by hand.
+    #[serde(default)]
+    pub renewable_until: Option<i64>,
 }
 
 /// One invitation.
@@ -42,14 +49,20 @@ impl Invitations {
         self.open.insert(key, OpenInvitation { expires, uses, used_by: Vec::new() });
     }
 
+    /// Whether a host could join now.
+    pub fn is_inviting(&self, now: i64) -> bool {
+        self.open.values().any(|open| now <= open.expires && open.used_by.len() < open.uses)
+    }
+
     /// Records that a name belongs to a key.
     pub fn set_owner(&mut self, host: HostId, key: VerifyingKey) {
+        self.free_names.remove(&host);
         self.names.insert(host, key);
     }
 
     /// The key that a name belongs to, if this host has issued its certificate.
     pub fn owner(&self, host: &HostId) -> Option<&VerifyingKey> {
-        self.names.get(host)
+        self.names.get(host).filter(|_| !self.free_names.contains(host))
     }
 
     /// The hosts that this one has issued certificates to, with their keys.
@@ -59,7 +72,13 @@ impl Invitations {
 
     /// Releases the name of a host that has left the region voluntarily.
     pub fn remove_owner(&mut self, host: &HostId) {
+        self.free_names.remove(host);
         self.names.remove(host);
+    }
+
+    /// Lets a new key take the name of a removed host.
+    pub fn free_name(&mut self, host: HostId) {
+        self.free_names.insert(host);
     }
 
     /// Accepts or refuses a join request. An accepted request counts as one use of its invitation, unless it repeats an
@@ -94,7 +113,7 @@ impl Invitations {
             }
             invitation.used_by.push(host.clone());
         }
-        self.names.insert(host.clone(), request.key);
+        self.set_owner(host.clone(), request.key);
         Ok(())
     }
 }
@@ -113,7 +132,7 @@ mod tests {
             invitation: VerifyingKey([invitation; 32]),
             issuer: "a".parse().unwrap(),
             key: VerifyingKey([key; 32]),
-            wanted: WantedCertificate { host: host.parse().unwrap(), address, at: NOW },
+            wanted: WantedCertificate { host: host.parse().unwrap(), address, at: NOW, source: None },
         }
     }
 

@@ -1,6 +1,9 @@
 //! Facts about the host that can change while the agent runs: underlay, clock and certificate. Pure.
 
 use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::Ipv4Net;
 
 /// The most recently read facts about the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,6 +14,10 @@ pub struct HostFacts {
     pub address_key: Option<&'static str>,
     /// MTU of the underlay in bytes; `None` if no interface has the underlay address.
     pub mtu: Option<u32>,
+    /// The configured upper limit for `mtu`.
+    pub mtu_max: u32,
+    /// The destinations that the host has routes to, apart from default routes.
+    pub routes: Arc<[Ipv4Net]>,
     /// What is wrong with the certificate's files, and what to do.
     pub certificate: Option<String>,
     /// Whether this host has a key to issue certificates.
@@ -77,6 +84,8 @@ mod tests {
             address,
             address_key: Some("gossip.listen"),
             mtu,
+            mtu_max: u32::MAX,
+            routes: Arc::default(),
             certificate: None,
             issues: false,
             clock_set_s: 0,

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,6 +34,8 @@ const INVITATIONS: &str = "invitations.json";
 const FORMER_ADDRESSES: &str = "former-addresses.json";
 /// The file that stores what is known about the runtimes' containers.
 const INVENTORY: &str = "inventory.json";
+/// The file that stores the address at which the region's second host reached this one.
+const REACHED_ADDRESS: &str = "reached-address";
 /// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
@@ -137,6 +140,19 @@ pub fn known_hosts(dir: &Path) -> io::Result<Vec<KnownHost>> {
     }
 }
 
+/// The address that the region's first host has moved to, if it has.
+pub fn reached_address(dir: &Path) -> Option<IpAddr> {
+    fs::read_to_string(dir.join(REACHED_ADDRESS)).ok()?.trim().parse().ok()
+}
+
+/// Stores the address for [`reached_address`].
+///
+/// # Errors
+/// The file cannot be written.
+pub fn save_reached_address(dir: &Path, address: IpAddr) -> io::Result<()> {
+    super::file::write_whole(&dir.join(REACHED_ADDRESS), format!("{address}\n").as_bytes(), 0o600, true)
+}
+
 /// Removes the region's state from this state directory. Only unnamed networks are kept, because in another
 /// region, the same name maps to a different id.
 ///
@@ -148,7 +164,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
             remove(&file)?;
         }
     }
-    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS, EVENTS, FORMER_ADDRESSES, INVENTORY]
+    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS, EVENTS, FORMER_ADDRESSES, INVENTORY, REACHED_ADDRESS]
         .iter()
         .try_for_each(|file| remove(&dir.join(file)))
 }

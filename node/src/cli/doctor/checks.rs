@@ -11,6 +11,7 @@ use crate::api::{HostDiagnosis, RemoteHost, Status};
 use crate::certificates;
 use crate::error::Error;
 use crate::explain::PingResult;
+use crate::port_probe::PortProbe;
 use crate::text::duration;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.
@@ -248,7 +249,11 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
         ),
     };
     let others = diagnosis.hosts.iter().flat_map(|host| [clock(host), vxlan(host, vxlan_port)]);
-    [drift].into_iter().chain(others).collect()
+    let underlay = diagnosis.underlay.iter().map(|text| {
+        let (what, fix) = text.rsplit_once(": ").unwrap_or((text, "see `warren status`"));
+        finding("underlay", Health::Warning, what).hint(fix)
+    });
+    [drift].into_iter().chain(others).chain(underlay).collect()
 }
 
 fn clock(other: &RemoteHost) -> Finding {
@@ -268,10 +273,23 @@ fn clock(other: &RemoteHost) -> Finding {
 
 fn vxlan(other: &RemoteHost, port: u16) -> Finding {
     let host = &other.host;
+    let is_silent = other.vxlan.as_ref().is_some_and(|ping| !ping.arrived());
+    if let Some((what, fix)) = other.port_probe.and_then(|probe| probe.fault(host)).filter(|_| !is_silent) {
+        return finding("vxlan", Health::Failed, what).hint(fix);
+    }
     match &other.vxlan {
-        None => {
-            finding("vxlan", Health::Unknown, format!("no network has members on both this host and {host}"))
-        }
+        None => match other.port_probe {
+            Some(PortProbe { outbound, .. }) => finding(
+                "vxlan",
+                Health::Ok,
+                format!("packets of {} bytes pass to and from {host}", outbound.mtu),
+            ),
+            None => finding(
+                "vxlan",
+                Health::Unknown,
+                format!("no network has members on both this host and {host}"),
+            ),
+        },
         Some(PingResult::Reply(micros)) => finding(
             "vxlan",
             Health::Ok,

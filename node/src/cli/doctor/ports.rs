@@ -15,7 +15,7 @@ pub enum PortOwner {
         /// Its command name.
         name: String,
     },
-    /// A process that is not visible here.
+    /// A process that is not visible here, or the kernel.
     Hidden,
 }
 
@@ -29,7 +29,7 @@ impl fmt::Display for PortOwner {
     }
 }
 
-/// The inodes of the sockets on `port` in one of the kernel's tables. The kernel's own sockets have inode 0.
+/// The inodes of the sockets on `port` in one of the kernel's tables. Only older kernels give their own sockets inode 0.
 pub fn sockets(table: &str, port: u16) -> BTreeSet<u64> {
     let sockets = table.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::{DocumentMut, Item, Value, table};
 
-use crate::config::{Config, FindAddress};
+use crate::config::{Config, FindAddress, not_toml};
 use crate::error::{Error, ErrorKind};
 use crate::store::write_whole;
 
@@ -27,15 +27,16 @@ impl ConfigDocument {
     /// # Errors
     /// It cannot be read, or is not TOML.
     pub fn read(path: &Path) -> Result<ConfigDocument, Error> {
-        let saved = match fs::read_to_string(path) {
+        let saved = match gossip::text_file::open(path) {
             Ok(text) => Some(text),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(Error::failed(format!("cannot read {}: {error}", path.display()))),
         };
-        let document = saved.as_deref().unwrap_or_default().parse::<DocumentMut>().map_err(|error| {
-            Error::invalid(format!("{} is not valid TOML: {error}", path.display()))
-                .hint("correct the file, or move it aside")
-        })?;
+        let text = saved.as_deref().unwrap_or_default();
+        let document =
+            text.parse::<DocumentMut>().map_err(|e| not_toml(path, text, e.message(), e.span()))?;
+        // Compare later changes with the parser's output, which has other line endings than a file from Windows.
+        let saved = saved.map(|_| document.to_string());
         Ok(ConfigDocument { path: path.to_owned(), document, saved })
     }
 
@@ -133,7 +134,7 @@ fn is_own(item: &Item) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::address;
+    use crate::address;
 
     const OPERATOR: &str = "# Ours.\nhost = \"a\"\ngossip = { interval_ms = 200 }\n\n[dns] # no outside names\nforward = false\n";
 

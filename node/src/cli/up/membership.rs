@@ -2,8 +2,12 @@
 
 use std::fs;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
+use gossip::KnownHost;
+use gossip::id::HostId;
+use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -25,6 +29,8 @@ pub struct Membership {
     pub members: usize,
     /// Number of other hosts that are known.
     pub other_hosts: usize,
+    /// The other hosts that can issue certificates.
+    pub other_issuers: Vec<HostId>,
     /// The agent's status, if it is running.
     agent: Option<Status>,
 }
@@ -38,23 +44,34 @@ impl Membership {
         if is_agent_running(config) {
             let agent: Status = Client::new(config.socket()).get("/v1/status")?;
             let other_hosts = agent.hosts.values().sum::<usize>().saturating_sub(1);
-            return Ok(Membership { members: agent.members, other_hosts, agent: Some(agent) });
+            let other_issuers = agent.issuers.iter().filter(|host| **host != agent.host).cloned().collect();
+            return Ok(Membership { members: agent.members, other_hosts, other_issuers, agent: Some(agent) });
         }
         if !config.state_dir.exists() {
-            return Ok(Membership { members: 0, other_hosts: 0, agent: None });
+            return Ok(Membership { members: 0, other_hosts: 0, other_issuers: Vec::new(), agent: None });
         }
         let stored = DirStore::open(&config.state_dir).and_then(|store| store.load());
         let stored =
             stored.map_err(|e| Error::failed(format!("cannot read {}: {e}", config.state_dir.display())))?;
         let members = stored.entries.iter().filter(|entry| entry.state != MemberState::Released).count();
-        let other_hosts = known_hosts(&config.state_dir).map_or(0, |hosts| hosts.len());
-        Ok(Membership { members, other_hosts, agent: None })
+        let known = known_hosts(&config.state_dir).unwrap_or_default();
+        let issuers = known.iter().filter_map(KnownHost::host_record).filter(|record| record.issues);
+        let other_issuers = issuers.map(|record| record.name).collect();
+        Ok(Membership { members, other_hosts: known.len(), other_issuers, agent: None })
     }
 
-    /// Whether the agent's binary has been replaced since the agent started.
-    pub fn has_old_program(&self) -> bool {
-        let program = self.agent.as_ref().map(|agent| fs::read_link(format!("/proc/{}/exe", agent.pid)));
-        program.is_some_and(|path| path.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")))
+    /// Whether the agent's binary or its configuration has changed since the agent started.
+    pub fn is_outdated(&self) -> bool {
+        self.agent.as_ref().is_some_and(|agent| {
+            let program = fs::read_link(format!("/proc/{}/exe", agent.pid));
+            agent.restart_needed || program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+        })
+    }
+
+    /// Whether [`end`](Self::end) can tell the region, if there is anyone to tell.
+    pub fn reaches_region(&self) -> bool {
+        let alive = |agent: &Status| agent.hosts.get(Liveness::Alive.as_str()).copied().unwrap_or(0);
+        self.other_hosts == 0 || self.agent.as_ref().is_some_and(|agent| agent.ready && alive(agent) > 1)
     }
 
     /// Detaches all containers, makes the other hosts forget this one, and stops the agent.
@@ -84,7 +101,8 @@ impl Membership {
                 .map_err(|error| Error::failed(format!("cannot stop the agent: {error}")))?;
         }
         let stopping = Progress::new();
-        while is_agent_running(config) {
+        // An agent that exits releases its two locks one after the other.
+        while is_agent_running(config) || is_locked(&config.state_dir) {
             if stopping.elapsed() > STOP_TIMEOUT {
                 return Err(Error::timeout(format!(
                     "the agent did not stop within {} s",
@@ -100,7 +118,10 @@ impl Membership {
 
 /// Whether an agent holds the lock on the run directory.
 pub fn is_agent_running(config: &Config) -> bool {
-    // If the directory is missing or unlocked, no agent is running.
-    let locked = lock_directory(&config.run_dir, "run_dir");
-    locked.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    is_locked(&config.run_dir)
+}
+
+/// A missing directory is not locked.
+fn is_locked(dir: &Path) -> bool {
+    lock_directory(dir, "directory").is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }

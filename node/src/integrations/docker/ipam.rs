@@ -4,13 +4,13 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use gossip::id::{IdOrName, NetworkId};
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::Ipv4Net;
 use netplumb::Kernel;
 use serde_json::{Value, json};
 
 use super::{Driver, wire};
 use crate::allocation;
-use crate::attach::new_subnet;
+use crate::attach::{nets_of_hosts, new_subnet};
 use crate::error::Error;
 use crate::model::RuntimeEndpoint;
 use crate::store::Store;
@@ -57,10 +57,8 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
                 .hint("create the network without --ip-range"));
         }
         let id = network.id(&self.api.config.region);
-        let (view, networks) = {
-            let state = self.api.state.borrow();
-            (state.view.clone(), state.ledger().networks)
-        };
+        let state = self.api.state.borrow().clone();
+        let networks = state.ledger().networks;
         let known = networks.get(id).map(|record| record.subnet);
         let wanted = match asked.pool.as_str() {
             "" => None,
@@ -72,7 +70,7 @@ impl<K: Kernel, S: Store + Clone> Driver<K, S> {
                 return Err(Error::conflict(detail).hint("omit --subnet, or pass that subnet"));
             }
             (known, wanted) => {
-                let hosts = view.hosts.values().map(|host| IpNet::from(host.records.host.vtep));
+                let hosts = nets_of_hosts(&state.view, &state.host);
                 known.or(wanted).unwrap_or_else(|| new_subnet(&network, id, &networks, hosts))
             }
         };

@@ -1,0 +1,88 @@
+//! Checks that containers on this host could talk to those on the other hosts.
+
+use gossip::id::HostId;
+use gossip::liveness::Liveness;
+use gossip::record::UNDERLAY_MTUS;
+
+use super::progress::Progress;
+use crate::api::{HostDiagnosis, HostRow, RemoteHost};
+use crate::client::Client;
+use crate::config::Config;
+use crate::error::Error;
+
+/// The state of the paths to the live hosts.
+pub enum Paths {
+    /// They work. `nearest` is the host that responds fastest, with its response time in microseconds.
+    Open { nearest: Option<(HostId, u64)> },
+    /// They would work with a lower MTU.
+    Narrow { host: HostId, mtu: u16 },
+}
+
+/// # Errors
+/// A live host's gossip port or VXLAN port is blocked, or this host's.
+pub fn check(
+    client: &Client,
+    config: &Config,
+    has_joined: bool,
+    progress: &mut Progress,
+) -> Result<Paths, Error> {
+    progress.waits_for("testing the paths to the other hosts");
+    let mut hosts = live_hosts(client)?;
+    if hosts.iter().any(|(other, _)| other.port_probe.is_none()) {
+        // The other host may have been restarting.
+        hosts = live_hosts(client)?;
+    }
+    let mut narrow = Vec::new();
+    for (RemoteHost { host, response_us, port_probe, .. }, row) in &hosts {
+        if response_us.is_none() {
+            let port = row.address.port();
+            let fix = format!("allow UDP {port} between this host and {host}");
+            return Err(cut_off(config, &format!("{host} does not answer at {}", row.address), &fix));
+        }
+        let Some(probe) = port_probe else { continue };
+        let lower = |mtu: &u16| {
+            UNDERLAY_MTUS.contains(&u32::from(*mtu))
+                && config.underlay.mtu.is_none_or(|set| u32::from(*mtu) < set)
+        };
+        match (probe.narrowed_to().filter(lower), probe.fault(host)) {
+            // Fragments work, but slowly. Only a join changes the MTU of a working region.
+            (Some(mtu), fault) if has_joined || fault.is_some() => narrow.push((mtu, host.clone())),
+            (_, Some((what, fix))) => return Err(cut_off(config, &what, &(fix + &nat_advice(config)))),
+            (_, None) => {}
+        }
+    }
+    if let Some((mtu, host)) = narrow.into_iter().min() {
+        return Ok(Paths::Narrow { host, mtu });
+    }
+    let responses = hosts.into_iter().filter_map(|(other, _)| Some((other.host, other.response_us?)));
+    Ok(Paths::Open { nearest: responses.min_by_key(|(_, us)| *us) })
+}
+
+/// Probes the other hosts, and returns those that are still alive afterwards.
+fn live_hosts(client: &Client) -> Result<Vec<(RemoteHost, HostRow)>, Error> {
+    let diagnosis: HostDiagnosis = client.get("/v1/doctor")?;
+    let mut rows: Vec<HostRow> = client.get("/v1/hosts")?;
+    rows.retain(|row| row.liveness == Liveness::Alive.as_str());
+    let with_row = |other: RemoteHost| {
+        let at = rows.iter().position(|row| row.host == other.host)?;
+        Some((other, rows.swap_remove(at)))
+    };
+    Ok(diagnosis.hosts.into_iter().filter_map(with_row).collect())
+}
+
+fn cut_off(config: &Config, what: &str, fix: &str) -> Error {
+    Error::unavailable(format!(
+        "{} is in region {}, but its containers would be cut off: {what}",
+        config.host, config.region
+    ))
+    .hint(format!("{fix}; then run `warren up` to test again"))
+}
+
+fn nat_advice(config: &Config) -> String {
+    let (advertised, tunnel) = (config.gossip.advertise.ip(), config.underlay.published());
+    match config.underlay.public {
+        Some(_) => format!(", and make NAT forward {tunnel} to this host"),
+        None if advertised != tunnel.ip() => format!("; behind 1:1 NAT, set underlay.public to {advertised}"),
+        None => String::new(),
+    }
+}

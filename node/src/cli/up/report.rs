@@ -1,0 +1,138 @@
+//! The end of `warren up`: waits for the agent, checks the paths to the other hosts, and prints what to do next.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use gossip::id::HostId;
+use serde::Serialize;
+
+use super::config_document::ConfigDocument;
+use super::paths::{self, Paths};
+use super::progress::Progress;
+use crate::address;
+use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
+use crate::cli::output::{self, Output};
+use crate::cli::{invite, pause, service};
+use crate::client::Client;
+use crate::config::{Config, DEFAULT_PATH};
+use crate::error::{Error, ErrorKind};
+use crate::text::count;
+
+/// How long the agent may take to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What `warren up` has done.
+pub struct Report {
+    pub config: Config,
+    pub has_joined: bool,
+    pub is_new_region: bool,
+    pub out: Output,
+}
+
+/// What `warren up` reports.
+#[derive(Serialize)]
+struct HostUp {
+    region: String,
+    host: HostId,
+    address: SocketAddr,
+    /// Number of hosts in the region.
+    hosts: usize,
+    /// An invitation for the next host. Only a host that can issue certificates invites others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    invitation: Option<Invitation>,
+}
+
+impl Report {
+    /// Waits until the agent is ready, and prints what to do next.
+    ///
+    /// # Errors
+    /// The agent does not become ready, or containers on this host could not reach those on another.
+    pub fn print(&self, progress: &mut Progress) -> Result<(), Error> {
+        let client = Client::new(self.config.socket());
+        wait_until_ready(&client, progress)?;
+        if self.is_new_region {
+            client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
+        }
+        let nearest = match paths::check(&client, &self.config, self.has_joined, progress)? {
+            Paths::Open { nearest } => nearest.filter(|_| self.has_joined),
+            Paths::Narrow { host, mtu } => return self.start_over_with_mtu(&host, mtu),
+        };
+        let status: Status = client.get("/v1/status")?;
+        let (hosts, address) = (status.hosts.values().sum(), self.config.gossip.advertise);
+        let invitation = if self.has_joined { None } else { invite(&client)? };
+        let up = HostUp { region: status.region.to_string(), host: status.host, address, hosts, invitation };
+        self.out.one(&up, &up.region, || {
+            let next =
+                up.invitation.iter().flat_map(|of| invite::text(of, InvitationRequest::default().ttl_s));
+            std::iter::once(up.text(nearest)).chain(next).collect()
+        });
+        if self.is_new_region
+            && self.config.underlay.address_key.is_none()
+            && address::is_private(address.ip())
+        {
+            let fix = "if other hosts reach this one through 1:1 NAT, run `warren up --public ADDRESS` first";
+            output::note(&format!("{} is a private address: {fix}", address.ip()));
+        }
+        status.problems.iter().chain(&status.warnings).for_each(|text| output::note(text));
+        Ok(())
+    }
+
+    /// Limits the MTU, and runs `warren up` again. That restarts the agent, wherever it runs, and repeats the check.
+    fn start_over_with_mtu(&self, host: &HostId, mtu: u16) -> Result<(), Error> {
+        let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
+        settings.set("underlay.mtu", i64::from(mtu))?;
+        settings.save()?;
+        output::note(&format!(
+            "the path to {host} carries at most {mtu} bytes; setting underlay.mtu to that"
+        ));
+        // Standard input has been read, and the token is not needed again.
+        let arguments = std::env::args_os().skip(1).filter(|word| word != "-");
+        let arguments: Vec<OsString> = arguments.chain(self.has_joined.then(|| "--joined".into())).collect();
+        Err(service::exec(&arguments))
+    }
+}
+
+impl HostUp {
+    fn text(&self, nearest: Option<(HostId, u64)>) -> String {
+        let hosts = count(self.hosts, "host");
+        match nearest {
+            Some((host, us)) => {
+                let (ms, tenths) = (us / 1000, us % 1000 / 100);
+                format!("Joined {}: {hosts}, {host} answers in {ms}.{tenths} ms.", self.region)
+            }
+            None if self.hosts > 1 => {
+                format!("{} is up in region {} ({}): {hosts}.", self.host, self.region, self.address.ip())
+            }
+            None => format!("Region {} is up on {} ({}).", self.region, self.host, self.address.ip()),
+        }
+    }
+}
+
+/// An invitation for another host, if this one can issue certificates.
+fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
+    match client.post("/v1/invitations", &InvitationRequest::default()) {
+        Err(error) if error.kind == ErrorKind::Conflict => Ok(None),
+        invited => invited.map(Some),
+    }
+}
+
+fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<(), Error> {
+    loop {
+        let why = match client.get::<Status>("/v1/status") {
+            Ok(status) if status.ready => return Ok(()),
+            Ok(mut status) => status.problems.drain(..).next().unwrap_or_default(),
+            Err(error) if error.kind == ErrorKind::NoAgent => "the agent is starting".to_owned(),
+            Err(error) => return Err(error),
+        };
+        if progress.elapsed() > READY_TIMEOUT {
+            let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
+            return Err(Error::unavailable(message).hint("the agent will keep trying; see `warren status`"));
+        }
+        // Show the reason only after a few seconds, because every agent briefly reports problems while it joins.
+        let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
+        progress.waits_for(&format!("waiting for the region{reason}"));
+        pause(Duration::from_millis(20));
+    }
+}

@@ -1,0 +1,146 @@
+//! What probes say about the way between the VXLAN ports of two hosts. Unlike a ping through a tunnel, a port probe
+//! needs no members. Pure.
+
+use std::net::SocketAddr;
+
+use gossip::id::HostId;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The size of the smallest probe, in bytes.
+pub const SMALL: u16 = 128;
+/// The most sizes in one round of probes.
+pub const SIZES_MAX: usize = 8;
+
+/// The results for both directions between this host and another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PortProbe {
+    /// From this host to the other one.
+    pub outbound: Passage,
+    /// From the other host to this one.
+    pub inbound: Passage,
+}
+
+/// What arrives at a host's VXLAN port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Passage {
+    /// The address and port that the probes were sent to.
+    pub to: SocketAddr,
+    /// The region's underlay MTU: the size of the largest probe, in bytes.
+    pub mtu: u16,
+    /// The size of the largest probe that arrived in one piece; 0 if none did.
+    pub largest: u16,
+    /// Whether larger packets arrive as fragments.
+    pub fragments: bool,
+}
+
+/// A request for one round of probes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ProbeOrder {
+    /// The tunnel endpoint of the host that asks.
+    pub to: SocketAddr,
+    /// Identifies the probes.
+    pub nonce: u32,
+    /// Their sizes.
+    pub sizes: Vec<u16>,
+    /// Whether they may be fragmented, as VXLAN packets may.
+    pub may_fragment: bool,
+}
+
+/// Sizes that divide the range between one that passes and one that fails. Empty if none is left.
+pub fn sizes_between(passes: u16, fails: u16) -> Vec<u16> {
+    let step = usize::from(fails - passes).div_ceil(SIZES_MAX + 1).max(1);
+    (passes..fails).step_by(step).skip(1).collect()
+}
+
+impl Passage {
+    fn works(&self) -> bool {
+        self.largest == self.mtu || self.fragments
+    }
+}
+
+impl PortProbe {
+    /// The path's MTU, if it is open in both directions but narrower than the region's MTU.
+    pub fn narrowed_to(&self) -> Option<u16> {
+        let narrow =
+            [self.outbound, self.inbound].into_iter().filter(|passage| passage.largest < passage.mtu);
+        narrow.map(|passage| passage.largest).min().filter(|largest| *largest > 0)
+    }
+
+    /// Why containers on this host and on `other` cannot talk, and what to do.
+    pub fn fault(&self, other: &HostId) -> Option<(String, String)> {
+        let PortProbe { outbound, inbound } = self;
+        if outbound.works() && inbound.works() {
+            return None;
+        }
+        if let Some(mtu) = self.narrowed_to() {
+            let what = format!(
+                "packets of more than {mtu} bytes are lost between this host and {other}, but the region's MTU is {}",
+                outbound.mtu
+            );
+            let fix = match gossip::record::UNDERLAY_MTUS.contains(&mtu.into()) {
+                true => format!("run `warren up`, which sets underlay.mtu to {mtu}"),
+                false => "raise the path's MTU to 1280 or more".to_owned(),
+            };
+            return Some((what, fix));
+        }
+        let ways = [(outbound, format!("this host to {other}")), (inbound, format!("{other} to this host"))];
+        let blocked = ways.iter().filter(|(passage, _)| passage.largest == 0);
+        let (what, rules): (Vec<_>, Vec<_>) = blocked
+            .map(|(passage, way)| {
+                (format!("from {way} ({})", passage.to), format!("UDP {} from {way}", passage.to.port()))
+            })
+            .unzip();
+        Some((
+            format!("no VXLAN packet arrives {}", what.join(" or ")),
+            format!("allow {} in the hosts' and the provider's firewalls", rules.join(" and ")),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_finds_every_mtu_in_five_rounds() {
+        for mtu in (SMALL..9001).step_by(7) {
+            let (mut passes, mut fails) = (SMALL, 9001);
+            for _ in 0..5 {
+                let sizes = sizes_between(passes, fails);
+                assert!(sizes.len() <= SIZES_MAX);
+                passes = sizes.iter().copied().rfind(|size| *size <= mtu).unwrap_or(passes);
+                fails = sizes.iter().copied().find(|size| *size > mtu).unwrap_or(fails);
+            }
+            assert_eq!((passes, sizes_between(passes, fails)), (mtu, Vec::new()));
+        }
+    }
+
+    #[test]
+    fn a_fault_names_its_direction_and_its_fix() {
+        let passage = |largest, fragments| Passage {
+            to: "192.0.2.2:4789".parse().unwrap(),
+            mtu: 1500,
+            largest,
+            fragments,
+        };
+        let fault = |outbound, inbound| {
+            PortProbe { outbound, inbound }
+                .fault(&"b".parse().unwrap())
+                .map(|(what, fix)| format!("{what}: {fix}"))
+        };
+        let (open, blocked) = (passage(1500, false), passage(0, false));
+        assert_eq!(fault(open, open), None);
+        assert_eq!(fault(open, passage(1400, true)), None);
+        for (outbound, inbound, words) in [
+            (blocked, open, "allow UDP 4789 from this host to b in"),
+            (passage(1400, false), blocked, "allow UDP 4789 from b to this host in"),
+            (blocked, blocked, "to b and UDP 4789 from b"),
+            (open, passage(1400, false), "sets underlay.mtu to 1400"),
+            (passage(1000, false), open, "raise the path's MTU"),
+        ] {
+            let fault = fault(outbound, inbound).unwrap();
+            assert!(fault.contains(words), "{fault}");
+        }
+    }
+}
