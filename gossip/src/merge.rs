@@ -453,7 +453,10 @@ impl ViewBuilder {
     }
 
     fn is_alone(&self) -> bool {
-        self.others().all(|track| track.tracker.liveness() == Liveness::Expired)
+        let is_removed = |track: &TrackedHost| {
+            track.accepted().is_some_and(|of| self.view.removed_hosts.contains_key(&of.host))
+        };
+        self.others().all(|track| track.tracker.liveness() == Liveness::Expired || is_removed(track))
     }
 }
 

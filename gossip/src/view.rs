@@ -246,19 +246,25 @@ impl View {
 
     /// The hosts other than `own`, in their on-disk form.
     pub fn known_hosts(&self, own: &HostId, now: Instant) -> Vec<KnownHost> {
-        let others = self.hosts.iter().filter(|(id, _)| *id != own);
-        others
-            .map(|(id, host)| KnownHost {
-                host: id.clone(),
-                address: host.address,
-                generation: host.generation,
-                // A removed host is stored without its members. Version 0 ensures that they are read again if it
-                // returns.
-                version: if self.removed_hosts.contains_key(id) { 0 } else { host.version },
-                down_ms: host.down_since.map(|since| milliseconds(since, now)),
-                key_values: host.records.key_values(),
-            })
-            .collect()
+        self.hosts.keys().filter(|id| *id != own).filter_map(|id| self.known_host(id, now)).collect()
+    }
+
+    /// One host in its on-disk form.
+    pub fn known_host(&self, id: &HostId, now: Instant) -> Option<KnownHost> {
+        let (host, removed) = (self.hosts.get(id)?, self.removed_hosts.get(id));
+        // A removed host is stored without its members, but with its certificate: its key may still be revoked.
+        let seal = removed.and_then(|last| last.seal.as_ref());
+        let mut key_values = host.records.key_values();
+        key_values.extend(seal.map(|seal| (CERTIFICATE_KEY.to_owned(), seal.certificate.clone())));
+        Some(KnownHost {
+            host: id.clone(),
+            address: host.address,
+            generation: host.generation,
+            // Version 0 ensures that a removed host's members are read again if it returns.
+            version: if removed.is_some() { 0 } else { host.version },
+            down_ms: host.down_since.map(|since| milliseconds(since, now)),
+            key_values,
+        })
     }
 }
 

@@ -131,8 +131,11 @@ fn down_says_only_what_is_true() {
         b.warren(&up).ok();
         assert_eq!(b.warren("down").ok().stdout, "host-b has left region lab.\n");
     }
+    a.run("systemctl restart warren").ok();
+    assert!(a.warren("up").ok().stdout.starts_with("Region lab is up"), "nobody is left to wait for");
     b.warren(&up).ok();
     a.warren("down").refused(6, &["no host could join"]);
+    eventually(seconds(20), "host-a has all records", || want(a.status()["ready"] == true, a.status()));
     a.warren("region issuer add host-b").ok();
     eventually(seconds(20), "the second issuer counts", || {
         let down = a.warren("down");

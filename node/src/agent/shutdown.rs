@@ -42,11 +42,18 @@ impl<K, S> Drop for Agent<K, S> {
 impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     /// Announces the restart, or the host's departure, to the region and ends all tasks.
     pub(super) async fn shut_down(mut self) {
+        let has_joined = self.region.gossip.is_some();
         if let Some(gossip) = self.region.gossip.take() {
             let restart_window_s = self.settings.timings.restart_window_max.as_secs() as u32;
             gossip.leave((!self.is_leaving).then_some(restart_window_s)).await;
         }
         self.events.save(self.handle.store.clone()).await;
         self.tasks.shutdown().await;
+        if has_joined {
+            let view = self.resources.disputes.without_rivals(self.region.view.clone());
+            if let Err(error) = self.handle.store.set_known_hosts(self.region.own(), view).await {
+                tracing::warn!("failed to save the hosts' records: {error}");
+            }
+        }
     }
 }
