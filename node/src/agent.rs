@@ -49,6 +49,7 @@ mod network_change;
 mod networks;
 mod pending_attaches;
 mod persist;
+mod port_faults;
 mod port_probes;
 mod reconcile;
 mod recover;

@@ -242,7 +242,7 @@ fn bad_requests_get_a_status_and_a_hint() {
         ("PUT", &member, JSON, &good.replace("path", "paht"), 400, &["paht", "path"]),
         ("PUT", &member, "text/plain", &good, 415, &["application/json"]),
         ("PUT", &member, JSON, &large, 413, &[]),
-        ("PUT", "/v1/networks/pn-x/members/c1", JSON, &good, 400, &["pn-x"]),
+        ("PUT", "/v1/networks/pn-ad0fd6a1-x/members/c1", JSON, &good, 400, &["pn-ad0fd6a1-x"]),
         (
             "PUT",
             &format!("/v1/networks/{PN}/members/a%20b"),
@@ -255,7 +255,7 @@ fn bad_requests_get_a_status_and_a_hint() {
         ("DELETE", &member, JSON, "", 404, &["c1", "warren ps"]),
         ("GET", "/v1/nothing", JSON, "", 404, &["hint"]),
         ("GET", "/", JSON, "", 404, &["hint", "/v1/"]),
-        ("GET", "/v1/names?app=ap-x", JSON, "", 400, &["ap-x"]),
+        ("GET", "/v1/names?app=ap-a71da13f-x", JSON, "", 400, &["ap-a71da13f-x"]),
         ("GET", "/v1/names?colour=red", JSON, "", 400, &["colour"]),
         ("GET", "/v1/lookup", JSON, "", 400, &["name"]),
         ("GET", "/v1/lookup?name=a..b", JSON, "", 400, &["a..b"]),

@@ -72,7 +72,7 @@ fn a_name_is_accepted_and_shown_wherever_an_id_is() {
     a.warren(&["network", "rm", "shop"]).refused(6, &["shop has 2 members", "--network shop"]);
     a.warren(&["network", "inspect", "shot"]).refused(4, &["network shot not found"]);
     a.warren(&["network", "create", "Shop"]).refused(2, &["\"Shop\"", "a-z"]);
-    a.warren(&["network", "create", "pn-1"]).refused(2, &["pn-<uuid>"]);
+    a.warren(&["network", "create", "pn-ad0fd6a1-1"]).refused(2, &["pn-<uuid>"]);
     a.container("2048").attach_with(&["--network", "shop"]).refused(2, &["2048 has no app", "--app"]);
     for (container, network) in [(&api, "shop"), (&api, "test"), (&worker, "shop")] {
         container.detach(network).ok();

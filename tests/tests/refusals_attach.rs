@@ -48,10 +48,10 @@ fn bad_arguments_are_refused_with_a_hint() {
     for (more, code, words) in cases {
         refused(&lab, &c1, PN, more, *code, words);
     }
-    for network in ["pn-xyz", "", "ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c", "pn-AD0FD6A1", AP] {
+    for network in ["pn-ad0fd6a1-xyz", "", "ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c", "pn-AD0FD6A1", AP] {
         refused(&lab, &c1, network, &[], 2, &[]);
     }
-    c1.attach(PN, "ap-1", &[]).refused(2, &["ap-1"]);
+    c1.attach(PN, "ap-a71da13f-1", &[]).refused(2, &["ap-a71da13f-1"]);
     let member = c1.join(PN, AP, "web");
     assert_eq!(member.ifname, "wg0");
     c1.detach(PN).ok();

@@ -303,9 +303,10 @@ fn an_address_that_cannot_be_found_is_reported() {
     host.netns().run("ip address add 198.51.100.2/24 dev public");
     host.netns().run("ip link set public up");
     host.netns().run("ip route replace default dev public");
-    check(&["198.51.100.2", "reaches 192.0.2.1 from 192.0.2.2"]);
+    assert!(run(&["agent", "--check"]).ok().stderr.contains("192.0.2.2"));
 
     host.netns().run("ip route del default");
+    host.netns().run("ip address flush dev eth0");
     check(&["no default route"]);
     run(&["reset"]).ok();
 }

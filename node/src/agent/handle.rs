@@ -15,7 +15,7 @@ use super::NetworkChange;
 use super::command::Command;
 use super::host_requests::DiagnosticRequest;
 use super::pending_attaches::PendingAttaches;
-use super::port_probes::PortFaults;
+use super::port_faults::PortFaults;
 use crate::certificates::Certificates;
 use crate::error::Error;
 use crate::model::{Inventory, ItemId};

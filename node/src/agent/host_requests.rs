@@ -13,7 +13,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::EventLoop;
-use super::port_probes::send_probes;
 use crate::allocation::{AllocationRequest, AllocationResponse, Attempt};
 use crate::explain::{PathQuery, ProbeRequest};
 use crate::port_probe::{Passage, ProbeOrder};
@@ -121,9 +120,9 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
                 respond(&self.events.now_ms(), request.reply);
             }
             Ok(HostRequest::Diagnose(DiagnosticRequest::SendPortProbes(order))) => {
-                let state = self.state.subscribe();
+                let (handle, state) = (self.handle.clone(), self.state.subscribe());
                 self.tasks.spawn(async move {
-                    if let Some(sent) = send_probes(&request.from, order, state).await {
+                    if let Some(sent) = handle.send_probes(&request.from, order, state).await {
                         respond(&sent, request.reply);
                     }
                 });

@@ -55,7 +55,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
             let names: Vec<&str> = issuers.iter().map(HostId::as_str).collect();
             let hint = match names.is_empty() {
                 true => {
-                    "add an issuer with `warren region issuer add HOST --dir DIR`, where DIR contains ca.key, or issue a certificate with `warren region issue`"
+                    "start an issuer that is down, copy ca.key to this host's state directory, or issue a certificate with `warren region issue`"
                         .to_owned()
                 }
                 false => format!("run `warren invite` on {}", names.join(" or ")),

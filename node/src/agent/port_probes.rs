@@ -1,9 +1,7 @@
 //! Runs [port probes](crate::port_probe). A host measures what it receives: it listens, and asks the other host to send.
 //! Both hosts remember a fault, and probe again until it is gone.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gossip::View;
@@ -32,37 +30,6 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
 /// How often hosts with a fault are probed again, and how many of them.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 const REPEATED_MAX: usize = 8;
-
-/// The hosts whose last port probe found a fault. Clones share their state.
-#[derive(Debug, Clone)]
-pub struct PortFaults {
-    own: HostId,
-    probes: Arc<Mutex<BTreeMap<HostId, PortProbe>>>,
-}
-
-impl PortFaults {
-    pub(super) fn new(own: HostId) -> PortFaults {
-        PortFaults { own, probes: Arc::default() }
-    }
-
-    /// The probes of hosts that are alive. The silence of any other host says nothing about a port.
-    pub fn of_live_hosts(&self, view: &View) -> BTreeMap<HostId, PortProbe> {
-        let mut probes = self.lock();
-        probes.retain(|host, _| view.hosts.get(host).is_some_and(|host| host.liveness.is_up()));
-        probes.clone()
-    }
-
-    fn record(&self, host: &HostId, probe: PortProbe) {
-        match probe.fault(host) {
-            Some(_) => self.lock().insert(host.clone(), probe),
-            None => self.lock().remove(host),
-        };
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, PortProbe>> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl<K: Kernel, S: Store> Handle<K, S> {
     /// Probes both directions between this host and another. None if that host does not respond or runs release 3d01b4c.
@@ -131,22 +98,23 @@ impl<K: Kernel, S: Store> Handle<K, S> {
         let fragments = (1..mtu).contains(&largest) && round(vec![mtu], true).await? == mtu;
         Some(Passage { to, mtu, largest, fragments })
     }
-}
 
-/// Sends the probes that `host` has asked for, but only to the tunnel endpoint that it publishes.
-pub(super) async fn send_probes(
-    host: &HostId,
-    order: ProbeOrder,
-    mut state: Receiver<AgentState>,
-) -> Option<()> {
-    let published = state.wait_for(|state| vtep(&state.view, host) == Some(order.to));
-    let from = timeout(RECORDS_TIMEOUT, published).await.ok()?.ok()?.host.address;
-    let sizes = &order.sizes[..order.sizes.len().min(SIZES_MAX)];
-    for _ in 0..COPIES {
-        send(from, order.to, order.nonce, sizes, order.may_fragment).ok()?;
-        sleep(COPY_PAUSE).await;
+    /// Sends the probes that `host` has asked for, but only to the tunnel endpoint that it publishes.
+    pub(super) async fn send_probes(
+        &self,
+        host: &HostId,
+        order: ProbeOrder,
+        mut state: Receiver<AgentState>,
+    ) -> Option<()> {
+        let published = state.wait_for(|state| vtep(&state.view, host) == Some(order.to));
+        let from = timeout(RECORDS_TIMEOUT, published).await.ok()?.ok()?.host.address;
+        let sizes = &order.sizes[..order.sizes.len().min(SIZES_MAX)];
+        for _ in 0..COPIES {
+            send(from, order.to, order.nonce, sizes, order.may_fragment).ok()?;
+            sleep(COPY_PAUSE).await;
+        }
+        Some(())
     }
-    Some(())
 }
 
 fn vtep(view: &View, host: &HostId) -> Option<SocketAddr> {

@@ -26,7 +26,7 @@ use super::host_changes::{read_certificate, watch_host};
 use super::join::{Joiner, start_delay};
 use super::pending_attaches::PendingAttaches;
 use super::persist::{JournalWriter, persist};
-use super::port_probes::PortFaults;
+use super::port_faults::PortFaults;
 use super::reconcile::{Target, reconcile};
 use super::recover::{Recovery, release_dead_entries};
 use super::region::Region;

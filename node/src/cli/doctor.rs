@@ -106,7 +106,7 @@ fn underlay(config: &Config) -> Result<(IpAddr, u32), Error> {
         None => address::find(&config.state_dir, &config.gossip.seeds)?,
     };
     let mtu = netplumb::netlink::underlay_mtu(address).map_err(|error| config.underlay.explain(&error))?;
-    Ok((address, mtu))
+    Ok((address, config.underlay.mtu.map_or(mtu, |limit| limit.min(mtu))))
 }
 
 fn features(config: &Config) -> impl Iterator<Item = Finding> + use<> {

@@ -64,7 +64,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
         vec![match region {
             Some(region) if is_known => format!("{host} has left region {region}."),
             Some(region) => format!(
-                "Removed warren from {host}, but could not tell region {region}. To free the name, run `warren hosts rm \
+                "Removed warren from {host}, but could not tell region {region}. If this machine is still listed there, run `warren hosts rm \
                  {host}` on another host."
             ),
             None => "Removed what an unfinished `warren up` had created.".to_owned(),

@@ -212,7 +212,7 @@ pub fn resolver(upstreams: usize, answers: Option<Duration>) -> Finding {
 pub fn configuration(why: &str, agent: bool) -> Finding {
     let state = if agent { Health::Warning } else { Health::Failed };
     finding("configuration", state, why).hint(
-        "pass the agent's configuration with --config: kernel, ports and disk are not checked without it",
+        "correct the configuration, or pass the agent's with --config: kernel, ports and disk are not checked without it",
     )
 }
 

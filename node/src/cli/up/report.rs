@@ -51,7 +51,7 @@ impl Report {
     /// The agent does not become ready, or containers on this host could not reach those on another.
     pub fn print(&self, progress: &mut Progress) -> Result<(), Error> {
         let client = Client::new(self.config.socket());
-        wait_until_ready(&client, progress)?;
+        wait_until_ready(&client, self.config.gossip.advertise, progress)?;
         if self.is_new_region {
             client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
         }
@@ -118,7 +118,7 @@ fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
     }
 }
 
-fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<(), Error> {
+fn wait_until_ready(client: &Client, address: SocketAddr, progress: &mut Progress) -> Result<(), Error> {
     loop {
         let why = match client.get::<Status>("/v1/status") {
             Ok(status) if status.ready => return Ok(()),
@@ -128,7 +128,10 @@ fn wait_until_ready(client: &Client, progress: &mut Progress) -> Result<(), Erro
         };
         if progress.elapsed() > READY_TIMEOUT {
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
-            return Err(Error::unavailable(message).hint("the agent will keep trying; see `warren status`"));
+            return Err(Error::unavailable(message).hint(format!(
+                "the agent will keep trying; see `warren status`. If other hosts cannot reach {address}, choose another \
+                 address with --address"
+            )));
         }
         // Show the reason only after a few seconds, because every agent briefly reports problems while it joins.
         let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };

@@ -207,7 +207,7 @@ mod tests {
             (vec![("warren.app", "Shop")], "warren.app of container c"),
             (vec![app, ("warren.type", "Web!")], "warren.type"),
             (vec![app, ("warren.ordinal", "first")], "warren.ordinal"),
-            (vec![app, ("warren.publish", "3000")], "warren.publish"),
+            (vec![app, ("warren.publish", "8080:80")], "warren.publish"),
         ] {
             let error = of(&labels).unwrap_err();
             assert!(error.message.contains(says), "{labels:?}: {error}");
