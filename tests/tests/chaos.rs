@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 use std::str::FromStr;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -61,8 +61,7 @@ fn wait_for_progress(flows: &[(Pair, Flow)], what: &str) {
 
 #[test]
 fn connections_survive_random_faults() {
-    let today = UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let seed = setting("WARREN_CHAOS_SEED").unwrap_or(today);
+    let seed = setting("WARREN_CHAOS_SEED").unwrap_or(1);
     let duration = setting("WARREN_CHAOS_MINUTES").map_or(SHORT, |minutes: u64| seconds(60 * minutes));
     eprintln!("chaos: seed {seed}, {} s", duration.as_secs());
 

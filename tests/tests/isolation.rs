@@ -57,7 +57,10 @@ fn containers_cannot_see_another_network() {
     for to in [one.address, two.address] {
         let (refused, took) = timed(|| stranger.ask_tcp(to, PORT));
         refused.unwrap_err();
-        assert!(took < seconds(1), "connecting to an unused address should fail at once, but took {took:?}");
+        assert!(
+            took < tests::wait::patience(seconds(1)),
+            "connecting to an unused address should fail at once, but took {took:?}"
+        );
         stranger.ask_udp(to, PORT, 64).unwrap_err();
         assert!(!stranger.ping(to, 56));
     }

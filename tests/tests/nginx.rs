@@ -66,7 +66,7 @@ fn start_nginx(host: &Host, docker: &Docker) {
 fn has_modsecurity() -> bool {
     let installed = Path::new(MODULE).exists();
     if !installed {
-        eprintln!("NOT TESTED: ModSecurity, since libnginx-mod-http-modsecurity is not installed");
+        tests::process::left_out("nginx with ModSecurity", "libnginx-mod-http-modsecurity is not installed");
     }
     installed
 }
