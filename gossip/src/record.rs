@@ -103,7 +103,11 @@ pub struct HostRecord {
     /// MTU of the host's underlay in bytes.
     pub mtu: u32,
     /// The newest record format that this host reads.
+    #[serde(alias = "speaks")]
     pub format_max: u32,
+    /// The version of the host's agent. Missing before 0.3.0, and in a full record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// How many seconds the host's members stay in DNS. Set only after the agent has stopped gracefully; 0 if the host
     /// has left the region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -191,6 +195,7 @@ impl HostRecord {
             port: vtep.port(),
             mtu,
             format_max: FORMAT,
+            version: None,
             restart_window_s: None,
             draining: false,
             issues: false,

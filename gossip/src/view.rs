@@ -17,6 +17,9 @@ use crate::record::{
 };
 use crate::trust::certificate::CertificateDer;
 
+/// The version whose agents cannot talk to any later one.
+pub const FIRST_RELEASE: &str = "0.1.0";
+
 /// All records of one host's current generation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HostRecords {
@@ -94,6 +97,14 @@ impl Host {
     /// Its certificate.
     pub fn certificate(&self) -> Option<CertificateDer<'static>> {
         self.records.seal.as_ref()?.certificate()
+    }
+
+    /// The version of its agent. The first two releases published none, but only the second sealed its records.
+    pub fn release(&self) -> Option<&str> {
+        let HostRecords { host, seal, .. } = &*self.records;
+        let has_room = host.removed_hosts.is_empty() && host.removed_networks.is_empty();
+        let guess = if seal.is_some() { has_room.then_some("0.2.0") } else { Some(FIRST_RELEASE) };
+        host.version.as_deref().or(guess)
     }
 }
 
@@ -287,6 +298,12 @@ pub struct KnownHost {
 }
 
 impl KnownHost {
+    /// Its readable records.
+    pub fn records(&self) -> impl Iterator<Item = Record> {
+        let node_id = self.host.node_id();
+        self.key_values.iter().filter_map(move |(key, value)| Record::decode(&node_id, key, value).ok())
+    }
+
     /// Its `host` record, if that is readable.
     pub fn host_record(&self) -> Option<HostRecord> {
         let value = self.key_values.get(&Key::Host.to_string())?;

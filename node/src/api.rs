@@ -36,7 +36,9 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::extract::DefaultBodyLimit;
+use axum::http::header;
 use axum::middleware;
+use axum::response::Response;
 use axum::{Extension, Router};
 use gossip::Identity;
 use tokio::net::{TcpListener, UnixListener};
@@ -185,9 +187,24 @@ fn private<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router
     Router::from(routes::private())
         .fallback(path_not_found)
         .method_not_allowed_fallback(method_not_allowed)
+        .layer(middleware::map_response(add_deprecated_fields))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(middleware::from_fn_with_state(Arc::new(Semaphore::new(PUTS_MAX)), limit_puts))
         .with_state(api)
+}
+
+/// Adds the fields of release 0.1.0 to a JSON response.
+async fn add_deprecated_fields(response: Response) -> Response {
+    if response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let mut value = serde_json::from_slice(&bytes).unwrap_or_default();
+    head.headers.remove(header::CONTENT_LENGTH);
+    let body =
+        if crate::deprecated::add_fields(&mut value) { value.to_string().into() } else { bytes.into() };
+    Response::from_parts(head, body)
 }
 
 fn public<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router {

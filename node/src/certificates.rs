@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gossip::id::HostId;
 use gossip::identity::Identity;
 use gossip::trust::authority::Authority;
-use gossip::trust::certificate::{CertificateDer, Validity, all_from_pem_file, to_pem};
+use gossip::trust::certificate::{CertificateDer, Validity, all_from_pem_file, first_release_name, to_pem};
 use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
@@ -67,8 +67,12 @@ pub fn save(path: &Path, certificates: &[CertificateDer<'_>]) -> Result<(), Erro
 /// The certificate cannot be read, or is for another host or region.
 pub fn load(config: &Config) -> Result<Identity, Error> {
     let Config { region, host, tls, .. } = config;
-    let identity = Identity::load(&tls.ca, &tls.cert, &tls.key)
-        .map_err(|e| Error::failed(e.to_string()).hint("issue a certificate with `warren region issue`"))?;
+    let identity = Identity::load(&tls.ca, &tls.cert, &tls.key).map_err(|e| {
+        let outdated = first_release(&tls.ca).or_else(|| first_release(&tls.cert));
+        outdated.unwrap_or_else(|| {
+            Error::failed(e.to_string()).hint("issue a certificate with `warren region issue`")
+        })
+    })?;
     if identity.region != *region {
         let message =
             format!("the certificate is for region {}, but the configuration says {region}", identity.region);
@@ -79,6 +83,16 @@ pub fn load(config: &Config) -> Result<Identity, Error> {
         return Err(Error::failed(message).hint("set `host`, or issue a certificate for this host"));
     }
     Ok(identity)
+}
+
+/// The error for a certificate file, if release 0.1.0 has written it.
+pub fn first_release(path: &Path) -> Option<Error> {
+    first_release_name(all_from_pem_file(path).ok()?.first()?)?;
+    let message =
+        format!("{} is from warren 0.1.0, whose P-256 certificates are no longer supported", path.display());
+    Some(Error::failed(message).hint(
+        "run `warren region upgrade --dir DIR` where ca.key is, and copy the new ca.pem, HOST.pem and HOST.key to each host",
+    ))
 }
 
 /// As [`load`], with an error if the certificate is not valid now.

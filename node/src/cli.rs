@@ -3,6 +3,7 @@
 mod agent;
 mod certificate;
 mod config;
+mod deprecated;
 mod dns;
 mod docker;
 mod doctor;
@@ -10,6 +11,7 @@ mod down;
 mod drain;
 mod engine;
 mod explain;
+mod help;
 mod hosts;
 mod invite;
 mod log;
@@ -33,7 +35,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use netplumb::NetlinkKernel;
 
@@ -54,10 +56,10 @@ use crate::text::quotable;
 )]
 struct Cli {
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value = "table")]
+    #[arg(short, long, global = true, value_enum, default_value = "table", help_heading = "Global options")]
     output: output::Format,
     /// The agent's API socket [default: /run/warren/warren.sock]
-    #[arg(long, global = true, env = "WARREN_SOCKET")]
+    #[arg(long, global = true, env = "WARREN_SOCKET", help_heading = "Global options")]
     socket: Option<PathBuf>,
     #[command(subcommand)]
     command: RootCommand,
@@ -145,6 +147,8 @@ enum RootCommand {
     },
     /// Print the version
     Version,
+    #[command(flatten)]
+    Deprecated(deprecated::DeprecatedCommand),
 }
 
 /// Runs the command line of this process.
@@ -159,7 +163,8 @@ pub fn main() -> ExitCode {
 }
 
 fn run_with(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let cli = Cli::try_parse_from(arguments).unwrap_or_else(|error| {
+    let matches = help::grouped(Cli::command()).try_get_matches_from(arguments);
+    let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
         let text = error.to_string();
         match quotable(&text) {
             // clap quotes the wrong argument.
@@ -223,9 +228,10 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
             description.lines().for_each(|line| out.line(line));
             Ok(ExitCode::SUCCESS)
         }
+        RootCommand::Deprecated(command) => deprecated::run(&client, command, &out),
         RootCommand::Man { dir } => man(dir.as_deref()),
         RootCommand::Version => {
-            out.line(&format!("warren {}", env!("CARGO_PKG_VERSION")));
+            out.line(&format!("warren {} ({})", env!("CARGO_PKG_VERSION"), env!("WARREN_COMMIT")));
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -253,5 +259,17 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_every_command_once_and_own_options_first() {
+        let mut root = help::grouped(Cli::command());
+        let text = root.render_help().to_string();
+        for command in root.get_subcommands().filter(|command| command.get_name() != "help") {
+            let lines = text.lines().filter(|line| line.starts_with(&format!("  {}  ", command.get_name())));
+            assert_eq!(lines.count(), usize::from(!command.is_hide_set()), "{}", command.get_name());
+        }
+        let up = root.try_get_matches_from(["warren", "up", "--help"]).unwrap_err().to_string();
+        assert!(up.find("--vxlan-port").unwrap() < up.find("--output").unwrap(), "{up}");
     }
 }

@@ -13,6 +13,7 @@ pub mod certificates;
 pub mod cli;
 pub mod client;
 pub mod config;
+mod deprecated;
 pub mod dns;
 pub mod error;
 pub mod explain;

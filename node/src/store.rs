@@ -2,6 +2,7 @@
 
 mod directory;
 mod file;
+mod format;
 mod memory;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,8 @@ use crate::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemI
 use crate::state::Event;
 
 pub use directory::{
-    DirStore, forget_region, known_hosts, lock_directory, reached_address, save_reached_address,
+    DirStore, damaged_files, forget_region, known_hosts, lock_directory, reached_address,
+    save_reached_address,
 };
 pub use file::{is_disk_full, write_public, write_whole};
 pub use memory::MemoryStore;
@@ -41,6 +43,8 @@ pub struct StoredState {
     pub removed_hosts: BTreeMap<String, u64>,
     /// The other hosts of the region, as last seen.
     pub known: Vec<KnownHost>,
+    /// This host's own records, as last saved.
+    pub published: Option<KnownHost>,
     /// Whether this host is draining.
     pub draining: bool,
     /// The invitations of this host.

@@ -332,9 +332,14 @@ fn the_public_listener_is_read_only() {
 
 /// A browser sends a foreign `Host` header during a DNS rebinding attack.
 fn s07_foreign_host_headers_are_rejected(host: &Host) {
-    for (name, status) in [("evil.example:9479", "421"), ("localhost:9479", "200"), ("a", "200")] {
+    for (path, name, status) in [
+        ("/", "evil.example:9479", "421"),
+        ("/", "localhost:9479", "200"),
+        ("/", "a", "200"),
+        ("/metrics", "proxy.example", "200"),
+    ] {
         let mut stream = host.netns().enter(|| TcpStream::connect("127.0.0.1:9479").unwrap());
-        write!(stream, "GET /metrics HTTP/1.1\r\nhost: {name}\r\nconnection: close\r\n\r\n").unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nhost: {name}\r\nconnection: close\r\n\r\n").unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{name}: {answer}");

@@ -115,6 +115,7 @@ pub struct Toggle {
     #[serde(rename = "c")]
     pub counter: u64,
     /// Whether it is off.
+    #[serde(alias = "off")]
     pub disabled: bool,
 }
 

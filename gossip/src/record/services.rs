@@ -59,6 +59,16 @@ impl MemberRecord {
 }
 
 impl HostRecord {
+    /// Adds the agent's version, if it fits into the record.
+    #[must_use]
+    pub fn with_version(self, version: &str) -> HostRecord {
+        let with = HostRecord { version: Some(version.to_owned()), ..self.clone() };
+        let is_short = self.removed_hosts.is_empty() && self.removed_networks.is_empty();
+        let fits =
+            || encode(&HostRecord { counter: 0, ..with.clone() }).len() + RESERVED_BYTES <= VALUE_BYTES_MAX;
+        if is_short || fits() { with } else { self }
+    }
+
     /// Adds as many of these stopped services as fit into the record.
     #[must_use]
     pub fn with_stopped_services(self, services: &Services) -> HostRecord {

@@ -160,6 +160,14 @@ impl AuthorityCertificate {
     }
 }
 
+/// The region or the host that a P-256 certificate of release 0.1.0 is for.
+pub fn first_release_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let certificate = parse(certificate).ok().filter(|certificate| key(certificate).is_err())?;
+    let is_ours =
+        certificate.issuer().iter_organization().any(|name| name.as_str().is_ok_and(|name| name == "warren"));
+    Some(certificate.subject().iter_common_name().next().filter(|_| is_ours)?.as_str().ok()?.to_owned())
+}
+
 /// A certificate in PEM form (RFC 7468).
 pub fn to_pem(certificate: &CertificateDer<'_>) -> String {
     let text = BASE64.encode(certificate);

@@ -1,10 +1,11 @@
 //! Recovers state from the agent's previous run: journal entries on disk, and members whose entries were lost. A lost
-//! entry is rebuilt from other hosts' copies of the member's record, and from its interface and key in the kernel.
+//! entry is rebuilt from a copy of the member's record, here or on other hosts, and from its interface and key in the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gossip::KnownHost;
 use gossip::id::{MemberId, NetworkId};
-use gossip::record::{MemberRecord, MemberState, NetworkRecord};
+use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
 use netplumb::kernel::{FoundInterface, Kernel};
 use netplumb::state::PublicKey;
 use rand::seq::IteratorRandom as _;
@@ -25,11 +26,14 @@ pub(super) struct Recovery {
     pub(super) is_done: bool,
     /// Members that were detached while recovery was pending. They must not be restored.
     pub(super) detached: BTreeSet<MemberId>,
+    /// This host's records, as its last run saved them.
+    saved: Vec<Record>,
 }
 
 impl Recovery {
-    pub(super) fn new(is_done: bool) -> Recovery {
-        Recovery { is_done, detached: BTreeSet::new() }
+    pub(super) fn new(is_done: bool, saved: Option<KnownHost>) -> Recovery {
+        let saved = saved.iter().filter(|_| !is_done).flat_map(KnownHost::records).collect();
+        Recovery { is_done, detached: BTreeSet::new(), saved }
     }
 }
 
@@ -68,7 +72,18 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     pub(super) async fn recover_members(&mut self, remembered: Vec<PublishedMember>) {
         self.recovery.is_done = true;
         let here = self.here.host.clone();
-        let all = remembered.into_iter().chain(self.published_members(&here));
+        let (mut saved, mut claims) = (Vec::new(), BTreeMap::new());
+        for record in std::mem::take(&mut self.recovery.saved) {
+            match record {
+                Record::Member(network, member, record) => {
+                    saved.push(PublishedMember { network, member, record })
+                }
+                Record::Network(network, record) => _ = claims.insert(network, record),
+                Record::Host(_) => {}
+            }
+        }
+        // The later copies of a record are the newer ones.
+        let all = saved.into_iter().chain(remembered).chain(self.published_members(&here));
         let lost: BTreeMap<MemberId, (NetworkId, MemberRecord)> = all
             .filter(|r| r.record.state != MemberState::Released && self.journal.get(&r.member).is_none())
             .map(|r| (r.member, (r.network, r.record)))
@@ -78,7 +93,7 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
         for found in self.handle.kernel.find_interfaces(&keys).await {
             let Ok(member) = found.member.parse::<MemberId>() else { continue };
             if let Some((network, record)) = lost.get(&member) {
-                self.recover_member(member, *network, record, found);
+                self.recover_member(member, (*network, claims.get(network)), record, found);
             }
         }
         let owned = projection::owned_objects(self.journal.all());
@@ -105,12 +120,12 @@ impl<K: Kernel, S: Store + Clone> EventLoop<K, S> {
     fn recover_member(
         &mut self,
         member: MemberId,
-        network: NetworkId,
+        (network, saved): (NetworkId, Option<&NetworkRecord>),
         record: &MemberRecord,
         found: FoundInterface,
     ) {
         let own = self.region.own_host().and_then(|h| h.records.networks.get(&network));
-        let claim = self.resources.ledger.networks.get(network).or_else(|| own.cloned());
+        let claim = self.resources.ledger.networks.get(network).or_else(|| own.or(saved).cloned());
         // No other host has the record of a network that only this host used, so rebuild the record from the member's
         // interface.
         let claim = claim.unwrap_or_else(|| {

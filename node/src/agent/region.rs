@@ -150,5 +150,6 @@ pub(super) fn host_record(
         removed_hosts: journal.removed_hosts().clone(),
         ..HostRecord::new(here.host.clone(), vtep, here.underlay_mtu)
     }
+    .with_version(env!("CARGO_PKG_VERSION"))
     .with_stopped_services(&journal.inventories.stopped_services(journal.live()))
 }

@@ -44,7 +44,7 @@ use crate::dns::{DnsService, DnsSockets};
 use crate::metrics::Metrics;
 use crate::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId, Journal};
 use crate::projection::{self, LocalHost};
-use crate::state::{AgentState, HostFacts, JournalStatus, KernelStatus};
+use crate::state::{AgentState, EventKind, HostFacts, JournalStatus, KernelStatus};
 use crate::store::{Store, StoredState};
 
 /// The initial reason for not having joined the region.
@@ -134,7 +134,7 @@ where
         build_queue: BuildQueue::default(),
         confirmations: Confirmations::default(),
         conflicts: Conflicts::new(),
-        recovery: Recovery::new(restored.is_journal_complete),
+        recovery: restored.recovery,
         unused_endpoints: UnusedEndpoints::default(),
         container_check: ContainerCheck::default(),
         saved_hosts: SavedHosts::new(store.clone()),
@@ -190,8 +190,7 @@ struct Restored {
     former_addresses: FormerAddresses,
     inventories: Inventories,
     events: EventLog,
-    /// If false, members may have to be recovered from the region's records.
-    is_journal_complete: bool,
+    recovery: Recovery,
     join_delay: Duration,
 }
 
@@ -228,6 +227,7 @@ async fn restore<K: Kernel, S: Store + Clone>(
         entries,
         networks,
         known,
+        published,
         draining,
         damaged,
         removed_hosts,
@@ -241,8 +241,10 @@ async fn restore<K: Kernel, S: Store + Clone>(
     identity.restore_trust(&statements, move |statements| saving.set_statements(statements));
     // An empty journal is indistinguishable from a lost one.
     let is_journal_complete = damaged.is_empty() && !entries.is_empty();
+    let mut events = EventLog::new(clock.clone(), events);
     for path in damaged {
         tracing::error!(path = %path.display(), "moved a damaged state file aside");
+        events.add(EventKind::StateDamaged, format!("moved an unreadable state file to {}", path.display()));
     }
     let join_delay = start_delay((clock)() / 1_000_000_000, &mut starts);
     if let Err(error) = store.set_starts(&starts) {
@@ -263,8 +265,8 @@ async fn restore<K: Kernel, S: Store + Clone>(
         invitations,
         former_addresses,
         inventories,
-        events: EventLog::new(clock.clone(), events),
-        is_journal_complete,
+        events,
+        recovery: Recovery::new(is_journal_complete, published),
         join_delay,
     })
 }

@@ -37,6 +37,8 @@ pub struct HostRow {
     pub members: usize,
     /// The host's generation, which grows with every start of its agent.
     pub generation: u64,
+    /// The version of its agent; null if that is unknown.
+    pub version: Option<String>,
 }
 
 pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<HostRow>> {
@@ -50,6 +52,7 @@ pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json
         mtu: host.records.host.mtu,
         members: host.records.members.values().filter(|m| m.state != MemberState::Released).count(),
         generation: host.generation,
+        version: host.release().map(str::to_owned),
     };
     Json(state.view.remaining_hosts().map(row).collect())
 }

@@ -24,7 +24,9 @@ pub struct Description(#[schemars(with = "serde_json::Map<String, serde_json::Va
 
 impl fmt::Display for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&serde_json::to_string_pretty(self).map_err(|_| fmt::Error)?)
+        let mut description = serde_json::to_value(self).map_err(|_| fmt::Error)?;
+        crate::deprecated::add_fields(&mut description);
+        f.write_str(&serde_json::to_string_pretty(&description).map_err(|_| fmt::Error)?)
     }
 }
 

@@ -25,13 +25,7 @@ const JOINING_MAX: Duration = Duration::from_secs(20);
 /// All problems, the most important first. A cause comes before the problems that it may lead to.
 pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     // Problems that affect all containers on this host.
-    let now = gossip::unix_s();
-    let (refused, expired) =
-        (trust_problems::refused_here(api, state, now), trust_problems::expired_hosts(&state.view, now));
-    let mut problems: Vec<String> = trust_problems::no_issuer(api, state, now).into_iter().collect();
-    let is_silence_explained = refused.is_some()
-        || (!expired.is_empty() && expired.len() + 1 == state.view.remaining_hosts().count());
-    problems.extend(refused.or_else(|| trust_problems::expiry(&state.view, &expired)));
+    let (mut problems, is_silence_explained) = trust_problems::all(api, state, gossip::unix_s());
     problems.extend(not_ready(state, &api.config).filter(|_| !is_silence_explained));
     let known = problems.clone();
     problems.extend(state.host.problems().filter(|problem| !known.contains(problem)));
@@ -76,6 +70,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     // Problems that leave running containers working, but may make new ones fail.
     let unsaved = journal(&api.agent.journal_status.borrow());
     problems.extend(unsaved.or_else(|| full_disk(&api.config.state_dir)));
+    problems.extend(damaged_state(&api.config.state_dir));
     problems.extend(api.runtime_networks.problems.borrow().iter().cloned());
 
     // Problems that the agents repair automatically.
@@ -238,6 +233,17 @@ fn journal(status: &JournalStatus) -> Option<String> {
         "cannot write the journal ({error}): restarting the agent would lose {}. Free up space in state_dir, or make it \
          writable",
         count(status.failed.len(), "change")
+    ))
+}
+
+fn damaged_state(state_dir: &Path) -> Option<String> {
+    let files = crate::store::damaged_files(state_dir);
+    Some(format!(
+        "the agent could not read {} and moved {} aside, such as {}. It has restored what it could: check `warren ps` \
+         and `warren networks`, then delete the *.damaged files",
+        count(files.len(), "state file"),
+        if files.len() == 1 { "it" } else { "them" },
+        files.first()?.display()
     ))
 }
 

@@ -37,8 +37,10 @@ pub(super) async fn require_own_name(
     request: Request,
     next: Next,
 ) -> Response {
+    // Proxies pass on their own name for these paths, which release 0.1.0 served under any name.
+    let is_open = ["/metrics", "/healthz", "/readyz"].contains(&request.uri().path());
     match request.headers().get(header::HOST) {
-        Some(host) if !is_own(host, &names) => misdirected(host, &names).into_response(),
+        Some(host) if !is_open && !is_own(host, &names) => misdirected(host, &names).into_response(),
         _ => next.run(request).await,
     }
 }

@@ -1,16 +1,38 @@
-//! Problems with certificates and issuers. They make hosts look dead or firewalled, so they are named first.
+//! Problems with certificates, issuers and versions. They make hosts look dead or firewalled, so they are named first.
 
 use gossip::View;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::trust::certificate::HostCertificate;
+use gossip::view::{FIRST_RELEASE, RecordSource};
 
 use super::ApiState;
 use crate::state::AgentState;
 use crate::text::duration;
 
+/// These problems, and whether they explain why no other host responds.
+pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> (Vec<String>, bool) {
+    let (view, refused) = (&state.view, refused_here(api, state, now));
+    let (expired, outdated) = (expired_hosts(view, now), outdated_hosts(view));
+    let named = expired.len() + outdated.len();
+    let explains_all = refused.is_some() || (named > 0 && named + 1 == view.remaining_hosts().count());
+    let versions = (!outdated.is_empty()).then(|| {
+        format!(
+            "these hosts last ran warren {FIRST_RELEASE}, which cannot talk to this version: {}. Upgrade them now",
+            outdated.join(", ")
+        )
+    });
+    let problems = [no_issuer(api, state, now), refused.or_else(|| expiry(view, &expired)), versions];
+    (problems.into_iter().flatten().collect(), explains_all)
+}
+
+fn outdated_hosts(view: &View) -> Vec<&str> {
+    let hosts = view.remaining_hosts().filter(|(_, host)| host.source == RecordSource::Disk);
+    hosts.filter(|(_, host)| host.release() == Some(FIRST_RELEASE)).map(|(host, _)| host.as_str()).collect()
+}
+
 /// Why other hosts refuse this one.
-pub(super) fn refused_here<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option<String> {
+fn refused_here<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option<String> {
     let expired = state.host.certificate.clone().filter(|_| api.identity.certificate().validity.to < now);
     expired.or_else(|| {
         let why = api.metrics.name_refused()?;
@@ -21,7 +43,7 @@ pub(super) fn refused_here<K, S>(api: &ApiState<K, S>, state: &AgentState, now: 
 }
 
 /// The hosts that do not respond, and whose last certificate has expired.
-pub(super) fn expired_hosts(view: &View, now: i64) -> Vec<&HostId> {
+fn expired_hosts(view: &View, now: i64) -> Vec<&HostId> {
     let silent = view.remaining_hosts().filter(|(_, host)| host.liveness != Liveness::Alive);
     let expired = silent.filter(|(_, host)| {
         let certificate = host.certificate().and_then(|of| HostCertificate::read(&of).ok());
@@ -31,7 +53,7 @@ pub(super) fn expired_hosts(view: &View, now: i64) -> Vec<&HostId> {
 }
 
 /// The problem to report for [`expired_hosts`].
-pub(super) fn expiry(view: &View, hosts: &[&HostId]) -> Option<String> {
+fn expiry(view: &View, hosts: &[&HostId]) -> Option<String> {
     let names: Vec<&str> = hosts.iter().map(|host| host.as_str()).collect();
     let issuer = view.issuers().find(|(_, host)| host.liveness == Liveness::Alive);
     let issuer = issuer.map_or("an issuer", |(host, _)| host.as_str());
@@ -46,7 +68,7 @@ pub(super) fn expiry(view: &View, hosts: &[&HostId]) -> Option<String> {
 }
 
 /// Reports a region that has lost its last issuer.
-pub(super) fn no_issuer<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option<String> {
+fn no_issuer<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option<String> {
     let expires = api.identity.certificate().validity.to;
     let is_lost = state.journal.invitations().renewable_until == Some(expires)
         && (state.view.complete || !state.view.removed_hosts.is_empty())

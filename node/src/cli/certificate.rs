@@ -64,6 +64,9 @@ pub fn open_ca(dir: &Path) -> Result<Authority, Error> {
         Error::failed(format!("cannot use {}: {error}", path.display()))
             .hint("create the region first: `warren region init --region NAME --dir DIR`")
     };
+    if let Some(outdated) = certificates::first_release(&certificate_path) {
+        return Err(outdated);
+    }
     let cas = all_from_pem_file(&certificate_path).map_err(|e| unusable(&certificate_path, e))?;
     let trust = Trust::new(cas).map_err(|e| unusable(&certificate_path, e.to_string()))?;
     certificates::authority(dir, None, &trust)?

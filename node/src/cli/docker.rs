@@ -38,7 +38,9 @@ pub struct DockerHost {
 }
 
 impl DockerHost {
-    fn engine(&self) -> Result<Engine, Error> {
+    /// # Errors
+    /// The address is not that of a Unix socket.
+    pub fn engine(&self) -> Result<Engine, Error> {
         let path = self.docker_host.strip_prefix("unix://").unwrap_or(&self.docker_host);
         if !path.starts_with('/') {
             let message =

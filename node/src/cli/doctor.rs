@@ -131,7 +131,10 @@ fn certificate(identity: &Result<Identity, Error>) -> Finding {
             let who = format!("host {} of {}", identity.host, identity.region);
             checks::certificate(Ok((&who, &identity.certificate().validity)), gossip::unix_s())
         }
-        Err(error) => checks::certificate(Err(&error.message), 0),
+        Err(error) => {
+            let finding = checks::certificate(Err(&error.message), 0);
+            Finding { hint: error.hint.clone().or(finding.hint), ..finding }
+        }
     }
 }
 

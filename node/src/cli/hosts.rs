@@ -51,7 +51,7 @@ pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, 
 }
 
 fn table(hosts: &[HostRow], out: &Output) {
-    out.rows(hosts, &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS"], |h| {
+    out.wide_rows(hosts, &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS"], &["VERSION"], |h| {
         vec![
             h.host.to_string(),
             if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
@@ -59,6 +59,7 @@ fn table(hosts: &[HostRow], out: &Output) {
             h.vtep.to_string(),
             h.mtu.to_string(),
             h.members.to_string(),
+            h.version.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     });
 }

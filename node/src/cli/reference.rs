@@ -28,6 +28,11 @@ pub(crate) fn page() -> String {
         let own = |arg: &&Arg| !arg.is_global_set() && !arg.is_hide_set();
         options(&mut page, command.get_arguments().filter(own));
     }
+    page += "\n## Deprecated\n\nThese forms of release 0.1.0 still work.\n\n| command | |\n|---|---|\n";
+    for command in root.get_subcommands().filter(|command| command.is_hide_set()) {
+        let _ = writeln!(page, "| `{}` | {} |", name(command), cell(&about(command)));
+    }
+    page += "| `warren region issue --address` | Has no effect. |\n";
     page
 }
 

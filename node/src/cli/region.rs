@@ -4,6 +4,7 @@ mod authorities;
 mod revoke;
 mod show;
 mod signing;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -38,6 +39,8 @@ pub enum RegionCommand {
     Rotate(authorities::RotateArgs),
     /// Show the region's certificates and revocations
     Show,
+    /// Replace a CA of warren 0.1.0, and the certificates that it has issued
+    Upgrade(upgrade::UpgradeArgs),
 }
 
 #[derive(Debug, Args)]
@@ -64,6 +67,8 @@ pub struct Issue {
     /// Replace an existing certificate; the host keeps its key
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    _deprecated: super::deprecated::IssueFlags,
 }
 
 #[derive(Serialize)]
@@ -81,6 +86,7 @@ pub fn run(client: &Client, command: RegionCommand, out: &Output) -> Result<Exit
         RegionCommand::Revoke(args) => return revoke::run(client, &args, out),
         RegionCommand::Issuer(command) => return authorities::change_issuers(client, &command, out),
         RegionCommand::Rotate(args) => return authorities::rotate(client, &args, out),
+        RegionCommand::Upgrade(args) => return upgrade::run(&args, out),
         RegionCommand::Show => return show::run(client, out),
     };
     out.one(&written, &written.certificate.display().to_string(), || {

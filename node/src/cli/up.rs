@@ -229,7 +229,7 @@ fn check_vxlan_port(config: &Config) -> Result<(), Error> {
 /// This host cannot issue the certificate itself: it must come from another host or from an operator.
 fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool, Error> {
     let Err(error) = certificates::load_valid(config) else { return Ok(false) };
-    if has_operators_certificate(settings) {
+    if has_operators_certificate(settings) || certificates::first_release(&config.tls.ca).is_some() {
         return Err(error);
     }
     let (dir, Tls { ca, cert, key, lifetime }) = (&config.state_dir, &config.tls);

@@ -22,6 +22,9 @@ use crate::attach::{AttachOptions, AttachResponse, Netns};
 use crate::client::{Client, member_path};
 use crate::error::{Error, ErrorKind};
 
+/// What release 0.1.0 put before the container ID to name an attachment.
+const OLD_PREFIX: &str = "cni-";
+
 /// The supported versions of CNI, the oldest first.
 const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
@@ -337,12 +340,19 @@ impl Invocation {
             )
         })?;
         let ours = self.prefix()?;
-        let valid: Vec<String> =
-            valid.iter().map(|v| format!("{ours}{}:{}", v.container_id, v.ifname)).collect();
+        let names = |v: &Attachment| {
+            [format!("{ours}{}:{}", v.container_id, v.ifname), format!("{OLD_PREFIX}{}", v.container_id)]
+        };
+        let valid: Vec<String> = valid.iter().flat_map(names).collect();
         let members: Vec<MemberRow> = self.client().get("/v1/members")?;
         let mut collected = Ok(());
         for MemberRow { network, container, .. } in members {
-            let stale = container.filter(|name| name.starts_with(&ours) && !valid.contains(name));
+            // An old name does not tell its configuration. Release 0.1.0 knew networks only by id.
+            let is_old = |name: &str| {
+                name.starts_with(OLD_PREFIX) && self.network().is_ok_and(|own| own == network.into())
+            };
+            let stale =
+                container.filter(|name| (name.starts_with(&ours) || is_old(name)) && !valid.contains(name));
             let deleted =
                 stale.map(|name| self.client().delete_if_exists(&member_path(&network.into(), &name)));
             // An error does not stop the remaining detaches (CNI specification, "GC").
@@ -379,7 +389,10 @@ impl Invocation {
     /// CNI specification: configuration name, container ID and interface name.
     fn attachment(&self) -> Result<String, CniError> {
         let (container, ifname) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
-        Ok(format!("{}{container}:{ifname}", self.prefix()?))
+        let (name, old) =
+            (format!("{}{container}:{ifname}", self.prefix()?), format!("{OLD_PREFIX}{container}"));
+        let is_old = self.client().get::<AttachResponse>(&member_path(&self.network()?, &old)).is_ok();
+        Ok(if is_old { old } else { name })
     }
 
     /// The prefix of this configuration's attachments. CNI names have no colons.

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::hints::Caller;
 use super::spelling;
 use crate::attach::{AttachOptions, Netns, app_of_container};
-use crate::client::{Client, container_path};
+use crate::client::{Client, container_path, member_path};
 use crate::error::Error;
 
 /// The hook's arguments.
@@ -47,6 +47,14 @@ impl State {
         let mount =
             config["mounts"].as_array()?.iter().find(|mount| mount["destination"] == "/etc/resolv.conf")?;
         mount["source"].as_str().map(PathBuf::from)
+    }
+
+    /// The network in the container's environment, which release 0.1.0 attached it to.
+    fn old_network(&self) -> Option<IdOrName<NetworkId>> {
+        let config = std::fs::read(self.bundle.join("config.json")).ok()?;
+        let config: serde_json::Value = serde_json::from_slice(&config).ok()?;
+        let mut variables = config["process"]["env"].as_array()?.iter();
+        variables.find_map(|variable| variable.as_str()?.strip_prefix("WARREN_NETWORK_ID=")?.parse().ok())
     }
 
     fn name(&self) -> Option<String> {
@@ -82,7 +90,14 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         None => match own.get("network")? {
             Some(network) => network,
             // The network annotation comes only from the image, so it is ignored.
-            None => return Ok(ExitCode::SUCCESS),
+            None => {
+                if state.old_network().is_some() {
+                    super::warn(
+                        "WARREN_NETWORK_ID is ignored, because an image can set it: use the annotation warren.network",
+                    );
+                }
+                return Ok(ExitCode::SUCCESS);
+            }
         },
     };
     let name = state.name();
@@ -109,8 +124,10 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
 /// Detaches the container. Succeeds even if the container was never attached.
 fn detach(client: &Client, args: &HookArgs, state: &State) -> Result<ExitCode, Error> {
     let named = || state.annotations.get("warren.network")?.parse().ok();
-    if let Some(network) = args.network.clone().or_else(named) {
+    if let Some(network) = args.network.clone().or_else(named).or_else(|| state.old_network()) {
         client.delete_if_exists(&container_path(&network, &state.unique_name(), &state.id, None))?;
+        // Release 0.1.0 named the container by its id alone.
+        client.delete_if_exists(&member_path(&network, &state.id))?;
     }
     Ok(ExitCode::SUCCESS)
 }

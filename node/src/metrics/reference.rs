@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::families::FAMILIES;
+use crate::deprecated;
 use crate::reference::sentences;
 
 const INTRODUCTION: &str = "\
@@ -28,6 +29,20 @@ pub(crate) fn page() -> String {
         let kind = format!("{:?}", family.kind).to_lowercase();
         let help = sentences([family.help.to_owned()]);
         let _ = writeln!(page, "| `warren_{}{labels}` | {kind} | {help} |", family.name);
+    }
+    page +=
+        "\n## Deprecated\n\nThese names of release 0.1.0 are served too.\n\n| metric | use |\n|---|---|\n";
+    for (new, old) in deprecated::METRICS {
+        let family = FAMILIES.iter().find(|family| family.name == new).expect("a current metric");
+        let labels = if family.labels.is_empty() {
+            String::new()
+        } else {
+            format!("{{{}}}", family.labels.join(", "))
+        };
+        let _ = writeln!(page, "| `warren_{old}{labels}` | `warren_{new}` |");
+    }
+    for (metric, new, old) in deprecated::LABELS {
+        let _ = writeln!(page, "| `warren_{metric}{{{old}}}` | the label `{new}` |");
     }
     page
 }

@@ -65,7 +65,8 @@ pub struct Entry {
     pub private_key: PrivateKey,
     /// The public key. Stored because deriving it is slow.
     pub public_key: PublicKey,
-    /// When the keys were generated, in milliseconds since 1970.
+    /// When the keys were generated, in milliseconds since 1970; 0 if release 0.1.0 generated them.
+    #[serde(default)]
     pub key_since_ms: u64,
     /// The ports that the member publishes.
     #[serde(default)]
@@ -90,6 +91,7 @@ pub enum RuntimeEndpoint {
     /// The address is reserved. The member is not known yet.
     Reserved,
     /// The interface exists in the host's namespace.
+    #[serde(alias = "held")]
     Created {
         /// The runtime's id for the endpoint.
         id: String,
@@ -97,6 +99,7 @@ pub enum RuntimeEndpoint {
         sandbox: PathBuf,
     },
     /// The runtime has moved the interface into the container.
+    #[serde(alias = "taken")]
     Joined {
         /// The runtime's id for the endpoint.
         id: String,

@@ -54,6 +54,8 @@ pub enum EventKind {
     AddressLost,
     /// A member whose journal entry was lost was recovered from the region's records.
     MemberRecovered,
+    /// A state file could not be read, and was moved aside.
+    StateDamaged,
     /// A member has a new WireGuard key.
     KeyRotated,
     /// No other host is responding.
@@ -97,6 +99,7 @@ impl EventKind {
             EventKind::OrdinalRestored => "ordinal-restored",
             EventKind::AddressLost => "address-lost",
             EventKind::MemberRecovered => "member-recovered",
+            EventKind::StateDamaged => "state-damaged",
             EventKind::KeyRotated => "key-rotated",
             EventKind::CutOff => "cut-off",
             EventKind::Reconnected => "reconnected",

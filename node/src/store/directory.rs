@@ -22,6 +22,8 @@ use crate::state::Event;
 
 /// The file that stores the other hosts of the region.
 const VIEW: &str = "view.json";
+/// The file that stores this host's own records. It backs up the journal.
+const PUBLISHED: &str = "published.json";
 /// The file that stores the hosts that were removed through this host.
 const REMOVED_HOSTS: &str = "removed-hosts.json";
 /// The file that stores the region's statements.
@@ -57,6 +59,7 @@ impl DirStore {
     pub fn open(dir: &Path) -> io::Result<DirStore> {
         create_directory(dir)?;
         let lock = lock_directory(dir, "state_dir")?;
+        super::format::check(dir)?;
         for subdirectory in ["", "members", "networks", "docker"] {
             remove_incomplete_files(&dir.join(subdirectory))?;
         }
@@ -100,8 +103,8 @@ impl DirStore {
 
     fn read_numbers(&self, name: &str, damaged: &mut Vec<PathBuf>) -> io::Result<Vec<u64>> {
         let path = self.dir.join(name);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
+        let text = match fs::read(&path) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(e) => return Err(e),
         };
@@ -164,9 +167,19 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
             remove(&file)?;
         }
     }
-    [VIEW, REMOVED_HOSTS, INVITATIONS, STATEMENTS, EVENTS, FORMER_ADDRESSES, INVENTORY, REACHED_ADDRESS]
-        .iter()
-        .try_for_each(|file| remove(&dir.join(file)))
+    [
+        VIEW,
+        PUBLISHED,
+        REMOVED_HOSTS,
+        INVITATIONS,
+        STATEMENTS,
+        EVENTS,
+        FORMER_ADDRESSES,
+        INVENTORY,
+        REACHED_ADDRESS,
+    ]
+    .iter()
+    .try_for_each(|file| remove(&dir.join(file)))
 }
 
 /// Reads a JSON file. None if it is missing or damaged.
@@ -180,6 +193,12 @@ fn read_json<T: DeserializeOwned>(path: &Path, damaged: &mut Vec<PathBuf>) -> io
         Ok(value) => Ok(Some(value)),
         Err(_) => set_aside(path, damaged).map(|()| None),
     }
+}
+
+/// The files that were moved aside because they could not be read, and that an operator has not removed yet.
+pub fn damaged_files(dir: &Path) -> Vec<PathBuf> {
+    let files = ["", "members", "networks"].into_iter().flat_map(|name| files_in(&dir.join(name))).flatten();
+    files.filter(|path| path.extension().is_some_and(|end| end == "damaged")).collect()
 }
 
 /// Renames a damaged file, so that an operator can inspect it.
@@ -227,6 +246,7 @@ impl Store for DirStore {
         // Do not report damage to the following files: that would start a search for lost members.
         let former_addresses =
             read_json(&self.dir.join(FORMER_ADDRESSES), &mut Vec::new())?.unwrap_or_default();
+        let published = read_json(&self.dir.join(PUBLISHED), &mut Vec::new())?;
         let inventories = read_json(&self.dir.join(INVENTORY), &mut Vec::new())?.unwrap_or_default();
         let events: Vec<serde_json::Value> =
             read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default();
@@ -240,6 +260,7 @@ impl Store for DirStore {
             networks,
             removed_hosts,
             known,
+            published,
             draining,
             invitations,
             former_addresses,
@@ -321,9 +342,12 @@ impl Store for DirStore {
     }
 
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {
-        let (path, own, now) = (self.dir.join(VIEW), own.clone(), Instant::now());
-        let write =
-            move || replace(&path, &serde_json::to_vec(&view.known_hosts(&own, now))?, Durability::None);
+        let (dir, own, now) = (self.dir.clone(), own.clone(), Instant::now());
+        let write = move || {
+            replace(&dir.join(VIEW), &serde_json::to_vec(&view.known_hosts(&own, now))?, Durability::None)?;
+            let Some(published) = view.known_host(&own, now) else { return Ok(()) };
+            replace(&dir.join(PUBLISHED), &serde_json::to_vec(&published)?, Durability::None)
+        };
         blocking(write).await
     }
 }

@@ -1,0 +1,87 @@
+//! `warren region upgrade`: replaces the P-256 CA of release 0.1.0, and the certificates that it has issued.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use gossip::id::{HostId, Region};
+use gossip::trust::certificate::{first_release_name, from_pem_file};
+
+use super::HOST_DAYS;
+use crate::cli::certificate;
+use crate::cli::output::Output;
+use crate::cli::reset::gone;
+use crate::error::Error;
+
+/// The subdirectory that keeps the old files.
+const OLD: &str = "0.1.0";
+/// The subdirectory in which the new files are prepared.
+const NEW: &str = "upgrade.new";
+
+#[derive(Debug, clap::Args)]
+#[command(
+    long_about = "Replace a CA of warren 0.1.0 with a new one for the same region, and issue a new certificate and key \
+                  for each HOST.pem in the directory. The old files are kept in the subdirectory 0.1.0.\n\nCopy ca.pem, \
+                  HOST.pem and HOST.key to each host before you restart its agent."
+)]
+pub struct UpgradeArgs {
+    /// Directory with ca.pem and the hosts' certificates
+    #[arg(long)]
+    dir: PathBuf,
+}
+
+pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, Error> {
+    let name_in = |path: &Path| first_release_name(&from_pem_file(path).ok()?);
+    let Some(region) = name_in(&dir.join("ca.pem")).and_then(|name| name.parse::<Region>().ok()) else {
+        let message = format!("{} is not a CA of warren 0.1.0", dir.join("ca.pem").display());
+        return Err(Error::conflict(message)
+            .hint("pass the directory of `warren region init`; a newer CA needs no upgrade"));
+    };
+    let (old, new) = (dir.join(OLD), dir.join(NEW));
+    let failed = |error: io::Error| {
+        Error::failed(format!("cannot change {}: {error}", dir.display())).hint("run this again")
+    };
+    certificate::create_directory(&old)?;
+    for file in pem_files(dir).map_err(failed)?.iter().filter(|file| !old.join(file).exists()) {
+        fs::hard_link(dir.join(file), old.join(file)).map_err(failed)?;
+    }
+    gone(fs::remove_dir_all(&new)).map_err(failed)?;
+    certificate::create_ca(&new, &region)?;
+    let ca = certificate::open_ca(&new)?;
+    let files = pem_files(&old).map_err(failed)?;
+    let hosts = files
+        .iter()
+        .filter(|file| *file != Path::new("ca.pem"))
+        .filter_map(|file| Some((file, name_in(&old.join(file))?.parse::<HostId>().ok()?)));
+    let mut upgraded = Vec::new();
+    for (file, host) in hosts {
+        let key = certificate::new_key(&new.join(file).with_extension("key"))?;
+        let lifetime = Duration::from_secs(u64::from(HOST_DAYS) * 86_400);
+        certificate::issue(&ca, &host, &key, lifetime, &new.join(file), false)?;
+        upgraded.push(host.to_string());
+    }
+    // The CA goes last: as long as the old one is in place, the command can be repeated.
+    let mut files = pem_files(&new).map_err(failed)?;
+    files.sort_by_key(|file| file == Path::new("ca.pem"));
+    files.iter().try_for_each(|file| fs::rename(new.join(file), dir.join(file))).map_err(failed)?;
+    fs::remove_dir(&new).map_err(failed)?;
+    out.one(&serde_json::json!({ "region": region, "hosts": upgraded }), &upgraded.join("\n"), || {
+        vec![
+            format!("wrote a new CA for {region}, and certificates for: {}", upgraded.join(", ")),
+            "Copy ca.pem, HOST.pem and HOST.key to each host. `warren region issue` adds hosts that are missing.".to_owned(),
+        ]
+    });
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The names of the certificates and keys in a directory.
+fn pem_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = fs::read_dir(dir)?
+        .map(|entry| Ok(entry?.file_name().into()))
+        .collect::<io::Result<Vec<PathBuf>>>()?;
+    files.retain(|file| file.extension().is_some_and(|end| end == "pem" || end == "key"));
+    files.sort();
+    Ok(files)
+}
