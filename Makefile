@@ -8,7 +8,7 @@ BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
 MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 19
@@ -58,7 +58,21 @@ e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.
 	@tests/kernel/run
 
 upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
-	@CARGO="$(CARGO)" .ci/upgrade $(FROM)
+	@.ci/deps test
+	previous=$$(.ci/release $(FROM)) && $(BUILD) --bin warren \
+	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test upgrade -- --nocapture
+
+upgrade-check-first: ## upgrade hosts with running containers from release 0.1.0
+	@.ci/deps demo
+	previous=$$(.ci/release 1085ec1) && $(BUILD) --bin warren \
+	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test releases -- --ignored in_place
+
+release: ## record the files and the surface of a release: make release COMMIT=3d01b4c VERSION=0.2.0
+	@[ -n "$(COMMIT)" ] && [ -n "$(VERSION)" ] || { echo "usage: make release COMMIT=3d01b4c VERSION=0.2.0" >&2; exit 2; }
+	@.ci/deps demo
+	previous=$$(.ci/release $(COMMIT)) && $(BUILD) --bin warren \
+	 && WARREN_PREVIOUS_BIN=$$previous WARREN_RELEASE=$(COMMIT) $(CARGO) test --workspace --test releases -- --ignored record
+	@grep -q '^$(COMMIT) ' tests/releases/list || echo '$(COMMIT) $(VERSION)' >>tests/releases/list
 
 chaos: ## break agents, engines and paths while 20 connections are open: make chaos MINUTES=10 [SEED=7]
 	$(BUILD) --bins

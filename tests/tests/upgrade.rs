@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tests::dns::Poll;
 use tests::flow::Flow;
+use tests::machine::{Init, Machine, WARREN};
 use tests::pulse::Pulse;
 use tests::traffic::Echo;
 use tests::{Attached, Container, Host, Lab, eventually, lab, process, seconds, want};
@@ -214,4 +215,44 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
     assert!(pause < tests::wait::patience(seconds(10)), "{pause:?}");
     detach(&hosts, webs);
     lab.assert_clean();
+}
+
+#[test]
+fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
+    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (previous, lab) = (previous_binary(scratch.path()), Lab::new("mixed"));
+    let binaries = [("old-a", &previous, 1), ("new-b", &process::warren(), 2), ("old-c", &previous, 3)];
+    let [a, b, c] = binaries.map(|(name, binary, number)| {
+        let machine = Machine::start(Init::Systemd, name, |_| (), &[(binary, WARREN)]);
+        machine.connect(&lab, number);
+        machine.run("mkdir -p /etc/warren; printf '[tls]\\nlifetime_s = 24\\n' >/etc/warren/agent.toml").ok();
+        machine
+    });
+    let expiry = |machine: &Machine| machine.status()["certificate_expires"].as_i64();
+    let is_renewed = |machine: &Machine| {
+        let before = expiry(machine);
+        eventually(seconds(30), "the certificate is renewed", || want(expiry(machine) > before, before));
+    };
+    let succeeds = |machine: &Machine, arguments: &str| {
+        eventually(seconds(20), arguments, || {
+            let outcome = machine.warren(arguments);
+            want(outcome.code == 0, &outcome).map(|()| outcome)
+        })
+    };
+    b.warren(&format!("up {}", a.warren("up --region lab").token())).ok();
+    is_renewed(&b);
+    succeeds(&a, "region issuer add new-b");
+    c.warren(&format!("up {}", succeeds(&b, "invite").token())).ok();
+    let (one, other) = (b.attach("one"), c.attach("other"));
+    b.reaches("one", &other);
+    c.reaches("other", &one);
+    // Only the new issuer is left to renew.
+    a.run("systemctl stop warren warren.socket").ok();
+    is_renewed(&c);
+    a.run("systemctl start warren").ok();
+    succeeds(&b, "region revoke old-c");
+    eventually(seconds(30), "the old hosts have the revocation", || {
+        let (hosts, status) = (a.warren("hosts -o name").stdout, c.warren("status").stdout);
+        want(hosts == "new-b\nold-a\n" && status.contains("revoked this host"), (hosts, status))
+    });
 }

@@ -1,0 +1,111 @@
+//! A small region that every release can run: two hosts, three networks and five containers.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use tests::ids::{AP, PN, PN2, PN3};
+use tests::{Container, Host, Lab, Outcome, eventually, process, seconds, want};
+
+pub struct Scene {
+    pub hosts: [Host; 2],
+    /// Two in `PN`, two in `PN2`, and one that CNI has attached to `PN`.
+    pub containers: Vec<Container>,
+    pub lab: Lab,
+}
+
+impl Scene {
+    /// Sets up the region with nothing but this binary.
+    pub fn start(name: &str, binary: &Path) -> Scene {
+        let lab = Lab::new(name);
+        let (hosts, region) = (["a", "b"].map(|name| lab.host(name)), lab.dir().join("region"));
+        fs::remove_dir_all(&region).unwrap();
+        hosts.iter().for_each(|host| host.install(binary));
+        hosts[0]
+            .warren(&["region", "init", "--region", tests::lab::REGION, "--dir", region.to_str().unwrap()])
+            .ok();
+        for host in &hosts {
+            host.issue(&region, &["--days", "3650"]).ok();
+            host.start_agent();
+        }
+        hosts.iter().for_each(Host::wait_ready);
+        hosts[0].warren(&["network", "create", PN2, "--subnet", "10.241.0.0/24", "--forward", "off"]).ok();
+        hosts[0].warren(&["network", "create", PN3, "--subnet", "10.242.0.0/24"]).ok();
+        eventually(seconds(10), "b knows the networks", || {
+            let networks = hosts[1].warren(&["network", "ls", "-o", "json"]).rows();
+            want(networks.len() == 2, networks)
+        });
+        let mut containers = Vec::new();
+        for (network, host) in
+            [PN, PN2].into_iter().flat_map(|network| hosts.iter().map(move |host| (network, host)))
+        {
+            let container = host.container(&format!("c{}", containers.len()));
+            let netns = container.netns().path().display().to_string();
+            let options = ["--network", network, "--app", AP, "--publish", "tcp/80:http", "--netns", &netns];
+            host.warren(&[&["attach", "--id", container.name()], &options[..]].concat()).ok();
+            containers.push(container);
+        }
+        containers.push(hosts[0].bare_container("c4"));
+        let scene = Scene { hosts, containers, lab };
+        scene.cni(binary, "ADD").ok();
+        scene.talks();
+        scene
+    }
+
+    /// Calls the CNI plugin for the last container.
+    pub fn cni(&self, binary: &Path, command: &str) -> Outcome {
+        let (container, socket) = (&self.containers[4], self.hosts[0].socket());
+        let mut config = json!({ "cniVersion": "1.1.0", "name": "shop", "type": "warren", "network": PN, "app": AP, "socket": socket });
+        config["cni.dev/valid-attachments"] = json!([{ "containerID": container.name(), "ifname": "eth1" }]);
+        let mut plugin = process::command(binary.to_str().unwrap(), process::Place::Here);
+        plugin.envs([
+            ("CNI_COMMAND", command),
+            ("CNI_CONTAINERID", container.name()),
+            ("CNI_IFNAME", "eth1"),
+        ]);
+        plugin.env("CNI_NETNS", container.netns().path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = plugin.spawn().unwrap();
+        child.stdin.take().unwrap().write_all(config.to_string().as_bytes()).unwrap();
+        Outcome::of(format!("CNI {command}"), &child.wait_with_output().unwrap())
+    }
+
+    /// Waits until each container resolves and reaches all members of its network.
+    #[track_caller]
+    pub fn talks(&self) {
+        for (container, (network, members)) in
+            self.containers.iter().zip([(PN, 3), (PN, 3), (PN2, 2), (PN2, 2), (PN, 3)])
+        {
+            eventually(seconds(20), &format!("{} reaches its network", container.name()), || {
+                let addresses = container.addresses(&tests::ids::name(AP, network));
+                want(
+                    addresses.len() == members && addresses.iter().all(|to| container.ping(*to, 100)),
+                    addresses,
+                )
+            });
+        }
+    }
+
+    /// What must survive an upgrade: members, their keys, and networks.
+    pub fn facts(&self) -> Vec<Value> {
+        let pick = |rows: Vec<Value>, fields: &[&str]| -> Value {
+            rows.iter().map(|row| fields.iter().map(|field| row[field].clone()).collect::<Value>()).collect()
+        };
+        let of_host = |host: &Host| {
+            let entries = super::files(&host.dir().join("state/members"));
+            let entries =
+                entries.iter().map(|file| serde_json::from_slice(&fs::read(file).unwrap()).unwrap());
+            let members = ["member", "container", "network", "address", "ordinal", "ports", "ifname"];
+            [
+                pick(host.warren(&["ps", "-o", "json"]).rows(), &members),
+                pick(entries.collect(), &["member", "private_key"]),
+                pick(
+                    host.warren(&["network", "ls", "-o", "json"]).rows(),
+                    &["network", "subnet", "vni", "forward"],
+                ),
+            ]
+        };
+        self.hosts.iter().flat_map(of_host).collect()
+    }
+}
