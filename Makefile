@@ -26,7 +26,7 @@ test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@$(MAKE) --no-print-directory unit
 	@echo "== 2 of 3: 20 simulated regions, each with injected faults"
 	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..20
-	@echo "== 3 of 3: end-to-end tests, about twelve minutes"
+	@echo "== 3 of 3: end-to-end tests, about 20 minutes"
 	@$(MAKE) --no-print-directory e2e
 	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
 	  sort -u target/left-out | sed 's/^/  /'; fi

@@ -343,7 +343,11 @@ fn s07_foreign_host_headers_are_rejected(host: &Host) {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{name}: {answer}");
-        assert_eq!(answer.contains("warren_build_info"), status == "200", "{name}: {answer}");
+        assert_eq!(
+            answer.contains("warren_build_info") || answer.contains("<html"),
+            status == "200",
+            "{name}: {answer}"
+        );
     }
 }
 

@@ -37,6 +37,13 @@ fn a_socket_activated_docker_stays_stopped() {
     for options in ["--stop-signal KILL", "--stop-timeout 3"] {
         machine.run(&format!("docker run -d --network shop {options} {IMAGE} sleep 100000")).ok();
     }
+    // A connection that the agent opens in the instant of the stop would start Docker again. A new network reaches
+    // Docker after the agent has opened those that it keeps.
+    eventually(seconds(20), "both containers have their names", || {
+        let members = machine.run("warren ps -o json").rows();
+        want(members.iter().filter(|member| member["aliases"][0].is_string()).count() == 2, members)
+    });
+    machine.run("warren network create mail && docker network inspect mail").ok();
     machine.run("systemctl stop docker").ok();
     // Each of these makes the agent look for Docker before it returns.
     machine.run("warren network create bank && systemctl restart warren && warren network create blog").ok();
