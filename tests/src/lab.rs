@@ -20,7 +20,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Creates a lab with an IPv4 underlay. `name` becomes part of its directory name.
+    /// Creates a lab with an IPv4 underlay. Its directory's name includes the start of `name`.
     pub fn new(name: &str) -> Lab {
         Lab::on(name, Family::V4)
     }
@@ -38,7 +38,8 @@ impl Lab {
             "the lab needs root, or `unshare -Urnmpf --mount-proc` with a tmpfs on /run"
         );
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let dir = PathBuf::from(format!("/run/warren-lab-{name}-{}-{number}", std::process::id()));
+        // Podman and Unix sockets limit the length of paths, so the length must not depend on the process id.
+        let dir = PathBuf::from(format!("/run/warren-lab-{name:.7}-{:07}-{number:03}", std::process::id()));
         fs::create_dir_all(&dir).unwrap_or_else(|e| panic!("cannot create {}: {e}", dir.display()));
         let underlay = Netns::make(&dir.join("underlay"));
         underlay.run("ip link set lo up");
