@@ -149,7 +149,7 @@ fn every_statement_about_an_attacker_names_a_test_that_exists() {
 
 #[test]
 fn the_table_of_setups_lists_exactly_their_tests() {
-    let source = fs::read_to_string(root().join("tests/tests/setups.rs")).expect("a source file");
+    let source = fs::read_to_string(root().join("tests/tests/e2e/region/setups.rs")).expect("a source file");
     let tests: BTreeSet<String> =
         syn::parse_file(&source).expect("Rust").items.iter().flat_map(tests_in).collect();
     let page = &documents()[Path::new("docs/operations.md")];

@@ -1,0 +1,9 @@
+//! Packets between members: tunnels, keys, MTUs, and the life of a member.
+
+mod connectivity;
+mod kernel_wireguard;
+mod keys;
+mod lifecycle;
+mod neighbours;
+mod networks;
+mod underlay;

@@ -1,0 +1,10 @@
+//! Names, as containers and their programs resolve them.
+
+mod clients;
+mod container_names;
+mod docker_dns;
+mod haproxy;
+mod names;
+mod network_names;
+mod nginx;
+mod podman_dns;

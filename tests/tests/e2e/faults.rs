@@ -1,0 +1,9 @@
+//! Crashes, restarts, interference and bad input.
+
+mod chaos;
+mod drift;
+mod input;
+mod refusals_attach;
+mod refusals_start;
+mod restart;
+mod survival;

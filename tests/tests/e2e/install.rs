@@ -1,0 +1,8 @@
+//! Installation, upgrades and the first commands.
+
+mod demo;
+mod package;
+mod quick_start;
+mod releases;
+mod units;
+mod upgrade;

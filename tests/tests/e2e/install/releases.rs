@@ -1,0 +1,222 @@
+//! The two promises: programs written for a release keep working, and what a release has stored opens whole.
+//! `tests/releases` holds what each release's own binary has written; `make release` adds one.
+
+mod scene;
+mod surface;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use gossip::Identity;
+use node::store::{DirStore, Store as _};
+use scene::Scene;
+use serde_json::Value;
+use tests::lab::warren;
+use tests::{eventually, process, seconds, want};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
+}
+
+fn lines(path: &Path) -> Vec<String> {
+    let text = fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
+}
+
+/// The directory of each release.
+fn releases() -> Vec<PathBuf> {
+    let releases: Vec<_> =
+        lines(&root().join("list")).iter().map(|line| root().join(line.split(' ').next().unwrap())).collect();
+    assert!(releases.len() >= 2, "{releases:?}");
+    releases
+}
+
+/// The files below a directory, sorted.
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let paths: BTreeSet<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.into_iter().flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+fn copy(from: &Path, to: &Path) {
+    for file in files(from).iter().filter(|file| !file.ends_with("lock")) {
+        let copy = to.join(file.strip_prefix(from).unwrap());
+        fs::create_dir_all(copy.parent().unwrap()).unwrap();
+        fs::copy(file, copy).unwrap();
+    }
+}
+
+/// The numbers, strings and `true`s in a document. A field that is not read loses its value.
+fn values(value: &Value) -> Vec<String> {
+    match value {
+        Value::Array(all) => all.iter().flat_map(values).collect(),
+        Value::Object(all) => all.values().flat_map(values).collect(),
+        Value::Null | Value::Bool(false) => Vec::new(),
+        value => vec![value.to_string()],
+    }
+}
+
+#[track_caller]
+fn assert_whole(file: &Path, read: Value) {
+    let mut kept = values(&read);
+    for value in values(&serde_json::from_slice(&fs::read(file).unwrap()).unwrap()) {
+        let at = kept.iter().position(|kept| *kept == value);
+        kept.swap_remove(at.unwrap_or_else(|| panic!("{value} in {} is lost", file.display())));
+    }
+}
+
+#[test]
+fn the_state_of_every_release_opens_whole() {
+    for release in releases() {
+        let dir = tempfile::tempdir().unwrap();
+        copy(&release, dir.path());
+        let state = dir.path().join("state");
+        let stored = DirStore::open(&state).unwrap().load().unwrap();
+        assert_eq!(node::store::damaged_files(&state), [""; 0].map(PathBuf::from));
+        assert_eq!((stored.entries.len(), stored.networks.len(), stored.known.len()), (3, 2, 1));
+        for entry in &stored.entries {
+            assert_whole(&state.join(format!("members/{}.json", entry.member)), serde_json::json!(entry));
+        }
+        for (id, network) in &stored.networks {
+            assert_whole(&state.join(format!("networks/{id}.json")), serde_json::json!(network));
+            assert_eq!(network.forwards(), id.to_string() != tests::ids::PN2);
+        }
+        // The host, its two networks and its two members.
+        assert_eq!(stored.known[0].records().count(), 5, "{:?}", stored.known);
+        assert!(stored.generation > 0);
+
+        let region = dir.path().join("region");
+        let load = |host: &str| {
+            let [cert, key] = ["pem", "key"].map(|end| region.join(format!("{host}.{end}")));
+            Identity::load(&region.join("ca.pem"), &cert, &key).map(|identity| identity.host.to_string())
+        };
+        let issue = || {
+            warren(&[
+                "region",
+                "issue",
+                "--dir",
+                region.to_str().unwrap(),
+                "--host",
+                "c",
+                "--address",
+                "192.0.2.3",
+            ])
+        };
+        if release.ends_with("1085ec1") {
+            issue().refused(1, &["from warren 0.1.0", "warren region upgrade"]);
+            warren(&["region", "upgrade", "--dir", region.to_str().unwrap()]).ok();
+            assert_eq!(
+                fs::read(region.join("0.1.0/ca.key")).unwrap(),
+                fs::read(release.join("region/ca.key")).unwrap()
+            );
+        }
+        issue().ok();
+        assert_eq!(["a", "b", "c"].map(|host| load(host).unwrap()), ["a", "b", "c"]);
+    }
+}
+
+#[test]
+fn nothing_is_missing_from_the_surface_of_any_release() {
+    let scene = Scene::start("surface", &process::warren());
+    let today = surface::describe(&scene, include_str!("../../../../docs/reference/metrics.md"));
+    let changed = lines(&root().join("changed"));
+    let items: BTreeSet<String> =
+        releases().iter().flat_map(|release| lines(&release.join("surface"))).collect();
+    let missing =
+        items.iter().filter(|item| !today.contains(*item) && !surface::accepts(&scene.hosts[0], item));
+    let (known, missing): (Vec<&String>, Vec<&String>) = missing.partition(|item| changed.contains(item));
+    assert!(missing.is_empty(), "a release has these, so they must stay: {missing:#?}");
+    assert_eq!(known.len(), changed.len(), "tests/releases/changed lists more than {known:#?}");
+}
+
+#[test]
+fn an_unreadable_journal_costs_no_container_its_network() {
+    let lab = tests::Lab::new("unreadable");
+    let hosts = lab.region(&["a"]);
+    let (host, containers) = (&hosts[0], ["one", "two"].map(|name| hosts[0].container(name)));
+    let attached = containers.each_ref().map(|container| container.join("shop", container.name(), "web"));
+    assert_eq!(host.stop_agent(), 0);
+    let members = host.dir().join("state/members");
+    files(&members).iter().for_each(|file| fs::write(file, "{\"another\":\"form\"}").unwrap());
+    host.restart_agent();
+    eventually(seconds(10), "the containers talk by name", || {
+        let found = containers[0].addresses("two.shop.internal");
+        want(found == [attached[1].address] && containers[0].ping(attached[1].address, 100), found)
+    });
+    let status = host.warren(&["status", "--check"]);
+    assert!(status.code == 7 && status.stdout.contains("could not read 2 state files"), "{status:?}");
+    assert!(host.warren(&["events"]).stdout.contains("state-damaged"));
+    node::store::damaged_files(&host.dir().join("state"))
+        .iter()
+        .for_each(|file| fs::remove_file(file).unwrap());
+    host.warren(&["status", "--check"]).ok();
+}
+
+fn previous_binary() -> PathBuf {
+    std::env::var_os("WARREN_PREVIOUS_BIN").expect("the Makefile sets WARREN_PREVIOUS_BIN").into()
+}
+
+/// Waits until both hosts have saved all members of the other one.
+fn wait_saved(scene: &Scene) {
+    for (host, members) in scene.hosts.iter().zip([2, 3]) {
+        eventually(seconds(20), "the view is saved", || {
+            let view = fs::read_to_string(host.dir().join("state/view.json")).unwrap_or_default();
+            want(view.matches(r#"\"ready\""#).count() == members, view)
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs the binary of 0.1.0: make upgrade-check-first"]
+fn hosts_of_the_first_release_are_upgraded_in_place() {
+    let (scene, current) = (Scene::start("in-place", &previous_binary()), process::warren());
+    let ([a, b], before) = (&scene.hosts, scene.facts());
+    wait_saved(&scene);
+    a.stop_agent();
+    a.install(&current);
+    a.try_agent().refused(1, &["from warren 0.1.0", "warren region upgrade"]);
+    warren(&["region", "upgrade", "--dir", scene.lab.dir().join("region").to_str().unwrap()]).ok();
+    a.start_agent();
+    eventually(seconds(20), "status names the version", || {
+        let status = a.warren(&["status"]).stdout;
+        want(
+            status.contains("1. problem: these hosts last ran warren 0.1.0") && !status.contains("firewall"),
+            status,
+        )
+    });
+    b.stop_agent();
+    b.install(&current);
+    b.restart_agent();
+    a.wait_ready();
+    scene.talks();
+    assert_eq!(scene.facts(), before);
+    for command in ["CHECK", "ADD", "GC"] {
+        scene.cni(&current, command).ok();
+    }
+    assert_eq!(scene.facts(), before);
+    eventually(seconds(20), "nothing is wrong", || {
+        let status = a.warren(&["status", "--check"]);
+        want(status.code == 0, status)
+    });
+    scene.cni(&current, "DEL").ok();
+    assert_eq!(a.warren(&["ps", "-o", "json"]).rows().len(), 2);
+}
+
+#[test]
+#[ignore = "writes tests/releases: make release"]
+fn record() {
+    let commit = std::env::var("WARREN_RELEASE").expect("the Makefile sets WARREN_RELEASE");
+    let (scene, dir) = (Scene::start("record", &previous_binary()), root().join(&commit));
+    let mut git = process::command("git", process::Place::Here);
+    let page = git.args(["show", &format!("{commit}:docs/reference/metrics.md")]).output().unwrap().stdout;
+    let surface = surface::describe(&scene, &String::from_utf8_lossy(&page));
+    for kind in ["command", "config", "json", "label", "metric", "route"] {
+        assert!(surface.iter().any(|item| item.starts_with(kind)), "no {kind} was found");
+    }
+    wait_saved(&scene);
+    scene.hosts[0].stop_agent();
+    let _ = fs::remove_dir_all(&dir);
+    copy(&scene.hosts[0].dir().join("state"), &dir.join("state"));
+    copy(&scene.lab.dir().join("region"), &dir.join("region"));
+    fs::write(dir.join("surface"), surface.into_iter().map(|item| item + "\n").collect::<String>()).unwrap();
+}

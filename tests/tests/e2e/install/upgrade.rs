@@ -1,0 +1,256 @@
+//! A rolling upgrade under traffic, from the binary in `WARREN_PREVIOUS_BIN` to this commit's. `make upgrade-check`
+//! builds the last release. If the variable is not set, the test uses a copy of this commit's binary.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tests::dns::Poll;
+use tests::flow::Flow;
+use tests::machine::{Init, Machine, WARREN};
+use tests::pulse::Pulse;
+use tests::traffic::Echo;
+use tests::{Attached, Container, Host, Lab, eventually, lab, process, seconds, want};
+
+const PORT: u16 = 8080;
+const NETWORK: &str = "shop";
+
+/// A container with an echo server.
+struct Member {
+    container: Container,
+    attached: Attached,
+    _echo: Echo,
+}
+
+impl Member {
+    /// Attaches a new container, using its host's `warren` binary.
+    #[track_caller]
+    fn attach(host: &Host, app: &str) -> Member {
+        let container = host.container(&format!("{app}-{}", host.name()));
+        let netns = container.netns().path().display().to_string();
+        let attach = ["attach", "--network", NETWORK, "--app", app, "-o", "json"];
+        let outcome = host.warren(&[&attach[..], &["--id", container.name(), "--netns", &netns]].concat());
+        Member { attached: outcome.json().into(), _echo: container.echo(PORT), container }
+    }
+
+    fn server(&self) -> SocketAddr {
+        (self.attached.address, PORT).into()
+    }
+
+    /// Resolves the other member's unique name and connects to it.
+    #[track_caller]
+    fn reaches(&self, other: &Member) {
+        let (from, to) = (&self.container, &other.attached);
+        eventually(seconds(10), &format!("{} reaches {}", from.name(), other.container.name()), || {
+            let addresses = from.addresses(&to.names[0]);
+            want(addresses == [to.address], addresses)?;
+            let answer = from.ask_tcp(to.address, PORT).map_err(|e| e.to_string())?;
+            want(answer == other.container.name(), answer)
+        });
+    }
+}
+
+fn previous_binary(scratch: &Path) -> PathBuf {
+    std::env::var_os("WARREN_PREVIOUS_BIN").map(PathBuf::from).unwrap_or_else(|| {
+        let why =
+            "the test upgraded from a copy of this commit's binary; `make upgrade-check` builds the release";
+        process::left_out("the upgrade from the last release", why);
+        let copy = scratch.join("warren");
+        fs::copy(process::warren(), &copy).unwrap();
+        copy
+    })
+}
+
+/// Waits until the host's agent and engine run from these binaries, and are connected.
+#[track_caller]
+fn runs(host: &Host, agent: &Path, engine: &Path) {
+    let expected = [agent, engine].map(|binary| Some(binary.canonicalize().unwrap()));
+    eventually(seconds(10), &format!("{} runs {expected:?}", host.name()), || {
+        let status = host.warren(&["status", "-o", "json"]).json();
+        let pids = [host.agent_pid().to_string(), status["engine"]["pid"].to_string()];
+        let binaries = pids.map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+        want(binaries == expected, binaries)
+    });
+}
+
+#[track_caller]
+fn detach(hosts: &[Host], members: Vec<Member>) {
+    for (host, member) in hosts.iter().zip(members) {
+        host.warren(&["detach", "--network", NETWORK, member.container.name()]).ok();
+    }
+}
+
+/// Attaches a member of a new app on every host, checks that each talks to all `webs` by name, and then detaches the
+/// new members.
+#[track_caller]
+fn region_works(hosts: &[Host], webs: &[Member], app: &str) {
+    hosts.iter().for_each(|host| host.wait_hosts(hosts.len()));
+    let members: Vec<Member> = hosts.iter().map(|host| Member::attach(host, app)).collect();
+    for (host, member) in hosts.iter().zip(&members) {
+        for web in webs {
+            member.reaches(web);
+            web.reaches(member);
+            // This also queries the other host's agent.
+            host.warren(&["explain", &member.attached.names[0], &web.attached.names[0]]).ok();
+        }
+        let metrics = host.get("/metrics").unwrap().body;
+        let malformed =
+            metrics.lines().filter(|line| line.starts_with("warren_gossip") && line.contains("malformed"));
+        let counted: Vec<&str> = malformed.filter(|line| !line.ends_with(" 0")).collect();
+        assert!(counted.is_empty(), "{} cannot parse gossip from other hosts: {counted:?}", host.name());
+    }
+    let name = members[0].attached.names[2].clone();
+    detach(hosts, members);
+    for web in webs {
+        eventually(seconds(5), "the app has left DNS", || {
+            let addresses = web.container.addresses(&name);
+            want(addresses.is_empty(), addresses)
+        });
+    }
+}
+
+/// Names that start like ids, which an old agent refuses, must not hide a member from it.
+#[track_caller]
+fn prefixed_names_reach_old_hosts(new: &Host, old: &Host, web: &Member) {
+    let member = Member::attach(new, "ap-proxy");
+    eventually(seconds(10), "the old host reaches the member", || {
+        let answer = web.container.ask_tcp(member.attached.address, PORT).map_err(|e| e.to_string())?;
+        want(answer == member.container.name(), answer)
+    });
+    member.reaches(web);
+    let id = new.warren(&["network", "create", "ap-south", "-o", "json"]).json()["network"].clone();
+    eventually(seconds(10), "the old host knows the network", || {
+        let networks = old.warren(&["networks", "-o", "json"]).rows();
+        want(networks.iter().any(|network| network["network"] == id), networks)
+    });
+    new.warren(&["detach", "--network", NETWORK, member.container.name()]).ok();
+    new.warren(&["network", "rm", "ap-south"]).ok();
+}
+
+/// Pairs each member with the next, wrapping around.
+fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
+    members.iter().zip(members.iter().cycle().skip(1))
+}
+
+/// Restarts the agent from another binary. Checks that no datagram is lost and that all state files can be read.
+#[track_caller]
+fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
+    let pulses: Vec<Pulse> =
+        ring(webs).map(|(from, to)| Pulse::start(from.container.netns(), to.server())).collect();
+    host.install(binary);
+    assert_eq!(host.stop_agent(), 0);
+    host.restart_agent();
+    for stats in pulses.into_iter().map(Pulse::stop) {
+        assert!(stats.sent > 0 && stats.lost == 0, "{}: {stats:?}", host.name());
+    }
+    let state = host.dir().join("state").display().to_string();
+    assert_eq!(host.run("find", &[&state, "-name", "*.damaged"]).ok().stdout, "");
+}
+
+/// Stops the polls, asserts that every lookup returned all `webs`, and returns the number of lookups.
+#[track_caller]
+fn all_answered(polls: Vec<Poll>, webs: &[Member]) -> usize {
+    let answers: Vec<_> = polls.into_iter().flat_map(Poll::stop).map(Result::unwrap).collect();
+    for answer in &answers {
+        let has = |web: &Member| answer.addresses.contains(&IpAddr::from(web.attached.address));
+        assert!(webs.iter().all(has), "{answer:?}");
+    }
+    answers.len()
+}
+
+#[test]
+fn hosts_are_upgraded_one_by_one_under_traffic() {
+    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (previous, current) = (previous_binary(scratch.path()), process::warren());
+    let lab = Lab::new("upgrade");
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    for host in &hosts {
+        host.install(&previous);
+        host.issue(&lab.dir().join("region"), &["--force"]).ok();
+    }
+    lab::start(&hosts);
+    let webs: Vec<Member> = hosts.iter().map(|host| Member::attach(host, "web")).collect();
+    webs.iter().for_each(|from| webs.iter().for_each(|to| from.reaches(to)));
+    let period = Duration::from_millis(20);
+    let flows: Vec<Flow> = ring(&webs)
+        .map(|(from, to)| Flow::start(from.container.netns(), to.server(), 8192, period))
+        .collect();
+    let polls = webs.iter().map(|web| Poll::dense(web.container.netns(), &web.attached.names[2])).collect();
+
+    for (upgraded, host) in hosts.iter().enumerate() {
+        runs(host, &previous, &previous);
+        replace_agent(host, &current, &webs);
+        runs(host, &current, &previous);
+        if upgraded == 0 {
+            // Old agents must accept a record with settings that they do not know, and pass it on intact.
+            host.warren(&["network", "update", NETWORK, "--domain", "shop.lan", "--ifname-prefix", "wgnet"])
+                .ok();
+            prefixed_names_reach_old_hosts(host, &hosts[2], &webs[2]);
+        }
+        region_works(&hosts, &webs, &format!("agent{upgraded}"));
+        host.kill_engine();
+        runs(host, &current, &current);
+        region_works(&hosts, &webs, &format!("engine{upgraded}"));
+        if upgraded == 1 {
+            // An old agent that does not support map requests appears as a gap in the map.
+            let map = &host.warren(&["map", NETWORK, "-o", "json"]).json()[0];
+            assert!(
+                map["gaps"].as_array().unwrap().iter().all(|gap| gap["host"] == hosts[2].name()),
+                "{map}"
+            );
+            assert!(map["edges"][0].is_object(), "{map}");
+            // Restart the last old agent, to check that it can rejoin through upgraded agents.
+            replace_agent(&hosts[2], &previous, &webs);
+        }
+    }
+
+    let network = hosts[2].warren(&["network", "inspect", NETWORK, "-o", "json"]).json();
+    assert_eq!((&network["domains"][0], &network["ifname_prefix"]), (&"shop.lan".into(), &"wgnet".into()));
+    let lookups = all_answered(polls, &webs);
+    let pause = flows.into_iter().map(|flow| flow.stop().expect("the connection survives")).max().unwrap();
+    eprintln!("from {}: {lookups} lookups answered, TCP paused for at most {pause:.0?}", previous.display());
+    assert!(pause < tests::wait::patience(seconds(10)), "{pause:?}");
+    detach(&hosts, webs);
+    lab.assert_clean();
+}
+
+#[test]
+fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
+    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (previous, lab) = (previous_binary(scratch.path()), Lab::new("mixed"));
+    let binaries = [("old-a", &previous, 1), ("new-b", &process::warren(), 2), ("old-c", &previous, 3)];
+    let [a, b, c] = binaries.map(|(name, binary, number)| {
+        let machine = Machine::start(Init::Systemd, name, |_| (), &[(binary, WARREN)]);
+        machine.connect(&lab, number);
+        machine.run("mkdir -p /etc/warren; printf '[tls]\\nlifetime_s = 24\\n' >/etc/warren/agent.toml").ok();
+        machine
+    });
+    let expiry = |machine: &Machine| machine.status()["certificate_expires"].as_i64();
+    let is_renewed = |machine: &Machine| {
+        let before = expiry(machine);
+        eventually(seconds(30), "the certificate is renewed", || want(expiry(machine) > before, before));
+    };
+    let succeeds = |machine: &Machine, arguments: &str| {
+        eventually(seconds(20), arguments, || {
+            let outcome = machine.warren(arguments);
+            want(outcome.code == 0, &outcome).map(|()| outcome)
+        })
+    };
+    b.warren(&format!("up {}", a.warren("up --region lab").token())).ok();
+    is_renewed(&b);
+    succeeds(&a, "region issuer add new-b");
+    c.warren(&format!("up {}", succeeds(&b, "invite").token())).ok();
+    let (one, other) = (b.attach("one"), c.attach("other"));
+    b.reaches("one", &other);
+    c.reaches("other", &one);
+    // Only the new issuer is left to renew.
+    a.run("systemctl stop warren warren.socket").ok();
+    is_renewed(&c);
+    a.run("systemctl start warren").ok();
+    succeeds(&b, "region revoke old-c");
+    eventually(seconds(30), "the old hosts have the revocation", || {
+        let (hosts, status) = (a.warren("hosts -o name").stdout, c.warren("status").stdout);
+        want(hosts == "new-b\nold-a\n" && status.contains("revoked this host"), (hosts, status))
+    });
+}

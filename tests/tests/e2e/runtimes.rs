@@ -1,0 +1,13 @@
+//! Docker, Podman and CNI runtimes.
+
+mod cni;
+mod differential;
+mod docker;
+mod docker_daemon;
+mod docker_life;
+mod docker_options;
+mod labels;
+mod netavark;
+mod podman;
+mod shop;
+mod user_namespaces;

@@ -1,0 +1,5 @@
+//! What non-members and hostile members cannot do.
+
+mod attackers;
+mod forgery;
+mod isolation;
