@@ -90,3 +90,9 @@ pub(crate) fn config(name: &str) -> Config {
         now_ns: Arc::new(|| 1000),
     }
 }
+
+/// Scales a time bound by `WARREN_TEST_PATIENCE`, for slow machines such as emulated ones.
+pub(crate) fn patience(bound: std::time::Duration) -> std::time::Duration {
+    let times = std::env::var("WARREN_TEST_PATIENCE").ok().and_then(|times| times.parse().ok());
+    bound * times.unwrap_or(1)
+}

@@ -203,7 +203,13 @@ impl Node {
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(15), "timed out after 15 s: {what}");
+        assert!(started.elapsed() < patience(Duration::from_secs(15)), "timed out: {what}");
         sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// Scales a time bound by `WARREN_TEST_PATIENCE`, for slow machines such as emulated ones.
+pub fn patience(bound: Duration) -> Duration {
+    let times = std::env::var("WARREN_TEST_PATIENCE").ok().and_then(|times| times.parse().ok());
+    bound * times.unwrap_or(1)
 }

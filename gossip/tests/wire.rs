@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::common::{Authority, REGION, an_hour, anywhere, bind, host_id};
+use crate::common::{Authority, REGION, an_hour, anywhere, bind, host_id, patience};
 use bytes::Bytes;
 use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
 use gossip::memory::{Delay, Link, MemoryNetwork};
@@ -64,7 +64,7 @@ async fn envelopes_arrive_from_the_advertised_address(network: &mut impl Network
     let long = "x".repeat(60_000);
     for (from, to, text) in [(&a, &b, "to b"), (&b, &a, "to a"), (&a, &b, &long)] {
         from.send(to.advertise(), envelope(text));
-        let received = timeout(BOUND, to.recv()).await.unwrap().unwrap();
+        let received = timeout(patience(BOUND), to.recv()).await.unwrap().unwrap();
         assert_eq!((received.from, received.envelope), (from.advertise(), envelope(text)));
     }
     let counted = |wire: &dyn Wire, direction| {
@@ -87,7 +87,8 @@ async fn frames_arrive_in_any_order(network: &mut impl Network) {
     }
     let mut arrived = Vec::new();
     for _ in &frames {
-        let ReceivedFrame { from, host, frame } = timeout(BOUND, b.recv_frame()).await.unwrap().unwrap();
+        let ReceivedFrame { from, host, frame } =
+            timeout(patience(BOUND), b.recv_frame()).await.unwrap().unwrap();
         assert_eq!((from, host), (a.advertise(), host_id("a")));
         arrived.push(frame);
     }
@@ -110,7 +111,7 @@ async fn an_overlong_frame_is_counted_and_not_sent(network: &mut impl Network) {
     let (a, b) = (network.wire(REGION, "a").await, network.wire(REGION, "b").await);
     a.push(b.advertise(), Bytes::from(vec![0; FRAME_BYTES_MAX + 1]));
     a.push(b.advertise(), Bytes::from_static(b"short"));
-    let pushed = timeout(BOUND, b.recv_frame()).await.unwrap().unwrap();
+    let pushed = timeout(patience(BOUND), b.recv_frame()).await.unwrap().unwrap();
     assert_eq!(pushed.frame, "short");
     assert!(timeout(Duration::from_millis(100), b.recv_frame()).await.is_err());
     assert_eq!(frames_dropped(&*a), 1);
@@ -142,7 +143,9 @@ async fn a_response_may_be_a_page(network: &mut impl Network) {
     let (a, b) = (network.wire(REGION, "a").await, network.wire(REGION, "b").await);
     let ask = async |length: usize| {
         let answering = async { b.recv_request().await.unwrap().reply.send(vec![7; length]).unwrap() };
-        timeout(BOUND, async { tokio::join!(a.request(b.advertise(), vec![1]), answering).0 }).await.unwrap()
+        timeout(patience(BOUND), async { tokio::join!(a.request(b.advertise(), vec![1]), answering).0 })
+            .await
+            .unwrap()
     };
     assert_eq!(ask(RESPONSE_BYTES_MAX).await.unwrap().len(), RESPONSE_BYTES_MAX);
     let overlong = ask(RESPONSE_BYTES_MAX + 1).await;
@@ -168,7 +171,7 @@ async fn requests_get_a_response(network: &mut impl Network) {
         let long = vec![0; MESSAGE_BYTES_MAX + 1];
         assert_eq!(a.request(b.advertise(), long).await, Err(RequestError::TooLong(MESSAGE_BYTES_MAX + 1)));
     };
-    timeout(BOUND, async {
+    timeout(patience(BOUND), async {
         tokio::select! { () = asking => {}, () = answering => {} }
     })
     .await
@@ -179,7 +182,9 @@ async fn a_dropped_request_is_an_error(network: &mut impl Network) {
     let (a, b) = (network.wire(REGION, "a").await, network.wire(REGION, "b").await);
     let drop_it = async { drop(b.recv_request().await.unwrap()) };
     let (answer, ()) =
-        timeout(BOUND, async { tokio::join!(a.request(b.advertise(), vec![1]), drop_it) }).await.unwrap();
+        timeout(patience(BOUND), async { tokio::join!(a.request(b.advertise(), vec![1]), drop_it) })
+            .await
+            .unwrap();
     assert!(matches!(answer, Err(RequestError::NoResponse(_))), "{answer:?}");
 }
 
@@ -190,7 +195,7 @@ async fn the_receiver_notices_that_the_sender_has_given_up(network: &mut impl Ne
         _ = asking => panic!("no response was sent"),
         question = b.recv_request() => question.unwrap(),
     };
-    timeout(BOUND, question.reply.closed()).await.unwrap();
+    timeout(patience(BOUND), question.reply.closed()).await.unwrap();
 }
 
 async fn an_unreachable_host_does_not_block_others(network: &mut impl Network) {
@@ -207,14 +212,14 @@ async fn an_unreachable_host_does_not_block_others(network: &mut impl Network) {
 
 /// Checks that both ends count the rejection, and that the rejected host receives the reason.
 async fn refused(a: &dyn Wire, b: &dyn Wire, reason: &str) -> Rejection {
-    let answer = timeout(BOUND, a.request(b.advertise(), vec![1])).await.unwrap();
+    let answer = timeout(patience(BOUND), a.request(b.advertise(), vec![1])).await.unwrap();
     let Err(RequestError::Rejected(refusal)) = answer else { panic!("{answer:?}") };
     assert_eq!(refusal.reason(), reason);
     a.send(b.advertise(), envelope("never"));
     assert!(timeout(Duration::from_millis(300), b.recv()).await.is_err());
     let counted =
         |wire: &dyn Wire| wire.counters().get("gossip_connections_rejected_total", &[("reason", reason)]);
-    timeout(BOUND, async {
+    timeout(patience(BOUND), async {
         while counted(a) == 0 || counted(b) == 0 {
             sleep(Duration::from_millis(10)).await;
         }
@@ -237,10 +242,10 @@ async fn a_duplicate_host_is_rejected(network: &mut impl Network) {
 
 async fn a_closed_wire_ends(network: &mut impl Network) {
     let a = network.wire(REGION, "a").await;
-    timeout(BOUND, a.close()).await.unwrap();
-    assert!(timeout(BOUND, a.recv()).await.unwrap().is_none());
-    assert!(timeout(BOUND, a.recv_frame()).await.unwrap().is_none());
-    assert!(timeout(BOUND, a.recv_request()).await.unwrap().is_none());
+    timeout(patience(BOUND), a.close()).await.unwrap();
+    assert!(timeout(patience(BOUND), a.recv()).await.unwrap().is_none());
+    assert!(timeout(patience(BOUND), a.recv_frame()).await.unwrap().is_none());
+    assert!(timeout(patience(BOUND), a.recv_request()).await.unwrap().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -263,7 +268,7 @@ async fn agents_that_connect_to_each_other_at_once_reach_each_other() {
             from.send(to.advertise(), envelope(&text));
         }
         for wire in [&a, &b] {
-            let received = timeout(BOUND, wire.recv()).await.unwrap().unwrap();
+            let received = timeout(patience(BOUND), wire.recv()).await.unwrap().unwrap();
             assert_eq!(received.envelope, envelope(&text));
         }
     }
@@ -307,13 +312,13 @@ async fn a_cut_link_passes_nothing_until_it_heals() {
     let (a, b) = (simulated.wire(REGION, "a").await, simulated.wire(REGION, "b").await);
     network.cut(a.advertise(), b.advertise());
     a.send(b.advertise(), envelope("cut"));
-    assert!(timeout(BOUND, b.recv()).await.is_err());
+    assert!(timeout(patience(BOUND), b.recv()).await.is_err());
     b.send(a.advertise(), envelope("other way"));
-    assert!(timeout(BOUND, a.recv()).await.is_ok());
+    assert!(timeout(patience(BOUND), a.recv()).await.is_ok());
     network.heal();
     network.set_links(Link { loss: 1.0, ..Link::default() });
     a.send(b.advertise(), envelope("lost"));
-    assert!(timeout(BOUND, b.recv()).await.is_err());
+    assert!(timeout(patience(BOUND), b.recv()).await.is_err());
     network.set_links(Link::of(Delay::Fixed(Duration::from_secs(1))));
     a.send(b.advertise(), envelope("slow"));
     assert!(timeout(Duration::from_millis(900), b.recv()).await.is_err());
@@ -372,9 +377,9 @@ async fn a_frame_may_arrive_twice() {
     let (a, b) = (simulated.wire(REGION, "a").await, simulated.wire(REGION, "b").await);
     a.push(b.advertise(), Bytes::from_static(b"twice"));
     for _ in 0..2 {
-        assert_eq!(timeout(BOUND, b.recv_frame()).await.unwrap().unwrap().frame, "twice");
+        assert_eq!(timeout(patience(BOUND), b.recv_frame()).await.unwrap().unwrap().frame, "twice");
     }
-    assert!(timeout(BOUND, b.recv_frame()).await.is_err());
+    assert!(timeout(patience(BOUND), b.recv_frame()).await.is_err());
 }
 
 /// A request is delivered even if its sender gives up or the response is lost. A receiver that crashes sends no
@@ -388,13 +393,14 @@ async fn a_request_is_delivered_after_its_sender_gives_up() {
     assert!(timeout(Duration::from_millis(500), a.request(b.advertise(), vec![1])).await.is_err());
     assert!(timeout(Duration::from_millis(600), b.recv_request()).await.is_ok());
     network.cut(b.advertise(), a.advertise());
-    let (answer, asked) = tokio::join!(timeout(BOUND, a.request(b.advertise(), vec![2])), b.recv_request());
+    let (answer, asked) =
+        tokio::join!(timeout(patience(BOUND), a.request(b.advertise(), vec![2])), b.recv_request());
     assert!(answer.is_err());
     assert_eq!(asked.unwrap().body, [2]);
     network.heal();
     let address = b.advertise();
     let crash = async { drop((b.recv_request().await, b)) };
-    let (answer, ()) = tokio::join!(timeout(BOUND, a.request(address, vec![3])), crash);
+    let (answer, ()) = tokio::join!(timeout(patience(BOUND), a.request(address, vec![3])), crash);
     assert!(answer.is_err());
 }
 
@@ -413,8 +419,8 @@ fn a_frame_reaches_an_agent_that_was_killed_and_restarted() {
             a.push(address, frame.clone());
             while b.recv_frame().await.unwrap().frame != frame {}
         };
-        sender.block_on(async { timeout(BOUND, delivery).await }).unwrap();
+        sender.block_on(async { timeout(patience(BOUND), delivery).await }).unwrap();
         // Stop the runtime first, so that `b` cannot close its connection.
-        receiver.shutdown_timeout(BOUND);
+        receiver.shutdown_timeout(patience(BOUND));
     }
 }

@@ -5,6 +5,8 @@
 
 #[path = "support/member.rs"]
 mod member;
+#[path = "support/patience.rs"]
+mod patience;
 #[path = "support/stream.rs"]
 mod stream;
 mod support;
@@ -20,6 +22,7 @@ use std::time::Duration;
 
 use member::{MTU, Member, pair, unpeered_pair};
 use netplumb::engine::{Engine, EngineError, Framing, Interface, open_tun};
+use patience::patience;
 use stream::passes;
 use support::Netns;
 use tokio::time::Instant;
@@ -60,7 +63,7 @@ fn connecting_to_an_unused_address_fails_immediately() {
         let start = Instant::now();
         let error = a.app.run(move || TcpStream::connect(to)).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EHOSTUNREACH), "{to}: {error}");
-        assert!(start.elapsed() < Duration::from_millis(500), "{to}: {:?}", start.elapsed());
+        assert!(start.elapsed() < patience(Duration::from_millis(500)), "{to}: {:?}", start.elapsed());
     }
 }
 
@@ -77,12 +80,12 @@ fn a_lost_first_initiation_is_repeated_within_half_a_second() {
     udp.send_to(b"hello", "10.240.0.2:7").unwrap();
     std::thread::park_timeout(Duration::from_millis(150));
     b.knows(&engine, &a, false);
-    echo.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
+    echo.set_read_timeout(Some(patience(Duration::from_secs(4)))).unwrap();
     let (_, from) = echo.recv_from(&mut [0; 16]).unwrap();
     echo.send_to(b"hello", from).unwrap();
-    udp.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
+    udp.set_read_timeout(Some(patience(Duration::from_secs(4)))).unwrap();
     udp.recv_from(&mut [0; 16]).unwrap();
-    assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
+    assert!(start.elapsed() < patience(Duration::from_millis(500)), "{:?}", start.elapsed());
     assert!(b.state(&engine).counters.unknown_peers >= 1, "the first handshake initiation was dropped");
 }
 
@@ -112,7 +115,7 @@ fn a_restored_path_is_used_again_within_seconds() {
         }
     }
     let late = healed.unwrap().elapsed();
-    assert!(late < Duration::from_secs(3), "{late:?}");
+    assert!(late < patience(Duration::from_secs(3)), "{late:?}");
 }
 
 /// When neither the agent nor the engine is running, a member's WireGuard port is closed, so its peers receive ICMP

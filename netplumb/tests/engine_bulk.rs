@@ -4,6 +4,8 @@
 
 #[path = "support/member.rs"]
 mod member;
+#[path = "support/patience.rs"]
+mod patience;
 #[path = "support/stream.rs"]
 mod stream;
 mod support;
@@ -21,6 +23,7 @@ use netplumb::engine::{Engine, Framing};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, sendmsg, setsockopt, sockopt,
 };
+use patience::patience;
 use stream::{noise, passes};
 
 const BYTES: usize = 24_000_000;
@@ -65,7 +68,7 @@ fn batched_datagrams_arrive_unchanged() {
     let mut engine = Engine::start().unwrap();
     let (a, b) = pair(&mut engine, [Framing::VnetHeader; 2]);
     let receiver = b.app.run(|| UdpSocket::bind("10.240.0.2:9").unwrap());
-    receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    receiver.set_read_timeout(Some(patience(Duration::from_secs(5)))).unwrap();
     setsockopt(&receiver, sockopt::IpRecvTos, &true).unwrap();
     let sender = a.app.run(|| UdpSocket::bind("10.240.0.1:0").unwrap());
     sender.connect("10.240.0.2:9").unwrap();

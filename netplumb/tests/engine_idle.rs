@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
+#[path = "support/patience.rs"]
+mod patience;
 mod support;
 #[path = "support/wait.rs"]
 mod wait;

@@ -4,6 +4,8 @@
 
 #[path = "support/engine_process.rs"]
 mod engine_process;
+#[path = "support/patience.rs"]
+mod patience;
 mod support;
 #[path = "support/veth.rs"]
 mod veth;
@@ -22,6 +24,7 @@ use std::time::Duration;
 use engine_process::{EngineDir, SOCKET, pair, pings, udp_and_name, unpeered_pair};
 use netplumb::engine::{EngineClient, EngineError, EngineServer, PeerConfig, privileges};
 use netplumb::state::{PrivateKey, PublicKey};
+use patience::patience;
 use wait::eventually;
 
 /// The engine's process, started by the other tests.
@@ -343,7 +346,7 @@ fn an_engine_disconnects_an_agent_with_another_protocol_version() {
         other.write_all(greeting).unwrap();
         // Requests an inventory: length 1, variant 0. Fails if the connection is closed already.
         let _ = other.write_all(&[1, 0, 0, 0, 0]);
-        other.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        other.set_read_timeout(Some(patience(Duration::from_secs(5)))).unwrap();
         other.read(&mut [0; 64]).is_ok_and(|length| length > 0)
     };
     assert!(!answered(b"warren-engine\0\x07\x00\x01\0\0\0"));

@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
+#[path = "support/patience.rs"]
+mod patience;
 mod support;
 #[path = "support/veth.rs"]
 mod veth;
@@ -18,6 +20,7 @@ use netplumb::engine::{Framing, open_tun};
 use netplumb::nft::redirect::{Bypass, RedirectOwner};
 use netplumb::nft::{self, NftError};
 use netplumb::state::GuardRules;
+use patience::patience;
 use support::Netns;
 use veth::join;
 
@@ -266,7 +269,7 @@ fn check_guard(container: Netns) {
 /// Name of the server that answers a UDP query to `server`.
 fn lookup_udp(server: &str) -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    socket.set_read_timeout(Some(patience(Duration::from_secs(2)))).unwrap();
     socket.connect(server).unwrap();
     socket.send(b"?").unwrap();
     let mut answer = [0; 64];
@@ -278,7 +281,7 @@ fn lookup_udp(server: &str) -> String {
 fn lookup_tcp(server: &str) -> String {
     let mut answer = String::new();
     let mut stream = TcpStream::connect(server).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    stream.set_read_timeout(Some(patience(Duration::from_secs(2)))).unwrap();
     stream.write_all(b"?").unwrap();
     stream.read_to_string(&mut answer).unwrap();
     answer
@@ -362,7 +365,7 @@ fn a_socket_follows_the_redirect_as_it_begins_and_ends() {
             let [client, relay] = ["127.0.0.1:0", "127.240.0.11:0"].map(|at| UdpSocket::bind(at).unwrap());
             let ask = |socket: &UdpSocket, port: u16| {
                 let mut answer = [0; 6];
-                socket.set_read_timeout(Some(ARRIVES)).unwrap();
+                socket.set_read_timeout(Some(patience(ARRIVES))).unwrap();
                 socket.connect(("127.0.0.11", port)).unwrap();
                 socket.send(b"?").and_then(|_| socket.recv(&mut answer)).map_or(*b"nobody", |_| answer)
             };

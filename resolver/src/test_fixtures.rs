@@ -110,3 +110,9 @@ pub(crate) fn parse_message(bytes: &[u8]) -> Message {
     assert!(decoder.is_empty(), "bytes left over: {bytes:x?}");
     message
 }
+
+/// Scales a time bound by `WARREN_TEST_PATIENCE`, for slow machines such as emulated ones.
+pub(crate) fn patience(bound: std::time::Duration) -> std::time::Duration {
+    let times = std::env::var("WARREN_TEST_PATIENCE").ok().and_then(|times| times.parse().ok());
+    bound * times.unwrap_or(1)
+}

@@ -11,7 +11,7 @@ use socket2::{SockRef, TcpKeepalive};
 
 use crate::netns::Netns;
 use crate::process::{self, Place};
-use crate::wait::seconds;
+use crate::wait::{patience, seconds};
 
 /// Size of each write.
 const CHUNK: usize = 1 << 16;
@@ -29,12 +29,12 @@ pub fn send(
 ) -> io::Result<[String; 2]> {
     process::need(&["sha256sum"]);
     let listener = to.enter(|| TcpListener::bind(at))?;
-    let outgoing = from.enter(|| TcpStream::connect_timeout(&at, seconds(10)))?;
+    let outgoing = from.enter(|| TcpStream::connect_timeout(&at, patience(seconds(10))))?;
     let (incoming, _) = listener.accept()?;
     // Time out if the connection is silently dropped.
     SockRef::from(&incoming)
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(seconds(10)).with_interval(seconds(5)))?;
-    outgoing.set_write_timeout(Some(seconds(20)))?;
+    outgoing.set_write_timeout(Some(patience(seconds(20))))?;
     let received = sha256sum(OwnedFd::from(incoming).into())?;
     let sent = send_random(outgoing, bytes, seed)?;
     Ok([digest(sent)?, digest(received)?])

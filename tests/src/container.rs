@@ -14,7 +14,7 @@ use crate::netns::Netns;
 use crate::process::{self, Place};
 use crate::site::{Site, warren};
 use crate::traffic::{self, Echo};
-use crate::wait::seconds;
+use crate::wait::{patience, seconds};
 
 /// A container on a host.
 pub struct Container {
@@ -132,7 +132,7 @@ impl Container {
 
     /// Queries the container's name server over UDP.
     pub fn lookup(&self, name: &str, kind: RecordType) -> io::Result<Reply> {
-        self.netns.try_enter(|| dns::lookup(name, kind, seconds(2)))?
+        self.netns.try_enter(|| dns::lookup(name, kind, patience(seconds(2))))?
     }
 
     /// Resolves a name to sorted IPv4 addresses. Returns an empty list on error.

@@ -21,7 +21,7 @@ use crate::cli::Outcome;
 use crate::host::Host;
 use crate::netns::Netns;
 use crate::process;
-use crate::wait::{eventually, seconds, want};
+use crate::wait::{eventually, patience, seconds, want};
 
 /// The default test image, which contains only BusyBox.
 pub const IMAGE: &str = "busybox:lab";
@@ -196,7 +196,7 @@ impl Docker {
     /// Reads a path of the daemon's API, which takes far less CPU than `docker`. Errors are JSON too.
     pub fn get(&self, path: &str) -> io::Result<Value> {
         let mut stream = UnixStream::connect(self.socket())?;
-        stream.set_read_timeout(Some(seconds(60)))?;
+        stream.set_read_timeout(Some(patience(seconds(60))))?;
         // The response to HTTP/1.0 is not split into chunks.
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::netns::Netns;
-use crate::wait::{clock, paced, seconds};
+use crate::wait::{clock, paced, patience, seconds};
 
 /// The prefix of every block. Finding it on the underlay means that traffic was not encrypted.
 pub const MARK: &[u8] = b"a-block-of-a-flow-in-clear";
@@ -28,7 +28,8 @@ impl Flow {
     /// Connects from `netns` and sends a block of `bytes` every `period`, with at most one block in flight.
     #[track_caller]
     pub fn start(netns: &Netns, to: SocketAddr, bytes: usize, period: Duration) -> Flow {
-        let connected = netns.enter(|| TcpStream::connect_timeout(&to, seconds(10)).and_then(skip_greeting));
+        let connected =
+            netns.enter(|| TcpStream::connect_timeout(&to, patience(seconds(10))).and_then(skip_greeting));
         let stream = connected.unwrap_or_else(|e| panic!("{} to {to}: {e}", netns.path().display()));
         let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, counted) = (stop.clone(), rounds.clone());

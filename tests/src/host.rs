@@ -313,8 +313,8 @@ impl Host {
     pub fn get(&self, path: &str) -> io::Result<Response> {
         let address: SocketAddr = HTTP.parse().expect("an address");
         self.netns.try_enter(|| {
-            let stream = TcpStream::connect_timeout(&address, seconds(2))?;
-            stream.set_read_timeout(Some(seconds(5)))?;
+            let stream = TcpStream::connect_timeout(&address, patience(seconds(2)))?;
+            stream.set_read_timeout(Some(patience(seconds(5))))?;
             http::ask(stream, "GET", path, "text/plain", b"")
         })?
     }
@@ -322,7 +322,7 @@ impl Host {
     /// Sends a request to the agent's API. `body` may be malformed.
     pub fn api(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> io::Result<Response> {
         let stream = UnixStream::connect(self.socket())?;
-        stream.set_read_timeout(Some(seconds(30)))?;
+        stream.set_read_timeout(Some(patience(seconds(30))))?;
         http::ask(stream, method, path, kind, body)
     }
 
@@ -445,11 +445,10 @@ fn docker_address(host: u8, last: u8) -> Ipv4Addr {
 fn wait_for_exit(child: &mut Child) -> Option<i32> {
     use std::os::unix::process::ExitStatusExt as _;
     let mut ended = None;
-    let mut rounds = 0;
+    let deadline = crate::wait::clock() + patience(seconds(20));
     crate::wait::paced(std::time::Duration::from_millis(20), || {
         ended = child.try_wait().ok().flatten();
-        rounds += 1;
-        ended.is_none() && rounds < 1000
+        ended.is_none() && crate::wait::clock() < deadline
     });
     ended.map(|status| status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
 }

@@ -143,7 +143,8 @@ fn left_on_host(dir: &Path) -> Vec<String> {
     namespaces.chain(members).chain(links).collect()
 }
 
-fn left_in_container(netns: &Netns) -> impl Iterator<Item = String> + use<> {
+/// Describes the objects that warren left in a container.
+pub fn left_in_container(netns: &Netns) -> impl Iterator<Item = String> + use<> {
     process::need(&["nft", "ss"]);
     let tables = netns.run("nft list tables");
     let routes =

@@ -41,4 +41,4 @@ pub use container::Container;
 pub use host::Host;
 pub use lab::Lab;
 pub use netns::Netns;
-pub use wait::{eventually, seconds, want};
+pub use wait::{eventually, patience, seconds, want};

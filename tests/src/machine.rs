@@ -61,6 +61,18 @@ impl Machine {
     /// Like [`Machine::boot`], with a choice of init system.
     #[track_caller]
     pub fn start(init: Init, name: &str, prepare: impl FnOnce(&Path), binds: &[(&Path, &str)]) -> Machine {
+        Machine::start_from(Path::new("/"), init, name, prepare, binds)
+    }
+
+    /// Like [`Machine::start`], on an overlay of another root filesystem.
+    #[track_caller]
+    pub fn start_from(
+        lower: &Path,
+        init: Init,
+        name: &str,
+        prepare: impl FnOnce(&Path),
+        binds: &[(&Path, &str)],
+    ) -> Machine {
         process::need(&["systemd-nspawn", "nsenter", "ip", "curl"]);
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -84,7 +96,8 @@ impl Machine {
             upper.display()
         );
         prepare(&upper);
-        let options = format!("lowerdir=/,upperdir={},workdir={}", upper.display(), work.display());
+        let options =
+            format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
         let options = std::ffi::CString::new(options).expect("paths contain no NUL");
         mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
             .unwrap_or_else(|e| panic!("cannot mount an overlay at {}: {e}", root.display()));

@@ -2,9 +2,11 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 
 use rustix::mount::{MountFlags, mount};
+use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// Re-executes this program in new network, mount and PID namespaces, with the environment variable `key` set to
 /// `value`. Without root, adds a user namespace.
@@ -15,6 +17,9 @@ use rustix::mount::{MountFlags, mount};
 pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, String> {
     let user = !rustix::process::geteuid().is_root();
     let mut unshare = Command::new("unshare");
+    // `unshare` ignores Ctrl-C, and so does the first process of a PID namespace.
+    // SAFETY: the closure makes one system call.
+    unsafe { unshare.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
     if user {
         unshare.arg("--map-root-user");
     }

@@ -21,6 +21,11 @@ impl Switch {
         Switch { netns, mtu, ports: AtomicU32::new(0) }
     }
 
+    /// The namespace that carries the segment's frames. Its ports are `p0`, `p1` and so on.
+    pub fn netns(&self) -> &Netns {
+        &self.netns
+    }
+
     /// Silently drops IP packets of more than `bytes` from now on, as a tunnel between sites may.
     pub fn narrow(&self, bytes: u32) {
         for port in 0..self.ports.load(Ordering::Relaxed) {

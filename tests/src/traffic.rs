@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::netns::Netns;
-use crate::wait::eventually;
+use crate::wait::{eventually, patience};
 
 /// How often a server checks whether it should stop.
 const ROUND: Duration = Duration::from_millis(50);
@@ -99,8 +99,8 @@ fn serve_connection(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
 ///
 /// Fails on a connection error, a wrong echo, or a 3 s timeout.
 pub fn ask_tcp(to: SocketAddr, payload: &[u8]) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&to, patience(TIMEOUT))?;
+    stream.set_read_timeout(Some(patience(TIMEOUT)))?;
     let mut name = String::new();
     let mut byte = [0];
     loop {
@@ -125,7 +125,7 @@ pub fn ask_udp(to: SocketAddr, bytes: usize) -> io::Result<String> {
     never_fragment(&socket, to.is_ipv6())?;
     socket.connect(&to.into())?;
     let socket = UdpSocket::from(socket);
-    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_read_timeout(Some(patience(TIMEOUT)))?;
     let payload: Vec<u8> = (0..bytes).map(|i| i as u8).collect();
     socket.send(&payload)?;
     let mut back = vec![0; bytes + 1];

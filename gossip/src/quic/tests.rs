@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::join::Unanswered;
 use super::verifier::Trusted;
 use super::*;
+use crate::fixtures::patience;
 use crate::trust::authority::Authority;
 use crate::trust::certificate::{CertificateHash, Validity};
 use crate::trust::key::SigningKey;
@@ -42,7 +43,7 @@ async fn hosts_of_different_cas_learn_why_they_are_rejected() {
     let host = bind(&identity(&ca, "a")).await;
     let refused = bind(&identity(&other_ca, "b")).await;
     let ask = async |from: &Quic, to: &Quic| {
-        time::timeout(Duration::from_secs(10), from.request(to.advertise(), vec![1]))
+        time::timeout(patience(Duration::from_secs(10)), from.request(to.advertise(), vec![1]))
             .await
             .unwrap()
             .unwrap_err()
@@ -82,7 +83,8 @@ async fn hosts_with_different_statements_exchange_them_when_they_connect() {
     assert_eq!(answered.unwrap(), [7]);
     let mut received = Vec::new();
     for host in [&here, &there] {
-        let frame = time::timeout(Duration::from_secs(10), host.recv_frame()).await.unwrap().unwrap();
+        let frame =
+            time::timeout(patience(Duration::from_secs(10)), host.recv_frame()).await.unwrap().unwrap();
         received.push(spread::read_frame(&frame.frame).unwrap().unwrap());
     }
     assert_eq!(received, [Statements::default(), statements]);
@@ -100,7 +102,8 @@ async fn a_revoked_host_loses_its_connections_and_gets_the_proof() {
     assert!(own.trust.merge(&statements).unwrap());
     // The revoked host receives the signed revocation over the open connection, and again on each attempt to reconnect.
     for attempt in 0..3 {
-        let frame = time::timeout(Duration::from_secs(10), revoked.recv_frame()).await.unwrap().unwrap();
+        let frame =
+            time::timeout(patience(Duration::from_secs(10)), revoked.recv_frame()).await.unwrap().unwrap();
         let proof = spread::read_frame(&frame.frame).unwrap().unwrap();
         assert_eq!(proof, statements, "{attempt}");
         let (from, to) = if attempt == 1 { (&host, &revoked) } else { (&revoked, &host) };
@@ -138,7 +141,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
             time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(time::timeout(Duration::from_secs(10), waiting).await.is_ok(), "timed out after 10 s: {what}");
+    assert!(time::timeout(patience(Duration::from_secs(10)), waiting).await.is_ok(), "timed out: {what}");
 }
 
 /// Anybody on the underlay can send packets with forged source addresses. A host must still be able to join during a
@@ -172,7 +175,7 @@ async fn s05_a_flood_of_handshakes_keeps_no_host_out() {
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        answer = time::timeout(Duration::from_secs(5), joining.request(host.advertise(), vec![7])) => {
+        answer = time::timeout(patience(Duration::from_secs(5)), joining.request(host.advertise(), vec![7])) => {
             assert_eq!(answer.unwrap().unwrap(), [7]);
         }
         () = answering => {}
@@ -277,7 +280,7 @@ async fn s36_a_flood_of_frames_does_not_displace_those_of_others() {
     b.push(a.advertise(), Bytes::from_static(b"news"));
     time::sleep(Duration::from_millis(500)).await;
     let reading = async { while a.recv_frame().await.unwrap().frame != "news" {} };
-    time::timeout(Duration::from_secs(5), reading).await.unwrap();
+    time::timeout(patience(Duration::from_secs(5)), reading).await.unwrap();
 }
 
 /// A host with a wrong clock sees valid certificates as invalid. It must still connect to receive the clock error.
@@ -348,7 +351,7 @@ async fn s21_a_host_cannot_receive_the_messages_to_another_one() {
     let liar = Quic::bind(anywhere, b.advertise(), &liar).await.unwrap();
     liar.push(a.advertise(), Bytes::from_static(b"from c"));
     let received = async |host: &Quic| {
-        time::timeout(Duration::from_secs(5), host.recv_frame()).await.unwrap().unwrap().frame
+        time::timeout(patience(Duration::from_secs(5)), host.recv_frame()).await.unwrap().unwrap().frame
     };
     assert_eq!(received(&a).await, "from c", "c is connected and claims b's address");
     a.push(b.advertise(), Bytes::from_static(b"for b"));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::lab::{Host, Identity, NETWORK, Space, VNI, desired, network, owned_objects, run_at};
+use crate::patience::patience;
 use netplumb::engine::{Framing, open_tun};
 use netplumb::plan::{Prune, diff};
 use netplumb::reconciler::Outcome;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 pub const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
 /// A timeout that is long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two hosts on one link. Each has a container that also reaches the host through another interface, as Docker
 /// containers do.
@@ -103,7 +104,7 @@ async fn containers_on_two_hosts_can_ping_and_connect() {
     let server = world.identities[1].address;
     let listener = world.containers[1].enter(|| TcpListener::bind((server, 80)).unwrap());
     let client = world.containers[0]
-        .enter(|| TcpStream::connect_timeout(&SocketAddr::from((server, 80)), PATIENCE).unwrap());
+        .enter(|| TcpStream::connect_timeout(&SocketAddr::from((server, 80)), patience(TIMEOUT)).unwrap());
     let (_, from) = listener.accept().unwrap();
     assert_eq!(from.ip(), world.identities[0].address);
     drop(client);
@@ -119,7 +120,8 @@ async fn a_stream_of_small_segments_is_not_retransmitted() {
     let listener = world.containers[1].enter(|| TcpListener::bind(at).unwrap());
     // Limits the size of the segments that the other side sends, including 12 bytes of options.
     setsockopt(&listener, sockopt::TcpMaxSeg, &112).unwrap();
-    let mut client = world.containers[0].enter(|| TcpStream::connect_timeout(&at, PATIENCE).unwrap());
+    let mut client =
+        world.containers[0].enter(|| TcpStream::connect_timeout(&at, patience(TIMEOUT)).unwrap());
     let (mut server, _) = listener.accept().unwrap();
     let reading = std::thread::spawn(move || std::io::copy(&mut server, &mut std::io::sink()).unwrap());
     client.write_all(&vec![7; BYTES]).unwrap();
@@ -155,7 +157,7 @@ async fn a_forged_frame_does_not_change_the_fdb() {
         let socket = UdpSocket::bind((HOSTS[1], 0)).unwrap();
         socket.send_to(&frame, (HOSTS[0], 4789)).unwrap();
     });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + patience(TIMEOUT);
     while received() == count && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -314,7 +316,7 @@ async fn objects_of_a_vanished_member_are_removed_without_affecting_others() {
     let start = Instant::now();
     // The kernel removes namespaces in the background.
     while !(traces(0, "bind-a").is_empty() && traces(1, "bind-b").is_empty()) {
-        assert!(start.elapsed() < PATIENCE, "{:?} {:?}", traces(0, "bind-a"), traces(1, "bind-b"));
+        assert!(start.elapsed() < patience(TIMEOUT), "{:?} {:?}", traces(0, "bind-a"), traces(1, "bind-b"));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(!world.hosts[0].namespaces().contains("bind-c"));
@@ -345,7 +347,7 @@ async fn an_attach_changes_no_host_sysctls_and_the_engine_frees_ended_containers
     assert!(hosts[0].space.succeeds("ip link show docker0"));
     drop(ended);
     // The other end of `eth0` disappears only when the kernel destroys the namespace.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + patience(TIMEOUT);
     while hosts[0].space.succeeds("ip link show docker0") {
         assert!(Instant::now() < deadline, "the container's namespace is still in use");
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -459,5 +459,6 @@ async fn s12_many_routes_in_a_container_do_not_slow_down_observation() {
     let started = tokio::time::Instant::now();
     assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
     let took = started.elapsed();
-    assert!(took < std::time::Duration::from_millis(200), "took {took:?} with 100,000 unrelated routes");
+    let bound = crate::patience::patience(std::time::Duration::from_millis(200));
+    assert!(took < bound, "took {took:?} with 100,000 unrelated routes");
 }

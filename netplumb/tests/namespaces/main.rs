@@ -6,5 +6,7 @@ mod datapath;
 mod inspect;
 mod kernel;
 mod lab;
+#[path = "../support/patience.rs"]
+mod patience;
 mod threads;
 mod wireguard;

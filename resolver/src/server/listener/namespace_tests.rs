@@ -150,7 +150,7 @@ async fn a_deleted_namespace_exists_until_its_listener_is_dropped() {
 }
 
 async fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + crate::test_fixtures::patience(Duration::from_secs(10));
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;

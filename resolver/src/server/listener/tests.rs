@@ -6,6 +6,7 @@ use crate::forwarder::Forwarder;
 use crate::message::rtype;
 use crate::server::limits::Limits;
 use crate::server::query_handler::IN_FLIGHT_MAX;
+use crate::test_fixtures::patience;
 use crate::test_fixtures::{APP, NETWORK, TestQuery, Z, members, parse_message, scope_of};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A listener for a network with 30 members.
 struct TestServer {
@@ -118,7 +119,7 @@ async fn query_by_udp(server: SocketAddr, query: &[u8]) -> Vec<u8> {
     socket.connect(server).await.unwrap();
     socket.send(query).await.unwrap();
     let mut reply = vec![0; 65_535];
-    let length = timeout(PATIENCE, socket.recv(&mut reply)).await.unwrap().unwrap();
+    let length = timeout(patience(TIMEOUT), socket.recv(&mut reply)).await.unwrap().unwrap();
     reply.truncate(length);
     reply
 }
@@ -130,7 +131,7 @@ async fn receive_framed(stream: &mut TcpStream) -> Option<Vec<u8>> {
         stream.read_exact(&mut reply).await.ok()?;
         Some(reply)
     };
-    timeout(PATIENCE, receive).await.unwrap()
+    timeout(patience(TIMEOUT), receive).await.unwrap()
 }
 
 fn query_for_member() -> Vec<u8> {
@@ -239,7 +240,7 @@ async fn a_repeated_query_gets_the_reply_to_the_first_one() {
     repeated[0] ^= 0xff;
     assert_eq!(query_by_udp(server.udp, &repeated).await, response(&repeated, 0, 0x80));
     let took = started.elapsed();
-    assert!(took < Duration::from_millis(3500), "{took:?}");
+    assert!(took < patience(Duration::from_millis(3500)), "{took:?}");
     assert_eq!(asked.load(Relaxed), 2, "one query and one retry");
 }
 
@@ -257,14 +258,17 @@ async fn silent_upstreams_do_not_delay_other_queries() {
     }
     let mut reply = [0; 512];
     let mut receive = async || {
-        let length = timeout(PATIENCE, client.recv(&mut reply)).await.unwrap().unwrap();
+        let length = timeout(patience(TIMEOUT), client.recv(&mut reply)).await.unwrap().unwrap();
         assert_eq!(u16::from(parse_message(&reply[..length]).metadata.response_code), 2);
     };
     receive().await;
-    assert!(started.elapsed() < Duration::from_secs(1), "a query above the limit fails immediately");
+    assert!(
+        started.elapsed() < patience(Duration::from_secs(1)),
+        "a query above the limit fails immediately"
+    );
     assert_eq!(server.counts()["dns_queries_forwarded_total busy"], 1);
     assert_eq!(parse_message(&query_by_udp(server.udp, &query_for_member()).await).answers.len(), 24);
-    assert!(started.elapsed() < Duration::from_secs(1), "queries for member names are not delayed");
+    assert!(started.elapsed() < patience(Duration::from_secs(1)), "queries for member names are not delayed");
     for _ in 0..IN_FLIGHT_MAX {
         receive().await;
     }
@@ -351,7 +355,7 @@ async fn a_connection_with_an_incomplete_query_is_closed() {
         tokio::time::sleep(Duration::from_millis(400)).await;
     }
     assert_eq!(receive_framed(&mut stream).await, None);
-    assert!(started.elapsed() < Duration::from_secs(5));
+    assert!(started.elapsed() < patience(Duration::from_secs(5)));
 }
 
 #[tokio::test]
@@ -366,7 +370,7 @@ async fn close_waits_until_all_sockets_are_closed() {
     let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     client.send_to(&query_for_other_name(), server.udp).await.unwrap();
     query_by_udp(server.udp, &query_for_member()).await;
-    timeout(PATIENCE, server.listener.close()).await.unwrap();
+    timeout(patience(TIMEOUT), server.listener.close()).await.unwrap();
     std::net::UdpSocket::bind(server.udp).unwrap();
     assert!(TcpStream::connect(server.tcp).await.is_err());
     assert_eq!(receive_framed(&mut stream).await, None);
@@ -387,7 +391,7 @@ async fn a_burst_of_datagrams_is_answered_completely() {
     client.try_send(b"short").unwrap();
     let mut reply = [0; 512];
     for id in 0..100_u16 {
-        let length = timeout(PATIENCE, client.recv(&mut reply)).await.unwrap().unwrap();
+        let length = timeout(patience(TIMEOUT), client.recv(&mut reply)).await.unwrap().unwrap();
         assert_eq!((&reply[..2], length > 400), (&id.to_be_bytes()[..], true), "query {id}");
     }
     assert_eq!(server.counts()["dns_queries_dropped_total short"], 1);

@@ -92,10 +92,7 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     pause(seconds(2));
     for stats in pulses.map(Pulse::stop) {
         let reached = PERIOD * (stats.sent - stats.lost) as u32;
-        assert!(
-            reached > Duration::ZERO && reached < patience(seconds(1)),
-            "reachable for {reached:?}: {stats:?}"
-        );
+        assert!(!reached.is_zero() && reached < patience(seconds(1)), "reached for {reached:?}: {stats:?}");
     }
     let away = members.pop().unwrap();
     let revoked = members.pop().unwrap();
