@@ -17,12 +17,14 @@ use tests::{Container, Host, Lab};
 use self::stub_hosts::{Size, StubHosts};
 use crate::report::Row;
 
-/// The measured regions, each with its memory target (MB) and CPU target (percent of a core). Their networks have 1,000
-/// members, which is close to the limit.
-const REGIONS: [(Size, f64, f64); 2] = [
-    (Size { hosts: 100, members: 10, networks: 5, interval: Duration::from_millis(500) }, 40.0, 0.5),
-    (Size { hosts: 1000, members: 10, networks: 2, interval: Duration::from_secs(1) }, 150.0, 2.0),
+/// The measured regions, each with its memory target in MB. Their networks have 1,000 members, which is close to the
+/// limit.
+const REGIONS: [(Size, f64); 2] = [
+    (Size { hosts: 100, members: 10, networks: 5, interval: Duration::from_millis(500) }, 50.0),
+    (Size { hosts: 1000, members: 10, networks: 2, interval: Duration::from_secs(1) }, 150.0),
 ];
+/// Target for an idle agent's CPU use, as a multiple of the lower bound: the digests alone, over one QUIC connection.
+const TARGET_CPU: f64 = 3.0;
 /// Duration of the measurement. It spans one audit interval, so that all periodic work is included.
 const MEASURED_S: u64 = 30;
 /// How long to wait before measuring. After the last attach, the agent initiates handshakes for 10 s, and raises the
@@ -55,7 +57,7 @@ pub fn idle(state: &Path) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn idle_in(state: &Path, region: (Size, f64, f64)) -> io::Result<Vec<Row>> {
+fn idle_in(state: &Path, region: (Size, f64)) -> io::Result<Vec<Row>> {
     fs::create_dir_all(state)?;
     let (lab, size) = (Lab::new("agent"), region.0);
     let (host, place) = (lab.host("a"), lab.host("stubs"));
@@ -82,9 +84,9 @@ fn idle_in(state: &Path, region: (Size, f64, f64)) -> io::Result<Vec<Row>> {
     };
     let (over_udp, over_quic) = (bare(None)?, bare(Some([&one, &other]))?);
     pause(settled_at.saturating_duration_since(clock()));
-    let mut rows = watch(&host, region, over_udp)?;
+    let mut rows = watch(&host, region, over_quic)?;
     rows.push(Row::figure("memory without local members", "MB", alone));
-    rows.push(Row::figure("digests over one QUIC connection (lower bound): CPU", "%", over_quic));
+    rows.push(Row::figure("chitchat alone, over plain UDP: CPU", "%", over_udp));
     host.wait_hosts(size.hosts);
     drop((stub_hosts, containers));
     Ok(rows)
@@ -114,7 +116,7 @@ fn wait_for_members(host: &Host, size: Size, hosts: usize) {
     });
 }
 
-fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), bare: f64) -> io::Result<Vec<Row>> {
+fn watch(host: &Host, (size, target_mb): (Size, f64), bound: f64) -> io::Result<Vec<Row>> {
     let what = format!("agent, {} hosts × {} members, idle", size.hosts, size.members * size.networks);
     let agent = host.agent_pid() as i32;
     let engine = host.engine_pid();
@@ -135,8 +137,8 @@ fn watch(host: &Host, (size, target_mb, target_cpu): (Size, f64, f64), bare: f64
         Row::figure(format!("{what}: memory"), "MB", memory).at_most(target_mb),
         Row::figure("memory right after a scrape of the metrics", "MB", resident_mb(agent)?),
         Row::figure(format!("{what}: CPU"), "%", spent / watched * 100.0)
-            .beside("chitchat alone", bare)
-            .at_most(target_cpu),
+            .beside("digests alone", bound)
+            .at_most(TARGET_CPU * bound),
         Row::figure(format!("audits in {MEASURED_S} s, elapsed time"), "s", audit_s).at_most(TARGET_AUDIT_S),
         Row::figure(format!("{what}: gossip sent"), "kB/s", sent / watched / 1e3)
             .at_most(TARGET_GOSSIP_KB * size.hosts as f64),

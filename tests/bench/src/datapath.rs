@@ -34,13 +34,12 @@ use crate::report::Row;
 pub const PARTS: [&str; 2] = ["observation", "throughput"];
 /// Number of rounds unless `ROUNDS` is set.
 const ROUNDS: usize = 5;
-/// Targets for one TCP stream: Mbit/s, and CPU seconds of both engines per Gbit.
-const TARGET_MBITS: f64 = 4000.0;
-const TARGET_CPU_S: f64 = 0.25;
-/// Target for small datagrams, in thousands per second.
-const TARGET_DATAGRAMS: f64 = 150.0;
-/// Target throughput as a multiple of boringtun-cli's.
-const TARGET_BORINGTUN: f64 = 8.0;
+/// Targets for one TCP stream, as multiples of what other tunnels carry in the same run.
+const TARGET_STREAM: [(&str, f64); 3] = [(bare_tunnel::NAME, 0.8), (peers::GO, 1.5), (peers::BORINGTUN, 8.0)];
+/// Target for the CPU time per Gbit, as a multiple of the minimal tunnel's.
+const TARGET_CPU: f64 = 1.25;
+/// Target for small datagrams, as a multiple of what each other WireGuard implementation carries.
+const TARGET_DATAGRAMS: f64 = 2.5;
 /// Target throughput as a multiple of boringtun-cli's, when the underlay has no segmentation offload.
 const TARGET_NO_OFFLOADS: f64 = 4.0;
 const ENGINE: &str = "warren";
@@ -155,16 +154,17 @@ fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     for (test_path, flows) in paths.iter().zip(&flows).skip(1) {
         let metric = format!("TCP, 1 stream, {ENGINE} vs {}", test_path.name);
         let row = Row::figure(metric, "Mbit/s", mbits(&ours)).beside(test_path.name, mbits(flows));
-        let is_boringtun = test_path.name == peers::BORINGTUN;
-        rows.push(row.at_least(if is_boringtun { TARGET_BORINGTUN * mbits(flows) } else { TARGET_MBITS }));
+        let target = TARGET_STREAM.iter().find(|(name, _)| *name == test_path.name);
+        rows.push(target.into_iter().fold(row, |row, (_, times)| row.at_least(times * mbits(flows))));
     }
     for (test_path, flows) in paths.iter().zip(&flows).skip(2) {
         let metric = format!("CPU of both engines, {ENGINE} vs {}", test_path.name);
-        rows.push(
-            Row::figure(metric, "s/Gbit", costs(&ours))
-                .beside(test_path.name, costs(flows))
-                .at_most(TARGET_CPU_S),
-        );
+        let row = Row::figure(metric, "s/Gbit", costs(&ours)).beside(test_path.name, costs(flows));
+        rows.push(if test_path.name == bare_tunnel::NAME {
+            row.at_most(TARGET_CPU * costs(flows))
+        } else {
+            row
+        });
     }
     let cipher: io::Result<Vec<f64>> = (0..rounds).map(|_| cipher::seconds_per_gbit()).collect();
     rows.push(Row::figure("CPU of the cipher alone, both ends", "s/Gbit", median(cipher?.into_iter())));
@@ -191,9 +191,8 @@ fn small_datagrams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
         rows.extend(paths.iter().zip(&flows).skip(1).map(|(test_path, flow)| {
             let metric =
                 format!("UDP, {SMALL} bytes, {buffer} receive buffer, {ENGINE} vs {}", test_path.name);
-            Row::figure(metric, "k/s", arrived(&flows[0]))
-                .beside(test_path.name, arrived(flow))
-                .at_least(TARGET_DATAGRAMS)
+            let row = Row::figure(metric, "k/s", arrived(&flows[0])).beside(test_path.name, arrived(flow));
+            if test_path.name == CEILING { row } else { row.at_least(TARGET_DATAGRAMS * arrived(flow)) }
         }));
     }
     Ok(rows)
