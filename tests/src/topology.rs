@@ -92,7 +92,8 @@ pub fn router(lab: &Lab, outer: (&Switch, &str), inner: (&Switch, &str), nat: Na
 #[track_caller]
 pub fn deny_by_default(netns: &Netns, ports: &[u16]) {
     let ports: String = ports.iter().map(|port| format!("udp dport {port} accept ; ")).collect();
-    let usual = "iifname lo accept ; ct state established,related accept ; meta l4proto ipv6-icmp accept ;";
+    // 58 is ICMPv6. Its name needs /etc/protocols.
+    let usual = "iifname lo accept ; ct state established,related accept ; meta l4proto 58 accept ;";
     let chain = format!("chain input {{ type filter hook input priority 0 ; policy drop ; {usual} {ports}}}");
     netns.run(&format!("nft add table inet wall ; delete table inet wall ; table inet wall {{ {chain} ; }}"));
 }

@@ -7,21 +7,6 @@ use std::time::Duration;
 
 use tests::wait::timed;
 
-/// The attached containers: three in one network, and one in another.
-pub struct Members<M> {
-    pub web1: M,
-    pub web2: M,
-    pub worker: M,
-    pub stranger: M,
-}
-
-impl<M> Members<M> {
-    /// The members of the first network.
-    pub fn of_network(&self) -> [&M; 3] {
-        [&self.web1, &self.web2, &self.worker]
-    }
-}
-
 /// Prints a line for each step and counts those that failed.
 pub struct Reporter {
     json: bool,
@@ -57,7 +42,7 @@ impl Reporter {
         reporter
     }
 
-    /// Runs one step. Returns `None` on failure, so that dependent steps are skipped.
+    /// Runs one step, which returns a summary line, and then any commands to show. Returns `None` on failure, so that dependent steps are skipped.
     pub fn step<T>(&mut self, what: &str, work: impl FnOnce() -> (T, String)) -> Option<T> {
         self.run(what, false, work)
     }
@@ -99,7 +84,11 @@ impl Reporter {
         let mark = if ok { "ok    " } else { "FAILED" };
         let start = if self.terminal { "\r\x1b[K" } else { "" };
         let simulated = if simulated { "simulated: " } else { "" };
+        let (detail, typed) = detail.split_once('\n').unwrap_or((detail, ""));
         println!("{start}  {colour}{mark}{plain} {what:<50} {ms:>5} ms   {simulated}{detail}");
+        if !typed.is_empty() {
+            println!("\n{}", typed.lines().map(|line| format!("         {line}\n")).collect::<String>());
+        }
     }
 
     /// Prints text between the steps, unless the output is JSON.

@@ -27,7 +27,7 @@ use tests::wait::{eventually, seconds, timed, want};
 use tests::{dns, lab};
 use tokio::runtime::Runtime;
 
-use crate::reporter::{Members, Reporter};
+use crate::reporter::Reporter;
 
 /// The number of steps.
 pub const STEPS: usize = 9;
@@ -67,6 +67,21 @@ struct Hosts {
 impl Drop for Hosts {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+/// The attached containers: three in one network, and one in another.
+struct Members {
+    web1: Member,
+    web2: Member,
+    worker: Member,
+    stranger: Member,
+}
+
+impl Members {
+    /// The members of the first network.
+    fn of_network(&self) -> [&Member; 3] {
+        [&self.web1, &self.web2, &self.worker]
     }
 }
 
@@ -110,7 +125,7 @@ fn prepare() -> (Hosts, String) {
     lab::warren(&["region", "init", "--region", lab::REGION, "--dir", &region]).ok();
     let ports = [(); 3].map(|()| free_port());
     let mut number = 0;
-    let hosts = ["alpha", "beta", "gamma"].map(|name| {
+    let hosts = ["host-a", "host-b", "host-c"].map(|name| {
         lab::warren(&["region", "issue", "--dir", &region, "--host", name]).ok();
         let host = dir.join(name);
         fs::create_dir_all(&host).expect("the temporary directory can be written");
@@ -196,7 +211,7 @@ fn start_agents(hosts: &mut Hosts) -> ((), String) {
     ((), "QUIC with mutual TLS, over loopback".into())
 }
 
-fn join(hosts: &Hosts) -> (Members<Member>, String) {
+fn join(hosts: &Hosts) -> (Members, String) {
     let [alpha, beta, gamma] = &hosts.hosts;
     let members = Members {
         web1: attach(hosts, alpha, "web-1", PN, "web"),
@@ -224,7 +239,7 @@ fn attach(hosts: &Hosts, host: &SimulatedHost, container: &str, network: &str, p
 }
 
 /// Checks that each member has exactly one WireGuard peer per other member of its network.
-fn tunnels(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
+fn tunnels(hosts: &Hosts, members: &Members) -> ((), String) {
     let mut peers = 0;
     for (host, member) in hosts.hosts.iter().zip(members.of_network()) {
         eventually(seconds(5), &format!("{} has configured its member's peers", host.name), || {
@@ -252,7 +267,7 @@ fn resolves(member: &Member, name: &str, members: &[&Member]) {
     });
 }
 
-fn names(members: &Members<Member>) -> ((), String) {
+fn names(members: &Members) -> ((), String) {
     let Members { web1, web2, worker, .. } = members;
     let forms = [
         (name(AP, PN), vec![web1, web2]),
@@ -267,7 +282,7 @@ fn names(members: &Members<Member>) -> ((), String) {
     ((), format!("{} names on 3 hosts, queried over UDP", forms.len()))
 }
 
-fn other_network(members: &Members<Member>) -> ((), String) {
+fn other_network(members: &Members) -> ((), String) {
     let name = name(&format!("web.{AP}"), PN);
     let answer = dns::lookup_at(members.stranger.server, &name, RecordType::A, seconds(3));
     let code = answer.expect("the name server answers").code;
@@ -275,14 +290,14 @@ fn other_network(members: &Members<Member>) -> ((), String) {
     ((), "NXDOMAIN for the names".into())
 }
 
-fn host_dies(hosts: &mut Hosts, members: &Members<Member>) -> ((), String) {
+fn host_dies(hosts: &mut Hosts, members: &Members) -> ((), String) {
     // Dropping an agent stops it without notifying the other hosts.
     hosts.hosts[1].agent = None;
     let ((), took) = timed(|| resolves(&members.worker, &name(&format!("web.{AP}"), PN), &[&members.web1]));
     ((), format!("removed from DNS after {:.1} s (gossip every 0.2 s)", took.as_secs_f32()))
 }
 
-fn host_returns(hosts: &mut Hosts, members: &Members<Member>) -> ((), String) {
+fn host_returns(hosts: &mut Hosts, members: &Members) -> ((), String) {
     let Hosts { hosts, runtime, .. } = hosts;
     hosts[1].start(runtime);
     let name = name(&format!("web.{AP}"), PN);
@@ -290,7 +305,7 @@ fn host_returns(hosts: &mut Hosts, members: &Members<Member>) -> ((), String) {
     ((), format!("in DNS again after {:.1} s", took.as_secs_f32()))
 }
 
-fn container_dies(hosts: &Hosts, members: &Members<Member>) -> ((), String) {
+fn container_dies(hosts: &Hosts, members: &Members) -> ((), String) {
     let alpha = &hosts.hosts[0];
     alpha.kernel.stop_container(&members.web1.entry.netns.path);
     resolves(&members.worker, &name(&format!("web.{AP}"), PN), &[&members.web2]);

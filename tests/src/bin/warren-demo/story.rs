@@ -1,296 +1,334 @@
-//! The full demo, with real packets: hosts and containers are network namespaces, and agents are processes.
+//! The full demo, with real packets: the commands that a user types on three hosts, and a check after each.
 
-use std::net::Ipv4Addr;
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use tests::ids::{AP, PN, PN2, name};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use tests::sniffer::{Kind, Sniffer};
-use tests::traffic::Echo;
-use tests::wait::{eventually, seconds, timed, want};
-use tests::{Attached, Container, Host, Lab};
+use tests::topology::{Switch, deny_by_default};
+use tests::traffic::{Echo, ask_tcp, ask_udp};
+use tests::wait::{eventually, patience, seconds, timed, want};
+use tests::{Lab, Netns, dns, lab};
 
-use crate::reporter::{Members, Reporter};
-
-/// The number of steps.
-pub const STEPS: usize = 14;
+use crate::host::{DemoHost, Job};
+use crate::reporter::Reporter;
 
 /// A marker that is sent through the private network and must not appear on the underlay.
 const CLEARTEXT: &[u8] = b"the-secret-that-must-never-be-seen-on-the-wire";
-const PORT: u16 = 3000;
+const ECHO_PORT: u16 = 3000;
+pub const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
+pub const CURL: &str = "warren run --network private --app me curl -sS http://web";
+const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
-/// The demo's hosts and containers. Fields are dropped in order: containers, then hosts, then the lab.
-struct Topology {
-    web1: Container,
-    web2: Container,
-    worker: Container,
-    stranger: Container,
-    neighbour: Container,
-    hosts: Vec<Host>,
-    lab: Lab,
+/// The number of steps. Hosts that are kept skip the last two.
+pub fn steps(is_kept: bool) -> usize {
+    if is_kept { 14 } else { 16 }
 }
 
-pub fn run(reporter: &mut Reporter) -> Option<()> {
-    let topology = reporter.step("three hosts, their certificates, five containers", set_up)?;
-    reporter.step("three agents find each other by gossip", || start_agents(&topology))?;
-    let members = reporter.step("containers join two private networks", || join(&topology))?;
-    reporter.step("every form of name resolves on every host", || names(&topology, &members))?;
-    let _echoes = reporter
-        .step("TCP and UDP cross hosts, full-size packets too", || exchange_traffic(&topology, &members))?;
-    reporter.step("the wire shows VXLAN with WireGuard inside", || wire(&topology, &members))?;
-    reporter.step("another network sees and reaches nothing", || other_network(&topology, &members))?;
-    reporter.step("non-members cannot reach members", || neighbours(&topology, &members))?;
-    reporter.step("an agent is killed: names and addresses remain", || agent_killed(&topology, &members))?;
-    let diagram = diagram(&topology);
-    reporter.step("a host dies: only its members leave DNS", || host_dies(&topology, &members))?;
-    reporter.step("the host is back: names return, packets flow", || host_returns(&topology, &members))?;
-    reporter
-        .step("a container dies: it leaves DNS and the kernel", || container_dies(&topology, &members))?;
-    reporter.step("the remaining containers are detached", || detach(&topology))?;
-    reporter.step("nothing is left on any host", || nothing_left(&topology))?;
-    reporter.print(&format!("\nThe region during the demo:\n{diagram}"));
-    Some(())
+/// What runs during the demo.
+pub struct Region {
+    /// `web` on the first two hosts, and `shop` on the third.
+    members: Vec<Workload>,
+    agents: Vec<Job>,
+    pub hosts: [DemoHost; 3],
+    switch: Switch,
+    _lab: Lab,
 }
 
-fn set_up() -> (Topology, String) {
-    let lab = Lab::new("demo");
-    let hosts: Vec<Host> = ["alpha", "beta", "gamma"].iter().map(|name| lab.host(name)).collect();
-    let topology = Topology {
-        web1: hosts[0].container("web-1"),
-        web2: hosts[1].container("web-2"),
-        worker: hosts[2].container("worker-1"),
-        stranger: hosts[0].container("stranger"),
-        neighbour: hosts[0].container("neighbour"),
-        hosts,
-        lab,
-    };
-    (topology, "one switch, no controller".into())
+/// A container that `warren run` has started.
+struct Workload {
+    job: Job,
+    address: Ipv4Addr,
 }
 
-fn start_agents(topology: &Topology) -> ((), String) {
-    topology.hosts.iter().for_each(Host::start_agent);
-    topology.hosts.iter().for_each(Host::wait_ready);
-    topology.hosts.iter().for_each(|host| host.wait_hosts(3));
-    ((), "QUIC, mutual TLS; two of the three are seeds".into())
-}
-
-fn join(topology: &Topology) -> (Members<Attached>, String) {
-    let members = Members {
-        web1: topology.web1.join(PN, AP, "web"),
-        web2: topology.web2.join(PN, AP, "web"),
-        worker: topology.worker.join(PN, AP, "worker"),
-        stranger: topology.stranger.join(PN2, AP, "web"),
-    };
-    let detail = format!("{}, {}, {}", members.web1.address, members.web2.address, members.worker.address);
-    (members, detail)
-}
-
-fn names(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    let both = sorted([members.web1.address, members.web2.address]);
-    let forms = [
-        (name(AP, PN), both.clone()),
-        (name(&format!("web.{AP}"), PN), both),
-        (name(&format!("worker.{AP}"), PN), vec![members.worker.address]),
-        (name(&format!("1.web.{AP}"), PN), vec![members.web1.address]),
-        (name(&format!("1.worker.{AP}"), PN), vec![members.worker.address]),
-    ];
-    for container in [&topology.web1, &topology.web2, &topology.worker] {
-        for (name, addresses) in &forms {
-            resolves(container, name, addresses, seconds(3));
-        }
+pub fn run(reporter: &mut Reporter, is_kept: bool) -> Option<Region> {
+    let mut region = reporter.step("three hosts on one switch", || set_up(is_kept))?;
+    reporter.step("`warren up` on each makes them a region", || up(&mut region))?;
+    reporter.step("containers join the network `private`", || start_containers(&mut region))?;
+    reporter.step("they reach each other by name", || curl(&region))?;
+    reporter.step("the map shows who talks to whom", || map(&region))?;
+    reporter.step("every form of name resolves on every host", || names(&region))?;
+    reporter.step("TCP and UDP cross hosts, full-size packets too", || exchange_traffic(&region))?;
+    reporter.step("the wire shows VXLAN with WireGuard inside", || wire(&region))?;
+    reporter.step("another network sees and reaches nothing", || other_network(&region))?;
+    reporter.step("a host cannot reach its own members", || host_is_outside(&region))?;
+    reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(&region))?;
+    reporter.step("an agent is killed: names and addresses remain", || agent_killed(&mut region))?;
+    reporter.step("a host is cut off: only its members leave DNS", || host_cut_off(&region))?;
+    reporter.step("the host is back: names return, packets flow", || host_returns(&region))?;
+    if !is_kept {
+        reporter.step("a container dies: it leaves DNS", || container_dies(&mut region))?;
+        reporter.step("`warren down` leaves nothing behind", || down(&region))?;
     }
-    ((), format!("{} names on 3 hosts", forms.len()))
+    Some(region)
 }
 
-fn resolves(container: &Container, name: &str, addresses: &[Ipv4Addr], bound: Duration) {
-    let wanted: Vec<std::net::IpAddr> = addresses.iter().map(|a| (*a).into()).collect();
-    eventually(bound, &format!("{} resolves {name} to {wanted:?}", container.name()), || {
-        let seen = container.addresses(name);
-        want(seen == wanted, seen)
+/// A command and its output, as the lines that follow a step's summary.
+fn typed(host: &DemoHost, line: &str, output: &str) -> String {
+    format!("\n{}# {line}\n{}", host.name, output.trim_end()).trim_end().to_owned()
+}
+
+fn set_up(is_kept: bool) -> (Region, String) {
+    tests::process::need(&["nsenter", "curl", "nft"]);
+    let lab = Lab::new("demo");
+    let switch = Switch::new(&lab, "lan", 1500);
+    let hosts = [0, 1, 2].map(|n| DemoHost::start(HOSTS[n], &switch, n as u8 + 1, is_kept));
+    let region = Region { members: Vec::new(), agents: Vec::new(), hosts, switch, _lab: lab };
+    (region, "network namespaces; nothing is installed on this machine".into())
+}
+
+/// Runs `warren up`. It stays in the foreground, because the hosts have no systemd.
+fn start_agent(host: &DemoHost, token: &str) -> Job {
+    let agent = host.spawn(&format!("warren up {token}"));
+    eventually(seconds(30), &format!("the agent on {} is up", host.name), || {
+        want(agent.errors().contains("Ctrl-C stops it"), agent.errors())
+    });
+    agent
+}
+
+fn up(region: &mut Region) -> ((), String) {
+    let [a, b, c] = &region.hosts;
+    let first = start_agent(a, "");
+    let token = first.output().split_whitespace().last().unwrap_or_default().to_owned();
+    let second = start_agent(b, &token);
+    let invited = a.run("warren invite");
+    let third = start_agent(c, &invited.token());
+    let shown = [
+        typed(a, "warren up", &first.output()),
+        typed(b, &format!("warren up {token}"), &second.output()),
+        typed(a, "warren invite", &invited.stdout),
+        typed(c, &format!("warren up {}", invited.token()), &third.output()),
+    ];
+    region.agents = vec![first, second, third];
+    let shorten = |text: String, token: &String| text.replace(token, &format!("{token:.12}…"));
+    ((), [token, invited.token()].iter().fold(format!("no controller{}", shown.concat()), shorten))
+}
+
+/// Starts a container, and returns it with the command that did so.
+fn start_container(host: &DemoHost, network: &str, app: &str, program: &str) -> (Workload, String) {
+    let line = format!("warren run --network {network} --app {app} --type web {program}");
+    let job = host.spawn(&line);
+    let is_ours = |row: &Value| row["container"] == format!("run-{}", job.pid()) && row["state"] == "ready";
+    let address = eventually(seconds(10), &format!("{app} runs on {}", host.name), || {
+        let row = host.run("warren ps -o json").rows().into_iter().find(is_ours);
+        row.and_then(|row| row["address"].as_str()?.parse().ok()).ok_or_else(|| job.errors())
+    });
+    (Workload { job, address }, typed(host, &format!("{line} &"), ""))
+}
+
+fn start_containers(region: &mut Region) -> ((), String) {
+    let mut shown = "`hello` is a web server; with Docker: `docker run --network private`".to_owned();
+    for (host, (app, program)) in
+        region.hosts.iter().zip([("web", "hello"), ("web", "hello"), ("shop", SHOP)])
+    {
+        let (member, command) = start_container(host, "private", app, program);
+        region.members.push(member);
+        shown += &command;
+    }
+    let listed = eventually(seconds(5), "host-a lists all containers", || {
+        let listed = region.hosts[0].run("warren ps --all").stdout;
+        want(region.members.iter().all(|member| listed.contains(&member.address.to_string())), &listed)
+            .map(|()| listed)
+    });
+    ((), shown + &typed(&region.hosts[0], "warren ps --all", &listed))
+}
+
+fn curl(region: &Region) -> ((), String) {
+    let answer = region.hosts[2].run(CURL);
+    assert!(answer.ok().stdout.starts_with("Hello from host-"), "{answer:?}");
+    ((), format!("on any port{}", typed(&region.hosts[2], CURL, &answer.stdout)))
+}
+
+fn lookup(from: &Workload, name: &str) -> Result<dns::Reply, String> {
+    from.job
+        .netns()
+        .enter(|| dns::lookup(name, RecordType::A, patience(seconds(2))))
+        .map_err(|e| e.to_string())
+}
+
+fn resolves(from: &Workload, name: &str, to: &[Workload]) {
+    eventually(seconds(15), &format!("{name} has {} addresses", to.len()), || {
+        let seen = lookup(from, name)?.addresses;
+        want(
+            seen.len() == to.len() && to.iter().all(|member| seen.contains(&IpAddr::from(member.address))),
+            seen,
+        )
     });
 }
 
-fn sorted<const N: usize>(mut addresses: [Ipv4Addr; N]) -> Vec<Ipv4Addr> {
-    addresses.sort();
-    addresses.to_vec()
+fn names(region: &Region) -> ((), String) {
+    let members = &region.members;
+    let forms = [
+        ("web", &members[..2]),
+        ("shop.private.internal", &members[2..]),
+        ("1.web.web.private.internal", &members[..1]),
+    ];
+    for from in members {
+        forms.iter().for_each(|(name, to)| resolves(from, name, to));
+    }
+    ((), forms.map(|(name, _)| name).join(", "))
 }
 
-fn exchange_traffic(topology: &Topology, members: &Members<Attached>) -> (Vec<Echo>, String) {
-    let all = [
-        (&topology.web1, &members.web1),
-        (&topology.web2, &members.web2),
-        (&topology.worker, &members.worker),
-    ];
-    let echoes: Vec<Echo> = all.iter().map(|(container, _)| container.echo(PORT)).collect();
+fn exchange_traffic(region: &Region) -> ((), String) {
+    let all: Vec<_> = region.hosts.iter().map(|host| host.name).zip(&region.members).collect();
+    let _echoes: Vec<Echo> =
+        all.iter().map(|(name, to)| Echo::serve(&to.job.netns(), name, ECHO_PORT)).collect();
+    let link: Value =
+        serde_json::from_str(&all[0].1.job.netns().run("ip -json link show wg0")).expect("ip prints JSON");
+    let mtu = link[0]["mtu"].as_u64().expect("a link has an MTU") as usize;
     let mut passed = 0;
-    for (from, _) in all {
-        for (to, member) in all.iter().filter(|(to, _)| to.name() != from.name()) {
-            let by_tcp = from.ask_tcp(member.address, PORT);
-            assert_eq!(by_tcp.as_deref().ok(), Some(to.name()), "TCP {} to {}", from.name(), to.name());
+    for (here, from) in &all {
+        for (there, to) in all.iter().filter(|(there, _)| there != here) {
+            let server = SocketAddr::from((to.address, ECHO_PORT));
             // IP and UDP headers take 28 bytes of the interface's MTU.
-            let by_udp = from.ask_udp(member.address, PORT, member.mtu - 28);
-            assert_eq!(by_udp.as_deref().ok(), Some(to.name()), "UDP {} to {}", from.name(), to.name());
-            assert!(from.ping(member.address, member.mtu - 28), "ping {} to {}", from.name(), to.name());
-            passed += 3;
+            for answer in from.job.netns().enter(|| [ask_tcp(server, b"ping"), ask_udp(server, mtu - 28)]) {
+                assert_eq!(answer.as_deref().ok(), Some(*there), "from {here}: {answer:?}");
+                passed += 1;
+            }
         }
     }
-    (echoes, format!("{passed} exchanges, MTU {}", members.web1.mtu))
+    ((), format!("{passed} exchanges, MTU {mtu}"))
 }
 
-fn wire(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    let inside = Sniffer::start(topology.web1.netns(), Some(&members.web1.ifname));
-    let outside = Sniffer::start(topology.lab.underlay(), None);
-    let server = std::net::SocketAddr::new(members.web2.address.into(), PORT);
+fn wire(region: &Region) -> ((), String) {
+    let (from, to) = (region.members[0].job.netns(), &region.members[1]);
+    let _echo = Echo::serve(&to.job.netns(), "web", ECHO_PORT);
+    let (inside, outside) = (Sniffer::start(&from, Some("wg0")), Sniffer::start(region.switch.netns(), None));
     for _ in 0..20 {
-        topology.web1.netns().enter(|| tests::traffic::ask_tcp(server, CLEARTEXT)).expect("an echo");
+        from.enter(|| ask_tcp((to.address, ECHO_PORT).into(), CLEARTEXT)).expect("an echo");
     }
     let (inside, outside) = (inside.stop(), outside.stop());
     let seen = inside.iter().filter(|frame| frame.contains(CLEARTEXT)).count();
     assert!(seen > 0, "the sniffer is broken: it missed the unencrypted text");
     let leaked = outside.iter().filter(|frame| frame.contains(CLEARTEXT)).count();
     assert_eq!(leaked, 0, "the text was seen on the underlay");
-    let (mut wireguard, mut gossip) = (0, 0);
+    let mut encrypted = 0;
     for frame in &outside {
         match frame.kind() {
-            Kind::Wireguard(_) => wireguard += 1,
-            Kind::Gossip => gossip += 1,
-            Kind::Neighbours | Kind::Unreachable | Kind::Probe => {}
+            Kind::Wireguard(_) => encrypted += 1,
+            Kind::Gossip | Kind::Neighbours | Kind::Unreachable | Kind::Probe => {}
             Kind::Other(what) => panic!("unexpected frame on the underlay: {what}"),
         }
     }
-    assert!(wireguard > 0, "no WireGuard was seen on the underlay");
-    ((), format!("{wireguard} encrypted frames, {gossip} gossip frames; cleartext: {seen} inside, 0 outside"))
+    assert!(encrypted > 0, "no WireGuard was seen on the underlay");
+    ((), format!("{encrypted} encrypted frames; cleartext: {seen} in the container, 0 on the wire"))
 }
 
-fn other_network(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    let query = name(&format!("web.{AP}"), PN);
-    let answer = topology.stranger.lookup(&query, RecordType::A).expect("the name server answers");
-    assert_eq!(answer.code, ResponseCode::NXDomain, "{query} resolves in another network");
-    for member in members.of_network() {
-        // Both networks have the same subnet: skip the stranger's own address, where it would reach itself.
-        if member.address != members.stranger.address {
-            assert!(topology.stranger.ask_tcp(member.address, PORT).is_err(), "{} answered", member.address);
-        }
+fn map(region: &Region) -> ((), String) {
+    let host = &region.hosts[0];
+    let table = eventually(seconds(20), "the map has an edge from shop to web", || {
+        let table = host.run("warren map private").stdout;
+        let has_edge = table.lines().any(|line| line.split_whitespace().take(3).eq(["shop", "web", "80"]));
+        want(has_edge, &table).map(|()| table)
+    });
+    ((), format!("without a proxy{}", typed(host, "warren map private", &table)))
+}
+
+/// Whether a web server accepts a connection from this namespace.
+fn connects(from: &Netns, to: Ipv4Addr) -> bool {
+    from.enter(|| std::net::TcpStream::connect_timeout(&(to, 80).into(), patience(seconds(1)))).is_ok()
+}
+
+fn other_network(region: &Region) -> ((), String) {
+    region.hosts[0].run("warren network create other").ok();
+    let (stranger, _) = start_container(&region.hosts[0], "other", "stranger", "hello");
+    resolves(&stranger, "stranger", std::slice::from_ref(&stranger));
+    for name in ["web", "web.private.internal"] {
+        assert_eq!(lookup(&stranger, name).map(|reply| reply.addresses), Ok(Vec::new()), "{name}");
     }
-    ((), "NXDOMAIN for the names, unreachable for the addresses".into())
+    stranger.job.netns().run("ip route add default dev wg0");
+    for web in &region.members[..2] {
+        assert!(!connects(&stranger.job.netns(), web.address), "{} answered", web.address);
+    }
+    kill_process(Pid::from_raw(stranger.job.pid()).expect("a pid"), Signal::TERM)
+        .expect("the container runs");
+    eventually(seconds(10), "the network is removed", || {
+        let removed = region.hosts[0].run("warren network rm other");
+        want(removed.code == 0, removed)
+    });
+    ((), "no address for the names, no answer from the addresses".into())
 }
 
-fn neighbours(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    let via = topology.web1.docker_address();
-    topology.neighbour.netns().run(&format!("ip route add {} via {via}", members.web1.address));
-    assert!(topology.neighbour.ask_tcp(members.web1.address, PORT).is_err(), "the neighbour got through");
-    assert_eq!(
-        topology.neighbour.ask_tcp(via, PORT).as_deref().ok(),
-        Some("web-1"),
-        "eth0 itself is still reachable"
-    );
+fn host_is_outside(region: &Region) -> ((), String) {
+    let (host, web) = (region.hosts[0].netns(), &region.members[0]);
+    let (inside, local) = (web.job.netns(), Ipv4Addr::new(172, 18, 0, 2));
+    host.run(&format!("ip link add local up type veth peer name eth0 netns {}", web.job.pid()));
+    host.run("ip address add 172.18.0.1/24 dev local");
+    inside.run(&format!("ip address add {local}/24 dev eth0"));
+    inside.run("ip link set eth0 up");
+    host.run(&format!("ip route add {} via {local}", web.address));
+    eventually(seconds(5), "eth0 itself is reachable", || want(connects(&host, local), "no answer"));
+    assert!(!connects(&host, web.address), "the host got through");
+    host.run("ip link del local");
     ((), "even with a route via the container's eth0".into())
 }
 
-fn agent_killed(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    let poll = tests::dns::Poll::start(topology.web1.netns(), &name(&format!("1.worker.{AP}"), PN));
-    topology.hosts[2].kill_agent();
-    topology.hosts[2].start_agent();
-    topology.hosts[2].wait_ready();
-    eventually(seconds(5), "packets flow again", || {
-        want(topology.web1.ask_tcp(members.worker.address, PORT).is_ok(), "no echo")
-    });
+fn reaches(from: &Workload, to: &Workload) {
+    eventually(seconds(15), "packets flow", || want(connects(&from.job.netns(), to.address), "no answer"));
+}
+
+fn firewall(region: &Region) -> ((), String) {
+    let ([_, b, c], explain) =
+        (&region.hosts, "warren explain shop.private.internal 2.web.web.private.internal");
+    deny_by_default(&b.netns(), &[tests::host::GOSSIP_PORT]);
+    assert!(
+        !connects(&region.members[2].job.netns(), region.members[1].address),
+        "the firewall has no effect"
+    );
+    let explained = c.run(explain);
+    assert!(explained.code == 7 && explained.stdout.contains("failed at underlay"), "{}", explained.stdout);
+    b.netns().run("nft delete table inet wall");
+    reaches(&region.members[2], &region.members[1]);
+    ((), format!("for a moment, host-b allowed only the gossip port{}", typed(c, explain, &explained.stdout)))
+}
+
+fn agent_killed(region: &mut Region) -> ((), String) {
+    let (web, shop) = (&region.members[0], &region.members[2]);
+    let poll = dns::Poll::start(&web.job.netns(), "shop.private.internal");
+    region.agents.pop();
+    assert!(connects(&shop.job.netns(), web.address), "packets need the agent");
+    region.agents.push(start_agent(&region.hosts[2], ""));
     let answers = poll.stop();
-    let right = |a: &&Result<tests::dns::Reply, String>| {
-        a.as_ref().is_ok_and(|a| a.addresses == [members.worker.address])
-    };
-    let good = answers.iter().filter(right).count();
+    let good = answers.iter().flatten().filter(|reply| reply.addresses == [shop.address]).count();
     assert_eq!(good, answers.len(), "a lookup failed while an agent was restarting: {answers:?}");
-    ((), format!("{good} of {good} lookups on another host answered"))
+    ((), format!("packets flow meanwhile; {good} of {good} lookups on another host answered"))
 }
 
-fn host_dies(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    topology.hosts[1].cut();
-    topology.hosts[1].kill_agent();
-    let ((), took) = timed(|| {
-        resolves(&topology.worker, &name(&format!("web.{AP}"), PN), &[members.web1.address], seconds(10));
-    });
-    assert_eq!(topology.worker.ask_tcp(members.web1.address, PORT).as_deref().ok(), Some("web-1"));
-    ((), format!("removed from DNS after {:.1} s (gossip every 0.2 s)", took.as_secs_f32()))
+fn host_cut_off(region: &Region) -> ((), String) {
+    region.switch.netns().run("ip link set p1 nomaster");
+    let ((), took) = timed(|| resolves(&region.members[2], "web", &region.members[..1]));
+    reaches(&region.members[2], &region.members[0]);
+    ((), format!("after {:.1} s", took.as_secs_f32()))
 }
 
-fn host_returns(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    topology.hosts[1].heal();
-    topology.hosts[1].start_agent();
-    topology.hosts[1].wait_ready();
-    let both = sorted([members.web1.address, members.web2.address]);
-    let ((), named) =
-        timed(|| resolves(&topology.worker, &name(&format!("web.{AP}"), PN), &both, seconds(10)));
-    let ((), reached) = timed(|| {
-        eventually(seconds(5), "packets flow again", || {
-            let answer = topology.worker.ask_tcp(members.web2.address, PORT);
-            want(answer.as_deref().ok() == Some("web-2"), answer)
-        });
-    });
-    let (named, reached) = (named.as_secs_f32(), reached.as_secs_f32());
-    ((), format!("same address, key and name; in DNS after {named:.1} s, reached {reached:.1} s later"))
+fn host_returns(region: &Region) -> ((), String) {
+    region.switch.netns().run("ip link set p1 master br0");
+    let ((), took) = timed(|| resolves(&region.members[2], "web", &region.members[..2]));
+    reaches(&region.members[2], &region.members[1]);
+    ((), format!("same address and name, after {:.1} s", took.as_secs_f32()))
 }
 
-fn container_dies(topology: &Topology, members: &Members<Attached>) -> ((), String) {
-    topology.web1.destroy();
-    resolves(&topology.worker, &name(&format!("web.{AP}"), PN), &[members.web2.address], seconds(5));
-    let binding = topology.hosts[0].inner(&format!("bind-{}", members.web1.member));
-    eventually(seconds(5), "the container's namespace is gone", || want(!binding.exists(), "still there"));
+fn container_dies(region: &mut Region) -> ((), String) {
+    // Kill `warren run` first, so that it cannot detach its command.
+    let web = region.members.remove(0);
+    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", web.job.pid()));
+    let server = children.ok().and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?)).expect("one command");
+    drop(web);
+    kill_process(server, Signal::KILL).expect("the server runs");
+    resolves(&region.members[1], "web", &region.members[..1]);
     ((), "without a detach call".into())
 }
 
-fn detach(topology: &Topology) -> ((), String) {
-    for (container, network) in [(&topology.web2, PN), (&topology.worker, PN), (&topology.stranger, PN2)] {
-        container.detach(network).ok();
+fn down(region: &Region) -> ((), String) {
+    for host in region.hosts.iter().rev() {
+        host.run("warren down --yes").ok();
+        let left = host.run("for path in /var/lib/warren /etc/warren/* /run/warren/netns/*; do [ ! -e $path ] || echo $path; done");
+        assert_eq!(left.ok().stdout, "", "left on {}", host.name);
+        assert_eq!(lab::link_names(&host.netns()), ["lo", "eth0"], "links on {}", host.name);
     }
-    ((), "3 calls".into())
-}
-
-fn nothing_left(topology: &Topology) -> ((), String) {
-    topology.lab.assert_clean();
-    for host in &topology.hosts {
-        assert_eq!(host.stop_agent(), 0, "the agent on {} did not stop cleanly", host.name());
+    for member in &region.members {
+        assert_eq!(lab::left_in_container(&member.job.netns()).collect::<Vec<_>>(), [""; 0]);
     }
-    ((), "no link, namespace, route, rule, socket or member".into())
-}
-
-/// Draws the hosts, networks and members that the first agent reports.
-fn diagram(topology: &Topology) -> String {
-    let members = topology.hosts[0].members();
-    let text = |member: &serde_json::Value, key: &str| member[key].as_str().unwrap_or("?").to_owned();
-    let boxes: Vec<Vec<String>> = topology
-        .hosts
-        .iter()
-        .map(|host| {
-            let mut lines = vec![format!("{}  {}", host.name(), host.address())];
-            for member in members.iter().filter(|m| text(m, "host") == host.name()) {
-                let network = if text(member, "network") == PN { "net 1" } else { "net 2" };
-                let number = member["ordinal"].as_u64().map(|n| format!("{n}.")).unwrap_or_default();
-                lines.push(format!(
-                    "{network}  {number}{:<7} {}",
-                    text(member, "type"),
-                    text(member, "address")
-                ));
-            }
-            lines
-        })
-        .collect();
-    let height = boxes.iter().map(Vec::len).max().unwrap_or(0);
-    let rule = |left: &str, middle: &str, right: &str| {
-        let cells: Vec<String> = boxes.iter().map(|_| "─".repeat(32)).collect();
-        format!("  {left}{}{right}\n", cells.join(middle))
-    };
-    let mut diagram = rule("┌", "┐ ┌", "┐");
-    for row in 0..height {
-        let cells: Vec<String> =
-            boxes.iter().map(|lines| format!(" {:<31}", lines.get(row).map_or("", String::as_str))).collect();
-        diagram.push_str(&format!("  │{}│\n", cells.join("│ │")));
-    }
-    diagram.push_str(&rule("└", "┘ └", "┘"));
-    let tail: Vec<String> =
-        boxes.iter().map(|_| format!("{:^34}", "│ QUIC gossip + VXLAN(WireGuard)")).collect();
-    diagram.push_str(&format!("  {}\n  {}\n", tail.join(" "), "═".repeat(36 * boxes.len() - 2)));
-    diagram.push_str(&format!("  net 1 = {PN}\n  net 2 = {PN2}"));
-    diagram
+    ((), "no link, namespace, route, rule, socket or file".into())
 }

@@ -64,6 +64,6 @@ fn kept_hosts_have_a_shell_and_a_map_until_the_demo_is_stopped() {
     drop(running);
     eventually(seconds(10), "the hosts are gone", || {
         let answer = shell("true");
-        want(answer.stderr.contains("no demo has a host"), answer)
+        want(answer.stderr.contains("no demo is running"), answer)
     });
 }
