@@ -6,18 +6,17 @@ ONLY  ?= attach
 # The whole workspace, with the same features for every command, so that nothing is built twice.
 BUILD := $(CARGO) build --workspace
 PREFIX ?= /usr/local
-MUSL  := $(shell uname -m)-unknown-linux-musl
 
-.PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall deb deb-check static clean deps
+.PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 19
 
-demo: ## three hosts on this machine, with a check for each feature
+demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leaves them running
 	@.ci/deps demo
 	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 5 minutes on two cores."
 	$(BUILD) --bin warren --bin warren-demo
-	@target/debug/warren-demo
+	@target/debug/warren-demo $(if $(filter-out 0,$(KEEP)),--keep)
 
 test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@.ci/deps test
@@ -47,12 +46,12 @@ e2e: ## hosts and containers as network namespaces, with real agents and packets
 differential: ## random Docker commands on a bridge and on warren: make differential SEEDS=1..200 [DOCKER=newest]
 	@.ci/deps test
 	$(BUILD) --bin warren
-	WARREN_SEEDS=$(SEEDS) $(if $(filter newest,$(DOCKER)),.ci/newest-docker) $(CARGO) test --workspace --test differential -- --nocapture
+	WARREN_SEEDS=$(SEEDS) $(if $(filter newest,$(DOCKER)),.ci/newest-docker) $(CARGO) test --workspace --test e2e -- ::differential:: --nocapture
 
 e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without installing it
 	@.ci/deps test
 	$(BUILD) --bin warren
-	.ci/newest-docker $(CARGO) test --workspace --no-fail-fast --test differential --test docker_life --test docker_options -- --test-threads=2
+	.ci/newest-docker $(CARGO) test --workspace --test e2e -- ::differential:: ::docker_life:: ::docker_options:: --test-threads=4
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
@@ -60,41 +59,41 @@ e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.
 upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
 	@.ci/deps test
 	previous=$$(.ci/release $(FROM)) && $(BUILD) --bin warren \
-	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test upgrade -- --nocapture
+	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test e2e -- ::upgrade:: --nocapture
 
 upgrade-check-first: ## upgrade hosts with running containers from release 0.1.0
 	@.ci/deps demo
 	previous=$$(.ci/release 1085ec1) && $(BUILD) --bin warren \
-	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test releases -- --ignored in_place
+	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test e2e -- --ignored in_place
 
 release: ## record the files and the surface of a release: make release COMMIT=3d01b4c VERSION=0.2.0
 	@[ -n "$(COMMIT)" ] && [ -n "$(VERSION)" ] || { echo "usage: make release COMMIT=3d01b4c VERSION=0.2.0" >&2; exit 2; }
 	@.ci/deps demo
 	previous=$$(.ci/release $(COMMIT)) && $(BUILD) --bin warren \
-	 && WARREN_PREVIOUS_BIN=$$previous WARREN_RELEASE=$(COMMIT) $(CARGO) test --workspace --test releases -- --ignored record
+	 && WARREN_PREVIOUS_BIN=$$previous WARREN_RELEASE=$(COMMIT) $(CARGO) test --workspace --test e2e -- --ignored ::releases::record
 	@grep -q '^$(COMMIT) ' tests/releases/list || echo '$(COMMIT) $(VERSION)' >>tests/releases/list
 
 chaos: ## break agents, engines and paths while 20 connections are open: make chaos MINUTES=10 [SEED=7]
 	$(BUILD) --bins
-	WARREN_CHAOS_MINUTES=$(or $(MINUTES),10) WARREN_CHAOS_SEED=$(SEED) $(CARGO) test --workspace --test chaos -- --nocapture
+	WARREN_CHAOS_MINUTES=$(or $(MINUTES),10) WARREN_CHAOS_SEED=$(SEED) $(CARGO) test --workspace --test e2e -- ::chaos:: --nocapture
 
 # Installs half a gigabyte of compilers and checkers. `make test` uses only glibc, musl and dig.
 clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dnsviz
 	@.ci/deps clients
-	$(CARGO) test --workspace --test clients -- --include-ignored
+	$(CARGO) test --workspace --test e2e -- ::clients:: --include-ignored
 
 map-check: ## compare the traffic map with nginx and ApacheBench in Docker containers
 	@.ci/deps test
 	$(BUILD) --bin warren
-	$(CARGO) test --workspace --test map_nginx -- --ignored --test-threads=1 --nocapture
+	$(CARGO) test --workspace --test e2e -- ::map_nginx:: --ignored --test-threads=1 --nocapture
 
 # Leaves screenshots in target/browser. docs/images/map.png is a copy of one.
 monitoring: ## test the status page in Chromium and Orca, and autoscaling with Prometheus
 	@.ci/deps monitoring
 	npm install --silent --ignore-scripts --prefix target/browser axe-core@4 puppeteer-core@24 @grafana/schema@13 typescript@5
-	cd target/browser && NODE_PATH=node_modules node ../../tests/tests/autoscaling/dashboard.cjs ../../docs/examples/dashboard.json
+	cd target/browser && NODE_PATH=node_modules node ../../tests/tests/e2e/observation/autoscaling/dashboard.cjs ../../docs/examples/dashboard.json
 	$(BUILD) --bin warren
-	$(CARGO) test --workspace --test page --test autoscaling -- --ignored --test-threads=1 --nocapture
+	$(CARGO) test --workspace --test e2e -- ::page:: ::autoscaling:: --ignored --test-threads=1 --nocapture
 
 sim-slow: ## the simulation runs that `make test` leaves to CI
 	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=21..200
@@ -140,23 +139,37 @@ install: ## the command, its units, manual pages and completions: make install [
 uninstall: ## remove the installed files; keep certificates, configuration and state
 	$(ROOT) env DESTDIR=$(DESTDIR) PREFIX=$(PREFIX) node/dist/install --remove
 
-deb: ## a Debian package: target/debian/warren_*.deb (needs cargo-deb)
-	@cargo deb --version >/dev/null 2>&1 || { echo "cargo-deb is missing: cargo install cargo-deb" >&2; exit 1; }
+install-check: ## run the quick start with a binary from `cargo install --git`
+	@.ci/deps test
+	$(CARGO) install --locked --force --git file://$(CURDIR) --root target/installed node
+	WARREN_BIN=$(CURDIR)/target/installed/bin/warren $(CARGO) test --workspace --test e2e -- four_commands
+
+# cargo-deb is installed under target/. It runs once, so it is not worth optimising.
+deb: ## a Debian package: target/debian/warren_*.deb
+	@.ci/deps deb
+	@[ -x target/cargo-deb/bin/cargo-deb ] || $(CARGO) install cargo-deb --version 3.8.0 --locked --debug --root target/cargo-deb
 	$(CARGO) build --release -p node --bin warren
 	node/dist/pages target/release/warren target/dist
 	@rm -rf target/debian
-	cargo deb -p node --no-build --strip
+	target/cargo-deb/bin/cargo-deb -p node --no-build --strip
 
-deb-check: deb ## install, upgrade and purge the package on a machine with systemd
+deb-check: deb ## install, upgrade and purge the package, and run the quick start with it
 	@.ci/deps test
 	$(BUILD) --bin warren
-	$(CARGO) test --workspace --test package -- --include-ignored
+	WARREN_PACKAGE=$$(realpath target/debian/*.deb) $(CARGO) test --workspace --test e2e -- --include-ignored the_package four_commands
 
-static: ## a binary that needs no libraries: target/*-musl/release/warren (needs rustup and musl-tools)
-	@command -v musl-gcc >/dev/null || { echo "musl-gcc is missing: apt-get install musl-tools" >&2; exit 1; }
-	@[ -d "$$(rustc --print sysroot)/lib/rustlib/$(MUSL)" ] || rustup target add $(MUSL) \
-	 || { echo "Rust has no standard library for $(MUSL) here: rustup target add $(MUSL)" >&2; exit 1; }
-	$(CARGO) build --release --target $(MUSL) -p node --bin warren
+# Only the last step differs from `make install`, so both share the rest of the build.
+static: ## a binary for other distributions, which needs no libraries: target/static/warren
+	$(CARGO) rustc --release -p node --bin warren -- -C target-feature=+crt-static
+	install -D target/release/warren target/static/warren
+
+static-check: static ## run the static binary on Debian 12 and 13
+	@.ci/deps static-check
+	for suite in bookworm trixie; do [ -d target/roots/$$suite ] || { mkdir -p target/roots \
+	 && mmdebstrap --quiet --variant=apt --include=iproute2,iputils-ping,procps,libnss-myhostname $$suite target/roots/$$suite.part \
+	 && mv target/roots/$$suite{.part,}; } || exit 1; done
+	$(BUILD) --bin warren
+	WARREN_ROOTS="$$(realpath target/roots/{bookworm,trixie})" $(CARGO) test --workspace --test e2e -- --ignored the_static_binary
 
 clean: ## remove build artifacts
 	$(CARGO) clean

@@ -17,7 +17,7 @@ mod deprecated;
 pub mod dns;
 pub mod error;
 pub mod explain;
-pub mod heap;
+mod heap;
 pub mod http;
 pub mod integrations;
 pub mod metrics;
