@@ -5,6 +5,7 @@ pub(crate) mod connections;
 mod diagnose;
 mod drain;
 mod find;
+pub(crate) mod findings;
 mod hosts;
 mod input;
 mod invitations;
@@ -25,6 +26,7 @@ mod region;
 mod reset;
 mod rotate_keys;
 mod routes;
+pub(crate) mod runtime_networks;
 mod status;
 mod traffic;
 mod trust_problems;
@@ -47,6 +49,7 @@ use tokio::task::JoinHandle;
 
 pub use diagnose::{HostDiagnosis, PingReply, RemoteHost};
 pub use drain::{DrainRequest, DrainResponse};
+pub use findings::{Findings, RuntimeFindings};
 pub use hosts::HostRow;
 pub use invitations::{Invitation, InvitationRequest};
 pub use lookup::Lookup;
@@ -58,13 +61,14 @@ pub use region::{RegionDetail, SignedStatements};
 pub use reset::{ResetRequest, ResetResponse};
 pub use rotate_keys::{KeyRow, RotateKeysRequest};
 pub(crate) use routes::describe;
+pub use runtime_networks::RuntimeNetworks;
 pub use status::{NetworkClaims, Status};
 pub use traffic::{MemberTraffic, TrafficCounters};
 
-use crate::agent::Handle;
+use crate::agent::AgentState;
 use crate::config::Config;
+use crate::features::Features;
 use crate::metrics::Metrics;
-use crate::state::{AgentState, RuntimeFindings, RuntimeNetworks};
 use crate::store::Store;
 use connections::{Limit, limit_puts};
 use problem::{method_not_allowed, path_not_found};
@@ -84,8 +88,8 @@ const TCP_CONNECTIONS_MAX: usize = 256;
 pub struct ApiState<K, S> {
     /// The agent's configuration.
     pub config: Arc<Config>,
-    /// Sends commands to the agent.
-    pub agent: Handle<K, S>,
+    /// What the agent can do.
+    pub agent: Arc<Features<K, S>>,
     /// The agent's published state.
     pub state: watch::Receiver<AgentState>,
     /// The agent's metrics.

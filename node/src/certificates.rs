@@ -1,6 +1,11 @@
 //! This host's certificate, and the key with which the host issues certificates. Both are stored in files that may be
 //! replaced while the agent runs.
 
+pub(crate) mod ca_files;
+mod issuer;
+mod names;
+pub mod statements;
+
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,6 +18,9 @@ use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
 
+pub(crate) use self::issuer::{CertificateRequest, ISSUE_TIMEOUT};
+pub use self::issuer::{Issuer, NewInvitation};
+pub(crate) use self::names::HostNames;
 use crate::config::Config;
 use crate::error::Error;
 use crate::store::write_whole;

@@ -1,7 +1,6 @@
 //! The command line.
 
 mod agent;
-mod certificate;
 mod config;
 mod deprecated;
 mod dns;
@@ -14,7 +13,6 @@ mod explain;
 mod help;
 mod hosts;
 mod invite;
-mod log;
 mod map;
 mod members;
 mod network;
@@ -26,7 +24,6 @@ mod region;
 mod reset;
 mod rotate_keys;
 mod run;
-mod service;
 mod show;
 mod top;
 mod up;
@@ -43,7 +40,7 @@ use crate::api;
 use crate::client::Client;
 use crate::config::DEFAULT_SOCKET;
 use crate::error::Error;
-use crate::integrations::{cni, hook, netavark};
+use crate::runtimes::{cni, hook, netavark};
 use crate::store::DirStore;
 use crate::text::quotable;
 
@@ -245,11 +242,6 @@ fn man(dir: Option<&Path>) -> Result<ExitCode, Error> {
     let place = dir.unwrap_or(Path::new("standard output")).display();
     written.map_err(|e| Error::failed(format!("cannot write manual pages to {place}: {e}")))?;
     Ok(ExitCode::SUCCESS)
-}
-
-#[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]
-fn pause(duration: std::time::Duration) {
-    std::thread::sleep(duration);
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! A client of the agent's API.
 
+pub mod http;
+
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +12,9 @@ use hyper::body::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::attach::{AttachOptions, AttachResponse};
+use self::http::{RequestError, segment};
 use crate::error::{Error, ErrorKind, Problem};
-use crate::http::{self, RequestError, segment};
+use crate::members::attach::{AttachOptions, AttachResponse};
 
 /// How long a request may take. Every timeout inside the agent is shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -173,8 +175,8 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::attach::{Netns, web};
-    use crate::projection::fixtures;
+    use crate::host::projection::fixtures;
+    use crate::members::attach::{Netns, web};
 
     #[tokio::test]
     async fn an_attach_leaves_out_the_fields_that_an_older_agent_rejects() {

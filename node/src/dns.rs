@@ -29,11 +29,11 @@ use self::redirect::Redirect;
 use self::resolv_conf::ResolvConfs;
 pub use self::resolv_conf::{fallbacks, remove_name_server};
 use self::zones::Zones;
-use crate::allocation::{ChangedNetworks, Ledger};
 use crate::config::Dns;
 use crate::error::{Error, ErrorKind};
-use crate::model::{Entry, Journal};
-use crate::projection::HiddenNames;
+use crate::host::allocation::{ChangedNetworks, Ledger};
+use crate::host::model::{Entry, Journal};
+use crate::host::projection::HiddenNames;
 
 /// How long queries wait for the region's records after a start. The persisted view may lack new members, and many
 /// clients do not repeat a query after NXDOMAIN.

@@ -4,31 +4,28 @@
 //! view. Pure functions ([`projection`]) turn the view into the desired kernel state and into DNS zones. Requests
 //! arrive through the API ([`api`]) and from container runtimes ([`integrations`]).
 
-pub mod address;
 pub mod agent;
-pub mod allocation;
 pub mod api;
-pub mod attach;
 pub mod certificates;
 pub mod cli;
 pub mod client;
 pub mod config;
+pub mod daemon;
 mod deprecated;
+pub mod diagnosis;
 pub mod dns;
 pub mod error;
-pub mod explain;
-mod heap;
-pub mod http;
-pub mod integrations;
+pub mod features;
+pub mod host;
+pub mod members;
 pub mod metrics;
-pub mod model;
-pub mod port_probe;
-pub mod projection;
+pub mod networks;
 #[cfg(test)]
 mod reference;
 pub mod region;
+pub mod runtimes;
 mod schema;
-pub mod state;
+mod setup;
 pub mod store;
 mod text;
 pub mod traffic;

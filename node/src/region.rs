@@ -1,154 +1,156 @@
-//! An operator's changes to a region: who belongs to it, and who may issue certificates. Each change is a set of
-//! signed statements, which any host can pass on. Pure.
+//! This host in its region: joining, draining and leaving it, and removing other hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod address;
+mod join;
+mod joining_hosts;
+mod removal;
+mod revocation;
+mod saved_hosts;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use gossip::id::HostId;
-use gossip::trust::authority::Authority;
-use gossip::trust::certificate::{CertificateDer, Validity};
-use gossip::trust::key::VerifyingKey;
-use gossip::trust::statement::{Authorities, Revocation, Signed};
-use gossip::trust::{REVOCATIONS_MAX, Statements, Trust};
+use gossip::{Identity, Wire};
+use netplumb::kernel::Kernel;
+use tokio::time::sleep;
 
+pub(crate) use join::{Joiner, start_delay};
+pub use joining_hosts::answer_joining_hosts;
+pub(crate) use revocation::expel;
+
+use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use crate::error::Error;
+use crate::host::model::ItemId;
+use crate::host::{EventKind, HostState};
+use crate::store::Store;
+use crate::text::count;
 
-/// Maximum number of issuers. During a rotation the signed list contains two certificates per issuer, and the list must
-/// fit into a frame.
-const ISSUERS_MAX: usize = 8;
-/// Maximum number of revocations that the CA takes over from a revoked issuer.
-const ADOPTED_MAX: usize = REVOCATIONS_MAX / 2;
+/// How often to repeat the warning that no other host is responding.
+const ISOLATION_WARNING: Duration = Duration::from_secs(60);
 
-/// The certificates of a region's hosts.
-pub type HostCertificates = BTreeMap<HostId, CertificateDer<'static>>;
-
-/// The hosts whose certificates are valid under `before` but not under `after`. `now` is in seconds since 1970.
-pub fn hosts_losing_trust(
-    before: &Trust,
-    after: &Trust,
-    certificates: &HostCertificates,
-    now: i64,
-) -> Vec<HostId> {
-    let is_valid = |trust: &Trust, certificate| trust.verify(certificate, &[], now).is_ok();
-    let losing = certificates.iter().filter(|(_, of)| !is_valid(after, of) && is_valid(before, of));
-    losing.map(|(host, _)| host.clone()).collect()
+/// This host's place in its region. Clones share their state.
+#[derive(Clone)]
+pub struct Presence {
+    handle: Handle,
+    identity: Arc<Identity>,
+    /// Whether this host leaves the region when this agent stops.
+    is_leaving: Arc<AtomicBool>,
 }
 
-/// Revokes a host's key. If the host is an issuer, the certificates that it has issued become invalid too. `now` is in
-/// seconds since 1970.
-///
-/// # Errors
-/// The region does not allow the authority to revoke this host.
-pub fn revoke(
-    trust: &Trust,
-    authority: &Authority,
-    host: &HostId,
-    key: VerifyingKey,
-    now: i64,
-) -> Result<Statements, Error> {
-    // Also revoke the host's issuer keys: an issuer may have given itself a host certificate with a different key.
-    let keys: BTreeSet<VerifyingKey> = issuer_keys(trust, host).chain([key]).collect();
-    if keys.iter().any(|key| !trust.may_revoke(&authority.key().verifying_key(), key)) {
-        let message = format!("host {host} issues certificates, so only the region's CA can revoke it");
-        return Err(
-            Error::permission_denied(message).hint("use `--dir` with the directory containing ca.key")
-        );
+impl Presence {
+    /// Joins the region in the background.
+    pub(crate) fn start<K: Kernel, S: Store + Clone, W: Wire + Clone>(
+        handle: &Handle,
+        registry: &mut Registry,
+        joiner: Joiner<K, S, W>,
+    ) -> Presence {
+        let gossip::Config { identity, timings, .. } = joiner.config.clone();
+        let presence =
+            Presence { handle: handle.clone(), identity: identity.clone(), is_leaving: Arc::default() };
+        registry.spawn(saved_hosts::keep_saved(handle.clone(), joiner.store.clone(), timings));
+        registry.spawn(presence.clone().expire_removals());
+        if !joiner.seeds.is_empty() {
+            registry.spawn(warn_if_isolated(handle.clone(), joiner.seeds.join(", "), timings.stabilization));
+        }
+        if identity.revocation().is_none() {
+            let (handle, joined) = (handle.clone(), registry.joined.clone());
+            registry.spawn(async move {
+                let revocation = tokio::select! {
+                    revocation = revocation::wait_until_revoked(&handle, &identity) => revocation?,
+                    Some(()) = joiner.run(&handle, joined) => return None,
+                };
+                let leaving = handle.clone();
+                let leave = move |local: &mut HostState| {
+                    leaving.replace_gossip(None);
+                    expel(local, &revocation);
+                };
+                handle.change(leave).await.ok()
+            });
+        }
+        presence
     }
-    // Date the revocation no earlier than the newest CA, in case the local clock is behind. A revocation that predates
-    // the CA would be treated as obsolete.
-    let at = trust.cas().iter().map(|ca| ca.validity.from).fold(now, i64::max);
-    let new = keys.iter().map(|key| Revocation {
-        region: trust.region().clone(),
-        host: host.clone(),
-        key: *key,
-        at,
-    });
-    // Re-sign the revocations that the revoked host signed, so that they stay valid. Cap their number and their dates,
-    // because a compromised issuer may have signed many, with dates that never become obsolete.
-    let old = keys.iter().flat_map(|key| trust.revocations_by(key)).take(ADOPTED_MAX);
-    let old = old.map(|revocation| Revocation { at: revocation.at.min(at), ..revocation.clone() });
-    let signed = new.chain(old).map(|revocation| Signed::new(&revocation, authority.key()));
-    Ok(Statements { revocations: signed.collect(), ..trust.statements_since(trust) })
-}
 
-/// Lets a host issue certificates with its own key. Also cancels the host's removal as an issuer.
-///
-/// # Errors
-/// The CA is being rotated, or the region has too many issuers.
-pub fn add_issuer(
-    trust: &Trust,
-    ca: &Authority,
-    host: &HostId,
-    key: VerifyingKey,
-    validity: Validity,
-) -> Result<Statements, Error> {
-    check_not_rotating(trust)?;
-    let mut list = trust.authorities().clone();
-    list.retiring.remove(&key);
-    list.removed.remove(&key);
-    if !issuer_keys(trust, host).any(|listed| listed == key) {
-        list.issuers.push(ca.delegate(host, &key, validity));
+    /// Starts or stops draining this host: it accepts no new members, and its members leave DNS but keep their
+    /// connections. The change is published, on disk and in DNS when this returns.
+    pub async fn set_draining(&self, draining: bool) -> Result<(), Error> {
+        self.handle.change(move |local| set_draining(local, draining)).await?;
+        self.handle.wait_for_disk(ItemId::Draining).await.map_err(lost_at_restart)
     }
-    if list.issuers.len() > ISSUERS_MAX {
-        return Err(Error::conflict(format!("a region can have at most {ISSUERS_MAX} issuers"))
-            .hint("remove one with `warren region issuer rm`"));
+
+    /// Removes a dead host from the region. The removal is on disk when this returns.
+    pub async fn remove_host(&self, host: HostId) -> Result<(), Error> {
+        let identity = self.identity.clone();
+        self.handle.change(move |local| removal::remove_host(local, &identity, &host)).await??;
+        self.handle.wait_for_disk(ItemId::Invitations).await.map_err(lost_at_restart)?;
+        self.handle.wait_for_disk(ItemId::RemovedHosts).await.map_err(lost_at_restart)
     }
-    Ok(sign(list, ca))
-}
 
-/// Starts removing an issuer: hosts whose certificates it issued get new ones. [`drop_retiring`] completes the removal.
-///
-/// # Errors
-/// The CA is being rotated, or the host is not an issuer.
-pub fn retire_issuer(trust: &Trust, ca: &Authority, host: &HostId) -> Result<Statements, Error> {
-    check_not_rotating(trust)?;
-    if issuer_keys(trust, host).next().is_none() {
-        return Err(Error::not_found(format!("host {host} is not an issuer")).hint(
-            "`warren region show` lists the issuers. A host with ca.key can issue until you move that file off it",
-        ));
+    /// Publishes this host's own removal, which takes effect once the agent has stopped. A later start undoes the
+    /// removal, because it uses a higher generation.
+    pub async fn leave(&self) -> Result<(), Error> {
+        let is_leaving = self.is_leaving.clone();
+        let leave = move |local: &mut HostState| {
+            let Some(generation) = local.own_host().map(|own| own.generation) else { return };
+            tracing::info!("leaving the region when this agent stops");
+            is_leaving.store(true, Ordering::Relaxed);
+            let own = local.here.host.node_id();
+            local.journal_mut().remove_host(own, generation);
+        };
+        self.handle.change(leave).await
     }
-    let mut list = trust.authorities().clone();
-    list.retiring.extend(issuer_keys(trust, host));
-    Ok(sign(list, ca))
-}
 
-/// Starts replacing the CA: all hosts get certificates under its successor. [`drop_retiring`] completes the rotation.
-pub fn start_rotation(
-    trust: &Trust,
-    ca: &Authority,
-    successor: &Authority,
-    validity: Validity,
-) -> Statements {
-    let mut list = trust.authorities().clone();
-    list.cas.push(successor.certificate().clone());
-    for issuer in trust.without_retiring().issuers() {
-        let host = issuer.host.as_ref().filter(|_| !trust.revoked().contains_key(&issuer.key));
-        list.issuers.extend(host.map(|host| successor.delegate(host, &issuer.key, validity)));
+    /// Announces the agent's restart, or the host's departure, and saves the other hosts' records.
+    pub(crate) async fn stop(&self, local: &HostState, store: &impl Store) {
+        let Some(gossip) = self.handle.replace_gossip(None) else { return };
+        let restart_window_s = local.settings.timings.restart_window_max.as_secs() as u32;
+        gossip.leave((!self.is_leaving.load(Ordering::Relaxed)).then_some(restart_window_s)).await;
+        if let Err(error) = store.set_known_hosts(&local.here.host, saved_hosts::worth_saving(local)).await {
+            tracing::warn!("failed to save the hosts' records: {error}");
+        }
     }
-    sign(list, ca)
-}
 
-/// Drops the old CA and the retiring issuers. `ca` is the CA that stays; it signs all revocations again.
-pub fn drop_retiring(trust: &Trust, ca: &Authority) -> Statements {
-    let revocations = trust.valid_revocations().map(|revocation| Signed::new(revocation, ca.key())).collect();
-    Statements { revocations, ..sign(trust.without_retiring().authorities().clone(), ca) }
-}
-
-fn issuer_keys<'a>(trust: &'a Trust, host: &'a HostId) -> impl Iterator<Item = VerifyingKey> + 'a {
-    trust.issuers().iter().filter(|issuer| issuer.host.as_ref() == Some(host)).map(|issuer| issuer.key)
-}
-
-fn check_not_rotating(trust: &Trust) -> Result<(), Error> {
-    if trust.authorities().is_rotating() {
-        return Err(Error::conflict("cannot change the issuers while the region is rotating its CA")
-            .hint("complete the rotation with `warren region rotate`"));
+    async fn expire_removals(self) -> Result<(), Error> {
+        let mut tick = interval(TICK);
+        loop {
+            tick.tick().await;
+            let is_leaving = self.is_leaving.clone();
+            self.handle
+                .change(move |local| removal::expire_removed_hosts(local, is_leaving.load(Ordering::Relaxed)))
+                .await?;
+        }
     }
-    Ok(())
 }
 
-fn sign(list: Authorities, ca: &Authority) -> Statements {
-    let list = Authorities { number: list.number + 1, ..list };
-    Statements { authorities: Some(Signed::new(&list, ca.key())), revocations: Vec::new() }
+/// Starts or stops draining.
+fn set_draining(local: &mut HostState, draining: bool) {
+    if draining == local.journal.draining() {
+        return;
+    }
+    local.journal_mut().set_draining(draining);
+    let members = local.journal.live().count();
+    let here = count(members, "member");
+    let what = if draining {
+        format!("drain started: no new members; {here} removed from DNS")
+    } else {
+        format!("drain ended: this host accepts new members; {here} back in DNS")
+    };
+    tracing::info!(members, "{what}");
+    local.events.add(EventKind::Draining, what);
 }
 
-#[cfg(test)]
-mod tests;
+/// Warns once a minute for as long as no other host is responding, from `hold` after the join.
+async fn warn_if_isolated(handle: Handle, seeds: String, hold: Duration) -> Option<()> {
+    handle.state.clone().wait_for(|state| state.not_joined.is_none()).await.ok()?;
+    sleep(hold).await;
+    loop {
+        let has_others = handle.state.borrow().gossiped.hosts_up().any(|(host, _)| *host != handle.host);
+        if !has_others {
+            tracing::warn!(
+                "no other host is responding, will retry the seeds ({seeds}); containers on this host keep running"
+            );
+        }
+        sleep(if has_others { TICK } else { ISOLATION_WARNING }).await;
+    }
+}

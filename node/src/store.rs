@@ -18,8 +18,8 @@ use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 
-use crate::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId};
-use crate::state::Event;
+use crate::host::Event;
+use crate::host::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId};
 
 pub use directory::{
     DirStore, damaged_files, forget_region, known_hosts, lock_directory, reached_address,
@@ -91,7 +91,7 @@ pub struct DockerNetwork {
 
 /// Stable storage.
 ///
-/// One task writes the journal (`agent::persist`). It never writes the same item twice at once, so the last write wins.
+/// One task writes the journal (in `agent`). It never writes the same item twice at once, so the last write wins.
 pub trait Store: Send + Sync + 'static {
     /// Loads everything. Renames damaged files.
     fn load(&self) -> io::Result<StoredState>;

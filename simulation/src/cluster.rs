@@ -15,10 +15,11 @@ use anyhow::{Context as _, bail, ensure};
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
 use gossip::memory;
 use gossip::{Timings, Wire as _};
-use node::agent::{self, Environment};
+use node::agent::AgentState;
 use node::config::Thresholds;
+use node::daemon;
+use node::daemon::Environment;
 use node::dns::NoDnsSockets;
-use node::state::AgentState;
 use tokio::time::Instant;
 
 pub use host::{Choice, Host, HostState, REPAIR_TIME, SEEDS, address_of, sent_bytes};
@@ -157,11 +158,11 @@ impl Cluster {
         };
         self.trace.add(format_args!("{} starts", host.label()));
         self.model.agent_starts(&host.label());
-        let starting = agent::start(host.config.clone(), environment);
+        let starting = daemon::start(host.config.clone(), environment);
         let agent = shard.within(starting).await.with_context(|| host.label())?;
         let observations = self.model.observations.clone();
         let observing =
-            observer::observe(host.label(), agent.state.clone(), shard.trace.clone(), observations);
+            observer::observe(host.label(), agent.handle.state.clone(), shard.trace.clone(), observations);
         let observer = shard.runtime.spawn(observing).abort_handle();
         let is_restart = !host.starts.is_empty() || host.is_clone;
         host.agent_started(RunningAgent::new(agent, identity, counters, observer));
@@ -285,10 +286,10 @@ impl Cluster {
         let shard = self.shards.of(host);
         let sender = self.model.begin_attach(&attach, shard.number);
         let agent = running_agent(&mut self.hosts, host)?;
-        let handle = agent.agent.handle.clone();
+        let features = agent.agent.features.clone();
         let attaching = async move {
             tokio::time::sleep_until(attach.began).await;
-            let result = handle.attach(attach.request).await;
+            let result = features.members.clone().attach(attach.request).await;
             sender.attached(result.map(|(entry, _)| entry));
         };
         agent.calls.spawn_on(attaching, &shard.runtime);
@@ -297,7 +298,7 @@ impl Cluster {
 
     /// Drains a host, or ends the drain.
     pub async fn drain(&mut self, host: usize, draining: bool) -> anyhow::Result<()> {
-        running_agent(&mut self.hosts, host)?.agent.handle.clone().set_draining(draining).await?;
+        running_agent(&mut self.hosts, host)?.agent.region.set_draining(draining).await?;
         self.hosts[host].draining = draining;
         Ok(())
     }
@@ -305,7 +306,7 @@ impl Cluster {
     /// Asks a host to remove a dead one from the region.
     pub async fn remove_host(&mut self, host: usize, dead: usize) -> anyhow::Result<()> {
         let dead = self.hosts[dead].id.clone();
-        running_agent(&mut self.hosts, host)?.agent.handle.clone().remove_host(dead).await?;
+        running_agent(&mut self.hosts, host)?.agent.region.remove_host(dead).await?;
         Ok(())
     }
 
@@ -315,12 +316,12 @@ impl Cluster {
         let (host, expected) = (member.host, member.entry.clone());
         let agent = running_agent(&mut self.hosts, host)?;
         // The member's address may have changed. Its agent knows the current one.
-        let entry = agent.agent.state.borrow().journal.get(id).cloned();
-        let handle = agent.agent.handle.clone();
+        let entry = agent.agent.handle.state.borrow().journal.get(id).cloned();
+        let features = agent.agent.features.clone();
         let shard = self.shards.of(host);
         let sender = self.model.begin_detach(id, shard.number);
         let detaching = async move {
-            let result = handle.detach(entry.unwrap_or(expected)).await;
+            let result = features.members.clone().detach(entry.unwrap_or(expected)).await;
             sender.detached(result);
         };
         agent.calls.spawn_on(detaching, &shard.runtime);
@@ -330,11 +331,11 @@ impl Cluster {
     /// Starts a key rotation for all members of a host.
     pub fn rotate_keys(&mut self, host: usize) -> anyhow::Result<()> {
         let agent = running_agent(&mut self.hosts, host)?;
-        let handle = agent.agent.handle.clone();
+        let features = agent.agent.features.clone();
         let shard = self.shards.of(host);
         let (members, sender) = self.model.begin_rotation(host, shard.number);
         let rotating = async move {
-            let rotated = handle.rotate_keys(members).await.into_iter();
+            let rotated = features.keys.rotate(members).await.into_iter();
             sender.keys_rotated(rotated.map(|(member, key)| (member, key.err())).collect());
         };
         agent.calls.spawn_on(rotating, &shard.runtime);

@@ -22,7 +22,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use node::state::AgentState;
+use node::agent::AgentState;
 use tokio::runtime::Handle;
 
 pub use self::catalogue::Invariant;

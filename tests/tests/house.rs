@@ -77,18 +77,18 @@ fn io_happens_only_in_the_files_that_may_do_it() {
         (&["node"], &["node/src/api.rs"], "TcpListener"),
         (
             &["node"],
-            &["node/src/api.rs", "node/src/http.rs", "node/src/integrations/docker.rs"],
+            &["node/src/api.rs", "node/src/client/http.rs", "node/src/runtimes/docker.rs"],
             "UnixStream",
         ),
         (
             &["node"],
-            &["node/src/api.rs", "node/src/cli/service.rs", "node/src/integrations/docker.rs"],
+            &["node/src/api.rs", "node/src/daemon/service.rs", "node/src/runtimes/docker.rs"],
             "UnixListener",
         ),
         (&["gossip", "resolver", "netplumb"], &[], "UnixStream"),
         // Routes added with aide's `api_route` appear in the OpenAPI description. Docker documents its own plugin
         // protocol.
-        (&["node"], &["node/src/integrations/docker.rs"], ".route("),
+        (&["node"], &["node/src/runtimes/docker.rs"], ".route("),
         (&["netplumb"], &["netplumb/src/engine"], "AddressFamily::UNIX"),
         (&["gossip", "resolver", "node"], &[], "netlink_"),
         (&["gossip", "resolver", "node"], &[], "wireguard_control::"),
@@ -96,11 +96,11 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             &["gossip", "resolver", "netplumb", "node"],
             &[
                 "node/src/cli/run.rs",
-                "node/src/cli/engine.rs",
-                "node/src/cli/service.rs",
-                "node/src/cli/up/systemd.rs",
-                "node/src/integrations/docker/connections.rs",
-                "node/src/integrations/podman.rs",
+                "node/src/daemon/engine.rs",
+                "node/src/daemon/service.rs",
+                "node/src/setup/systemd.rs",
+                "node/src/runtimes/docker/connections.rs",
+                "node/src/runtimes/podman.rs",
             ],
             "process::Command",
         ),

@@ -1,167 +1,124 @@
-//! A handle to a running agent: sends commands to the event loop, and waits until changes reach the kernel and the
-//! disk.
+//! What a feature can do: read snapshots, submit changes, wait until they reach the kernel and the disk, and ask other
+//! hosts.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use gossip::id::{HostId, IdOrName, NetworkId, Region};
-use ipnet::Ipv4Net;
-use netplumb::kernel::Kernel;
+use gossip::Gossip;
+use gossip::id::{HostId, Region};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::NetworkChange;
-use super::command::Command;
-use super::host_requests::DiagnosticRequest;
-use super::pending_attaches::PendingAttaches;
-use super::port_faults::PortFaults;
-use crate::certificates::Certificates;
+use super::persist::JournalStatus;
+use super::requests::{HostRequest, encode};
+use super::snapshot::AgentState;
+use crate::dns::DnsService;
 use crate::error::Error;
-use crate::model::{Inventory, ItemId};
-use crate::state::{JournalStatus, KernelStatus};
-use crate::store::Store;
-use crate::traffic::Observer;
+use crate::host::model::ItemId;
+use crate::host::{HostState, KernelStatus};
+use crate::metrics::Metrics;
 
-/// Time limit for an attach, excluding the wait for confirmations from other hosts.
-pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for a write to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Sends commands to the agent's event loop. Clones refer to the same agent.
-pub struct Handle<K, S> {
-    /// The kernel interface, used to inspect namespaces.
-    pub kernel: Arc<K>,
-    /// Storage for data that is not in the journal. Only the agent writes the journal.
-    pub store: S,
-    pub(super) commands: mpsc::Sender<Command>,
+/// A change for the event loop. It returns its reply, which the loop sends once the change has taken effect.
+pub(super) type Job =
+    Box<dyn FnOnce(&mut HostState, &mut DnsService) -> Box<dyn FnOnce(Revisions) + Send> + Send>;
+
+/// The revisions that contain a change.
+pub(super) struct Revisions {
+    pub(super) journal: u64,
+    pub(super) kernel: u64,
+}
+
+/// This host's membership of the region, while it has one.
+#[derive(Clone, Default)]
+pub(super) struct GossipSlot(Arc<Mutex<Option<Gossip>>>);
+
+impl GossipSlot {
+    pub(super) fn get(&self) -> Option<Gossip> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn replace(&self, gossip: Option<Gossip>) -> Option<Gossip> {
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), gossip)
+    }
+}
+
+/// A connection to the agent's event loop. Clones refer to the same agent.
+#[derive(Clone)]
+pub struct Handle {
+    /// This host's name.
+    pub host: HostId,
+    /// The region's name, used to derive network ids from network names.
+    pub region: Region,
+    /// The agent's latest state.
+    pub state: watch::Receiver<AgentState>,
     /// The reconciler's latest status.
     pub kernel_status: watch::Receiver<Arc<KernelStatus>>,
     /// How much of the journal is on disk.
     pub journal_status: watch::Receiver<Arc<JournalStatus>>,
-    /// Attach containers even if the kernel has no nf_tables.
-    pub(super) unguarded: bool,
-    /// This host's certificate. None in a simulation.
-    pub(super) certificates: Option<Certificates>,
-    /// Attaches in progress.
-    pub pending_attaches: PendingAttaches,
-    /// The hosts whose VXLAN port this one cannot use, or the reverse.
-    pub port_faults: PortFaults,
-    /// Collects traffic statistics for this host's members.
-    pub traffic: Arc<Observer>,
-    /// The region's name, used to derive network ids from network names.
-    pub(super) region: Region,
+    /// The agent's metrics.
+    pub metrics: Arc<Metrics>,
+    pub(super) jobs: mpsc::Sender<Job>,
+    pub(super) gossip: GossipSlot,
 }
 
-impl<K, S: Clone> Clone for Handle<K, S> {
-    fn clone(&self) -> Self {
-        Handle {
-            kernel: self.kernel.clone(),
-            store: self.store.clone(),
-            commands: self.commands.clone(),
-            kernel_status: self.kernel_status.clone(),
-            journal_status: self.journal_status.clone(),
-            unguarded: self.unguarded,
-            certificates: self.certificates.clone(),
-            pending_attaches: self.pending_attaches.clone(),
-            port_faults: self.port_faults.clone(),
-            traffic: self.traffic.clone(),
-            region: self.region.clone(),
-        }
+impl Handle {
+    /// The agent's state at this moment.
+    pub fn snapshot(&self) -> AgentState {
+        self.state.borrow().clone()
     }
-}
 
-impl<K: Kernel, S: Store> Handle<K, S> {
     /// Whether the event loop responds within the time limit.
     pub async fn is_responsive(&self, timeout: Duration) -> bool {
-        tokio::time::timeout(timeout, self.send(Command::JournalRevision))
-            .await
-            .is_ok_and(|reply| reply.is_ok())
+        matches!(tokio::time::timeout(timeout, self.change(|_| ())).await, Ok(Ok(())))
     }
 
-    /// Sends a diagnostic request to a host, which may be this one. Fails with a reason if the host does not respond.
-    pub async fn diagnose(
+    /// Reads or changes the host's state in the event loop. A change is published and in DNS when this returns.
+    ///
+    /// # Errors
+    /// The agent is stopping.
+    pub(crate) async fn change<T: Send + 'static>(
         &self,
-        host: HostId,
-        request: DiagnosticRequest,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, String> {
-        let response = self.send(|reply| Command::Diagnose(host, request, timeout, reply)).await;
-        response.unwrap_or_else(|error| Err(error.message))
-    }
-
-    /// Creates a network, with the given subnet or an automatically chosen one. It is on disk when this returns.
-    pub async fn create_network(
-        self,
-        network: IdOrName<NetworkId>,
-        subnet: Option<Ipv4Net>,
-        ipv6: bool,
-    ) -> Result<(), Error> {
-        let deadline = Some(Instant::now() + ATTACH_TIMEOUT);
-        let command = |attempt, reply| Command::CreateNetwork(network.clone(), subnet, ipv6, attempt, reply);
-        self.allocate(deadline, command).await?;
-        let saved = self.wait_for_disk(ItemId::Network(network.id(&self.region))).await;
-        if saved.is_err() {
-            // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
-            let _ = self.send(|reply| Command::RemoveNetwork(network, reply)).await?;
-        }
-        saved
-    }
-
-    /// Removes a network that was created on this host.
-    pub async fn remove_network(self, network: IdOrName<NetworkId>) -> Result<(), Error> {
-        let id = network.id(&self.region);
-        self.send(|reply| Command::RemoveNetwork(network, reply)).await??;
-        self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
-    }
-
-    /// Changes the settings of a network.
-    pub async fn update_network(
-        self,
-        network: IdOrName<NetworkId>,
-        change: NetworkChange,
-    ) -> Result<(), Error> {
-        let id = network.id(&self.region);
-        self.send(|reply| Command::UpdateNetwork(network, Box::new(change), reply)).await??;
-        self.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
-    }
-
-    /// Replaces what is known about the containers of the runtime at `socket`.
-    pub async fn set_inventory(&self, socket: PathBuf, inventory: Inventory) -> Result<(), Error> {
-        self.send(|reply| Command::SetInventory(socket, Box::new(inventory), reply)).await
-    }
-
-    /// Removes a dead host from the region. The removal is on disk when this returns.
-    pub async fn remove_host(self, host: HostId) -> Result<(), Error> {
-        self.send(|reply| Command::RemoveHost(host, reply)).await??;
-        self.wait_for_disk(ItemId::Invitations).await.map_err(lost_at_restart)?;
-        self.wait_for_disk(ItemId::RemovedHosts).await.map_err(lost_at_restart)
-    }
-
-    /// Makes this host leave the region when the agent stops.
-    pub async fn leave(self) -> Result<(), Error> {
-        self.send(Command::Leave).await
-    }
-
-    /// Starts or stops draining this host. The change is published, on disk and in DNS when this returns.
-    pub async fn set_draining(self, draining: bool) -> Result<(), Error> {
-        self.send(|reply| Command::SetDraining(draining, reply)).await?;
-        self.wait_for_disk(ItemId::Draining).await.map_err(lost_at_restart)
-    }
-
-    /// Sends a command and waits for its reply.
-    pub(super) async fn send<T>(
-        &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        change: impl FnOnce(&mut HostState) -> T + Send + 'static,
     ) -> Result<T, Error> {
+        self.change_with_dns(|local, _| change(local)).await
+    }
+
+    /// Like [`change`](Self::change), for a change that opens a container's name server.
+    pub(crate) async fn change_with_dns<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&mut HostState, &mut DnsService) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        Ok(self.submit(change).await?.0)
+    }
+
+    /// Like [`change`](Self::change), but also returns the revision of the desired kernel state that has the change.
+    pub(crate) async fn change_kernel<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&mut HostState) -> T + Send + 'static,
+    ) -> Result<(T, u64), Error> {
+        let (result, revisions) = self.submit(|local, _| change(local)).await?;
+        Ok((result, revisions.kernel))
+    }
+
+    async fn submit<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&mut HostState, &mut DnsService) -> T + Send + 'static,
+    ) -> Result<(T, Revisions), Error> {
         let (reply, response) = oneshot::channel();
-        self.commands.send(command(reply)).await.map_err(|_| stopping())?;
+        let job: Job = Box::new(|local, dns| {
+            let result = change(local, dns);
+            Box::new(|revisions| drop(reply.send((result, revisions))))
+        });
+        self.jobs.send(job).await.map_err(|_| stopping())?;
         response.await.map_err(|_| stopping())
     }
 
     /// Waits until the current version of this item is on disk.
-    pub(super) async fn wait_for_disk(&self, item: ItemId) -> Result<(), Error> {
-        let revision = self.send(Command::JournalRevision).await?;
+    pub(crate) async fn wait_for_disk(&self, item: ItemId) -> Result<(), Error> {
+        let revision = self.submit(|_, _| ()).await?.1.journal;
         let mut status = self.journal_status.clone();
         let saved = status.wait_for(|status| status.revision >= revision);
         let error = match tokio::time::timeout(WRITE_TIMEOUT, saved).await {
@@ -175,7 +132,7 @@ impl<K: Kernel, S: Store> Handle<K, S> {
     }
 
     /// Waits until the kernel has reached this revision.
-    pub(super) async fn wait_for_kernel(
+    pub(crate) async fn wait_for_kernel(
         &self,
         revision: u64,
         deadline: Instant,
@@ -188,19 +145,46 @@ impl<K: Kernel, S: Store> Handle<K, S> {
             Err(_) => Err(kernel_timeout()),
         }
     }
+
+    /// Sends a request to a host, which may be this one. Fails with a reason if the host does not respond.
+    pub(crate) async fn ask<R: HostRequest>(
+        &self,
+        host: &HostId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Response, String> {
+        let gossip = self.gossip().ok_or("this host has not joined the region yet")?;
+        let body = encode(request).map_err(|error| error.to_string())?;
+        let response = tokio::select! {
+            response = gossip.request(host, body, timeout) => response.map_err(|error| error.to_string())?,
+            // A waiting request must not keep the gossip of a stopped agent alive.
+            () = self.jobs.closed() => return Err(stopping().message),
+        };
+        serde_json::from_slice(&response).map_err(|_| "it runs an incompatible version of warren".to_owned())
+    }
+
+    /// None unless this host has joined the region.
+    pub(crate) fn gossip(&self) -> Option<Gossip> {
+        self.gossip.get()
+    }
+
+    /// Sets where this host's records and requests go, and returns where they went before.
+    pub(crate) fn replace_gossip(&self, gossip: Option<Gossip>) -> Option<Gossip> {
+        self.gossip.replace(gossip)
+    }
 }
 
-fn stopping() -> Error {
+pub(crate) fn stopping() -> Error {
     Error::unavailable("the agent is stopping")
 }
 
-pub(super) fn kernel_timeout() -> Error {
+pub(crate) fn kernel_timeout() -> Error {
     Error::timeout("the kernel was not ready in time")
         .hint("see the agent's log for the operation that is stuck")
 }
 
 /// The error for a change that took effect but could not be saved.
-pub(super) fn lost_at_restart(error: Error) -> Error {
+pub(crate) fn lost_at_restart(error: Error) -> Error {
     let message = format!("applied but not saved, so a restart of the agent undoes it: {}", error.message);
     Error { message, ..error }
 }

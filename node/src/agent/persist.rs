@@ -1,7 +1,7 @@
 //! The task that writes the journal to disk and reports its progress. It is the only writer, so a write that began
 //! before a member was released cannot bring the member back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +10,22 @@ use gossip::record::MemberState;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::host::Event;
+use crate::host::model::{Item, ItemId, Journal};
 use crate::metrics::Metrics;
-use crate::model::{Item, ItemId, Journal};
-use crate::state::JournalStatus;
 use crate::store::Store;
 
 /// The initial and maximum delay before a failed write is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// The progress of writing the journal to disk.
+#[derive(Debug, Clone, Default)]
+pub struct JournalStatus {
+    /// The last revision that was written.
+    pub revision: u64,
+    /// Items that could not be written, with the reasons. The agent retries them.
+    pub failed: BTreeMap<ItemId, String>,
+}
 
 /// Hands the journal to the task that writes it.
 pub(super) struct JournalWriter(watch::Sender<JournalRevision>);
@@ -79,6 +88,24 @@ pub(super) async fn persist<S: Store>(
     }
 }
 
+/// Saves the events whenever they change, until the sender is dropped. If a write fails, the next one includes them.
+pub(super) async fn save_events<S: Store>(store: S, mut logs: watch::Receiver<Arc<VecDeque<Event>>>) {
+    let mut is_saved = true;
+    loop {
+        let is_last = logs.changed().await.is_err();
+        let log = logs.borrow_and_update().clone();
+        if !(log.is_empty() || is_last && is_saved) {
+            // Debug level is enough, because `warren status` reports a full disk.
+            let saved = store.set_events(log).await;
+            is_saved =
+                saved.inspect_err(|error| tracing::debug!("failed to save the events: {error}")).is_ok();
+        }
+        if is_last {
+            return;
+        }
+    }
+}
+
 /// Makes one attempt to write the changed items. Returns the items that could not be written.
 async fn write<S: Store>(
     store: &S,
@@ -120,8 +147,8 @@ async fn put<S: Store>(store: &S, item: &Item) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Entry;
-    use crate::projection::fixtures::entry;
+    use crate::host::model::Entry;
+    use crate::host::projection::fixtures::entry;
     use crate::store::MemoryStore;
 
     /// A journal and the channels to the task that writes it.
@@ -202,5 +229,26 @@ mod tests {
         store.set_full(false);
         disk.status.wait_for(|status| status.failed.is_empty()).await.unwrap();
         assert_eq!(states(&store), [MemberState::Released, MemberState::Joining]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn events_are_saved_once_the_disk_has_space_and_their_numbers_continue() {
+        use crate::host::{EventKind, EventLog};
+        let store = crate::store::MemoryStore::default();
+        let start = || {
+            let mut events = EventLog::new(Arc::new(|| 0), store.load().unwrap().events);
+            events.add(EventKind::Joined, String::new());
+            events.log()
+        };
+        let (events, logs) = watch::channel(Arc::default());
+        let saving = tokio::spawn(save_events(store.clone(), logs));
+        store.set_full(true);
+        events.send_replace(start());
+        tokio::time::sleep(BACKOFF.1).await;
+        assert!(store.load().unwrap().events.is_empty());
+        store.set_full(false);
+        drop(events);
+        saving.await.unwrap();
+        assert_eq!(start().iter().map(|event| event.number).collect::<Vec<_>>(), [1, 2]);
     }
 }

@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use gossip::id::MemberId;
 use netplumb::kernel::{Kernel, Location};
-use netplumb::plan::Prune;
-use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Reconciler, Report};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::error::Error;
+use crate::host::projection::DisplayNames;
+use crate::host::{KernelStatus, Target};
 use crate::metrics::Metrics;
-use crate::projection::DisplayNames;
-use crate::state::KernelStatus;
 
 /// Time between two audits.
 const AUDIT_PERIOD: Duration = Duration::from_secs(30);
@@ -29,30 +27,6 @@ const SETTLE: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the status keeps reporting that a member's firewall rules were flushed.
 const FLUSHED_REPORT: Duration = Duration::from_secs(600);
-
-/// The state that the reconciler must reach.
-#[derive(Clone)]
-pub(super) struct Target {
-    /// The revision of the desired state; 0 until the first one is computed.
-    pub(super) revision: u64,
-    pub(super) desired: Arc<Desired>,
-    /// The kernel objects that warren owns and may change.
-    pub(super) owned: Arc<OwnedObjects>,
-    pub(super) names: Arc<DisplayNames>,
-    pub(super) prune: Prune,
-}
-
-impl Default for Target {
-    fn default() -> Target {
-        Target {
-            revision: 0,
-            desired: Arc::default(),
-            owned: Arc::default(),
-            names: Arc::default(),
-            prune: Prune::LocalOnly,
-        }
-    }
-}
 
 /// The event that woke the reconciler.
 enum Trigger {

@@ -11,21 +11,21 @@ use gossip::liveness::Liveness;
 use netplumb::Kernel;
 use rand::seq::IteratorRandom as _;
 use schemars::JsonSchema;
-use serde::de::DeserializeOwned;
+
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::input::Query;
 use super::{ApiState, find};
-use crate::agent::{DiagnosticRequest, ping as ping_from};
-use crate::error::Error;
-use crate::explain::{
-    Explanation, HostSide, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, ProbeResults, check_path,
-    probe_targets,
+use crate::agent::AgentState;
+use crate::diagnosis::explain::{
+    Explanation, HostSide, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, check_path, probe_targets,
 };
-use crate::port_probe::PortProbe;
+use crate::diagnosis::ping as ping_from;
+use crate::diagnosis::port_probe::PortProbe;
+use crate::diagnosis::{ListDrift, ReadClock};
+use crate::error::Error;
 use crate::schema;
-use crate::state::AgentState;
 use crate::store::Store;
 
 /// How long a host may take to report its state.
@@ -73,23 +73,21 @@ async fn sides<K: Kernel, S: Store + Clone>(
     from: &PathEnd,
     to: &PathEnd,
 ) -> (HostSide, HostSide) {
-    let query = |here: &PathEnd, there: &PathEnd, name: Option<&PathEnd>| {
-        DiagnosticRequest::Path(PathQuery {
-            network: here.network,
-            member: here.member.clone(),
-            other_host: there.host.clone(),
-            other: there.member.clone(),
-            name: name.map(|end| end.name.clone()),
-        })
+    let query = |here: &PathEnd, there: &PathEnd, name: Option<&PathEnd>| PathQuery {
+        network: here.network,
+        member: here.member.clone(),
+        other_host: there.host.clone(),
+        other: there.member.clone(),
+        name: name.map(|end| end.name.clone()),
     };
-    let state =
-        |here: &PathEnd, request| ask::<_, _, PathState>(api, here.host.clone(), request, STATE_TIMEOUT);
+    let state = async |here: &PathEnd, request: PathQuery| {
+        api.agent.handle.ask(&here.host, &request, STATE_TIMEOUT).await
+    };
     let (near, far) = tokio::join!(state(from, query(from, to, Some(to))), state(to, query(to, from, None)));
     let probe = async |state: &Result<PathState, String>, here: &PathEnd, there: &PathEnd| {
         state.as_ref().ok().filter(|state| state.own.is_some())?;
         let probe = ProbeRequest { network: here.network, member: here.member.clone(), to: there.address };
-        let probe = DiagnosticRequest::Probe(probe);
-        ask::<_, _, ProbeResults>(api, here.host.clone(), probe, PROBE_TIMEOUT).await.ok()
+        api.agent.handle.ask(&here.host, &probe, PROBE_TIMEOUT).await.ok()
     };
     let (near_probes, far_probes) = tokio::join!(probe(&near, from, to), probe(&far, to, from));
     let (mut near_received, mut far_received) = (None, None);
@@ -140,7 +138,7 @@ pub(super) async fn doctor<K: Kernel, S: Store + Clone>(
     // immediately.
     api.runtime_networks.update().await;
     let here = &api.config.host;
-    let drift = ask(&api, here.clone(), DiagnosticRequest::Drift, PROBE_TIMEOUT).await;
+    let drift = api.agent.handle.ask(here, &ListDrift, PROBE_TIMEOUT).await;
     let drift = drift.unwrap_or_else(|why| vec![why]);
     let state = api.state.borrow().clone();
     let others = state.view.remaining_hosts().filter(|(host, _)| *host != here);
@@ -168,30 +166,18 @@ async fn remote_host<K: Kernel, S: Store + Clone>(
 ) -> RemoteHost {
     let clock = async {
         let (before_ns, asked) = (gossip::unix_ns(), Instant::now());
-        let theirs: i64 = ask(api, host.clone(), DiagnosticRequest::Clock, STATE_TIMEOUT).await.ok()?;
+        let theirs = api.agent.handle.ask(host, &ReadClock, STATE_TIMEOUT).await.ok()?;
         let (after_ns, took) = (gossip::unix_ns(), asked.elapsed());
         let ours = i64::try_from(before_ns.midpoint(after_ns) / 1_000_000).ok()?;
         Some((theirs - ours, u64::try_from(took.as_micros()).ok()?))
     };
     let vxlan = async {
-        let probe = DiagnosticRequest::Probe(probe?);
-        let probes = ask::<_, _, ProbeResults>(api, api.config.host.clone(), probe, PROBE_TIMEOUT);
-        probes.await.ok().map(|probes| probes.fabric)
+        api.agent.handle.ask(&api.config.host, &probe?, PROBE_TIMEOUT).await.ok().map(|probes| probes.fabric)
     };
-    let port_probe = async { api.agent.probe_ports(host, port_probe?).await };
+    let port_probe = async { api.agent.diagnosis.probe_ports(host, port_probe?).await };
     let (clock, vxlan, port_probe) = tokio::join!(clock, vxlan, port_probe);
     let (clock_ahead_ms, response_us) = clock.unzip();
     RemoteHost { host: host.clone(), clock_ahead_ms, response_us, vxlan, port_probe }
-}
-
-pub(super) async fn ask<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
-    api: &ApiState<K, S>,
-    host: HostId,
-    request: DiagnosticRequest,
-    timeout: Duration,
-) -> Result<T, String> {
-    let response = api.agent.diagnose(host, request, timeout).await?;
-    serde_json::from_slice(&response).map_err(|_| "it runs an incompatible version of warren".to_owned())
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

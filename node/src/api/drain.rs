@@ -34,7 +34,7 @@ pub(super) async fn drain<K: netplumb::Kernel, S: Store + Clone>(
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainResponse>, Error> {
     let draining = body.is_none_or(|Body(request)| request.draining);
-    api.agent.clone().set_draining(draining).await?;
+    api.agent.region.set_draining(draining).await?;
     let members = api.state.borrow().journal.live().count();
     Ok(Json(DrainResponse { draining, members, ttl_s: api.config.dns.ttl_s }))
 }

@@ -6,10 +6,10 @@ use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
 
+use crate::agent::AgentState;
+use crate::diagnosis::explain::PathEnd;
 use crate::error::Error;
-use crate::explain::PathEnd;
-use crate::projection;
-use crate::state::AgentState;
+use crate::host::projection;
 use crate::text::member_name;
 
 /// The live members that `text` names, the ready ones first.

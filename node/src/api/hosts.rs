@@ -68,6 +68,6 @@ pub(super) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(HostPath { host }): Path<HostPath>,
 ) -> Result<NoContent, Error> {
-    api.agent.clone().remove_host(host).await?;
+    api.agent.region.remove_host(host).await?;
     Ok(NoContent)
 }

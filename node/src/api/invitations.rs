@@ -63,8 +63,8 @@ pub(super) async fn invite<K: netplumb::Kernel, S: Store + Clone>(
         let message = format!("an invitation cannot admit {uses} hosts");
         return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
     }
-    let alternatives = crate::address::alternatives(&api.config, &api.state.borrow());
-    let invited = api.agent.invite(lifetime, uses, alternatives).await?;
+    let alternatives = crate::region::address::alternatives(&api.config, &api.state.borrow());
+    let invited = api.agent.issuer.invite(lifetime, uses, alternatives).await?;
     Ok(Json(Invitation {
         token: invited.token.to_string(),
         issuer: invited.token.issuer().clone(),

@@ -11,10 +11,10 @@ use resolver::{Outcome, Transport};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::agent::AgentState;
 use crate::config::Dns;
 use crate::error::Error;
-use crate::model::Entry;
-use crate::state::AgentState;
+use crate::host::model::Entry;
 
 /// The result of a DNS lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -68,7 +68,7 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let project =
         asker.and_then(|_| state.journal.live().filter(is_asker).find_map(|e| e.discovery.project.as_ref()));
     let scope = crate::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
-    let hidden = crate::projection::HiddenNames::of(&state.view, &state.journal);
+    let hidden = crate::host::projection::HiddenNames::of(&state.view, &state.journal);
     let members = state.journal.live().filter(|e| asker.is_some() && is_asker(e));
     let hidden: Vec<_> = members.flat_map(|entry| hidden.for_member(entry)).collect();
     let scope = scope.hiding(hidden.iter().map(|name| name.as_str()));

@@ -13,17 +13,18 @@ use gossip::liveness::Liveness;
 use gossip::record::{MemberState, NetworkRecord};
 use netplumb::Kernel;
 use schemars::JsonSchema;
-use serde::de::DeserializeOwned;
+
 use serde::{Deserialize, Serialize};
 
 use super::ApiState;
-use super::diagnose::ask;
+
 use super::input::Query;
-use crate::agent::DiagnosticRequest;
-use crate::allocation::networks::Networks;
+use crate::agent::HostRequest;
 use crate::error::Error;
+use crate::host::allocation::networks::Networks;
 use crate::schema;
 use crate::store::Store;
+use crate::traffic::ReportTraffic;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 
 /// Time limit for a host to read its traffic counters twice, a second apart. A reading covers every peer of every
@@ -63,10 +64,7 @@ pub(super) async fn network_map<K: Kernel, S: Store + Clone>(
 ) -> TrafficMap {
     let view = api.state.borrow().view.clone();
     let directory = Directory::new(&view, network);
-    let reports = directory
-        .hosts(None)
-        .into_iter()
-        .map(|host| ask_host(api, host, DiagnosticRequest::Traffic(network)));
+    let reports = directory.hosts(None).into_iter().map(|host| ask_host(api, host, ReportTraffic(network)));
     let (edges, gaps) = merge(&directory, join_all(reports).await);
     let record = Networks::settings(&view, network);
     let requests = record.as_ref().is_some_and(NetworkRecord::observes_requests);
@@ -115,7 +113,7 @@ pub(super) async fn requests<K: Kernel, S: Store + Clone>(
     let directory = Directory::new(&view, network);
     let pages = directory.hosts(Some(app)).into_iter().map(|host| {
         let query = LogQuery { network, app, after: positions.get(host).copied() };
-        ask_host(&api, host, DiagnosticRequest::Requests(query))
+        ask_host(&api, host, query)
     });
     let (mut requests, mut gaps, mut skipped) = (Vec::new(), Vec::new(), 0_u64);
     for (host, page) in join_all(pages).await {
@@ -196,19 +194,20 @@ fn find_network<K, S>(
 }
 
 /// Sends a request to a host. Fails immediately if the host is known to be down.
-async fn ask_host<K: Kernel, S: Store + Clone, T: DeserializeOwned>(
+async fn ask_host<K: Kernel, S: Store + Clone, R: HostRequest + Sync>(
     api: &ApiState<K, S>,
     host: &HostId,
-    request: DiagnosticRequest,
-) -> (HostId, Result<T, String>) {
+    request: R,
+) -> (HostId, Result<R::Response, String>) {
     let liveness = api.state.borrow().view.hosts.get(host).map(|host| host.liveness);
-    let response = match liveness {
-        Some(liveness @ (Liveness::Dead | Liveness::Restarting)) => {
-            Err(format!("its agent is {}", liveness.as_str()))
-        }
-        _ => ask(api, host.clone(), request, REPORT_TIMEOUT)
-            .await
-            .map_err(|why| format!("{why}; check that its agent is running, up to date and not overloaded")),
-    };
+    let response =
+        match liveness {
+            Some(liveness @ (Liveness::Dead | Liveness::Restarting)) => {
+                Err(format!("its agent is {}", liveness.as_str()))
+            }
+            _ => api.agent.handle.ask(host, &request, REPORT_TIMEOUT).await.map_err(|why| {
+                format!("{why}; check that its agent is running, up to date and not overloaded")
+            }),
+        };
     (host.clone(), response)
 }

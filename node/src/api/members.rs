@@ -16,15 +16,15 @@ use tokio::time::Instant;
 use super::ApiState;
 use super::input::{Body, Path, Query};
 use super::problems;
-use crate::agent::Propagation;
-use crate::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
+use crate::agent::AgentState;
 use crate::client::NEEDS_BRIDGE;
 use crate::config::Config;
 use crate::error::Error;
-use crate::model::Entry;
-use crate::projection;
+use crate::host::model::Entry;
+use crate::host::projection;
+use crate::members::Propagation;
+use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
 use crate::schema;
-use crate::state::AgentState;
 use crate::store::Store;
 use crate::text;
 
@@ -165,7 +165,7 @@ pub(super) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
 ) -> Result<Json<AttachResponse>, Error> {
     let started = Instant::now();
     let call = AttachRequest { network, container, options: request };
-    let attached = api.agent.clone().attach_cancellable(call).await;
+    let attached = api.agent.members.clone().attach_cancellable(call).await;
     api.metrics.attached("api", started.elapsed(), attached.is_ok());
     let (entry, applied) = attached?;
     Ok(Json(response(&api.config, &api.state.borrow(), &entry, applied)))
@@ -177,15 +177,15 @@ pub(super) async fn detach<K: netplumb::Kernel, S: Store + Clone>(
     Query(query): Query<DetachQuery>,
 ) -> Result<NoContent, Error> {
     let network_id = network.id(&api.config.region);
-    api.agent.pending_attaches.cancel(network_id, &id).await;
+    api.agent.members.cancel_attaches(network_id, &id).await;
     let entry = query.find(&api.state.borrow(), network_id, &id).cloned();
     if let Some(entry) = entry {
-        let detached = tokio::spawn(api.agent.clone().detach(entry)).await;
+        let detached = tokio::spawn(api.agent.members.clone().detach(entry)).await;
         detached.unwrap_or_else(|e| Err(Error::failed(format!("detach panicked: {e}"))))?;
         return Ok(NoContent);
     }
     let detached_unknown = match id.parse::<MemberId>() {
-        Ok(member) => api.agent.clone().detach_unknown(member).await?,
+        Ok(member) => api.agent.members.clone().detach_unknown(member).await?,
         Err(_) => false,
     };
     if detached_unknown { Ok(NoContent) } else { Err(not_found(&network, &id)) }

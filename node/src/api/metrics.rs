@@ -5,9 +5,9 @@ use netplumb::engine::EngineStatus;
 use netplumb::kernel::Traffic;
 
 use super::status::{self, NetworkClaims};
-use crate::allocation::Ledger;
+use crate::agent::AgentState;
+use crate::host::allocation::Ledger;
 use crate::metrics::{Metrics, Samples};
-use crate::state::AgentState;
 
 /// The metrics of the agent, its members and the engine.
 pub(super) fn sample(metrics: &Metrics, state: &AgentState, traffic: &[Traffic]) -> Samples {

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use super::ApiState;
 use super::input::{Body, Path};
 use super::status::NetworkClaims;
-use crate::agent::NetworkChange;
-use crate::allocation;
 use crate::error::Error;
-use crate::projection;
+use crate::host::allocation;
+use crate::host::projection;
+use crate::networks::NetworkChange;
 use crate::schema;
 use crate::store::Store;
 
@@ -176,9 +176,9 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
         ifname_prefix: checked_prefix(request.ifname_prefix)?,
         ..NetworkChange::default()
     };
-    api.agent.clone().create_network(network.clone(), subnet, request.ipv6).await?;
+    api.agent.networks.create(network.clone(), subnet, request.ipv6).await?;
     if change != NetworkChange::default() {
-        api.agent.clone().update_network(network.clone(), change).await?;
+        api.agent.networks.update(network.clone(), change).await?;
     }
     api.runtime_networks.update().await;
     Ok(Json(detail(&api, &network)?))
@@ -195,7 +195,7 @@ pub(super) async fn update<K: netplumb::Kernel, S: Store + Clone>(
     // Tell a mistyped name from a network without members here.
     detail(&api, &network)?;
     let change = NetworkChange { forward, requests, add_domains, remove_domains, ifname_prefix };
-    api.agent.clone().update_network(network.clone(), change).await?;
+    api.agent.networks.update(network.clone(), change).await?;
     Ok(Json(detail(&api, &network)?))
 }
 
@@ -222,7 +222,7 @@ pub(super) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<NoContent, Error> {
-    api.agent.clone().remove_network(network).await?;
+    api.agent.networks.remove(network).await?;
     api.runtime_networks.update().await;
     Ok(NoContent)
 }

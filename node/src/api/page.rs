@@ -175,7 +175,8 @@ pub(super) async fn page<K: Kernel, S: Store + Clone>(
         let _turn = turn;
         let state = api.state.borrow().clone();
         let scene = map.as_deref().map(|map| Scene::new(&state.view, map, query.app.as_deref()));
-        document::render(&status_of(&api), &state, scene.as_ref(), &nonce)
+        let broken_tunnels = Vec::from_iter(api.agent.diagnosis.broken_tunnels().into_keys());
+        document::render(&status_of(&api), &state, &broken_tunnels, scene.as_ref(), &nonce)
     });
     Ok((status, headers, Html(html.await.map_err(stopping)?)))
 }

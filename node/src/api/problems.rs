@@ -12,11 +12,12 @@ use gossip::view::Host;
 use tokio::time::Instant;
 
 use super::{ApiState, trust_problems};
-use crate::allocation::Ledger;
+use crate::agent::{AgentState, JournalStatus};
 use crate::config::Config;
-use crate::model::Journal;
-use crate::projection;
-use crate::state::{AgentState, JournalStatus, KernelStatus};
+use crate::host::KernelStatus;
+use crate::host::allocation::Ledger;
+use crate::host::model::Journal;
+use crate::host::projection;
 use crate::text::count;
 
 /// How long a member may take to become ready before that is a problem.
@@ -38,26 +39,21 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
 
     // Problems that make some containers unreachable.
     problems.extend(other_address_family(state, &api.config));
-    problems.extend(kernel_errors(&api.agent.kernel_status.borrow()));
+    problems.extend(kernel_errors(&api.agent.handle.kernel_status.borrow()));
+    let broken_tunnels = api.agent.diagnosis.broken_tunnels();
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
     if !is_silence_explained {
-        problems.extend(unreachable_hosts(
-            &state.view,
-            &networks,
-            &state.broken_tunnels,
-            port,
-            Instant::now(),
-        ));
+        problems.extend(unreachable_hosts(&state.view, &networks, &broken_tunnels, port, Instant::now()));
     }
-    let ports = api.agent.port_faults.of_live_hosts(&state.view).into_iter();
-    let ports = ports.filter(|(host, _)| !state.broken_tunnels.contains_key(host));
+    let ports = api.agent.diagnosis.port_faults(&state.view).into_iter();
+    let ports = ports.filter(|(host, _)| !broken_tunnels.contains_key(host));
     problems.extend(
         ports.filter_map(|(host, probe)| probe.fault(&host)).map(|(what, fix)| format!("{what}: {fix}")),
     );
     problems.extend(overlapping_networks(state));
     problems.extend(stuck_members(
         &state.journal,
-        &api.agent.kernel_status.borrow(),
+        &api.agent.handle.kernel_status.borrow(),
         gossip::unix_ns() / 1_000_000,
     ));
     problems.extend(api.findings.borrow().values().flat_map(|findings| findings.problems.clone()));
@@ -68,7 +64,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
     );
 
     // Problems that leave running containers working, but may make new ones fail.
-    let unsaved = journal(&api.agent.journal_status.borrow());
+    let unsaved = journal(&api.agent.handle.journal_status.borrow());
     problems.extend(unsaved.or_else(|| full_disk(&api.config.state_dir)));
     problems.extend(damaged_state(&api.config.state_dir));
     problems.extend(api.runtime_networks.problems.borrow().iter().cloned());
@@ -82,7 +78,7 @@ pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger:
             count(conflicts, "member")
         ));
     }
-    problems.extend(flushed_rules(state, &api.agent.kernel_status.borrow()));
+    problems.extend(flushed_rules(state, &api.agent.handle.kernel_status.borrow()));
     problems
 }
 
@@ -289,8 +285,8 @@ fn overlapping_networks(state: &AgentState) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::error::Error;
-    use crate::model::{Entry, RuntimeEndpoint};
-    use crate::projection::fixtures::{entry, view};
+    use crate::host::model::{Entry, RuntimeEndpoint};
+    use crate::host::projection::fixtures::{entry, view};
 
     #[test]
     fn a_running_container_that_has_not_joined_is_a_problem_once_it_has_failed_or_is_late() {

@@ -15,7 +15,7 @@ use super::problem::misdirected;
 use super::problems::not_ready;
 use crate::config::Config;
 use crate::error::Error;
-use crate::projection;
+use crate::host::projection;
 use crate::store::Store;
 use crate::text::printable;
 
@@ -71,7 +71,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn health<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
 ) -> (StatusCode, String) {
-    if api.agent.is_responsive(RESPONSE_TIMEOUT).await {
+    if api.agent.handle.is_responsive(RESPONSE_TIMEOUT).await {
         return (StatusCode::OK, "ok\n".into());
     }
     let text = format!("the event loop did not respond within {} s\n", RESPONSE_TIMEOUT.as_secs());

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::input::Body;
 use super::{ApiState, trust_problems};
+use crate::agent::AgentState;
+use crate::certificates::statements::{HostCertificates, hosts_losing_trust};
 use crate::error::Error;
-use crate::region::{HostCertificates, hosts_losing_trust};
 use crate::schema;
-use crate::state::AgentState;
 use crate::text::count;
 
 /// A region's certificates and revocations, as seen by the responding agent.

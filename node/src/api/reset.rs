@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::ApiState;
 use super::input::Body;
 use crate::error::Error;
-use crate::model::Entry;
+use crate::host::model::Entry;
 use crate::schema;
 use crate::store::Store;
 
@@ -44,10 +44,10 @@ pub(super) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
     let members: Vec<Entry> = api.state.borrow().journal.live().cloned().collect();
     let reset = ResetResponse { members: members.len() };
     // Detach in a separate task, so that a client that disconnects does not interrupt the reset.
-    let ended = tokio::spawn(api.agent.clone().detach_all(members)).await;
+    let ended = tokio::spawn(api.agent.members.clone().detach_all(members)).await;
     ended.unwrap_or_else(|e| Err(Error::failed(format!("reset panicked: {e}"))))?;
     if request.leave {
-        api.agent.leave().await?;
+        api.agent.region.leave().await?;
         api.runtime_networks.update().await;
     }
     Ok(Json(reset))

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::ApiState;
 use super::input::Body;
 use crate::error::Error;
-use crate::model::Entry;
+use crate::host::model::Entry;
 use crate::schema;
 use crate::store::Store;
 
@@ -61,7 +61,7 @@ pub(super) async fn rotate_keys<K: netplumb::Kernel, S: Store + Clone>(
     let members = entries.iter().map(|entry| entry.member.clone()).collect();
     // Rotate in a separate task, which continues if the caller disconnects.
     let agent = api.agent.clone();
-    let rotated = tokio::spawn(async move { agent.rotate_keys(members).await }).await;
+    let rotated = tokio::spawn(async move { agent.keys.rotate(members).await }).await;
     let rotated = rotated.map_err(|e| Error::failed(format!("the rotation failed: {e}")))?;
     let rows = entries.into_iter().zip(rotated).map(|(entry, (member, key))| KeyRow {
         member,

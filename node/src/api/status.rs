@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::input::Query;
 use super::{ApiState, problems, warnings};
-use crate::allocation::Ledger;
-use crate::allocation::ledger::AddressCounts;
 use crate::error::Error;
+use crate::host::Event;
+use crate::host::allocation::Ledger;
+use crate::host::allocation::ledger::AddressCounts;
 use crate::schema;
-use crate::state::Event;
 
 /// The state of an agent and its region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

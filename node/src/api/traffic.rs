@@ -12,9 +12,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::ApiState;
-use crate::model::Entry;
-use crate::model::Journal;
-use crate::projection;
+use crate::host::model::Entry;
+use crate::host::model::Journal;
+use crate::host::projection;
 use crate::schema;
 use crate::store::Store;
 
@@ -123,7 +123,7 @@ mod tests {
     use netplumb::state::PublicKey;
 
     use super::*;
-    use crate::projection::fixtures::{entry, pn};
+    use crate::host::projection::fixtures::{entry, pn};
 
     #[test]
     fn counters_of_a_member_are_the_sum_of_its_peers() {

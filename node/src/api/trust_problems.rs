@@ -7,7 +7,7 @@ use gossip::trust::certificate::HostCertificate;
 use gossip::view::{FIRST_RELEASE, RecordSource};
 
 use super::ApiState;
-use crate::state::AgentState;
+use crate::agent::AgentState;
 use crate::text::duration;
 
 /// These problems, and whether they explain why no other host responds.

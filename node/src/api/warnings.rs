@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{ApiState, members, region};
-use crate::allocation::Ledger;
-use crate::attach::hidden_routes;
-use crate::model::Entry;
-use crate::state::AgentState;
+use crate::agent::AgentState;
+use crate::host::allocation::Ledger;
+use crate::host::model::Entry;
+use crate::networks::subnets::hidden_routes;
 use crate::text::count;
 
 /// All warnings, each with a suggested fix.

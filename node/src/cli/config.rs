@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::address;
 use crate::config::{Config, FindAddress};
 use crate::error::{Error, ErrorKind};
+use crate::region::address;
 
 #[derive(Debug, clap::Args)]
 pub struct ConfigArgs {

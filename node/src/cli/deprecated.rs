@@ -14,7 +14,7 @@ use super::show::{self, DnsLsArgs};
 use crate::api::{NetworkRow, Status};
 use crate::client::{Client, block_on};
 use crate::error::Error;
-use crate::integrations::docker::engine::NETWORK;
+use crate::runtimes::docker::engine::NETWORK;
 
 #[derive(Debug, Subcommand)]
 pub enum DeprecatedCommand {

@@ -8,8 +8,8 @@ use super::output::Output;
 use super::show::{self, DnsLsArgs};
 use crate::api::Lookup;
 use crate::client::Client;
+use crate::client::http::segment;
 use crate::error::Error;
-use crate::http::segment;
 
 #[derive(Debug, Subcommand)]
 pub enum DnsCommand {

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::attach::Netns;
 use crate::client::block_on;
 use crate::config::DEFAULT_DOCKER_SOCKET;
 use crate::error::Error;
-use crate::integrations::docker::engine::{Container, Engine};
-use crate::integrations::podman;
+use crate::members::attach::Netns;
+use crate::runtimes::docker::engine::{Container, Engine};
+use crate::runtimes::podman;
 
 /// A container to attach.
 pub struct FoundContainer {

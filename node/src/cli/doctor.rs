@@ -1,12 +1,10 @@
 //! `warren doctor`: checks this host and its agent.
 
 pub(super) mod checks;
-pub(super) mod ports;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,15 +15,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::checks::{Finding, Health};
-use self::ports::PortOwner;
 use super::config::ConfigArgs;
 use super::output::Output;
-use crate::address;
 use crate::api::{HostDiagnosis, Status};
 use crate::certificates;
 use crate::client::Client;
 use crate::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
 use crate::error::Error;
+use crate::region::address;
+use crate::setup::ports::port_owners;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -143,44 +141,6 @@ fn free_bytes(config: &Config) -> std::io::Result<u64> {
     let there = config.state_dir.ancestors().find(|path| path.exists()).unwrap_or(&config.state_dir);
     let found = rustix::fs::statvfs(there)?;
     Ok(found.f_bavail * found.f_frsize)
-}
-
-/// The owners of a UDP port in this network namespace.
-pub(super) fn port_owners(port: u16) -> Vec<PortOwner> {
-    let table = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
-    let inodes: BTreeSet<u64> =
-        ["udp", "udp6"].iter().flat_map(|name| ports::sockets(&table(name), port)).collect();
-    if inodes.is_empty() {
-        return Vec::new();
-    }
-    let mut found: BTreeSet<PortOwner> =
-        inodes.contains(&0).then_some(PortOwner::Kernel).into_iter().collect();
-    let wanted: BTreeSet<String> =
-        inodes.iter().filter(|i| **i != 0).map(|i| format!("socket:[{i}]")).collect();
-    found.extend(
-        processes()
-            .filter(|pid| has_any(*pid, &wanted))
-            .map(|pid| PortOwner::Process { pid, name: name(pid) }),
-    );
-    if found.is_empty() {
-        found.insert(PortOwner::Hidden);
-    }
-    found.into_iter().collect()
-}
-
-fn processes() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
-fn has_any(pid: u32, sockets: &BTreeSet<String>) -> bool {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let mut links = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok());
-    links.any(|link| link.to_str().is_some_and(|link| sockets.contains(link)))
-}
-
-fn name(pid: u32) -> String {
-    fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned()
 }
 
 fn resolver(config: &Config) -> Result<Finding, Error> {

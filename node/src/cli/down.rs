@@ -1,18 +1,22 @@
 //! `warren down`: leaves the region and removes what `warren up` has created.
 
-use std::fs;
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use super::log::LogArgs;
-use super::output::Output;
-use super::reset::{self, gone};
-use super::up::{ConfigDocument, InstalledFiles, Membership, Progress, require_root, systemd};
-use crate::address;
-use crate::certificates::{CA_KEY, NEXT_CA_KEY};
-use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR, Tls};
+use super::output::{self, Output};
+use super::up::require_root;
+use crate::certificates::CA_KEY;
+use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
+use crate::daemon::log::LogArgs;
 use crate::error::Error;
+use crate::region::address;
+use crate::setup::config_document::ConfigDocument;
+use crate::setup::files::InstalledFiles;
+use crate::setup::membership::Membership;
+use crate::setup::progress::Progress;
+use crate::setup::reset::{self, remove_state};
+use crate::setup::systemd;
 use crate::text::count;
 
 #[derive(Debug, clap::Args)]
@@ -41,7 +45,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     let config = settings.check(&address::unused)?;
     let log = LogArgs::warnings();
     log.start()?;
-    let mut progress = Progress::new();
+    let mut progress = Progress::new(output::note);
     systemd::stop_failing(&mut progress)?;
     let membership = Membership::read(&config)?;
     if !args.yes {
@@ -108,19 +112,4 @@ fn confirm(losses: &[String]) -> Result<(), Error> {
         }
     }
     Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to confirm"))
-}
-
-/// Removes certificates, keys and the agent's state. Keeps a custom state directory, which may contain unrelated files.
-fn remove_state(config: &Config) -> Result<(), Error> {
-    let dir = &config.state_dir;
-    let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);
-    for file in [ca, dir.join(CA_KEY), dir.join(NEXT_CA_KEY), cert, key] {
-        gone(fs::remove_file(&file))
-            .map_err(|e| Error::failed(format!("cannot remove {}: {e}", file.display())))?;
-    }
-    if dir == Path::new(DEFAULT_STATE_DIR) {
-        gone(fs::remove_dir_all(dir))
-            .map_err(|e| Error::failed(format!("cannot remove {}: {e}", dir.display())))?;
-    }
-    Ok(())
 }

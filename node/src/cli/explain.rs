@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use super::output::{Colour, Line, Output};
 use crate::client::Client;
+use crate::client::http::segment;
+use crate::diagnosis::explain::{Explanation, PathEnd, Step, StepState};
 use crate::error::Error;
-use crate::explain::{Explanation, PathEnd, Step, StepState};
-use crate::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(

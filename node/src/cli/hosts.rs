@@ -8,8 +8,8 @@ use gossip::id::HostId;
 use super::output::Output;
 use crate::api::HostRow;
 use crate::client::Client;
+use crate::client::http::segment;
 use crate::error::Error;
-use crate::http::segment;
 
 #[derive(Debug, clap::Args)]
 pub struct HostsArgs {

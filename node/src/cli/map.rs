@@ -75,7 +75,7 @@ pub fn map(client: &Client, args: &MapArgs, out: &Output) -> Result<ExitCode, Er
         if !print(&text) || !args.follow {
             return Ok(ExitCode::SUCCESS);
         }
-        super::pause(MAP_INTERVAL);
+        crate::setup::pause(MAP_INTERVAL);
     }
 }
 
@@ -178,7 +178,7 @@ pub fn requests(client: &Client, args: &RequestsArgs, out: &Output) -> Result<Ex
             return Ok(ExitCode::SUCCESS);
         }
         (query, gaps) = (format!("&network={}&after={}", log.network, log.cursor), log.gaps);
-        super::pause(LOG_INTERVAL);
+        crate::setup::pause(LOG_INTERVAL);
     }
 }
 

@@ -13,9 +13,9 @@ use gossip::port::Port;
 use super::docker::{DockerHost, FoundContainer, podman_netns};
 use super::network::Switch;
 use super::output::{Output, note};
-use crate::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
 use crate::client::{Client, container_path, member_path};
 use crate::error::Error;
+use crate::members::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
 
 #[derive(Debug, Args)]
 pub struct AttachArgs {

@@ -7,10 +7,10 @@ use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use ipnet::Ipv4Net;
 
 use super::output::Output;
-use crate::allocation;
 use crate::api::{NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
 use crate::client::Client;
 use crate::error::Error;
+use crate::host::allocation;
 
 #[derive(Debug, clap::Args)]
 pub struct NetworkArgs {

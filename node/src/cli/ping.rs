@@ -8,9 +8,9 @@ use serde::Serialize;
 use super::output::Output;
 use crate::api::PingReply;
 use crate::client::Client;
+use crate::client::http::segment;
+use crate::diagnosis::explain::PingResult;
 use crate::error::Error;
-use crate::explain::PingResult;
-use crate::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -56,7 +56,7 @@ pub fn run(client: &Client, args: &PingArgs, out: &Output) -> Result<ExitCode, E
     let mut last = None;
     for number in 1..=args.count {
         if number > 1 {
-            super::pause(Duration::from_secs_f64(args.interval));
+            crate::setup::pause(Duration::from_secs_f64(args.interval));
         }
         let pinged: PingReply = client.get(&path)?;
         if out.is_for_people() {

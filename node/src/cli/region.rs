@@ -14,9 +14,9 @@ use clap::{Args, Subcommand};
 use gossip::id::{HostId, Region};
 use serde::Serialize;
 
-use super::certificate;
 use super::output::Output;
 use crate::certificates;
+use crate::certificates::ca_files;
 use crate::client::Client;
 use crate::error::Error;
 
@@ -96,7 +96,7 @@ pub fn run(client: &Client, command: RegionCommand, out: &Output) -> Result<Exit
 }
 
 fn init(args: &Init) -> Result<Written, Error> {
-    let expires = certificate::create_ca(&args.dir, &args.region)?;
+    let expires = ca_files::create_ca(&args.dir, &args.region)?;
     let [certificate, key] = ["ca.pem", certificates::CA_KEY].map(|file| args.dir.join(file));
     Ok(Written { region: args.region.clone(), certificate, key, expires })
 }
@@ -106,11 +106,11 @@ fn issue(args: &Issue) -> Result<Written, Error> {
         return Err(Error::invalid(format!("a host named {} would overwrite the CA's files", args.host))
             .hint("use another name"));
     }
-    let ca = certificate::open_ca(&args.dir)?;
+    let ca = ca_files::open_ca(&args.dir)?;
     let [path, key_path] = ["pem", "key"].map(|end| args.dir.join(format!("{}.{end}", args.host)));
     // With `--force`, keep the existing key, so that a running agent can use the new certificate immediately.
-    let key = if args.force { certificate::key_at(&key_path) } else { certificate::new_key(&key_path) }?;
+    let key = if args.force { ca_files::key_at(&key_path) } else { ca_files::new_key(&key_path) }?;
     let lifetime = Duration::from_secs(u64::from(args.days) * 86_400);
-    let expires = certificate::issue(&ca, &args.host, &key, lifetime, &path, args.force)?;
+    let expires = ca_files::issue(&ca, &args.host, &key, lifetime, &path, args.force)?;
     Ok(Written { region: ca.region().clone(), certificate: path, key: key_path, expires })
 }

@@ -1,22 +1,11 @@
 //! `warren reset`: removes everything the agent created on this host.
 
-use std::io;
-use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
-
-use anyhow::Context as _;
-use netplumb::plan::Prune;
-use netplumb::state::{Desired, OwnedObjects};
-use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 
 use super::config::ConfigArgs;
-use super::engine;
-use super::log::LogArgs;
-use crate::config::Config;
+use crate::daemon::log::LogArgs;
 use crate::error::Error;
-use crate::projection;
-use crate::store::{self, DirStore, Store as _};
+use crate::setup::reset::reset_host;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -36,80 +25,4 @@ pub fn run(args: ResetArgs) -> Result<ExitCode, Error> {
     args.log.start()?;
     reset_host(&args.config.load_offline()?, &args.log)?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Removes everything the agent created on this host.
-///
-/// # Errors
-/// The agent is running, or something cannot be removed.
-pub fn reset_host(config: &Config, log: &LogArgs) -> Result<(), Error> {
-    std::fs::create_dir_all(&config.run_dir)
-        .map_err(|e| Error::failed(format!("cannot create {}: {e}", config.run_dir.display())))?;
-    let _held =
-        store::lock_directory(&config.run_dir, "run_dir").map_err(|e| unusable(&config.run_dir, &e))?;
-    let store = DirStore::open(&config.state_dir).map_err(|e| unusable(&config.state_dir, &e))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
-    Ok(runtime.block_on(reset(config, &store, log))?)
-}
-
-fn unusable(dir: &Path, error: &io::Error) -> Error {
-    let dir = dir.display();
-    match error.kind() {
-        io::ErrorKind::AddrInUse => Error::conflict(format!("an agent is running in {dir}"))
-            .hint("stop the agent first: `systemctl stop warren`, or SIGTERM"),
-        io::ErrorKind::PermissionDenied => {
-            Error::permission_denied(format!("cannot change {dir}: {error}")).hint("run this as root")
-        }
-        _ => Error::failed(format!("cannot change {dir}: {error}")),
-    }
-}
-
-async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Result<()> {
-    let stored = store.load()?;
-    let engine = Arc::new(engine::find(config, log)?);
-    let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())?;
-    let mut reconciler = Reconciler::new(kernel.clone());
-    let report = reconciler
-        .reconcile(&Desired::default(), &projection::owned_objects(&stored.entries), Prune::All)
-        .await;
-    let failed = projection::DisplayNames::new(&stored.entries).errors(&report);
-    anyhow::ensure!(failed.is_empty(), "cannot remove everything, try again: {}", failed.join("; "));
-    for file in stored.entries.iter().filter_map(|entry| entry.resolv_conf.as_ref()) {
-        crate::dns::remove_name_server(file, config.dns.listen);
-    }
-    kernel.remove_orphans(&OwnedObjects::default()).await?;
-    for id in stored.items().keys() {
-        store.remove(id).await.context("cannot remove the journal")?;
-    }
-    drop((reconciler, kernel));
-    if let Some(engine) = Arc::into_inner(engine) {
-        engine.shut_down()?;
-    }
-    clear(&config.run_dir)?;
-    for file in config.cdi.iter().chain(&config.docker.plugin) {
-        gone(std::fs::remove_file(file))?;
-    }
-    tracing::info!(members = stored.entries.len(), "removed everything the agent created");
-    Ok(())
-}
-
-/// Removes the agent's and the engine's files from the run directory, and then the directory itself if it is empty.
-fn clear(run_dir: &Path) -> io::Result<()> {
-    for file in ["warren.sock", "engine.sock", "engine.lock", "lock"] {
-        gone(std::fs::remove_file(run_dir.join(file)))?;
-    }
-    gone(std::fs::remove_dir(run_dir.join("netns")))?;
-    match std::fs::remove_dir(run_dir) {
-        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-        result => gone(result),
-    }
-}
-
-/// Treats a missing file as removed.
-pub fn gone(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
 }

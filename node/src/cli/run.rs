@@ -19,9 +19,9 @@ use uuid::Uuid;
 use super::docker::FoundContainer;
 use super::members::{What, call};
 use super::output;
-use crate::attach::{Netns, ResolvConf};
 use crate::client::{Client, member_path};
 use crate::error::Error;
+use crate::members::attach::{Netns, ResolvConf};
 
 #[derive(Debug, clap::Args)]
 // Default to the process type `run`, so that a one-off command does not receive requests meant for its app.

@@ -12,7 +12,7 @@ use super::output::Output;
 use crate::api::{MemberRow, NameRow, Status};
 use crate::client::Client;
 use crate::error::Error;
-use crate::state::{Event, rfc3339};
+use crate::host::{Event, rfc3339};
 use crate::text::{count, duration};
 
 #[derive(Debug, Args)]
@@ -64,7 +64,7 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
             return Ok(ExitCode::SUCCESS);
         }
         shown = Some(last);
-        super::pause(std::time::Duration::from_secs(1));
+        crate::setup::pause(std::time::Duration::from_secs(1));
     }
 }
 

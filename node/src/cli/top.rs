@@ -59,7 +59,7 @@ pub fn run(client: &Client, args: &TopArgs, out: &Output) -> Result<ExitCode, Er
     let redraws = !args.once && out.is_for_people() && io::stdout().is_terminal();
     let mut last = read(client)?;
     loop {
-        super::pause(Duration::from_secs_f64(args.interval));
+        crate::setup::pause(Duration::from_secs_f64(args.interval));
         let next = read(client)?;
         let frame = frame(&last.exchange, &next.exchange, next.at - last.at);
         let lines = out.lines(&frame, frame.host.as_str(), || text(&frame));

@@ -1,6 +1,6 @@
 use super::zones::{RECENT, RECENT_TTL_S};
 use super::*;
-use crate::projection::fixtures::{entry, pn, view};
+use crate::host::projection::fixtures::{entry, pn, view};
 use gossip::Liveness;
 use gossip::record::Toggle;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};

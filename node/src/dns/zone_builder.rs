@@ -8,8 +8,8 @@ use gossip::id::{Name, NetworkId};
 use ipnet::Ipv4Net;
 use resolver::{MutableZone, Zone, ZoneError, ZoneMember};
 
-use crate::allocation::{ChangedMembers, Ledger};
-use crate::projection;
+use crate::host::allocation::{ChangedMembers, Ledger};
+use crate::host::projection;
 
 pub(super) struct ZoneBuilder {
     network: NetworkId,

@@ -10,9 +10,9 @@ use resolver::Zone;
 use tokio::time::Instant;
 
 use super::zone_builder::ZoneBuilder;
-use crate::allocation::{ChangedMembers, ChangedNetworks, DEFAULT_SUBNET, Ledger};
 use crate::config::Dns;
-use crate::model::Journal;
+use crate::host::allocation::{ChangedMembers, ChangedNetworks, DEFAULT_SUBNET, Ledger};
+use crate::host::model::Journal;
 
 /// How long a network counts as recently changed. Further changes are likely during this period, because a redeploy
 /// takes time.

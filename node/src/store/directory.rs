@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::file::{Durability, create_directory, remove, replace};
 use super::{DockerNetwork, Store, StoredState};
-use crate::model::{Item, ItemId};
-use crate::state::Event;
+use crate::host::Event;
+use crate::host::model::{Item, ItemId};
 
 /// The file that stores the other hosts of the region.
 const VIEW: &str = "view.json";

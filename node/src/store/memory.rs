@@ -11,8 +11,8 @@ use gossip::trust::Statements;
 use tokio::time::Instant;
 
 use super::{DockerNetwork, Store, StoredState};
-use crate::model::{Item, ItemId};
-use crate::state::Event;
+use crate::host::Event;
+use crate::host::model::{Item, ItemId};
 
 /// A store in memory. Clones share their contents, so that a restarted agent finds them.
 #[derive(Debug, Clone, Default)]

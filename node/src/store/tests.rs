@@ -11,10 +11,10 @@ use gossip::{Liveness, View};
 
 use super::file::{Durability, replace};
 use super::{DirStore, MemoryStore, Store};
-use crate::agent::Agent;
-use crate::agent::fixtures::{agent, kernel};
-use crate::model::{Entry, Item};
-use crate::projection::fixtures;
+use crate::daemon::Agent;
+use crate::daemon::fixtures::{agent, kernel};
+use crate::host::model::{Entry, Item};
+use crate::host::projection::fixtures;
 
 #[tokio::test]
 async fn a_docker_network_is_found_by_its_id_and_no_id_names_another_file() {
@@ -202,7 +202,7 @@ async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() 
     let start = || agent(&network, 1, &kernel, store.clone(), gossip::unix_ns);
     let dead: HostId = "host-2".parse().unwrap();
     let shows = async |agent: &Agent<_, _>, condition: &dyn Fn(&View) -> bool| {
-        let mut state = agent.state.clone();
+        let mut state = agent.handle.state.clone();
         let shown = state.wait_for(|state| state.generation > 0 && condition(&state.view));
         tokio::time::timeout(Duration::from_secs(120), shown).await.expect("the view matches").unwrap();
     };
@@ -210,21 +210,25 @@ async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() 
 
     let first = start().await;
     let second =
-        agent(&network, 2, &crate::agent::fixtures::kernel(2), MemoryStore::default(), gossip::unix_ns).await;
+        agent(&network, 2, &crate::daemon::fixtures::kernel(2), MemoryStore::default(), gossip::unix_ns)
+            .await;
     shows(&first, &|view| liveness(view) == Some(Liveness::Alive)).await;
     drop(second);
     shows(&first, &|view| liveness(view) == Some(Liveness::Dead)).await;
     store.set_full(true);
-    let unsaved = first.handle.clone().remove_host(dead.clone()).await.unwrap_err();
+    let unsaved = first.region.remove_host(dead.clone()).await.unwrap_err();
     assert!(unsaved.message.contains("a restart of the agent undoes it"), "{unsaved}");
     store.set_full(false);
     let mut disk = first.handle.journal_status.clone();
     disk.wait_for(|status| status.failed.is_empty()).await.unwrap();
-    first.handle.clone().remove_host(dead.clone()).await.unwrap();
+    first.region.remove_host(dead.clone()).await.unwrap();
     drop(first);
 
     let restarted = start().await;
     shows(&restarted, &|view| view.removed_hosts.contains_key(&dead)).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(restarted.state.borrow().view.removed_hosts.contains_key(&dead), "the removal is permanent");
+    assert!(
+        restarted.handle.state.borrow().view.removed_hosts.contains_key(&dead),
+        "the removal is permanent"
+    );
 }

@@ -10,7 +10,7 @@ use gossip::record::{MemberRecord, MemberState};
 use netplumb::state::PublicKey;
 
 use super::map::Workload;
-use crate::projection::address6;
+use crate::host::projection::address6;
 
 /// A member as one end of a connection.
 #[derive(Debug, Clone, PartialEq)]

@@ -19,10 +19,10 @@ use super::log::{LogPage, LogQuery};
 use super::report::HostReport;
 use super::tally::{MemberReading, SocketSummary, Tally};
 use super::tap::Tap;
+use crate::agent::AgentState;
+use crate::host::model::Entry;
+use crate::host::projection;
 use crate::metrics::Samples;
-use crate::model::Entry;
-use crate::projection;
-use crate::state::AgentState;
 
 /// How long a reading is reused, regardless of the number of callers.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use super::directory::Party;
 use super::exchanges::Exchanges;
 use super::sampling::Sampling;
 use super::tally::Tally;
-use crate::state::AgentState;
+use crate::agent::AgentState;
 
 /// The pause between two batches. The kernel timestamps each segment, so the pause does not affect measured durations.
 const PAUSE: Duration = Duration::from_millis(20);

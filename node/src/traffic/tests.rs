@@ -18,9 +18,9 @@ use super::directory::Party;
 use super::exchanges::Exchange;
 use super::tally::{MemberReading, Tally};
 use super::*;
+use crate::host::model::Entry;
+use crate::host::projection::fixtures::{entry, pn, view};
 use crate::metrics::{Metrics, Samples};
-use crate::model::Entry;
-use crate::projection::fixtures::{entry, pn, view};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 240, 0, 2);
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gossip::id::HostId;
 use gossip::record::{COUNTER_MAX, NetworkRecord};
 use gossip::{NodeRequest, View};
-use node::allocation::{AllocationRequest, AllocationResponse};
+use node::host::allocation::{AllocationRequest, AllocationResponse};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{mpsc, watch};
 

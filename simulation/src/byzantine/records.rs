@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use gossip::View;
 use gossip::id::{AppId, NetworkId};
 use gossip::record::{MemberRecord, MemberState, PublicKey, Record};
-use node::allocation::DEFAULT_SUBNET;
+use node::host::allocation::DEFAULT_SUBNET;
 use rand::seq::IteratorRandom as _;
 
 use crate::operation::StolenResource;

@@ -14,11 +14,11 @@ use gossip::{Counters, Identity};
 use netplumb::MemoryKernel;
 use netplumb::error::Error;
 use netplumb::state::{Guard, Vtep};
-use node::agent::Agent;
-use node::attach::{AttachOptions, AttachRequest, Netns};
+use node::agent::AgentState;
 use node::config::{Config, Thresholds};
-use node::projection::LocalHost;
-use node::state::AgentState;
+use node::daemon::Agent;
+use node::host::projection::LocalHost;
+use node::members::attach::{AttachOptions, AttachRequest, Netns};
 use node::store::MemoryStore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -256,7 +256,7 @@ impl Host {
 
     /// The state of the agent. `None` if no agent is running.
     pub fn agent_state(&self) -> Option<AgentState> {
-        self.agent.as_ref().map(|running| running.agent.state.borrow().clone())
+        self.agent.as_ref().map(|running| running.agent.handle.state.borrow().clone())
     }
 
     /// How long a new agent may wait before it joins: after three starts within a minute it waits 5 s, then 10 s and so

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
-use node::state::AgentState;
+use node::agent::AgentState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use gossip::id::{AppId, MemberId, NetworkId, ProcessType};
 use gossip::record::PublicKey;
-use node::attach::AttachRequest;
 use node::error::Error;
-use node::model::Entry;
+use node::host::model::Entry;
+use node::members::attach::AttachRequest;
 use tokio::time::Instant;
 
 use super::{COOL_DOWN, Host};

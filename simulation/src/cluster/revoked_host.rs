@@ -25,12 +25,12 @@ impl Cluster {
     pub(crate) async fn publish_revocation(&mut self, by: usize, id: &HostId) -> anyhow::Result<()> {
         let now_ns = (self.hosts[by].clock.wall())();
         let revoking = running_agent(&mut self.hosts, by)?;
-        let view = revoking.agent.state.borrow().view.clone();
+        let view = revoking.agent.handle.state.borrow().view.clone();
         let key = view.hosts.get(id).and_then(|host| host.records.seal.as_ref()?.key());
         let (trust, key) = (revoking.identity.trust.clone(), key.context("the host is unknown")?);
         let now = Duration::from_nanos(now_ns).as_secs().cast_signed();
         let authority = memory::authority(&self.region);
-        let statements = node::region::revoke(&trust.current(), &authority, id, key, now)?;
+        let statements = node::certificates::statements::revoke(&trust.current(), &authority, id, key, now)?;
         self.trace.add(format_args!("{id} is revoked"));
         // This notifies the agent's gossip task, which may run on another thread.
         self.shards.of(by).within(async { trust.merge(&statements) }).await.context("invalid statement")?;

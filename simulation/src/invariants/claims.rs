@@ -181,7 +181,7 @@ pub fn check_equal_views(cluster: &Cluster) -> anyhow::Result<()> {
     let known: BTreeSet<&HostId> = cluster.hosts.iter().map(|host| &host.id).collect();
     let expected = records(&first_state.view, &known);
     let different =
-        |(_, _, state): &&(usize, _, node::state::AgentState)| !are_equal(&first_state.view, &state.view);
+        |(_, _, state): &&(usize, _, node::agent::AgentState)| !are_equal(&first_state.view, &state.view);
     for (_, host, state) in others.iter().filter(different) {
         let found = records(&state.view, &known);
         let (first, host) = (first.label(), host.label());

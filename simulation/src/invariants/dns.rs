@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
-use node::model::Entry;
-use node::state::AgentState;
+use node::agent::AgentState;
+use node::host::model::Entry;
 
 use super::check_each_agent;
 use crate::cluster::{Cluster, HostState};

@@ -12,8 +12,8 @@ use netplumb::kernel::Kernel as _;
 use netplumb::observed::{ObservedNetwork, ObservedPeer};
 use netplumb::plan::{Prune, diff};
 use netplumb::state::{PublicKey, SmallSet, Vtep};
-use node::allocation::Ledger;
-use node::projection;
+use node::host::allocation::Ledger;
+use node::host::projection;
 
 use super::check_each_agent;
 use crate::cluster::{Cluster, Host};

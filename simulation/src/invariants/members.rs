@@ -10,8 +10,8 @@ use gossip::id::MemberId;
 use gossip::record::MemberState;
 use netplumb::observed::Observed;
 use netplumb::state::PublicKey;
-use node::model::{Entry, Item};
-use node::state::AgentState;
+use node::agent::AgentState;
+use node::host::model::{Entry, Item};
 use tokio::time::Instant;
 
 use super::claims::undisturbed_since;

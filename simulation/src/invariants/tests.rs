@@ -6,7 +6,7 @@ use gossip::id::{AppId, MemberId, NetworkId};
 use netplumb::observed::{Observed, port_name};
 use netplumb::state::Vtep;
 use node::error::{Error, ErrorKind};
-use node::projection;
+use node::host::projection;
 use tokio::time::{Instant, sleep};
 
 use super::{Invariant, check_all, check_cooled_down, check_quiet, kernels, packets};

@@ -9,7 +9,7 @@ use gossip::View;
 use gossip::id::NetworkId;
 use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
-use node::state::AgentState;
+use node::agent::AgentState;
 use resolver::Zone;
 
 use super::{address_holders, ordinal_holders, ordinal_of};

@@ -13,11 +13,11 @@ use gossip::liveness::Liveness;
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey};
 use gossip::view::{Host, HostRecords, RecordSource};
 use netplumb::state::{Guard, Vtep};
-use node::allocation::allocator::{AddressRequirement, OrdinalRequirement};
-use node::allocation::{
+use node::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
+use node::host::allocation::{
     Allocator, Attempt, Coordinators, DEFAULT_SUBNET, Grants, Ledger, Requirements, ViewChanges,
 };
-use node::projection::{self, LocalHost};
+use node::host::projection::{self, LocalHost};
 use tests::wait::clock;
 use tokio::time::Instant;
 

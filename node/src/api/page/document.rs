@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
 
 use super::markup::{Tone, escape, prose, section};
 use super::network;
 use super::scene::{Scene, members, network_name};
+use crate::agent::AgentState;
 use crate::api::status::Status;
-use crate::http::segment;
-use crate::state::AgentState;
+use crate::client::http::segment;
 use crate::text::count;
 
 const STYLE: &str = include_str!("page.css");
@@ -19,7 +20,13 @@ const SCRIPT: &str = include_str!("page.js");
 const EVENTS_MAX: usize = 8;
 
 /// Renders the page. `nonce` must match the script nonce in the content security policy.
-pub(super) fn render(status: &Status, state: &AgentState, scene: Option<&Scene>, nonce: &str) -> String {
+pub(super) fn render(
+    status: &Status,
+    state: &AgentState,
+    broken_tunnels: &[HostId],
+    scene: Option<&Scene>,
+    nonce: &str,
+) -> String {
     let health = match status.problems.len() {
         _ if !status.ready => Tone::Bad.badge("agent not ready"),
         0 => Tone::Ok.badge("agent ready"),
@@ -30,7 +37,7 @@ pub(super) fn render(status: &Status, state: &AgentState, scene: Option<&Scene>,
         to_do("problems", "To do, most important first", &status.problems),
         networks(status, &state.view, scene),
         scene.map_or_else(|| section("map", "No network found", "", missing), network::render),
-        hosts(state),
+        hosts(state, broken_tunnels),
         to_do("warnings", "Warnings", &status.warnings),
         events(state),
     ];
@@ -83,11 +90,11 @@ fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
 }
 
 /// All hosts, the unhealthy ones first.
-fn hosts(state: &AgentState) -> String {
+fn hosts(state: &AgentState, broken_tunnels: &[HostId]) -> String {
     let tiles = state.view.remaining_hosts().map(|(id, host)| {
         let (tone, health) = match host.liveness {
             liveness if !liveness.is_up() => (Tone::Bad, liveness.as_str()),
-            _ if state.broken_tunnels.contains_key(id) => (Tone::Bad, "tunnel down"),
+            _ if broken_tunnels.contains(id) => (Tone::Bad, "tunnel down"),
             _ if host.records.host.draining => (Tone::Warn, "draining"),
             Liveness::Alive => (Tone::Ok, "alive"),
             liveness => (Tone::Warn, liveness.as_str()),

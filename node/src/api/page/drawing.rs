@@ -3,7 +3,7 @@
 use super::layout::{Slot, Spacing, arrange};
 use super::markup::{Tone, escape};
 use super::scene::{Scene, fault, is_idle, magnitude, volume};
-use crate::http::segment;
+use crate::client::http::segment;
 use crate::traffic::{Edge, Workload};
 
 /// The height of a node. All lengths in this file are in pixels.

@@ -2,7 +2,7 @@
 
 use super::markup::{Tone, escape, prose, table};
 use super::scene::fault;
-use crate::explain::{Explanation, Step, StepState};
+use crate::diagnosis::explain::{Explanation, Step, StepState};
 use crate::traffic::Edge;
 
 pub(super) fn render(edge: &Edge, Explanation { from, to, steps, .. }: &Explanation) -> String {

@@ -3,7 +3,7 @@
 use super::drawing::{NARROW, WIDE};
 use super::markup::{Tone, escape, number, prose, section, table};
 use super::scene::{Scene, fault, is_idle};
-use crate::http::segment;
+use crate::client::http::segment;
 use crate::text::{count, member_name, milliseconds, rate};
 use crate::traffic::Edge;
 

@@ -9,7 +9,7 @@ use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
 
 use super::markup::{Tone, escape, number};
-use crate::http::segment;
+use crate::client::http::segment;
 use crate::text::{count, rate};
 use crate::traffic::{Edge, TrafficMap, Workload};
 

@@ -5,7 +5,7 @@ use gossip::{Liveness, View};
 
 use super::markup::Tone;
 use super::*;
-use crate::projection::fixtures::{entry, pn, view};
+use crate::host::projection::fixtures::{entry, pn, view};
 use crate::traffic::{Gap, Workload};
 
 fn edge(from: &str, to: &str) -> Edge {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use gossip::trust::certificate::Validity;
 use serde::Serialize;
 
-use super::ports::PortOwner;
 use crate::api::{HostDiagnosis, RemoteHost, Status};
 use crate::certificates;
+use crate::diagnosis::explain::PingResult;
+use crate::diagnosis::port_probe::PortProbe;
 use crate::error::Error;
-use crate::explain::PingResult;
-use crate::port_probe::PortProbe;
+use crate::setup::ports::PortOwner;
 use crate::text::duration;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.

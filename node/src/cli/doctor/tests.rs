@@ -1,9 +1,9 @@
 use gossip::trust::certificate::Validity;
 
 use super::checks::*;
-use super::ports::{PortOwner, sockets};
 use crate::api::{HostDiagnosis, RemoteHost};
-use crate::explain::PingResult;
+use crate::diagnosis::explain::PingResult;
+use crate::setup::ports::{PortOwner, sockets};
 
 #[test]
 fn old_kernels_fail() {

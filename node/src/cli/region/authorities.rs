@@ -15,14 +15,14 @@ use serde::Serialize;
 
 use super::signing::{SigningArgs, publish};
 use crate::api::{RegionDetail, Status};
+use crate::certificates::ca_files::{CA_LIFETIME, key_at, valid_for};
+use crate::certificates::statements::{add_issuer, drop_retiring, retire_issuer, start_rotation};
 use crate::certificates::{self, CA_KEY, NEXT_CA_KEY};
-use crate::cli::certificate::{CA_LIFETIME, key_at, valid_for};
-use crate::cli::output::Output;
-use crate::cli::pause;
-use crate::cli::up::Progress;
+use crate::cli::output::{self, Output};
 use crate::client::Client;
 use crate::error::Error;
-use crate::region::{add_issuer, drop_retiring, retire_issuer, start_rotation};
+use crate::setup::pause;
+use crate::setup::progress::Progress;
 use crate::text::count;
 
 /// How often to check whether the hosts have renewed their certificates.
@@ -133,7 +133,7 @@ fn current_region(client: &Client) -> Result<RegionDetail, Error> {
 
 /// Waits for the renewals and drops the retiring authorities. Returns the hosts that `--force` has left behind.
 fn complete(client: &Client, args: &RetireArgs) -> Result<Vec<HostId>, Error> {
-    let mut progress = Progress::new();
+    let mut progress = Progress::new(output::note);
     while progress.elapsed() < Duration::from_secs(args.wait) {
         match current_region(client)?.awaiting_renewal.len() {
             0 => break,

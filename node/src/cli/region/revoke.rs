@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use super::signing;
 use crate::api::RegionDetail;
+use crate::certificates::statements::{hosts_losing_trust, revoke};
 use crate::cli::output::Output;
 use crate::client::Client;
 use crate::error::Error;
-use crate::region::{hosts_losing_trust, revoke};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -8,7 +8,7 @@ use crate::api::RegionDetail;
 use crate::cli::output::{Output, columns};
 use crate::client::Client;
 use crate::error::Error;
-use crate::state::rfc3339;
+use crate::host::rfc3339;
 
 pub fn run(client: &Client, out: &Output) -> Result<ExitCode, Error> {
     let region: RegionDetail = client.get("/v1/region")?;

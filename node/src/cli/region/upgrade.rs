@@ -10,10 +10,10 @@ use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{first_release_name, from_pem_file};
 
 use super::HOST_DAYS;
-use crate::cli::certificate;
+use crate::certificates::ca_files;
 use crate::cli::output::Output;
-use crate::cli::reset::gone;
 use crate::error::Error;
+use crate::setup::gone;
 
 /// The subdirectory that keeps the old files.
 const OLD: &str = "0.1.0";
@@ -43,13 +43,13 @@ pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, 
     let failed = |error: io::Error| {
         Error::failed(format!("cannot change {}: {error}", dir.display())).hint("run this again")
     };
-    certificate::create_directory(&old)?;
+    ca_files::create_directory(&old)?;
     for file in pem_files(dir).map_err(failed)?.iter().filter(|file| !old.join(file).exists()) {
         fs::hard_link(dir.join(file), old.join(file)).map_err(failed)?;
     }
     gone(fs::remove_dir_all(&new)).map_err(failed)?;
-    certificate::create_ca(&new, &region)?;
-    let ca = certificate::open_ca(&new)?;
+    ca_files::create_ca(&new, &region)?;
+    let ca = ca_files::open_ca(&new)?;
     let files = pem_files(&old).map_err(failed)?;
     let hosts = files
         .iter()
@@ -57,9 +57,9 @@ pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, 
         .filter_map(|file| Some((file, name_in(&old.join(file))?.parse::<HostId>().ok()?)));
     let mut upgraded = Vec::new();
     for (file, host) in hosts {
-        let key = certificate::new_key(&new.join(file).with_extension("key"))?;
+        let key = ca_files::new_key(&new.join(file).with_extension("key"))?;
         let lifetime = Duration::from_secs(u64::from(HOST_DAYS) * 86_400);
-        certificate::issue(&ca, &host, &key, lifetime, &new.join(file), false)?;
+        ca_files::issue(&ca, &host, &key, lifetime, &new.join(file), false)?;
         upgraded.push(host.to_string());
     }
     // The CA goes last: as long as the old one is in place, the command can be repeated.

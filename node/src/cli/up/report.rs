@@ -8,16 +8,18 @@ use std::time::Duration;
 use gossip::id::HostId;
 use serde::Serialize;
 
-use super::config_document::ConfigDocument;
-use super::paths::{self, Paths};
-use super::progress::Progress;
-use crate::address;
 use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
+use crate::cli::invite;
 use crate::cli::output::{self, Output};
-use crate::cli::{invite, pause, service};
 use crate::client::Client;
 use crate::config::{Config, DEFAULT_PATH};
+use crate::daemon::service;
 use crate::error::{Error, ErrorKind};
+use crate::region::address;
+use crate::setup::config_document::ConfigDocument;
+use crate::setup::paths::{self, Paths};
+use crate::setup::pause;
+use crate::setup::progress::Progress;
 use crate::text::count;
 
 /// How long the agent may take to become ready.

@@ -15,11 +15,12 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use netplumb::MemoryKernel;
 use netplumb::state::NetnsRef;
-use node::agent::{self, Agent, Environment};
-use node::attach::{AttachOptions, AttachRequest, Netns};
 use node::config::Config;
+use node::daemon;
+use node::daemon::{Agent, Environment};
 use node::dns::DnsSockets;
-use node::model::Entry;
+use node::host::model::Entry;
+use node::members::attach::{AttachOptions, AttachRequest, Netns};
 use node::store::DirStore;
 use resolver::Sockets;
 use tests::ids::{AP, PN, PN2, name};
@@ -168,7 +169,7 @@ impl SimulatedHost {
     /// Waits until the agent sees `n` hosts as up, including its own.
     fn wait_hosts(&self, n: usize) {
         eventually(seconds(20), &format!("{} sees {n} hosts", self.name), || {
-            let seen = self.agent().state.borrow().view.hosts_up().count();
+            let seen = self.agent().handle.state.borrow().view.hosts_up().count();
             want(seen == n, seen)
         });
     }
@@ -188,7 +189,7 @@ async fn start(
     let store = DirStore::open(&config.state_dir)?;
     let clock = Arc::new(gossip::unix_ns);
     let boot = "demo".into();
-    agent::start(
+    daemon::start(
         config,
         Environment {
             transport: Arc::new(wire),
@@ -232,7 +233,7 @@ fn attach(hosts: &Hosts, host: &SimulatedHost, container: &str, network: &str, p
         container: container.into(),
         options,
     };
-    let attached = hosts.runtime.block_on(host.agent().handle.clone().attach(call));
+    let attached = hosts.runtime.block_on(host.agent().members.clone().attach(call));
     let (entry, _) = attached.unwrap_or_else(|refusal| panic!("{container} cannot join: {refusal}"));
     let server = host.servers.lock().get(&netns.cookie).copied();
     Member { entry, server: server.expect("a member has a name server") }

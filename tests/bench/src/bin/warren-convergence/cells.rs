@@ -12,7 +12,7 @@ use gossip::id::{HostId, NetworkId};
 use gossip::memory::Link;
 use gossip::record::{MemberState, NetworkRecord, Record};
 use gossip::{Change, KnownHost, View};
-use node::allocation::DEFAULT_SUBNET;
+use node::host::allocation::DEFAULT_SUBNET;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use tokio::time::{Instant, sleep};
 

@@ -137,7 +137,13 @@ impl GossipCluster {
         let key = key.with_context(|| format!("{} has no records from {host}", by.id))?;
         let (trust, authority) = (&by.identity.trust, gossip::memory::authority(&self.region));
         let now = Duration::from_nanos((self.clock)()).as_secs().cast_signed();
-        trust.merge(&node::region::revoke(&trust.current(), &authority, host, key, now)?)?;
+        trust.merge(&node::certificates::statements::revoke(
+            &trust.current(),
+            &authority,
+            host,
+            key,
+            now,
+        )?)?;
         Ok(())
     }
 

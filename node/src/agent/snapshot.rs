@@ -1,0 +1,70 @@
+//! The state that the agent shows to features, the API and the runtime integrations. Pure.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use gossip::View;
+use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::record::Key;
+use resolver::Zone;
+
+use crate::host::allocation::Ledger;
+use crate::host::model::Journal;
+use crate::host::{Event, HostFacts, HostState};
+
+/// The state of a running agent at one moment.
+#[derive(Clone)]
+pub struct AgentState {
+    /// The region as this host sees it.
+    pub view: Arc<View>,
+    /// The same as gossip has merged it, with the late claims.
+    pub(crate) gossiped: Arc<View>,
+    /// This host's members.
+    pub journal: Arc<Journal>,
+    /// DNS zones of the networks with members here.
+    pub zones: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
+    /// This host's generation; 0 until it has joined.
+    pub generation: u64,
+    /// Why this host has not joined the region; none if it has.
+    pub not_joined: Option<String>,
+    /// The last few hundred events, oldest first.
+    pub events: Arc<VecDeque<Event>>,
+    /// This host's records that could not be published, with the reasons.
+    pub unpublished: BTreeMap<Key, String>,
+    /// Hosts that claim a resource that another member holds, each with an example. The view excludes these claims.
+    pub rejected_claims: BTreeMap<HostId, String>,
+    /// Members that have lost their address or ordinal in a conflict.
+    pub(crate) losers: BTreeSet<MemberId>,
+    /// The revision of the desired kernel state that follows from this snapshot.
+    pub(crate) kernel_revision: u64,
+    /// MTU of every member's interface, in bytes.
+    pub mtu: u32,
+    /// Underlay, clock and certificate of this host.
+    pub host: HostFacts,
+}
+
+impl AgentState {
+    /// A snapshot of a host that has published nothing and serves no names.
+    pub(super) fn of(local: &HostState) -> AgentState {
+        AgentState {
+            view: local.view.clone(),
+            gossiped: local.gossiped.clone(),
+            journal: local.journal.clone(),
+            zones: Arc::default(),
+            generation: 0,
+            not_joined: local.absence(),
+            events: local.events.log(),
+            unpublished: BTreeMap::new(),
+            rejected_claims: local.conflicts.rejected.clone(),
+            losers: local.conflicts.losers.clone(),
+            kernel_revision: local.desired.target.revision,
+            mtu: netplumb::state::wg_mtu(local.desired.mtu),
+            host: local.facts.clone(),
+        }
+    }
+
+    /// Who holds which resources in the view.
+    pub fn ledger(&self) -> Ledger {
+        Ledger::from_view(&self.view)
+    }
+}

@@ -1,0 +1,291 @@
+//! Issues certificates to invited hosts, and renews the certificates of existing hosts before they expire.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use gossip::id::HostId;
+use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, Token};
+use gossip::trust::Untrusted;
+use gossip::trust::certificate::{CertificateDer, HostCertificate};
+use gossip::trust::statement::{self, Signed};
+use gossip::{Identity, unix_s};
+use rand::seq::SliceRandom as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::Certificates;
+use super::names::HostNames;
+use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
+use crate::error::Error;
+use crate::host::model::ItemId;
+use crate::host::{EventKind, HostState};
+
+/// How long another host may take to issue a certificate.
+pub(crate) const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of seed addresses sent to a new host.
+const SEEDS_MAX: usize = 5;
+/// Maximum number of hosts in a token.
+const TOKEN_HOSTS_MAX: usize = 3;
+/// Longest time between two expiry checks, in seconds. Kept short because the wall clock may jump.
+const PAUSE_S: i64 = 60;
+/// A failed renewal is retried within `1 / RETRY_PART` of the certificate's remaining lifetime.
+const RETRY_PART: i64 = 20;
+
+/// A request to an issuer.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum CertificateRequest {
+    /// A signed [`JoinRequest`] from a host without a certificate. Any host may relay it to the issuer.
+    Join(Signed),
+    /// The chain of a certificate to renew. Any host may request this, because a certificate is useless without its
+    /// key.
+    Renew(
+        #[serde(serialize_with = "statement::encode", deserialize_with = "statement::decode")]
+        Vec<CertificateDer<'static>>,
+    ),
+}
+
+impl HostRequest for CertificateRequest {
+    const NAME: &'static [&'static str] = &["certificate"];
+    type Response = Result<IssuedCertificate, JoinRefused>;
+}
+
+/// A new invitation.
+#[derive(Debug, Clone)]
+pub struct NewInvitation {
+    /// The secret that a new host needs.
+    pub token: Token,
+    /// When the invitation expires, in seconds since 1970.
+    pub expires: i64,
+}
+
+/// This host as an issuer of certificates, which it is if it has the key of one.
+#[derive(Clone)]
+pub struct Issuer {
+    handle: Handle,
+    /// None in a simulation.
+    certificates: Option<Certificates>,
+}
+
+impl Issuer {
+    pub(crate) fn start(
+        handle: &Handle,
+        registry: &mut Registry,
+        certificates: Option<Certificates>,
+    ) -> Issuer {
+        if let Some(certificates) = &certificates {
+            registry.spawn(renew_certificate(certificates.clone(), handle.clone()));
+            registry.spawn(follow_view(certificates.clone(), handle.clone()));
+        }
+        let issuer = Issuer { handle: handle.clone(), certificates };
+        registry.answer(&issuer, async |issuer: Issuer, _, request| Some(issuer.issue(request).await));
+        issuer
+    }
+
+    /// Invites hosts to the region. The token also lists the `alternatives` to this host's address.
+    ///
+    /// # Errors
+    /// This host cannot issue certificates, or the invitation cannot be written to disk.
+    pub async fn invite(
+        &self,
+        lifetime: Duration,
+        uses: usize,
+        alternatives: Vec<SocketAddr>,
+    ) -> Result<NewInvitation, Error> {
+        let ca = match &self.certificates {
+            Some(certificates) if certificates.authority()?.is_some() => certificates.ca(),
+            _ => None,
+        };
+        let Some(ca) = ca else {
+            let issuers = self.handle.change(|local| issuers(local)).await?;
+            let names: Vec<&str> = issuers.iter().map(HostId::as_str).collect();
+            let hint = match names.is_empty() {
+                true => {
+                    "start an issuer that is down, copy ca.key to this host's state directory, or issue a certificate with `warren region issue`"
+                        .to_owned()
+                }
+                false => format!("run `warren invite` on {}", names.join(" or ")),
+            };
+            return Err(Error::conflict("this host cannot issue certificates").hint(hint));
+        };
+        let expires = unix_s() + lifetime.as_secs().cast_signed();
+        let token = self.handle.change(move |local| invite(local, &ca, expires, uses, alternatives)).await?;
+        self.handle.wait_for_disk(ItemId::Invitations).await?;
+        Ok(NewInvitation { token, expires })
+    }
+
+    /// Issues a certificate, with this host as the issuer.
+    async fn issue(&self, request: CertificateRequest) -> Result<IssuedCertificate, JoinRefused> {
+        let here = self.handle.host.clone();
+        let failed =
+            |error: Error| JoinRefused::IssuerUnreachable { issuer: here.clone(), error: error.message };
+        let certificates = self.certificates.as_ref();
+        let authority = certificates.map(|of| of.authority()).transpose().map_err(failed)?.flatten();
+        let (Some(certificates), Some(authority)) = (certificates, authority) else {
+            let others = self.handle.change(|local| issuers(local)).await.map_err(failed)?;
+            return Err(JoinRefused::NoIssuer { issuer: here, others });
+        };
+        let (identity, trust) = (certificates.identity.clone(), certificates.identity.trust.current());
+        let (host, key) = match request {
+            CertificateRequest::Join(signed) => {
+                let request = JoinRequest::verify(&signed).ok_or(JoinRefused::Altered)?;
+                let (host, key) = (request.wanted.host.clone(), request.key);
+                self.handle
+                    .change(move |local| redeem(local, &identity, &request))
+                    .await
+                    .map_err(failed)??;
+                (host, key)
+            }
+            CertificateRequest::Renew(chain) => {
+                let (certificate, issuers) = chain.split_first().ok_or(JoinRefused::Altered)?;
+                let host = trust.verify(certificate, issuers, unix_s()).map_err(|error| match error {
+                    Untrusted::Revoked(revocation) => JoinRefused::Revoked { host: revocation.host },
+                    _ => JoinRefused::Altered,
+                })?;
+                let (name, key) = (host.host.clone(), host.key);
+                self.handle
+                    .change(move |local| HostNames { local, identity: &identity }.claim_name(name, key))
+                    .await
+                    .map_err(failed)??;
+                (host.host, host.key)
+            }
+        };
+        // Save before issuing the certificate, so that another host cannot reuse the name or the invitation after a
+        // crash.
+        self.handle.wait_for_disk(ItemId::Invitations).await.map_err(failed)?;
+        let chain = certificates.issue(&authority, &host, &key);
+        if let Ok(issued) = HostCertificate::read(&chain[0]) {
+            certificates.identity.trust.note_certificate(&host.node_id(), key, issued.validity.from);
+        }
+        let seeds = self.handle.change(|local| seeds(local)).await.map_err(failed)?;
+        let vxlan_port = Some(certificates.config.underlay.vxlan_port);
+        Ok(IssuedCertificate { chain, statements: trust.statements(), seeds, vxlan_port })
+    }
+}
+
+/// Renews the certificate after two thirds of its lifetime, or when the region retires its authority. Never returns.
+async fn renew_certificate(certificates: Certificates, handle: Handle) {
+    let mut trust = certificates.identity.trust.subscribe();
+    let mut attempts = 0;
+    loop {
+        let (validity, now) = (certificates.identity.certificate().validity, unix_s());
+        let mut pause = validity.renewal() - now;
+        if pause <= 0 || certificates.is_retiring() || certificates.depends_on_other_issuer() {
+            let renewed = renew(&certificates, &handle).await;
+            match &renewed {
+                Ok(()) => tracing::info!("renewed the certificate"),
+                Err(error) => tracing::warn!("cannot renew the certificate, will retry: {error}"),
+            }
+            certificates.set_renewal_error(renewed.err());
+            attempts += 1;
+            pause = ((validity.to - now) / RETRY_PART).min(attempts);
+        } else {
+            attempts = 0;
+        }
+        _ = timeout(Duration::from_secs(pause.clamp(1, PAUSE_S).cast_unsigned()), trust.changed()).await;
+    }
+}
+
+/// Issues a new certificate locally if this host is an issuer. Otherwise requests one from each issuer in turn.
+async fn renew(certificates: &Certificates, handle: &Handle) -> Result<(), String> {
+    let identity = &certificates.identity;
+    if let Some(authority) = certificates.authority().map_err(|error| error.message)? {
+        let chain = certificates.issue(&authority, &identity.host, &identity.key().verifying_key());
+        return certificates.replace(chain).map_err(|error| error.message);
+    }
+    let mut issuers = handle.change(|local| issuers(local)).await.map_err(|error| error.message)?;
+    issuers.shuffle(&mut rand::rng());
+    let mut why = "no host that can issue certificates is responding".to_owned();
+    for issuer in issuers {
+        let request = CertificateRequest::Renew(identity.certificate().chain.clone());
+        let issued = handle.ask(&issuer, &request, ISSUE_TIMEOUT).await;
+        let replaced = issued.and_then(|issued| {
+            let issued = issued.map_err(|refusal| refusal.to_string())?;
+            identity.trust.merge(&issued.statements).map_err(|error| error.to_string())?;
+            certificates.replace(issued.chain).map_err(|error| error.message)
+        });
+        match replaced {
+            Ok(()) => return Ok(()),
+            Err(error) => why = format!("{issuer}: {error}"),
+        }
+    }
+    Err(why)
+}
+
+/// Stores what the view will forget: which names are free, and that an issuer would renew this host's certificate.
+async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), Error> {
+    let mut tick = interval(TICK);
+    loop {
+        tick.tick().await;
+        let identity = certificates.identity.clone();
+        let store = move |local: &mut HostState| {
+            HostNames { local, identity: &identity }.release_names();
+            let expiry = Some(identity.certificate().validity.to);
+            if local.journal.invitations().renewable_until != expiry
+                && local.gossiped.issuers().next().is_some()
+            {
+                local.journal_mut().invitations_mut().renewable_until = expiry;
+            }
+        };
+        handle.change(store).await?;
+    }
+}
+
+/// Adds an invitation to the journal.
+fn invite(
+    local: &mut HostState,
+    ca: &CertificateDer<'_>,
+    expires: i64,
+    uses: usize,
+    alternatives: Vec<SocketAddr>,
+) -> Token {
+    let addresses = seeds(local).into_iter().take(TOKEN_HOSTS_MAX).chain(alternatives).collect();
+    let token = Token::new(ca, local.here.host.clone(), addresses);
+    let key = token.key().verifying_key();
+    let now = now_s(local);
+    local.journal_mut().invitations_mut().add(key, expires, uses, now);
+    token
+}
+
+/// Decides whether a host may join.
+fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> Result<(), JoinRefused> {
+    let (host, address) = (&request.wanted.host, request.wanted.address);
+    let names = HostNames { local, identity };
+    let (owner, is_issuers) = (names.owner(host), names.issuer_key(host).is_some());
+    if names.is_revoked(&request.key) {
+        return Err(JoinRefused::Revoked { host: host.clone() });
+    }
+    let other = local.live_hosts().find(|(other, of)| *other != host && of.address == address);
+    let other = other.map(|(other, _)| other.clone());
+    let own = (address == local.settings.advertise).then(|| local.here.host.clone());
+    if let Some(other) = own.or(other) {
+        return Err(JoinRefused::AddressTaken { address, host: other });
+    }
+    let (here, now) = (local.here.host.clone(), now_s(local));
+    local.journal_mut().invitations_mut().redeem(request, &here, owner, now).map_err(
+        |refusal| match refusal {
+            JoinRefused::NameTaken { host, .. } if is_issuers => JoinRefused::IssuersName { host },
+            refusal => refusal,
+        },
+    )?;
+    let what = format!("{host} at {address} got a certificate by invitation");
+    tracing::info!("{what}");
+    local.events.add(EventKind::HostAdmitted, what);
+    Ok(())
+}
+
+fn now_s(local: &HostState) -> i64 {
+    (local.events.now_ms() / 1000).cast_signed()
+}
+
+/// The live hosts that can issue certificates.
+fn issuers(local: &HostState) -> Vec<HostId> {
+    let issuers = local.live_hosts().filter(|(_, host)| host.records.host.issues);
+    issuers.map(|(host, _)| host.clone()).collect()
+}
+
+/// The seeds for a new host: this host and some others.
+fn seeds(local: &HostState) -> Vec<SocketAddr> {
+    let others = local.live_hosts().map(|(_, host)| host.address);
+    [local.settings.advertise].into_iter().chain(others).take(SEEDS_MAX).collect()
+}

@@ -1,0 +1,17 @@
+//! Assembles the agent: [`start`] for any kernel, store and transport, and `process` for the real ones.
+
+mod assembly;
+pub(crate) mod engine;
+#[cfg(test)]
+pub(crate) mod fixtures;
+mod heap;
+mod host_facts;
+#[cfg(test)]
+mod joining_tests;
+pub(crate) mod log;
+pub(crate) mod process;
+pub(crate) mod service;
+#[cfg(test)]
+mod tests;
+
+pub use assembly::{Agent, Environment, start};

@@ -1,0 +1,225 @@
+//! Starts an agent: restores the state of the previous run, and starts the event loop and the features.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::Identity;
+use gossip::config::WallClock;
+use gossip::record::MemberState;
+use netplumb::kernel::Kernel;
+use netplumb::state::{Guard, Vtep};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::host_facts::{read_facts, watch_host};
+use crate::agent::{Registry, RunningLoop};
+use crate::certificates::{Certificates, Issuer};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::dns::{DnsService, DnsSockets};
+use crate::features::Features;
+use crate::host::model::{Entry, Journal};
+use crate::host::projection::{self, LocalHost};
+use crate::host::{EventKind, EventLog, HostState, Settings};
+use crate::members::{KeyRotation, Members, Search, release_dead_entries};
+use crate::metrics::Metrics;
+use crate::networks::NetworkAdmin;
+use crate::region::{self, Joiner, Presence};
+use crate::store::{Store, StoredState};
+use crate::traffic;
+
+/// An agent's external dependencies. The simulation replaces these and nothing else.
+pub struct Environment<K, S, W> {
+    /// The gossip transport.
+    pub transport: W,
+    /// This host's certificate and key.
+    pub identity: Arc<Identity>,
+    /// The kernel's network stack.
+    pub kernel: K,
+    /// Stable storage.
+    pub store: S,
+    /// Wall clock in nanoseconds since 1970, for generations, start counts and events.
+    pub clock: WallClock,
+    /// The id of the current boot. Namespaces from other boots no longer exist.
+    pub boot_id: String,
+    /// The sockets that receive the containers' DNS queries.
+    pub dns_listener: Arc<dyn DnsSockets>,
+    /// This host's certificate. None in a simulation, which has no files.
+    pub certificates: Option<Certificates>,
+}
+
+/// A running agent. Dropping it acts like a crash: its tasks end at once, and the region is not notified.
+pub struct Agent<K, S> {
+    /// What callers can ask of it.
+    pub features: Arc<Features<K, S>>,
+    tasks: JoinSet<()>,
+    event_loop: RunningLoop,
+}
+
+impl<K, S> Deref for Agent<K, S> {
+    type Target = Features<K, S>;
+
+    fn deref(&self) -> &Features<K, S> {
+        &self.features
+    }
+}
+
+impl<K, S: Store> Agent<K, S> {
+    /// Stops gracefully: the region learns that this agent is restarting, and containers keep running.
+    pub async fn stop(mut self) {
+        self.tasks.shutdown().await;
+        if let Some((local, _dns)) = self.event_loop.stop().await {
+            self.region.stop(&local, &self.store).await;
+        }
+    }
+}
+
+/// Starts an agent. It serves its own containers immediately and joins the region in the background.
+///
+/// # Errors
+/// The store cannot be read, or no interface has the underlay address.
+pub async fn start<K, S, W>(config: Config, environment: Environment<K, S, W>) -> anyhow::Result<Agent<K, S>>
+where
+    K: Kernel,
+    S: Store + Clone,
+    W: gossip::Wire + Clone,
+{
+    let Environment { transport, identity, kernel, store, clock, boot_id, dns_listener, certificates } =
+        environment;
+    let (kernel, metrics) = (Arc::new(kernel), Arc::new(Metrics::default()));
+    let mut stored = store.load()?;
+    let (items, saving) = (stored.items(), store.clone());
+    identity.restore_trust(&stored.statements, move |statements| saving.set_statements(statements));
+    let delay = count_start(&store, &mut stored, &clock);
+    let search = check_entries(&mut stored, &*kernel, &boot_id).await?;
+    let (mtu, facts) = read_facts(&*kernel, &config, certificates.as_ref()).await?;
+    let gossip = gossip_config(&config, &identity, &mut stored, clock.clone());
+    let (cool_down, advertise, vtep) =
+        (config.cool_down(), config.gossip.advertise, config.underlay.published());
+    let settings = Settings { timings: gossip.timings, cool_down, boot_id, advertise, vtep };
+    metrics.set_gossip(transport.counters());
+    certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));
+    let dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
+    let (events, now) = (restore_events(&stored, clock.clone()), Instant::now());
+    let restored = (restore_journal(stored, &config, now + cool_down), gossip.persisted_view(), events);
+    let mut local = HostState::new((local_host(&config, mtu), settings, facts), restored, metrics, now);
+    if let Some(revocation) = identity.revocation() {
+        region::expel(&mut local, &revocation);
+    }
+    let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));
+
+    let mut registry = Registry::new();
+    registry.spawn(watch_host(kernel.clone(), clock, certificates.clone(), handle.clone()));
+    let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);
+    let (seeds, recovery) = (config.other_seeds(), members.recovery());
+    let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
+    let features = Features {
+        members,
+        keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
+        networks: NetworkAdmin::start(&handle, &mut registry),
+        region: Presence::start(&handle, &mut registry, joiner),
+        issuer: Issuer::start(&handle, &mut registry, certificates),
+        diagnosis: Diagnosis::start(&handle, &mut registry, &kernel),
+        traffic: traffic::start(&handle, &mut registry, &kernel),
+        handle,
+        kernel,
+        store,
+    };
+    Ok(Agent { features: Arc::new(features), tasks: registry.start(), event_loop })
+}
+
+/// Records the time of this start. Returns how long to wait before joining.
+fn count_start(store: &impl Store, stored: &mut StoredState, clock: &WallClock) -> Duration {
+    let delay = region::start_delay(clock() / 1_000_000_000, &mut stored.starts);
+    if let Err(error) = store.set_starts(&stored.starts) {
+        tracing::error!("failed to save the agent's start time: {error}");
+    }
+    delay
+}
+
+/// Releases the members that did not survive the restart. Returns the search for further members, if any may be missing.
+async fn check_entries<K: Kernel>(
+    stored: &mut StoredState,
+    kernel: &K,
+    boot_id: &str,
+) -> anyhow::Result<Option<Search>> {
+    stored.entries = release_dead_entries(std::mem::take(&mut stored.entries), boot_id, kernel).await;
+    // An empty journal is indistinguishable from a lost one.
+    if !stored.damaged.is_empty() || stored.entries.is_empty() {
+        return Ok(Some(Search::new(stored.published.as_ref())));
+    }
+    kernel.remove_orphans(&projection::owned_objects(&stored.entries)).await?;
+    Ok(None)
+}
+
+fn restore_events(stored: &StoredState, clock: WallClock) -> EventLog {
+    let mut events = EventLog::new(clock, stored.events.clone());
+    for path in &stored.damaged {
+        tracing::error!(path = %path.display(), "moved a damaged state file aside");
+        events.add(EventKind::StateDamaged, format!("moved an unreadable state file to {}", path.display()));
+    }
+    events
+}
+
+/// Released addresses are reused after `cool_down_ends`.
+fn restore_journal(stored: StoredState, config: &Config, cool_down_ends: Instant) -> Journal {
+    let mut journal = Journal::restore(stored.entries, stored.networks, cool_down_ends);
+    journal.set_draining(stored.draining);
+    *journal.invitations_mut() = stored.invitations;
+    journal.former_addresses = stored.former_addresses;
+    journal.inventories = stored.inventories;
+    journal.inventories.retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
+    for (node_id, generation) in stored.removed_hosts {
+        journal.remove_host(node_id, generation);
+    }
+    journal
+}
+
+/// Starts the DNS service. Keeps the sockets of containers that are ready members, and closes all other DNS sockets.
+fn start_dns(
+    config: &Config,
+    sockets: Arc<dyn DnsSockets>,
+    entries: &[Entry],
+    metrics: &Metrics,
+) -> DnsService {
+    let served = entries.iter().filter(|e| e.state == MemberState::Ready).map(|e| e.netns.cookie);
+    sockets.retain(&served.collect());
+    let dns = DnsService::new(&config.dns, sockets);
+    metrics.set_resolver(dns.counters());
+    dns
+}
+
+fn local_host(config: &Config, underlay_mtu: u32) -> LocalHost {
+    let guard = if config.unguarded { Guard::None } else { Guard::Table { listener: config.dns.listener() } };
+    LocalHost {
+        region: config.region.clone(),
+        host: config.host.clone(),
+        vtep: Vtep { address: config.underlay.address, port: config.underlay.vxlan_port },
+        underlay_mtu,
+        guard,
+    }
+}
+
+fn gossip_config(
+    config: &Config,
+    identity: &Arc<Identity>,
+    stored: &mut StoredState,
+    now_ns: WallClock,
+) -> gossip::Config {
+    let known_hosts = std::mem::take(&mut stored.known);
+    let interval = config.interval(known_hosts.len());
+    gossip::Config {
+        identity: identity.clone(),
+        listen: config.gossip.listen,
+        advertise: config.gossip.advertise,
+        seeds: config.gossip.seeds.clone(),
+        interval,
+        known_hosts,
+        generation_floor: stored.generation + 1,
+        timings: config.thresholds.timings.unwrap_or_else(|| gossip::Timings::of(interval)),
+        eager_push: config.thresholds.eager,
+        interner: config.thresholds.parsed.clone(),
+        now_ns,
+    }
+}

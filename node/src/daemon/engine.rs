@@ -1,0 +1,33 @@
+//! How the agent finds or starts the engine.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::Context as _;
+use netplumb::engine::{EngineClient, UAPI_DIRECTORY};
+
+use super::log::LogArgs;
+use crate::config::Config;
+
+/// Connects to the running engine, or starts one.
+pub fn find(config: &Config, log: &LogArgs) -> anyhow::Result<EngineClient> {
+    let (socket, flags) = (config.engine_socket(), log.flags());
+    let launch = move || launch(&socket, &flags);
+    let engine = EngineClient::open(config.engine_socket(), Some(UAPI_DIRECTORY.into()), Box::new(launch));
+    let engine = engine.context("cannot start the engine")?;
+    engine.set_threads(config.threads);
+    Ok(engine)
+}
+
+/// Starts an engine from the binary of this process, even if the file was replaced on disk: a newer binary may use
+/// another protocol. The engine outlives this process.
+fn launch(socket: &Path, flags: &[String]) -> io::Result<()> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("warren").arg("engine").arg("--socket").arg(socket).args(flags);
+    let mut engine = command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+    // This thread only reaps the child process. The agent detects the engine's exit through its socket.
+    std::thread::Builder::new().name("engine-wait".to_owned()).spawn(move || drop(engine.wait()))?;
+    Ok(())
+}

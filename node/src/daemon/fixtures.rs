@@ -1,0 +1,69 @@
+//! An agent with an in-memory network, kernel and store, for tests.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use gossip::id::{AppId, NetworkId};
+use gossip::memory::MemoryNetwork;
+use netplumb::MemoryKernel;
+
+use super::{Agent, Environment, start};
+use crate::config::Config;
+use crate::dns::NoDnsSockets;
+use crate::members::attach::{AttachOptions, AttachRequest, Netns, web};
+use crate::store::Store;
+
+/// The gossip address of the agent with this number. All agents use agent 1 as their seed.
+pub(crate) fn address(number: u8) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::new(192, 0, 2, number), 7946))
+}
+
+/// The kernel of the host with this number.
+pub(crate) fn kernel(number: u8) -> MemoryKernel {
+    MemoryKernel::new(address(number).ip(), 1500)
+}
+
+/// Starts the agent with this number on the in-memory network.
+pub(crate) async fn agent<S: Store + Clone>(
+    network: &MemoryNetwork,
+    number: u8,
+    kernel: &MemoryKernel,
+    store: S,
+    clock: impl Fn() -> u64 + Send + Sync + 'static,
+) -> Agent<MemoryKernel, S> {
+    agent_with(config(number, number), network, kernel, store, clock).await
+}
+
+/// An agent with this configuration.
+pub(crate) async fn agent_with<S: Store + Clone>(
+    config: Config,
+    network: &MemoryNetwork,
+    kernel: &MemoryKernel,
+    store: S,
+    clock: impl Fn() -> u64 + Send + Sync + 'static,
+) -> Agent<MemoryKernel, S> {
+    let seams = Environment {
+        identity: gossip::memory::identity(&config.region, &config.host),
+        transport: Arc::new(network.wire(&config.region, &config.host, config.gossip.advertise)),
+        kernel: kernel.clone(),
+        store,
+        clock: Arc::new(clock),
+        boot_id: "boot".into(),
+        dns_listener: Arc::new(NoDnsSockets),
+        certificates: None,
+    };
+    start(config, seams).await.unwrap()
+}
+
+/// Starts a container and returns a request to attach it.
+pub(crate) fn call(kernel: &MemoryKernel, network: NetworkId, container: &str) -> AttachRequest {
+    let netns = kernel.start_container(format!("/run/netns/{container}"), None);
+    let options = AttachOptions::new(AppId::random(), web(), Netns::Path(netns.path));
+    AttachRequest { network: network.into(), container: container.into(), options }
+}
+
+/// The configuration for `host-<host>`, listening on `address(number)`.
+pub(crate) fn config(host: u8, number: u8) -> Config {
+    let host = format!("host-{host}").parse().unwrap();
+    Config::in_memory("r".parse().unwrap(), host, address(number), vec![address(1).to_string()])
+}

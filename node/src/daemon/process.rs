@@ -1,0 +1,238 @@
+//! The agent's process: opens the real kernel, store and transport, and serves the API and the runtimes.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::IpAddr;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use gossip::quic::Quic;
+use netplumb::engine::privileges::raise_fd_limit;
+use netplumb::{Kernel, NetlinkKernel};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch::Receiver;
+use tokio::task::JoinSet;
+
+use super::Environment;
+use super::engine;
+use super::heap;
+use super::log::LogArgs;
+use super::service::{self, Inherited};
+use crate::agent::AgentState;
+use crate::agent::Handle;
+use crate::api::{Api, ApiState};
+use crate::certificates::{self, Certificates};
+use crate::config::Config;
+use crate::dns::FdStore;
+use crate::error::Error;
+use crate::region::address::{self, AddressChange};
+use crate::region::answer_joining_hosts;
+use crate::runtimes::docker::Plugin;
+use crate::runtimes::{cdi, networks, watch};
+use crate::store::DirStore;
+
+/// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
+const WORKER_THREADS_MAX: usize = 4;
+/// How long an unused blocking thread is kept. tokio assigns work to its threads in turn, so with its default of 10 s,
+/// periodic work would keep the threads of the last burst alive, each with a cache of freed memory.
+const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// Runs the agent until it is stopped; `beside` runs in another thread. If the agent moves to another address, the
+/// program starts again with the arguments `again`.
+///
+/// # Errors
+/// The agent cannot start.
+pub fn start(
+    config: Config,
+    log: &LogArgs,
+    again: Vec<OsString>,
+    beside: impl FnOnce() + Send + 'static,
+) -> Result<ExitCode, Error> {
+    service::exit_on_panic();
+    let inherited = Inherited::take_all();
+    let config = Arc::new(config);
+    let certificates = Certificates::new(certificates::load(&config)?, config.clone());
+    heap::tune();
+    std::thread::spawn(beside);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKER_THREADS_MAX))
+        .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
+        .enable_all()
+        .build()
+        .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
+    runtime.spawn(heap::return_free_memory());
+    if let Some(address) = runtime.block_on(serve(config, certificates, inherited, log))? {
+        tracing::warn!("restarting at {address}, the address at which this host reaches the region");
+        return Err(service::restart(&again));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The MTU of the underlay.
+///
+/// # Errors
+/// This host does not have the underlay address, or most of the region uses another address family.
+pub fn check_underlay(config: &Config) -> Result<u32, Error> {
+    let address = config.underlay.address;
+    let mtu = netplumb::netlink::underlay_mtu(address).map_err(|e| config.underlay.explain(&e))?;
+    let known = crate::store::known_hosts(&config.state_dir);
+    let known = known.map_err(|e| Error::failed(format!("state_dir {}: {e}", config.state_dir.display())))?;
+    let known: Vec<_> = known.iter().filter_map(|known| Some((&known.host, known.vtep()?))).collect();
+    match crate::host::projection::check_address_family(known.into_iter(), address) {
+        Some(why) => Err(Error::failed(why).hint("to move the whole region, stop all of its agents first")),
+        None => Ok(config.underlay.mtu.map_or(mtu, |limit| limit.min(mtu))),
+    }
+}
+
+/// Returns the address to move to, if that is why the agent has stopped.
+async fn serve(
+    config: Arc<Config>,
+    certificates: Certificates,
+    mut inherited: Inherited,
+    log: &LogArgs,
+) -> anyhow::Result<Option<IpAddr>> {
+    std::fs::create_dir_all(&config.run_dir)
+        .with_context(|| format!("cannot create run_dir {}", config.run_dir.display()))?;
+    // Lock the directory: a second agent would remove the namespaces that this agent keeps there.
+    let _held = crate::store::lock_directory(&config.run_dir, "run_dir")
+        .with_context(|| format!("cannot use run_dir {}", config.run_dir.display()))?;
+    raise_fd_limit().context("cannot raise the open file limit")?;
+    let engine = Arc::new(engine::find(&config, log)?);
+    let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())
+        .context("cannot access the kernel's network configuration")?;
+    let wireguard = if kernel.uses_kernel_wireguard() { "kernel" } else { "userspace" };
+    preflight(&kernel, &config).await?;
+    let store = DirStore::open(&config.state_dir)
+        .with_context(|| format!("cannot use state_dir {}", config.state_dir.display()))?;
+    let listen = config.gossip.listen;
+    let wire = Quic::bind(listen, config.gossip.advertise, &certificates.identity).await;
+    let wire = Arc::new(
+        wire.with_context(|| format!("cannot gossip on {listen}; set gossip.listen to a free address"))?,
+    );
+    let seams = Environment {
+        transport: wire.clone(),
+        identity: certificates.identity.clone(),
+        kernel,
+        store,
+        clock: Arc::new(gossip::unix_ns),
+        boot_id: boot_id()?,
+        dns_listener: Arc::new(FdStore::new(engine.clone())),
+        certificates: Some(certificates.clone()),
+    };
+    let mut stop = signal(SignalKind::terminate()).context("cannot handle signals")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
+    let agent = super::start((*config).clone(), seams).await?;
+    agent.handle.metrics.set_engine(engine);
+    let (runtime_networks, follow_networks) = networks::follow(config.clone(), agent.handle.state.clone());
+    let api = ApiState {
+        runtime_networks,
+        findings: Default::default(),
+        config: config.clone(),
+        agent: agent.features.clone(),
+        state: agent.handle.state.clone(),
+        metrics: agent.handle.metrics.clone(),
+        identity: certificates.identity.clone(),
+        wireguard,
+    };
+    let mut integrations = start_integrations(&api, &mut inherited);
+    integrations.1.spawn(follow_networks);
+    let mut joins = JoinSet::new();
+    joins.spawn(answer_joining_hosts(wire, agent.handle.clone(), certificates));
+    let socket = inherited.listener(&config.socket());
+    let is_inherited = socket.is_some();
+    let api = Api::serve(api, socket).await?;
+    tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
+    service::ready(&format!("serving host {} of region {}", config.host, config.region));
+    let moved = tokio::select! {
+        _ = stop.recv() => None,
+        _ = interrupt.recv() => None,
+        () = run_watchdog(&agent.handle) => None,
+        Some(Ok(Some(reached))) = joins.join_next() => Some(reached),
+        moved = next_address(&config, agent.handle.state.clone()) => Some(moved?),
+    };
+    tracing::info!("stopping");
+    service::stopping();
+    drop((api, integrations, joins));
+    agent.stop().await;
+    if !is_inherited {
+        let _ = std::fs::remove_file(config.socket());
+    }
+    Ok(moved)
+}
+
+/// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes
+/// a restart. The engine holds the containers' sockets meanwhile.
+async fn next_address(config: &Config, state: Receiver<AgentState>) -> Result<IpAddr, Error> {
+    match address::changed(config, state).await {
+        AddressChange::Moved(new) => Ok(new),
+        // The region is not notified, because nothing can be sent from the old address.
+        AddressChange::Replaced(new) => {
+            let message = format!("this host's address changed from {} to {new}", config.underlay.address);
+            Err(Error::failed(message)
+                .hint("restart the agent to use the new address (automatic under systemd)"))
+        }
+    }
+}
+
+/// Starts the Docker plugin, the container watchers, the traffic observer and the CDI file writer. They stop when the
+/// result is dropped.
+fn start_integrations(
+    api: &ApiState<NetlinkKernel, DirStore>,
+    inherited: &mut Inherited,
+) -> (Option<Plugin>, JoinSet<()>) {
+    let config = &api.config;
+    let plugin = config.docker.plugin.as_deref().and_then(|path| {
+        let plugin = Plugin::serve(api.clone(), inherited.listener(path), path, &config.docker.socket);
+        // Only log a failure, because the rest of the agent works without the plugin.
+        plugin.inspect_err(|error| tracing::error!("cannot start the Docker plugin: {error:#}")).ok()
+    });
+    let mut tasks = JoinSet::new();
+    tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
+
+    let docker = plugin.as_ref().map(|_| &config.docker.socket);
+    for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {
+        tasks.spawn(watch::follow(api.clone(), socket.clone()));
+    }
+    if let Some((file, warren)) = config.cdi.clone().zip(std::env::current_exe().ok()) {
+        let hook = cdi::Hook { warren, socket: config.socket() };
+        tasks.spawn(cdi::follow(file, hook, api.state.clone()));
+    }
+    (plugin, tasks)
+}
+
+/// Notifies the service manager's watchdog while the event loop responds. Never returns.
+async fn run_watchdog(context: &Handle) {
+    let Some(period) = service::watchdog() else { return std::future::pending().await };
+    let mut ticks = tokio::time::interval(period);
+    loop {
+        ticks.tick().await;
+        if context.is_responsive(period).await {
+            service::alive();
+        } else {
+            tracing::error!("the event loop did not respond within {} s", period.as_secs());
+        }
+    }
+}
+
+async fn preflight(kernel: &NetlinkKernel, config: &Config) -> anyhow::Result<()> {
+    let problems = kernel.preflight().await;
+    let fatal: BTreeSet<&str> = problems.iter().filter(|p| p.fatal).map(|p| p.message.as_str()).collect();
+    for problem in problems.iter().filter(|p| !p.fatal) {
+        tracing::warn!("{}", problem.message);
+    }
+    if !fatal.is_empty() {
+        bail!("{}", fatal.into_iter().collect::<Vec<_>>().join("; "));
+    }
+    if config.unguarded {
+        tracing::warn!("unguarded: hosts on a container's other networks can reach its private address");
+    }
+    Ok(())
+}
+
+/// The boot ID. Namespaces and their cookies are valid for one boot.
+fn boot_id() -> anyhow::Result<String> {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
+    Ok(id.trim().to_owned())
+}

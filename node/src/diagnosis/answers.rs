@@ -1,0 +1,163 @@
+//! What a host reports to `warren explain` and `warren doctor`: its records, its kernel state, and the results of pings.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use gossip::id::{HostId, MemberId};
+use gossip::record::MemberState;
+use netplumb::kernel::{EchoSource, Kernel};
+use netplumb::plan::diff;
+use netplumb::state::PublicKey;
+use serde::{Deserialize, Serialize};
+
+use super::echoes::Echoes;
+use super::explain::{
+    LocalMember, PathInputs, PathQuery, PathState, ProbeRequest, ProbeResults, RemoteMember,
+};
+use crate::agent::{Handle, HostRequest, Registry};
+use crate::dns::DnsService;
+use crate::host::allocation::MemberKey;
+use crate::host::model::Entry;
+use crate::host::{HostState, projection};
+
+/// List the operations that would repair your kernel.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListDrift;
+
+/// Report your current time in milliseconds since 1970.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadClock;
+
+impl HostRequest for PathQuery {
+    const NAME: &'static [&'static str] = &["diagnose", "path"];
+    type Response = PathState;
+}
+
+impl HostRequest for ProbeRequest {
+    const NAME: &'static [&'static str] = &["diagnose", "probe"];
+    type Response = ProbeResults;
+}
+
+impl HostRequest for ListDrift {
+    const NAME: &'static [&'static str] = &["diagnose", "drift"];
+    type Response = Vec<String>;
+}
+
+impl HostRequest for ReadClock {
+    const NAME: &'static [&'static str] = &["diagnose", "clock"];
+    type Response = i64;
+}
+
+pub(super) fn register<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
+    let context = (handle.clone(), kernel.clone());
+    registry.answer(&context, inspect);
+    registry.answer(&context, probe);
+    registry.answer(&context, drift);
+    registry.answer(handle, async |handle: Handle, _, ReadClock| {
+        handle.change(|local| local.events.now_ms().cast_signed()).await.ok()
+    });
+}
+
+/// The state of the path from a local member to another member, as seen by this host.
+async fn inspect<K: Kernel>(
+    (handle, kernel): (Handle, Arc<K>),
+    _: HostId,
+    query: PathQuery,
+) -> Option<PathState> {
+    let before = handle.change_with_dns(|local, dns| known_of(local, dns, query)).await.ok()?;
+    let observed = match kernel.observe(&before.owned).await {
+        Ok(observed) => Ok((observed, kernel.traffic(&before.owned).await)),
+        Err(error) => Err(error.to_string()),
+    };
+    let received = kernel.echo_requests_received(before.query.member.as_str()).await.unwrap_or(0);
+    Some(before.observed(observed, received))
+}
+
+/// Sends pings from one of this host's members to another member. There is no response if there is no such member.
+async fn probe<K: Kernel>(
+    (handle, kernel): (Handle, Arc<K>),
+    _: HostId,
+    request: ProbeRequest,
+) -> Option<ProbeResults> {
+    let (journal, fabric) = handle.change(|local| (local.journal.clone(), local.desired.mtu)).await.ok()?;
+    let entry = journal.durable().find(|e| e.member == request.member && e.network == request.network)?;
+    let (to, inside) = (request.to, netplumb::state::wg_mtu(fabric));
+    let binding = Echoes { kernel: &kernel, from: EchoSource::Binding(entry.member.to_string()), to };
+    let container = Echoes { kernel: &kernel, from: EchoSource::Container(entry.netns.clone()), to };
+    let (outer, inner) = tokio::join!(binding.small_and_full(fabric), container.small_and_full(inside));
+    let is_short = outer.0.arrived() && !outer.1.arrived();
+    let passes = if is_short { Some(binding.longest(fabric).await) } else { None };
+    Some(ProbeResults {
+        fabric: outer.0,
+        fabric_full: outer.1,
+        passes,
+        inside: inner.0,
+        inside_full: inner.1,
+    })
+}
+
+async fn drift<K: Kernel>(
+    (handle, kernel): (Handle, Arc<K>),
+    _: HostId,
+    ListDrift: ListDrift,
+) -> Option<Vec<String>> {
+    let target = handle.change(|local| local.desired.target.clone()).await.ok()?;
+    let observed = match kernel.observe(&target.owned).await {
+        Ok(observed) => observed,
+        Err(error) => return Some(vec![error.to_string()]),
+    };
+    let plan = diff(&observed, &target.desired, &target.owned, target.prune);
+    Some(plan.ops.iter().map(|op| format!("{} in {}", op.kind(), target.names.of(op.network()))).collect())
+}
+
+/// Collects the facts about the path that are available without querying the kernel.
+fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs {
+    let entry = local.journal.durable().find(|e| e.member == query.member && e.network == query.network);
+    let key =
+        |host: &HostId, member: &MemberId| -> MemberKey { (host.clone(), query.network, member.clone()) };
+    let ledger = &local.resources.ledger;
+    let host = local.view.hosts.get(&query.other_host);
+    let record = host.and_then(|h| h.records.members.get(&(query.network, query.other.clone())));
+    let record = record.filter(|record| record.state != MemberState::Released);
+    let other = host.zip(record).map(|(host, record)| RemoteMember {
+        state: record.state,
+        address: record.address,
+        owns_address: !ledger.has_lost_address(&key(&query.other_host, &query.other), record),
+        liveness: host.liveness.as_str().to_owned(),
+    });
+    let own = entry.map(|entry| {
+        let has_lost = ledger.has_lost_address(&key(&local.here.host, &query.member), &entry.record());
+        own_member(local, entry, !has_lost)
+    });
+    PathInputs {
+        own,
+        other,
+        key: record.map(|record| PublicKey(record.key.0)),
+        resolved: query.name.as_ref().map(|name| resolve(dns, &query, name)),
+        network: local.desired.state.networks.get(&query.network.to_string()).cloned(),
+        owned: projection::owned_objects(entry),
+        query,
+    }
+}
+
+fn own_member(local: &HostState, entry: &Entry, owns_address: bool) -> LocalMember {
+    LocalMember {
+        container: entry.container.clone(),
+        ifname: entry.ifname.clone(),
+        state: entry.state,
+        address: entry.address,
+        owns_address,
+        mtu: netplumb::state::wg_mtu(local.desired.mtu),
+        fabric_mtu: local.desired.mtu,
+        vtep: local.settings.vtep.to_string(),
+    }
+}
+
+fn resolve(dns: &DnsService, query: &PathQuery, name: &str) -> Vec<IpAddr> {
+    let zones = dns.zones();
+    let names = zones.get(&query.network).map(|zone| zone.names()).unwrap_or_default();
+    let found = names
+        .into_iter()
+        .filter(|found| found.name.eq_ignore_ascii_case(name) || found.short_name.as_deref() == Some(name));
+    found.flat_map(|found| found.addresses).map(Into::into).collect()
+}

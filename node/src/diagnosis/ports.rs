@@ -1,0 +1,152 @@
+//! Runs [port probes](crate::diagnosis::port_probe). A host measures what it receives: it listens, and asks the other host to send.
+//! Both hosts remember a fault, and probe again until it is gone.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use gossip::View;
+use gossip::id::HostId;
+use gossip::liveness::Liveness;
+use netplumb::netlink::port_probe::{ProbeListener, send};
+use rand::seq::IteratorRandom as _;
+use tokio::time::{sleep, timeout};
+
+use super::port_probe::{Passage, PortProbe, ProbeOrder, SIZES_MAX, SMALL, sizes_between};
+use crate::agent::{AgentState, Handle, HostRequest, Registry};
+
+/// How often each probe is sent, so that loss is not mistaken for a firewall.
+const COPIES: usize = 4;
+const COPY_PAUSE: Duration = Duration::from_millis(5);
+/// How long probes may arrive after the sender's response.
+const STRAGGLER_PAUSE: Duration = Duration::from_millis(100);
+/// How long a host waits for the records of one that has just started.
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(4);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
+/// How often hosts with a fault are probed again, and how many of them.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+const REPEATED_MAX: usize = 8;
+
+/// Send probes to my VXLAN port, then respond.
+impl HostRequest for ProbeOrder {
+    const NAME: &'static [&'static str] = &["diagnose", "sendportprobes"];
+    type Response = ();
+}
+
+/// This is what I receive from you. Report what you receive from me.
+impl HostRequest for Passage {
+    const NAME: &'static [&'static str] = &["diagnose", "measureport"];
+    type Response = Passage;
+}
+
+/// Probes the VXLAN ports of other hosts. Clones share their state.
+#[derive(Clone)]
+pub(super) struct PortProbes {
+    handle: Handle,
+    /// The hosts whose last probe found a fault.
+    faults: Arc<Mutex<BTreeMap<HostId, PortProbe>>>,
+}
+
+impl PortProbes {
+    pub(super) fn start(handle: &Handle, registry: &mut Registry) -> PortProbes {
+        let probes = PortProbes { handle: handle.clone(), faults: Arc::default() };
+        registry.answer(&probes, PortProbes::send_probes);
+        registry.answer(&probes, PortProbes::measure_for);
+        registry.spawn(probes.clone().repeat_failed());
+        probes
+    }
+
+    /// Probes both directions between this host and another. None if that host does not respond or runs release 3d01b4c.
+    pub(super) async fn probe(&self, host: &HostId, state: &AgentState) -> Option<PortProbe> {
+        let hosts = state.view.hosts.values().filter(|host| host.liveness != Liveness::Expired);
+        let mtu = u16::try_from(hosts.map(|host| host.records.host.mtu).min()?).unwrap_or(u16::MAX);
+        let inbound = self.measure(host, mtu, state).await?;
+        let probe =
+            PortProbe { outbound: self.handle.ask(host, &inbound, MEASURE_TIMEOUT).await.ok()?, inbound };
+        self.record(host, probe);
+        Some(probe)
+    }
+
+    /// The other half of [`probe`](Self::probe): `host` has measured `outbound`.
+    async fn measure_for(self, host: HostId, outbound: Passage) -> Option<Passage> {
+        let inbound = self.measure(&host, outbound.mtu, &self.handle.snapshot()).await?;
+        self.record(&host, PortProbe { outbound, inbound });
+        Some(inbound)
+    }
+
+    /// Probes hosts with a fault again. Never returns.
+    async fn repeat_failed(self) {
+        loop {
+            sleep(REPEAT_INTERVAL).await;
+            let state = self.handle.snapshot();
+            let hosts = self.faults(&state.view).into_keys().sample(&mut rand::rng(), REPEATED_MAX);
+            futures::future::join_all(hosts.iter().map(|host| self.probe(host, &state))).await;
+        }
+    }
+
+    /// Finds out what arrives here from another host.
+    async fn measure(&self, host: &HostId, mtu: u16, state: &AgentState) -> Option<Passage> {
+        let to = vtep(&state.view, &self.handle.host)?;
+        let round = async |sizes: Vec<u16>, may_fragment| {
+            let (nonce, wanted) = (rand::random(), sizes.last().copied()?);
+            let mut listener =
+                ProbeListener::open(SocketAddr::new(state.host.address, to.port()), nonce).ok()?;
+            let order = ProbeOrder { to, nonce, sizes, may_fragment };
+            self.handle.ask(host, &order, ROUND_TIMEOUT).await.ok()?;
+            if listener.largest() < wanted {
+                sleep(STRAGGLER_PAUSE).await;
+            }
+            Some(listener.largest())
+        };
+        let mut largest = round(vec![SMALL, mtu], false).await?;
+        if largest < mtu {
+            // Losses come in bursts.
+            largest = largest.max(round(vec![SMALL, mtu], false).await?);
+        }
+        let mut fails = mtu;
+        while largest > 0 && largest < fails.saturating_sub(1) {
+            let sizes = sizes_between(largest, fails);
+            largest = largest.max(round(sizes.clone(), false).await?);
+            fails = sizes.into_iter().find(|size| *size > largest).unwrap_or(fails);
+        }
+        let fragments = (1..mtu).contains(&largest) && round(vec![mtu], true).await? == mtu;
+        Some(Passage { to, mtu, largest, fragments })
+    }
+
+    /// Sends the probes that `host` has asked for, but only to the tunnel endpoint that it publishes.
+    async fn send_probes(self, host: HostId, order: ProbeOrder) -> Option<()> {
+        let mut state = self.handle.state.clone();
+        let published = state.wait_for(|state| vtep(&state.view, &host) == Some(order.to));
+        let from = timeout(RECORDS_TIMEOUT, published).await.ok()?.ok()?.host.address;
+        let sizes = &order.sizes[..order.sizes.len().min(SIZES_MAX)];
+        for _ in 0..COPIES {
+            send(from, order.to, order.nonce, sizes, order.may_fragment).ok()?;
+            sleep(COPY_PAUSE).await;
+        }
+        Some(())
+    }
+
+    /// The faults of hosts that are alive. The silence of any other host says nothing about a port.
+    pub(super) fn faults(&self, view: &View) -> BTreeMap<HostId, PortProbe> {
+        let mut probes = self.lock();
+        probes.retain(|host, _| view.hosts.get(host).is_some_and(|host| host.liveness.is_up()));
+        probes.clone()
+    }
+
+    fn record(&self, host: &HostId, probe: PortProbe) {
+        match probe.fault(host) {
+            Some(_) => self.lock().insert(host.clone(), probe),
+            None => self.lock().remove(host),
+        };
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, PortProbe>> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn vtep(view: &View, host: &HostId) -> Option<SocketAddr> {
+    view.hosts.get(host).map(|host| SocketAddr::new(host.records.host.vtep, host.records.host.port))
+}

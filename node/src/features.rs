@@ -1,0 +1,35 @@
+//! The features of an agent. Each owns its state, runs its own timers and answers its own requests.
+
+use std::sync::Arc;
+
+use crate::agent::Handle;
+use crate::certificates::Issuer;
+use crate::diagnosis::Diagnosis;
+use crate::members::{KeyRotation, Members};
+use crate::networks::NetworkAdmin;
+use crate::region::Presence;
+use crate::traffic::Observer;
+
+/// What the API and the runtimes can ask of an agent.
+pub struct Features<K, S> {
+    /// The agent's core.
+    pub handle: Handle,
+    /// The kernel interface, used to inspect namespaces.
+    pub kernel: Arc<K>,
+    /// Storage for data that is not in the journal. Only the agent writes the journal.
+    pub store: S,
+    /// Attaches and detaches containers.
+    pub members: Arc<Members<K>>,
+    /// Replaces their keys.
+    pub keys: KeyRotation,
+    /// Creates, changes and removes networks.
+    pub networks: NetworkAdmin,
+    /// Drains this host, and removes hosts from the region.
+    pub region: Presence,
+    /// Invites hosts.
+    pub issuer: Issuer,
+    /// Probes the paths to other hosts.
+    pub diagnosis: Diagnosis,
+    /// Collects traffic statistics for this host's members.
+    pub traffic: Arc<Observer>,
+}

@@ -1,0 +1,207 @@
+//! The state of this host, and everything that follows from it. Pure.
+//!
+//! [`HostState`] holds the journal of this host's members and the region's records. Features change it through the
+//! [agent](crate::agent), which then lets it derive this host's records and the desired state of the kernel.
+
+pub mod allocation;
+mod conflicts;
+mod desired_kernel;
+mod event;
+mod event_log;
+mod facts;
+pub mod model;
+pub mod projection;
+mod resources;
+mod update;
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::View;
+use gossip::id::{HostId, NetworkId};
+use gossip::view::Host;
+use tokio::time::Instant;
+
+pub use desired_kernel::KernelStatus;
+pub(crate) use desired_kernel::Target;
+pub(crate) use event::rfc3339;
+pub use event::{Event, EventKind};
+pub(crate) use event_log::EventLog;
+pub use facts::HostFacts;
+
+use self::conflicts::Conflicts;
+use self::desired_kernel::DesiredKernel;
+use self::model::{Entry, Journal};
+use self::projection::LocalHost;
+use self::resources::Resources;
+use self::update::OwnRecords;
+use crate::error::Error;
+use crate::metrics::Metrics;
+
+/// What one host knows and intends. Change its inputs through the setters, which schedule an update.
+pub(crate) struct HostState {
+    /// The time of the current change.
+    pub(crate) now: Instant,
+    /// This host as others see it.
+    pub(crate) here: LocalHost,
+    pub(crate) settings: Settings,
+    /// The latest reading of this host's underlay, clock and certificate.
+    pub(crate) facts: HostFacts,
+    pub(crate) standing: Standing,
+    /// This host's members and networks. All other state about them is derived from the journal.
+    pub(crate) journal: Arc<Journal>,
+    /// The region's records as gossip has merged them.
+    pub(crate) gossiped: Arc<View>,
+    /// The same, with this host's current records instead of the published ones, and without late claims.
+    pub(crate) view: Arc<View>,
+    pub(crate) resources: Resources,
+    pub(crate) conflicts: Conflicts,
+    pub(crate) desired: DesiredKernel,
+    pub(crate) kernel: Arc<KernelStatus>,
+    pub(crate) events: EventLog,
+    pub(crate) metrics: Arc<Metrics>,
+    own: OwnRecords,
+    /// Whether an input has changed since the last update.
+    is_outdated: bool,
+}
+
+/// Settings that are fixed while the agent runs.
+pub(crate) struct Settings {
+    pub(crate) timings: gossip::Timings,
+    /// How long a released address is withheld from reuse.
+    pub(crate) cool_down: Duration,
+    pub(crate) boot_id: String,
+    /// The address at which other hosts reach this agent.
+    pub(crate) advertise: SocketAddr,
+    /// The tunnel endpoint that other hosts send to.
+    pub(crate) vtep: SocketAddr,
+}
+
+/// Whether this host is in its region.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Standing {
+    /// Not yet, for this reason.
+    Joining(String),
+    Joined,
+    /// The region has expelled it.
+    Revoked {
+        what: String,
+        hint: &'static str,
+    },
+}
+
+impl HostState {
+    pub(crate) fn new(
+        (here, settings, facts): (LocalHost, Settings, HostFacts),
+        (journal, saved_view, events): (Journal, View, EventLog),
+        metrics: Arc<Metrics>,
+        now: Instant,
+    ) -> HostState {
+        HostState {
+            now,
+            resources: Resources::new(here.host.clone(), settings.timings, now),
+            here,
+            settings,
+            facts,
+            standing: Standing::Joining("the agent has just started".to_owned()),
+            journal: Arc::new(journal),
+            gossiped: Arc::new(saved_view),
+            view: Arc::default(),
+            conflicts: Conflicts::default(),
+            desired: DesiredKernel::default(),
+            kernel: Arc::default(),
+            events,
+            metrics,
+            own: OwnRecords::default(),
+            is_outdated: true,
+        }
+    }
+
+    /// Returns the journal for modification. Existing snapshots do not change.
+    pub(crate) fn journal_mut(&mut self) -> &mut Journal {
+        self.is_outdated = true;
+        Arc::make_mut(&mut self.journal)
+    }
+
+    /// Replaces the entry of a live member.
+    pub(crate) fn change_entry(&mut self, entry: Entry) {
+        self.journal_mut().change(&entry.member, |e| *e = entry.clone());
+    }
+
+    pub(crate) fn set_gossiped(&mut self, view: Arc<View>) {
+        (self.gossiped, self.is_outdated) = (view, true);
+    }
+
+    pub(crate) fn set_standing(&mut self, standing: Standing) {
+        if standing == Standing::Joined {
+            self.resources.coordinators.set_published(self.now);
+        }
+        (self.standing, self.is_outdated) = (standing, true);
+    }
+
+    /// Reports what has changed, and publishes a new underlay MTU.
+    pub(crate) fn set_facts(&mut self, facts: HostFacts) {
+        for change in facts.changes_since(&self.facts) {
+            tracing::warn!("{change}");
+            self.events.add(EventKind::HostChanged, change);
+        }
+        let mtu = facts.mtu.unwrap_or(self.here.underlay_mtu);
+        if (mtu, facts.issues) != (self.here.underlay_mtu, self.facts.issues) {
+            self.here.underlay_mtu = mtu;
+            // The MTU and the issuer flag are part of this host's record, so invalidate the cached records.
+            self.own = OwnRecords::default();
+        }
+        (self.facts, self.is_outdated) = (facts, true);
+    }
+
+    pub(crate) fn is_joined(&self) -> bool {
+        self.standing == Standing::Joined
+    }
+
+    /// Why this host is not in its region.
+    pub(crate) fn absence(&self) -> Option<String> {
+        match &self.standing {
+            Standing::Joining(reason) => Some(reason.clone()),
+            Standing::Joined => None,
+            Standing::Revoked { what, hint } => Some(format!("{what}; {hint}")),
+        }
+    }
+
+    /// Why this host cannot allocate anything yet.
+    pub(crate) fn not_joined(&self) -> Option<String> {
+        self.absence().map(|reason| format!("this host has not joined the region: {reason}"))
+    }
+
+    /// Fails while another machine runs an agent with this host's name.
+    pub(crate) fn check_host_is_unique(&self) -> Result<(), Error> {
+        let Some(other) = self.gossiped.duplicate_host else { return Ok(()) };
+        let message = format!(
+            "another machine at {other} also runs as host {}: this agent makes no changes",
+            self.here.host
+        );
+        Err(Error::conflict(message).hint("give each machine its own name and certificate"))
+    }
+
+    /// A member's IPv6 address, if its container and the region's MTU allow one.
+    pub(crate) fn ipv6_address(&self, network: NetworkId, address: Ipv4Addr, ipv6: bool) -> Option<Ipv6Addr> {
+        (ipv6 && self.desired.allows_ipv6()).then(|| projection::address6(network, address))
+    }
+
+    /// This host's own entry in the gossip view.
+    pub(crate) fn own_host(&self) -> Option<&Host> {
+        self.gossiped.hosts.get(&self.here.host)
+    }
+
+    /// The other hosts whose agents respond.
+    pub(crate) fn live_hosts(&self) -> impl Iterator<Item = (&HostId, &Host)> {
+        self.gossiped.hosts.iter().filter(|(host, h)| **host != self.here.host && h.liveness.is_up())
+    }
+
+    /// Hosts that have removed themselves.
+    pub(crate) fn hosts_that_left(&self) -> impl Iterator<Item = &HostId> {
+        let removed = self.gossiped.removed_hosts.iter();
+        let left = removed.filter(|(host, last)| last.host.removed_hosts.contains_key(&host.node_id()));
+        left.map(|(host, _)| host)
+    }
+}

@@ -1,0 +1,195 @@
+//! Conflicts after a partition: networks adopt the winning record, and members learn which resources they have lost.
+//! Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gossip::id::{HostId, IdOrName, MemberId, NetworkId};
+use gossip::record::{MemberState, NetworkRecord};
+
+use super::HostState;
+use super::allocation::allocator::{AddressRequirement, OrdinalRequirement};
+use super::allocation::{Claim, Requirements};
+use super::event::EventKind;
+use super::model::Entry;
+
+/// The conflicts that the last update has found.
+#[derive(Default)]
+pub(crate) struct Conflicts {
+    /// Members that need a new address or ordinal.
+    pub(crate) losers: BTreeSet<MemberId>,
+    /// Hosts with late claims.
+    pub(crate) rejected: BTreeMap<HostId, String>,
+    /// Members whose chosen ordinal belongs to another member.
+    without_ordinal: BTreeSet<MemberId>,
+}
+
+impl HostState {
+    /// Applies the winning network record to members and created networks. Returns whether anything changed.
+    pub(super) fn apply_network_changes(&mut self) -> bool {
+        let winner = |network: NetworkId, old: &NetworkRecord| {
+            self.resources.ledger.networks.get(network).filter(|record| record != old)
+        };
+        let outdated = |e: &Entry| Some((e.clone(), winner(e.network, &e.claim)?));
+        let members: Vec<(Entry, NetworkRecord)> = self.journal.live().filter_map(outdated).collect();
+        let outdated = |(network, old): (&NetworkId, &NetworkRecord)| {
+            Some((*network, (old.clone(), winner(*network, old)?)))
+        };
+        let created: BTreeMap<NetworkId, _> =
+            self.journal.created_networks().iter().filter_map(outdated).collect();
+        let mut changes = created.clone();
+        changes.extend(members.iter().map(|(e, new)| (e.network, (e.claim.clone(), new.clone()))));
+        for (network, (old, new)) in &changes {
+            self.report_network_change(*network, old, new);
+        }
+        for (network, (_, new)) in created {
+            self.journal_mut().create_network(network, new);
+        }
+        for (entry, claim) in members {
+            self.change_entry(Entry { claim, ..entry });
+        }
+        !changes.is_empty()
+    }
+
+    fn report_network_change(&mut self, network: NetworkId, old: &NetworkRecord, new: &NetworkRecord) {
+        let written = IdOrName::new(network, new.name.clone());
+        if new.vni != old.vni {
+            let what = format!("{written}: VNI changed from {} to {} after a conflict", old.vni, new.vni);
+            tracing::warn!("{what}");
+            self.events.add(EventKind::VniChanged, what);
+            self.metrics.conflict("vni");
+        }
+        if new.subnet != old.subnet {
+            let what =
+                format!("{written}: subnet changed from {} to {} after a conflict", old.subnet, new.subnet);
+            tracing::warn!("{what}");
+            self.events.add(EventKind::SubnetChanged, what);
+            self.metrics.conflict("subnet");
+        }
+        if new.observes_requests() != old.observes_requests() {
+            self.report_requests(network, new.observes_requests());
+        }
+        if new.forwards() != old.forwards() {
+            self.report_forwarding(network, new.forwards());
+        }
+    }
+
+    pub(crate) fn report_requests(&mut self, network: NetworkId, observe: bool) {
+        let what = if observe { "observed" } else { "not observed" };
+        let network = self.resources.ledger.networks.written(network);
+        tracing::info!(%network, observe, "request observation changed");
+        self.events.add(EventKind::RequestsChanged, format!("{network}: HTTP requests are {what}"));
+    }
+
+    pub(crate) fn report_forwarding(&mut self, network: NetworkId, forward: bool) {
+        let what = if forward { "forwarded" } else { "not forwarded" };
+        let network = self.resources.ledger.networks.written(network);
+        tracing::info!(%network, forward, "DNS forwarding changed");
+        self.events
+            .add(EventKind::ForwardingChanged, format!("{network}: queries for public DNS names are {what}"));
+    }
+
+    /// Lowers the counters of local members so that they beat other hosts' late claims. Returns whether anything
+    /// changed.
+    pub(super) fn defend_claims(&mut self) -> bool {
+        let is_current = self.is_joined() && self.view.complete;
+        let with_new_counter = |entry: &Entry| {
+            let has_rival = || self.resources.ledger.claims(entry.network).has_rival(&entry.record());
+            let counter = match (self.resources.disputes.counter_to_win(&entry.member), entry.counter) {
+                (Some(needed), counter) if needed < counter => needed,
+                // The dispute is over. Raise the counter from 0, so that a future replacement of this member can claim
+                // its resources with a lower counter.
+                (None, 0) if is_current && !has_rival() => self.resources.ledger.next_counter(),
+                _ => return None,
+            };
+            Some(Entry { counter, ..entry.clone() })
+        };
+        let changed: Vec<Entry> = self.journal.live().filter_map(with_new_counter).collect();
+        let is_changed = !changed.is_empty();
+        for entry in changed {
+            self.change_entry(entry);
+        }
+        is_changed
+    }
+
+    /// Finds the conflicts in the current view, and reports the new ones.
+    pub(super) fn find_conflicts(&mut self) {
+        if self.is_joined() {
+            self.report_lost_ordinals();
+            let losers = self.journal.live().filter(|e| self.lost_resources(e).is_some());
+            self.conflicts.losers = losers.map(|e| e.member.clone()).collect();
+        }
+        self.report_rejected_claims();
+    }
+
+    /// Reports hosts whose claims this agent has begun to reject.
+    fn report_rejected_claims(&mut self) {
+        let rejected = self.resources.disputes.rejected(&self.resources.ledger);
+        for (host, what) in rejected.iter().filter(|(host, _)| !self.conflicts.rejected.contains_key(host)) {
+            let what = format!("rejected the claim of host {host} to {what}");
+            tracing::warn!("{what}");
+            self.events.add(EventKind::ClaimRejected, what);
+        }
+        self.conflicts.rejected = rejected;
+    }
+
+    /// Reports members that have lost or regained an explicitly chosen ordinal.
+    fn report_lost_ordinals(&mut self) {
+        let has_chosen = |e: &&Entry| e.ordinal_chosen && e.state == MemberState::Ready;
+        let (lost, held): (Vec<&Entry>, Vec<&Entry>) =
+            self.journal.live().filter(has_chosen).partition(|e| self.ordinal_winner(e).is_some());
+        let was_lost = |e: &&&Entry| self.conflicts.without_ordinal.contains(&e.member);
+        let new = lost.iter().filter(|e| !was_lost(e)).filter_map(|e| {
+            let winner = self.ordinal_winner(e)?;
+            let what = format!(
+                "{} in {} lost ordinal {} of {} to member {} on host {}; it has no numbered DNS name until the ordinal \
+                 is free",
+                e.container, e.network(), e.ordinal?, e.process, winner.member, winner.host
+            );
+            Some((EventKind::OrdinalLost, what))
+        });
+        let restored = held.iter().filter(was_lost).filter_map(|e| {
+            let what = format!(
+                "{} in {} has ordinal {} of {} again",
+                e.container,
+                e.network(),
+                e.ordinal?,
+                e.process
+            );
+            Some((EventKind::OrdinalRestored, what))
+        });
+        let events: Vec<(EventKind, String)> = new.chain(restored).collect();
+        let without_ordinal = lost.iter().map(|e| e.member.clone()).collect();
+        self.conflicts.without_ordinal = without_ordinal;
+        for (kind, what) in events {
+            tracing::warn!("{what}");
+            self.events.add(kind, what);
+        }
+    }
+
+    /// The winning claim to this member's ordinal, if that claim belongs to another member.
+    fn ordinal_winner(&self, entry: &Entry) -> Option<&Claim> {
+        let claims = self.resources.ledger.claims(entry.network);
+        let holder = claims.ordinal_holder(entry.app, &entry.process, entry.ordinal?)?;
+        (holder.member != entry.member).then_some(holder)
+    }
+
+    /// The replacements that a member needs for lost resources, if it lost any.
+    pub(crate) fn lost_resources(&self, entry: &Entry) -> Option<Requirements> {
+        let key = (self.here.host.clone(), entry.network, entry.member.clone());
+        let record = entry.record();
+        let is_outside = !entry.claim.subnet.contains(&entry.address);
+        let address = is_outside || self.resources.ledger.has_lost_address(&key, &record);
+        // A chosen ordinal is never replaced: the member has no numbered name until the ordinal is free.
+        let ordinal = !entry.ordinal_chosen && self.resources.ledger.has_lost_ordinal(&key, &record);
+        (address || ordinal).then(|| Requirements {
+            network: entry.network,
+            subnet: entry.claim.subnet,
+            address: if address { AddressRequirement::Any } else { AddressRequirement::None },
+            ordinal: ordinal.then(|| OrdinalRequirement {
+                app: entry.app,
+                process: entry.process.clone(),
+                chosen: None,
+            }),
+        })
+    }
+}

@@ -1,0 +1,178 @@
+//! The kernel state that this host should have. It is projected again only for networks that have changed.
+//! Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::View;
+use gossip::id::{MemberId, NetworkId};
+use netplumb::plan::Prune;
+use netplumb::state::{Desired, OwnedObjects};
+
+use tokio::time::Instant;
+
+use crate::error::Error;
+use crate::host::allocation::{ChangedMembers, ChangedNetworks, Ledger, MemberKey};
+use crate::host::model::{Entry, Journal};
+use crate::host::projection::{self, DisplayNames, Inputs, LocalHost, NetworkUpdate, ProjectedNetwork};
+
+/// How long a new remote member counts as recent. This host initiates the WireGuard handshake with recent members,
+/// except those that it confirmed in time.
+const RECENT: Duration = Duration::from_secs(10);
+
+/// The state that the reconciler must reach.
+#[derive(Clone)]
+pub(crate) struct Target {
+    /// The revision of the desired state; 0 until the first one is computed.
+    pub(crate) revision: u64,
+    pub(crate) desired: Arc<Desired>,
+    /// The kernel objects that warren owns and may change.
+    pub(crate) owned: Arc<OwnedObjects>,
+    pub(crate) names: Arc<DisplayNames>,
+    pub(crate) prune: Prune,
+}
+
+impl Default for Target {
+    fn default() -> Target {
+        Target {
+            revision: 0,
+            desired: Arc::default(),
+            owned: Arc::default(),
+            names: Arc::default(),
+            prune: Prune::LocalOnly,
+        }
+    }
+}
+
+/// The reconciler's progress towards the desired state.
+#[derive(Debug, Clone, Default)]
+pub struct KernelStatus {
+    /// The last revision that the reconciler applied.
+    pub revision: u64,
+    /// Members that could not be built or removed completely.
+    pub failed: BTreeMap<MemberId, Error>,
+    /// Members whose container refused the IPv6 address.
+    pub without_ipv6: BTreeSet<MemberId>,
+    /// Members whose firewall rules were flushed within the last 10 minutes, and when they were restored.
+    pub flushed: BTreeMap<MemberId, Instant>,
+    /// Failed operations, as text.
+    pub errors: Vec<String>,
+}
+
+/// The desired state of the kernel.
+#[derive(Default)]
+pub(crate) struct DesiredKernel {
+    pub(crate) state: Desired,
+    /// MTU of bridges, VXLAN devices and veths in bytes; 0 until the first view.
+    pub(crate) mtu: u32,
+    /// What the reconciler was given last.
+    pub(crate) target: Target,
+    /// Networks with ambiguous MACs: they cannot be updated member by member.
+    ambiguous: BTreeSet<NetworkId>,
+    /// Members that recently appeared on other hosts.
+    recent: BTreeMap<MemberKey, Instant>,
+}
+
+/// What the desired state is derived from.
+pub(crate) struct Sources<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) ledger: &'a Ledger,
+    pub(crate) here: &'a LocalHost,
+    pub(crate) journal: &'a Journal,
+    /// The kernel objects that belong to this host's members.
+    pub(crate) owned: &'a Arc<OwnedObjects>,
+    pub(crate) prune: Prune,
+    pub(crate) now: Instant,
+}
+
+impl DesiredKernel {
+    /// Whether the MTU of `wgN` allows IPv6.
+    pub(crate) fn allows_ipv6(&self) -> bool {
+        netplumb::state::wg_mtu(self.mtu) >= netplumb::state::IPV6_MTU_MIN
+    }
+
+    pub(crate) fn add_recent_members(&mut self, members: impl IntoIterator<Item = MemberKey>, now: Instant) {
+        self.recent.extend(members.into_iter().map(|member| (member, now)));
+    }
+
+    /// Stops treating a member as recent, because the member's own host will start the handshake.
+    pub(crate) fn remove_recent_member(&mut self, member: &MemberKey) {
+        self.recent.remove(member);
+    }
+
+    pub(crate) fn expire_recent_members(&mut self, now: Instant) {
+        self.recent.retain(|_, since| now - *since < RECENT);
+    }
+
+    /// Projects the changed networks, and gives the reconciler a new revision if anything differs.
+    pub(crate) fn update(&mut self, sources: &Sources<'_>, changed: &ChangedNetworks) {
+        let mut own: BTreeMap<NetworkId, Vec<&Entry>> = BTreeMap::new();
+        for entry in sources.journal.active() {
+            own.entry(entry.network).or_default().push(entry);
+        }
+        let known = self.state.networks.keys().filter_map(|network| network.parse().ok());
+        let affected: BTreeSet<NetworkId> =
+            own.keys().copied().chain(known).filter(|network| changed.get(network).is_some()).collect();
+        if affected.is_empty() && self.target.prune == sources.prune {
+            return;
+        }
+        let mut differs = false;
+        for network in affected {
+            let own = own.get(&network).map_or(&[][..], Vec::as_slice);
+            differs |= self.project(sources, network, own, changed.get(&network));
+        }
+        let last = &self.target;
+        if last.revision > 0 && !differs && last.owned == *sources.owned && last.prune == sources.prune {
+            return;
+        }
+        let names = if Arc::ptr_eq(&last.owned, sources.owned) {
+            last.names.clone()
+        } else {
+            Arc::new(DisplayNames::new(sources.journal.in_kernel()))
+        };
+        let (desired, owned) = (Arc::new(self.state.clone()), sources.owned.clone());
+        self.target = Target { names, revision: last.revision + 1, desired, owned, prune: sources.prune };
+    }
+
+    /// Projects one network, or only its changed members. Returns whether the result differs.
+    fn project(
+        &mut self,
+        sources: &Sources<'_>,
+        network: NetworkId,
+        own: &[&Entry],
+        changed: Option<&ChangedMembers>,
+    ) -> bool {
+        let now = sources.now;
+        let young = |key: &MemberKey| self.recent.get(key).is_some_and(|since| now - *since < RECENT);
+        let Sources { view, ledger, here, .. } = *sources;
+        let inputs = Inputs { view, ledger, here, mtu: self.mtu, young: &young };
+        let name = network.to_string();
+        let last = self.state.networks.get(&name);
+        let update = match (changed, last) {
+            (Some(ChangedMembers::Addresses(addresses)), Some(last))
+                if !self.ambiguous.contains(&network) =>
+            {
+                projection::update_network(&inputs, network, own, last, addresses)
+            }
+            _ => NetworkUpdate::Ambiguous,
+        };
+        let projected = match update {
+            NetworkUpdate::Unchanged => return false,
+            NetworkUpdate::Changed(network) => Some(ProjectedNetwork { network, ambiguous: false }),
+            NetworkUpdate::Ambiguous => projection::project_network(&inputs, network, own),
+        };
+        let Some(projected) = projected else { return self.state.networks.remove(&name).is_some() };
+        if projected.ambiguous {
+            self.ambiguous.insert(network)
+        } else {
+            self.ambiguous.remove(&network)
+        };
+        // Reuse the `Arc` of an unchanged network, so that later comparisons only compare pointers.
+        let differs = last.is_none_or(|last| **last != projected.network);
+        if differs {
+            self.state.networks.insert(name, Arc::new(projected.network));
+        }
+        differs
+    }
+}

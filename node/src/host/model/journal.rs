@@ -1,0 +1,484 @@
+//! This host's own members, and the networks that were created on it. Everything else that the agent does follows from
+//! the journal and the view. This module is pure; the store writes the journal to disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use gossip::id::{MemberId, NetworkId};
+use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record};
+use netplumb::state::PrivateKey;
+use tokio::time::Instant;
+
+use super::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId, RuntimeEndpoint};
+
+/// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
+#[derive(Debug, Default, Clone)]
+pub struct Journal {
+    entries: BTreeMap<MemberId, Entry>,
+    /// Members that are on disk. Only these are built in the kernel, so that a restarted agent can clean up.
+    durable: BTreeSet<MemberId>,
+    released: BTreeMap<MemberId, Released>,
+    /// Members whose new key is not published yet, with the key that other hosts still use.
+    former_keys: BTreeMap<MemberId, PublicKey>,
+    /// Networks that were created on this host. They exist even without members.
+    created: BTreeMap<NetworkId, NetworkRecord>,
+    /// Networks that were removed through this host, the latest first. This list is not saved to disk.
+    removed_networks: Vec<NetworkId>,
+    draining: bool,
+    /// The hosts that were removed from the region through this host: the newest removed generation by node id.
+    removed_hosts: BTreeMap<String, u64>,
+    invitations: Invitations,
+    /// The addresses of members whose cool-down has ended.
+    pub(crate) former_addresses: FormerAddresses,
+    pub(crate) inventories: Inventories,
+    /// Networks with an entry that changed since [`take_changed`](Self::take_changed).
+    changed: BTreeSet<NetworkId>,
+}
+
+/// A released member.
+#[derive(Debug, Clone, Copy)]
+struct Released {
+    /// When the cool-down of its address ends.
+    until: Instant,
+    /// Whether all of its kernel objects are removed.
+    torn_down: bool,
+}
+
+impl Journal {
+    /// Restores the entries and networks of a store. The cool-down of released addresses starts again.
+    pub fn restore(
+        entries: Vec<Entry>,
+        created: BTreeMap<NetworkId, NetworkRecord>,
+        cool_down_end: Instant,
+    ) -> Journal {
+        let changed = created.keys().copied().collect();
+        let mut journal = Journal { created, changed, ..Journal::default() };
+        for entry in entries {
+            journal.restore_entry(entry, cool_down_end);
+        }
+        journal
+    }
+
+    /// Restores an entry that is on disk.
+    pub fn restore_entry(&mut self, entry: Entry, cool_down_end: Instant) {
+        self.changed.insert(entry.network);
+        if entry.state == MemberState::Released {
+            let released = Released { until: cool_down_end, torn_down: false };
+            self.released.insert(entry.member.clone(), released);
+        }
+        self.durable.insert(entry.member.clone());
+        self.entries.insert(entry.member.clone(), entry);
+    }
+
+    /// All members, released ones included.
+    pub fn all(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values()
+    }
+
+    /// Members that are not released.
+    pub fn live(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values().filter(|e| e.state != MemberState::Released)
+    }
+
+    /// Live members that are on disk.
+    pub fn durable(&self) -> impl Iterator<Item = &Entry> {
+        self.live().filter(|e| self.durable.contains(&e.member))
+    }
+
+    /// Members that belong in the kernel and in DNS: live, on disk and not shadowed.
+    pub fn active(&self) -> impl Iterator<Item = &Entry> {
+        let shadowed = self.shadowed();
+        self.durable().filter(move |e| !shadowed.contains_key(&e.member))
+    }
+
+    /// The shadowed members, each with the member that shadows it. See [`shadowed`].
+    pub fn shadowed(&self) -> BTreeMap<MemberId, MemberId> {
+        shadowed(self.entries.values())
+    }
+
+    /// Members that may have objects in the kernel.
+    pub fn in_kernel(&self) -> impl Iterator<Item = &Entry> {
+        let is_torn_down = |e: &Entry| self.released.get(&e.member).is_some_and(|r| r.torn_down);
+        self.entries.values().filter(move |e| self.durable.contains(&e.member) && !is_torn_down(e))
+    }
+
+    /// A member by its id.
+    pub fn get(&self, member: &MemberId) -> Option<&Entry> {
+        self.entries.get(member)
+    }
+
+    /// A live member by its id, or by its container's name or id.
+    pub fn find(&self, network: NetworkId, id: &str) -> Option<&Entry> {
+        let is_called =
+            |e: &Entry| e.member.as_str() == id || e.container == id || e.container_id() == Some(id);
+        self.live().find(|e| e.network == network && is_called(e))
+    }
+
+    /// The address that this name had last, with the released member if the address is still cooling down.
+    pub fn former_address(&self, network: NetworkId, name: &str) -> Option<(Ipv4Addr, Option<MemberId>)> {
+        let released = self.released.keys().filter_map(|member| self.entries.get(member));
+        let named = released.filter(|e| e.network == network && e.stable_name() == Some(name));
+        match named.max_by_key(|e| e.counter) {
+            Some(entry) => Some((entry.address, Some(entry.member.clone()))),
+            None => Some((self.former_addresses.get(network, name)?, None)),
+        }
+    }
+
+    /// Whether [`take_changed`](Self::take_changed) would return anything.
+    pub fn has_changed(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// The networks with an entry that changed since the last call. Includes the other networks of the same containers,
+    /// because a member may shadow them.
+    pub fn take_changed(&mut self) -> BTreeSet<NetworkId> {
+        let changed = std::mem::take(&mut self.changed);
+        let entries = self.entries.values().filter(|e| changed.contains(&e.network));
+        let containers: BTreeSet<u64> = entries.map(|e| e.netns.cookie).collect();
+        let others = self.entries.values().filter(|e| containers.contains(&e.netns.cookie));
+        let others: BTreeSet<NetworkId> = others.map(|e| e.network).collect();
+        changed.union(&others).copied().collect()
+    }
+
+    /// Adds a member.
+    pub fn insert(&mut self, entry: Entry) {
+        self.changed.insert(entry.network);
+        self.entries.insert(entry.member.clone(), entry);
+    }
+
+    /// Changes a live member. Returns None if no live member has this id.
+    pub fn change(&mut self, member: &MemberId, change: impl FnOnce(&mut Entry)) -> Option<&Entry> {
+        let entry = self.entries.get_mut(member).filter(|e| e.state != MemberState::Released)?;
+        change(entry);
+        self.changed.insert(entry.network);
+        Some(entry)
+    }
+
+    /// Gives a live member a new key. Its record keeps the former one until [`publish_key`](Self::publish_key).
+    pub fn replace_key(&mut self, member: &MemberId, key: PrivateKey, now_ms: u64) {
+        let mut former = None;
+        self.change(member, |entry| {
+            former = Some(entry.public_key);
+            entry.public_key = PublicKey(key.public().0);
+            (entry.private_key, entry.key_since_ms) = (key, now_ms);
+        });
+        if let Some(former) = former {
+            self.former_keys.entry(member.clone()).or_insert(former);
+        }
+    }
+
+    /// Publishes a member's new key. Returns the member's entry, or None if there was no key to publish.
+    pub fn publish_key(&mut self, member: &MemberId) -> Option<&Entry> {
+        self.former_keys.remove(member)?;
+        self.change(member, |_| {})
+    }
+
+    /// Records that a member is on disk.
+    pub fn mark_durable(&mut self, member: &MemberId) {
+        self.durable.insert(member.clone());
+        self.changed.extend(self.entries.get(member).map(|entry| entry.network));
+    }
+
+    /// Releases a member. Its address is in cool-down until `until`. The counter orders released addresses by age.
+    pub fn release(&mut self, member: &MemberId, counter: u64, until: Instant) {
+        let release = |entry: &mut Entry| (entry.state, entry.counter) = (MemberState::Released, counter);
+        if self.change(member, release).is_some() {
+            self.released.insert(member.clone(), Released { until, torn_down: false });
+            self.former_keys.remove(member);
+        }
+    }
+
+    /// Records that a released member's kernel objects are removed.
+    pub fn mark_torn_down(&mut self, member: &MemberId) {
+        if let Some(released) = self.released.get_mut(member) {
+            released.torn_down = true;
+            self.changed.extend(self.entries.get(member).map(|entry| entry.network));
+        }
+    }
+
+    /// Released members that may still have objects in the kernel.
+    pub fn to_tear_down(&self) -> Vec<MemberId> {
+        self.released.iter().filter(|(_, r)| !r.torn_down).map(|(m, _)| m.clone()).collect()
+    }
+
+    /// Whether [`expire`](Self::expire) would remove anything.
+    pub fn any_expired(&self, now: Instant) -> bool {
+        self.released.values().any(|r| r.torn_down && r.until <= now)
+    }
+
+    /// Removes the members whose cool-down has ended and whose kernel objects are removed.
+    pub fn expire(&mut self, now: Instant) -> Vec<Entry> {
+        let expired = self.released.iter().filter(|(_, r)| r.torn_down && r.until <= now);
+        let expired: Vec<MemberId> = expired.map(|(member, _)| member.clone()).collect();
+        let remove = |member: &MemberId| {
+            self.released.remove(member);
+            self.durable.remove(member);
+            let entry = self.entries.remove(member)?;
+            self.changed.insert(entry.network);
+            Some(entry)
+        };
+        let mut expired: Vec<Entry> = expired.iter().filter_map(remove).collect();
+        expired.sort_by_key(|entry| entry.counter);
+        for entry in &expired {
+            if let Some(name) = entry.stable_name() {
+                self.former_addresses.insert(entry.network, name, entry.address);
+            }
+        }
+        expired
+    }
+
+    /// The networks that this host publishes.
+    pub fn networks(&self) -> BTreeSet<NetworkId> {
+        self.entries.values().map(|e| e.network).chain(self.created.keys().copied()).collect()
+    }
+
+    /// The networks that were created on this host, as last published.
+    pub fn created_networks(&self) -> &BTreeMap<NetworkId, NetworkRecord> {
+        &self.created
+    }
+
+    /// Adds a network that was created on this host, or replaces its record.
+    pub fn create_network(&mut self, network: NetworkId, record: NetworkRecord) {
+        self.changed.insert(network);
+        self.drop_removed_network(network);
+        self.created.insert(network, record);
+    }
+
+    /// Removes a network that was created on this host. Returns false if it was not created here. The network continues
+    /// to exist as long as it has members.
+    pub fn remove_network(&mut self, network: NetworkId) -> bool {
+        self.changed.insert(network);
+        self.drop_removed_network(network);
+        self.removed_networks.insert(0, network);
+        self.removed_networks.truncate(REMOVED_NETWORKS_MAX);
+        self.created.remove(&network).is_some()
+    }
+
+    /// The networks most recently removed through this host, limited to the number that fit in the host's record.
+    pub fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {
+        self.removed_networks
+            .iter()
+            .copied()
+            .take(REMOVED_NETWORKS_MAX.saturating_sub(self.removed_hosts.len()))
+    }
+
+    /// Stops publishing that a network was removed.
+    pub fn drop_removed_network(&mut self, network: NetworkId) {
+        self.removed_networks.retain(|removed| *removed != network);
+    }
+
+    /// Whether this host is draining.
+    pub fn draining(&self) -> bool {
+        self.draining
+    }
+
+    /// Starts or stops draining.
+    pub fn set_draining(&mut self, draining: bool) {
+        self.draining = draining;
+    }
+
+    /// The hosts that were removed from the region through this host: the newest removed generation by node id.
+    pub fn removed_hosts(&self) -> &BTreeMap<String, u64> {
+        &self.removed_hosts
+    }
+
+    /// Removes a host from the region. The removal applies to `generation` and all earlier generations.
+    pub fn remove_host(&mut self, node_id: String, generation: u64) {
+        self.removed_hosts.insert(node_id, generation);
+    }
+
+    /// Stops publishing that a host was removed.
+    pub fn drop_removed_host(&mut self, node_id: &str) {
+        self.removed_hosts.remove(node_id);
+    }
+
+    /// The invitations of this host.
+    pub fn invitations(&self) -> &Invitations {
+        &self.invitations
+    }
+
+    /// Returns the invitations for modification.
+    pub fn invitations_mut(&mut self) -> &mut Invitations {
+        &mut self.invitations
+    }
+
+    /// The records of this host's members.
+    pub fn member_records(&self) -> BTreeMap<(NetworkId, MemberId), MemberRecord> {
+        let record = |e: &Entry| {
+            let record = e.record();
+            MemberRecord { key: self.former_keys.get(&e.member).copied().unwrap_or(record.key), ..record }
+        };
+        self.entries.values().map(|e| ((e.network, e.member.clone()), record(e))).collect()
+    }
+
+    /// The records of the networks that this host publishes. A released member's copy of the network record may be
+    /// outdated, so it is used only if the network has no live member here.
+    pub fn network_records(&self) -> BTreeMap<NetworkId, NetworkRecord> {
+        let mut networks = BTreeMap::new();
+        for entry in self.live().chain(self.entries.values()) {
+            networks.entry(entry.network).or_insert_with(|| entry.claim.clone());
+        }
+        networks.extend(self.created.clone());
+        networks
+    }
+
+    /// Compares the journal with what is `stored`. Returns the items to write and the items to remove. An address that
+    /// a runtime has only reserved is not stored: the runtime requests it again after a restart.
+    pub fn diff(&self, stored: &BTreeMap<ItemId, Item>) -> (Vec<Item>, Vec<ItemId>) {
+        let is_stored = |entry: &Entry| {
+            let stored = stored.get(&ItemId::Member(entry.member.clone()));
+            matches!(stored, Some(Item::Member(stored)) if **stored == *entry)
+        };
+        let members = self.entries.values().filter(|e| e.endpoint != Some(RuntimeEndpoint::Reserved));
+        let members = members.filter(|e| !is_stored(e)).map(|e| Item::Member(Box::new(e.clone())));
+        let networks = self.created.iter().map(|(network, record)| Item::Network(*network, record.clone()));
+        let removed =
+            (!self.removed_hosts.is_empty()).then(|| Item::RemovedHosts(self.removed_hosts.clone()));
+        let invitations =
+            (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
+        let inventories = Some(self.inventories.clone()).filter(|all| !all.is_empty());
+        let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
+        let others =
+            networks.chain(removed).chain(self.draining.then_some(Item::Draining)).chain(invitations);
+        let others =
+            others.chain(former.map(Item::FormerAddresses)).chain(inventories.map(Item::Inventories));
+        let others = others.filter(|item| stored.get(&item.id()) != Some(item));
+        let exists = |id: &&ItemId| match id {
+            ItemId::Member(member) => self.entries.contains_key(member),
+            ItemId::Network(network) => self.created.contains_key(network),
+            ItemId::RemovedHosts => !self.removed_hosts.is_empty(),
+            ItemId::Draining => self.draining,
+            ItemId::Invitations => !self.invitations.is_empty(),
+            ItemId::FormerAddresses => !self.former_addresses.is_empty(),
+            ItemId::Inventories => !self.inventories.is_empty(),
+        };
+        (members.chain(others).collect(), stored.keys().filter(|id| !exists(id)).cloned().collect())
+    }
+
+    /// The first records of a new generation: networks before their members.
+    pub fn initial_records(&self) -> Vec<Record> {
+        let members = self.member_records().into_iter();
+        let members = members.map(|((network, member), record)| Record::Member(network, member, record));
+        let networks = self.network_records().into_iter();
+        networks.map(|(network, record)| Record::Network(network, record)).chain(members).collect()
+    }
+}
+
+/// The shadowed members, each with the member that shadows it.
+///
+/// A container cannot use two networks whose subnets overlap. An attach to such a network is refused, but two sides of
+/// a partition may have given a network different subnets. The member with the older claim stays active, if its address
+/// is in its network's subnet.
+pub(crate) fn shadowed<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeMap<MemberId, MemberId> {
+    let mut live: Vec<&Entry> = entries.filter(|e| e.state != MemberState::Released).collect();
+    live.sort_by_key(|e| (e.netns.cookie, !e.claim.subnet.contains(&e.address), e.counter, &e.member));
+    let (mut kept, mut shadowed) = (Vec::<&Entry>::new(), BTreeMap::new());
+    for entry in live {
+        kept.retain(|other| other.netns.cookie == entry.netns.cookie);
+        match kept.iter().find(|other| overlap(other, entry)) {
+            Some(other) => drop(shadowed.insert(entry.member.clone(), other.member.clone())),
+            None => kept.push(entry),
+        }
+    }
+    shadowed
+}
+
+/// Whether two members are in different networks with overlapping subnets.
+pub(crate) fn overlap(one: &Entry, other: &Entry) -> bool {
+    let (a, b) = (one.claim.subnet, other.claim.subnet);
+    one.network != other.network && (a.contains(&b) || b.contains(&a))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::projection;
+    use crate::host::projection::fixtures::{entry, pn};
+
+    #[test]
+    fn the_network_record_of_a_live_member_is_published() {
+        let mut journal = Journal::default();
+        for last in [1, 2] {
+            journal.insert(entry(last, MemberState::Ready));
+        }
+        journal.release(&entry(1, MemberState::Ready).member, 9, Instant::now());
+        journal.change(&entry(2, MemberState::Ready).member, |e| e.claim.vni = 43);
+        assert_eq!(journal.network_records()[&pn()].vni, 43);
+        journal.release(&entry(2, MemberState::Ready).member, 10, Instant::now());
+        assert!(
+            journal.network_records().contains_key(&pn()),
+            "a released address is published with its network"
+        );
+    }
+
+    #[test]
+    fn of_two_overlapping_networks_in_a_container_the_older_claim_is_active() {
+        let member = |last: u8, cookie: u64, subnet: &str, address: [u8; 4]| {
+            let mut entry = entry(last, MemberState::Ready);
+            entry.network = format!("pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d{last:02x}").parse().unwrap();
+            (entry.netns.cookie, entry.address) = (cookie, address.into());
+            entry.claim.subnet = subnet.parse().unwrap();
+            entry
+        };
+        let mut journal = Journal::default();
+        let entries = [
+            // This member's address is outside its network's current subnet.
+            member(1, 1, "10.1.0.0/24", [10, 9, 0, 1]),
+            member(2, 1, "10.1.0.0/16", [10, 1, 0, 2]),
+            // These two subnets overlap, so the member with the newer claim is shadowed.
+            member(3, 1, "10.2.0.0/24", [10, 2, 0, 3]),
+            member(4, 1, "10.2.0.0/22", [10, 2, 0, 4]),
+            // The same subnets in another container.
+            member(5, 2, "10.1.0.0/24", [10, 1, 0, 5]),
+        ];
+        for entry in &entries {
+            journal.insert(entry.clone());
+            journal.mark_durable(&entry.member);
+        }
+        let active = |journal: &Journal| journal.active().map(|e| e.counter).collect::<Vec<_>>();
+        assert_eq!(active(&journal), [2, 3, 5]);
+        let pairs = BTreeMap::from(
+            [(&entries[0], &entries[1]), (&entries[3], &entries[2])]
+                .map(|(a, b)| (a.member.clone(), b.member.clone())),
+        );
+        assert_eq!(journal.shadowed(), pairs);
+        // Removing a shadowed member leaves the routes that the active member needs too.
+        let ours = projection::owned_objects(journal.in_kernel());
+        let beside = |n: usize| {
+            let trace = &ours.networks[&entries[n].network.to_string()][entries[n].member.as_str()];
+            let others =
+                (0..4).filter(|other| trace.other_prefixes.contains(&entries[*other].claim.subnet.into()));
+            others.collect::<Vec<_>>()
+        };
+        assert_eq!([0, 1, 2, 3].map(beside), [vec![1, 2, 3], vec![2, 3], vec![0, 1], vec![0, 1, 2]]);
+        journal.take_changed();
+        journal.release(&entries[1].member, 9, Instant::now());
+        assert_eq!(active(&journal), [1, 3, 5]);
+        let beside: BTreeSet<NetworkId> = entries[..4].iter().map(|e| e.network).collect();
+        assert_eq!(journal.take_changed(), beside, "the container's other networks change too");
+    }
+
+    #[test]
+    fn a_created_network_exists_without_a_member() {
+        let mut journal = Journal::default();
+        let claim = entry(1, MemberState::Ready).claim;
+        journal.create_network(pn(), claim.clone());
+        assert_eq!(journal.take_changed(), BTreeSet::from([pn()]));
+        assert_eq!(journal.network_records(), BTreeMap::from([(pn(), claim)]));
+        assert!(journal.remove_network(pn()) && !journal.remove_network(pn()));
+        assert!(journal.network_records().is_empty() && journal.networks().is_empty());
+    }
+
+    #[test]
+    fn removed_hosts_are_stored_until_the_last_one_is_dropped() {
+        let mut journal = Journal::default();
+        journal.remove_host("dead".into(), 7);
+        let (changed, removed) = journal.diff(&BTreeMap::new());
+        let item = Item::RemovedHosts(BTreeMap::from([("dead".to_owned(), 7)]));
+        assert_eq!((changed, removed), (vec![item.clone()], vec![]));
+        let stored = BTreeMap::from([(item.id(), item)]);
+        assert_eq!(journal.diff(&stored), (vec![], vec![]));
+        journal.drop_removed_host("dead");
+        assert_eq!(journal.diff(&stored), (vec![], vec![ItemId::RemovedHosts]));
+    }
+}

@@ -1,0 +1,188 @@
+//! Turns the view into the desired state of the kernel and of DNS. Pure. Only this module converts gossip's records
+//! into the types of netplumb and resolver.
+
+mod display_names;
+mod hidden_names;
+mod network;
+mod zone;
+
+pub use self::display_names::DisplayNames;
+pub use self::hidden_names::HiddenNames;
+pub use self::network::{Inputs, NetworkUpdate, ProjectedNetwork, project_network, update_network};
+pub use self::zone::{fingerprint, serial, zone_member};
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use blake2::Blake2b;
+use blake2::digest::{Digest as _, consts::U8};
+use gossip::View;
+use gossip::id::{HostId, MemberId, NetworkId, Region};
+use gossip::liveness::Liveness;
+use gossip::record::MemberRecord;
+use gossip::view::{Host, RecordSource};
+use ipnet::{IpNet, Ipv6Net};
+use netplumb::state::{Desired, Guard, InterfaceRef, Mac, OwnedMember, OwnedObjects, Vtep};
+
+use super::allocation::{Ledger, MemberKey};
+use super::model::Entry;
+
+/// The UDP port of WireGuard in every container.
+pub const WIREGUARD_PORT: u16 = 51820;
+
+/// The properties of this host that the projection depends on.
+#[derive(Debug, Clone)]
+pub struct LocalHost {
+    /// The region. Part of the interfaces' aliases.
+    pub region: Region,
+    /// This host.
+    pub host: HostId,
+    /// This host's tunnel endpoint.
+    pub vtep: Vtep,
+    /// The MTU of this host's underlay, in bytes.
+    pub underlay_mtu: u32,
+    /// The firewall rules that protect private networks in this host's containers.
+    pub guard: Guard,
+}
+
+/// The MTU of every `wgN` interface in the region, in bytes. It depends on the smallest underlay MTU.
+pub fn wireguard_mtu(view: &View, here: &LocalHost) -> u32 {
+    netplumb::state::wg_mtu(fabric_mtu(view, here))
+}
+
+/// The MTU of every bridge, VXLAN device and veth in the region, in bytes.
+pub fn fabric_mtu(view: &View, here: &LocalHost) -> u32 {
+    let others = view.hosts.iter().filter(|(host, h)| **host != here.host && h.liveness != Liveness::Expired);
+    let others = others.filter(|(_, h)| same_family(h, here.vtep.address));
+    let smallest = others.map(|(_, h)| h.records.host.mtu).chain([here.underlay_mtu]).min();
+    netplumb::state::fabric_mtu(smallest.unwrap_or(here.underlay_mtu), here.vtep.address.is_ipv6())
+}
+
+/// Whether a host's tunnel endpoint has the same address family as `from`. All hosts of a region must use the same
+/// family.
+pub fn same_family(host: &Host, from: IpAddr) -> bool {
+    host.records.host.vtep.is_ipv6() == from.is_ipv6()
+}
+
+/// Checks whether a host with a tunnel endpoint at `from` fits into the region. Returns the error message if most other
+/// hosts have the other address family.
+pub fn check_address_family<'a>(
+    others: impl Iterator<Item = (&'a HostId, IpAddr)>,
+    from: IpAddr,
+) -> Option<String> {
+    let (same, other): (Vec<_>, Vec<_>) = others.partition(|(_, vtep)| vtep.is_ipv6() == from.is_ipv6());
+    let (host, vtep) = other.first().filter(|_| other.len() > same.len())?;
+    Some(address_family_error(from, host, *vtep))
+}
+
+/// The other live hosts with their tunnel endpoints. Leaves out hosts that are known only from disk: the whole region
+/// may have changed its address family since.
+pub fn live_tunnel_endpoints<'a>(view: &'a View, own: &HostId) -> impl Iterator<Item = (&'a HostId, IpAddr)> {
+    let others = view.hosts_up().filter(move |(host, h)| *host != own && h.source != RecordSource::Disk);
+    others.map(|(host, h)| (host, h.records.host.vtep))
+}
+
+/// The error message for two hosts that cannot tunnel to each other.
+pub fn address_family_error(from: IpAddr, host: &HostId, vtep: IpAddr) -> String {
+    let family = |address: IpAddr| if address.is_ipv6() { "IPv6" } else { "IPv4" };
+    let needed = family(vtep);
+    format!(
+        "this host's tunnel endpoint {from} is {}, but host {host} has {vtep}: all hosts of a region use one \
+         address family; set `underlay.address` to an {needed} address of this host",
+        family(from)
+    )
+}
+
+/// The network's IPv6 prefix (a ULA, RFC 4193). Its global id and subnet id are a hash of the network's id.
+pub fn ula(network: NetworkId) -> Ipv6Net {
+    let hash: [u8; 8] = Blake2b::<U8>::digest(network.as_bytes()).into();
+    let mut octets = [0; 16];
+    octets[0] = 0xfd;
+    octets[1..8].copy_from_slice(&hash[..7]);
+    Ipv6Net::new_assert(Ipv6Addr::from(octets), 64)
+}
+
+/// A member's IPv6 address. It embeds the IPv4 address, so it is unique too.
+pub fn address6(network: NetworkId, address: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from(u128::from(ula(network).network()) | u128::from(u32::from(address)))
+}
+
+/// A member's IPv6 address, if it has one. The address is derived from the member's IPv4 address instead of being taken
+/// from the record, because only IPv4 addresses go through allocation.
+pub fn address6_of(network: NetworkId, record: &MemberRecord) -> Option<Ipv6Addr> {
+    record.address6.map(|_| address6(network, record.address))
+}
+
+/// A member's MAC address. It depends on the host, so another host cannot duplicate it by reusing the member's id.
+pub fn mac(host: &HostId, member: &MemberId) -> Mac {
+    Mac::of_member(&format!("{host}/{member}"))
+}
+
+/// The kernel objects that the agent owns: those that belong to members in the journal.
+pub fn owned_objects<'a>(journal: impl IntoIterator<Item = &'a Entry>) -> OwnedObjects {
+    let entries: Vec<&Entry> = journal.into_iter().collect();
+    let mut containers: BTreeMap<u64, Vec<&Entry>> = BTreeMap::new();
+    for entry in &entries {
+        containers.entry(entry.netns.cookie).or_default().push(entry);
+    }
+    let mut owned = OwnedObjects::default();
+    let shadowed = crate::host::model::shadowed(entries.iter().copied());
+    let is_active =
+        |e: &Entry| e.state != gossip::record::MemberState::Released && !shadowed.contains_key(&e.member);
+    for entry in entries {
+        let others = containers[&entry.netns.cookie].iter().filter(|other| other.network != entry.network);
+        // If two members share a route, removing one of them must not remove the route. The prefixes of an overlapping
+        // inactive member are left out, so that an active member still manages all of its own routes.
+        let others = others.filter(|other| is_active(other) || !crate::host::model::overlap(other, entry));
+        let member = OwnedMember {
+            interface: InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() },
+            other_prefixes: others.flat_map(|other| prefixes(other)).collect(),
+        };
+        owned.networks.entry(entry.network.to_string()).or_default().insert(entry.member.to_string(), member);
+    }
+    owned
+}
+
+fn prefixes(entry: &Entry) -> [IpNet; 2] {
+    [entry.claim.subnet.into(), ula(entry.network).into()]
+}
+
+/// The desired state of this host's kernel: its own members, and the peers that they need.
+///
+/// `journalled` are the local members that are on disk. `young` says whether a member was added recently, in which case
+/// this host has to initiate the handshake.
+pub fn desired<'a>(
+    view: &View,
+    ledger: &Ledger,
+    here: &LocalHost,
+    journalled: impl IntoIterator<Item = &'a Entry>,
+    young: impl Fn(&MemberKey) -> bool,
+) -> Desired {
+    let mtu = fabric_mtu(view, here);
+    let mut own: BTreeMap<NetworkId, Vec<&Entry>> = BTreeMap::new();
+    for entry in journalled {
+        own.entry(entry.network).or_default().push(entry);
+    }
+    let inputs = Inputs { view, ledger, here, mtu, young: &young };
+    let network = |(id, own): (&NetworkId, &Vec<&Entry>)| {
+        let projected = network::project_network(&inputs, *id, own)?;
+        Some((id.to_string(), Arc::new(projected.network)))
+    };
+    Desired { networks: own.iter().filter_map(network).collect() }
+}
+
+/// The DNS names of a member, longest first. `domain` is that of its app, such as `api.shop.internal`.
+pub fn dns_names(domain: &str, process: &str, ordinal: Option<u32>) -> Vec<String> {
+    let by_ordinal = ordinal.map(|n| format!("{n}.{process}.{domain}"));
+    let by_process_type = format!("{process}.{domain}");
+    let by_app = (process == "web").then(|| domain.to_owned());
+    by_ordinal.into_iter().chain([by_process_type]).chain(by_app).collect()
+}
+
+#[cfg(test)]
+pub(crate) mod fixtures;
+#[cfg(test)]
+mod renewal_tests;
+#[cfg(test)]
+mod tests;

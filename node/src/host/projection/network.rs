@@ -1,0 +1,221 @@
+//! The desired state of one network in this host's kernel. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+
+use gossip::View;
+use gossip::id::NetworkId;
+use gossip::record::{MemberRecord, MemberState};
+use gossip::view::Host;
+use ipnet::Ipv4Net;
+use netplumb::state::{AllowedIps, Fabric, Mac, Member, Network, Peer, PublicKey, Vtep};
+
+use super::{LocalHost, WIREGUARD_PORT, address6_of, mac, same_family, ula};
+use crate::host::allocation::{Claim, Ledger, MemberKey};
+use crate::host::model::Entry;
+
+/// Everything that the desired state of a network depends on.
+pub struct Inputs<'w> {
+    /// The view of the region.
+    pub view: &'w View,
+    /// The holder of each resource in the view.
+    pub ledger: &'w Ledger,
+    /// This host.
+    pub here: &'w LocalHost,
+    /// [`fabric_mtu`](super::fabric_mtu) of the region, in bytes.
+    pub mtu: u32,
+    /// Whether a member was added recently. Such a member may have sent its handshake before this host configured it as
+    /// a peer.
+    pub young: &'w dyn Fn(&MemberKey) -> bool,
+}
+
+/// A network that was projected from all its members.
+#[derive(Debug)]
+pub struct ProjectedNetwork {
+    /// The desired state.
+    pub network: Network,
+    /// Whether two members have the same key or the same MAC address. Then [`update_network`] cannot tell their
+    /// peers apart.
+    pub ambiguous: bool,
+}
+
+/// The result of [`update_network`].
+#[derive(Debug)]
+pub enum NetworkUpdate {
+    /// The desired state is the same.
+    Unchanged,
+    /// The new desired state.
+    Changed(Network),
+    /// The network must be projected again with [`project_network`].
+    Ambiguous,
+}
+
+/// The peer at an address.
+struct AddressedPeer {
+    key: PublicKey,
+    peer: Peer,
+    /// The tunnel endpoint of the peer's host, if that host is remote and reachable.
+    vtep: Option<Vtep>,
+}
+
+/// Projects a network from all its members. None if this host has no member in it. `own` lists this host's members.
+///
+/// A member that lost its address is not a peer of any member, so an address has one key in any view. A local member
+/// that lost its address keeps its interface, without peers, until it has a new address.
+pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Option<ProjectedNetwork> {
+    let Inputs { ledger, here, mtu, .. } = *inputs;
+    let claim = ledger.networks.get(id)?;
+    let own: Vec<&&Entry> = own.iter().filter(|e| e.state != MemberState::Released).collect();
+    own.first()?;
+    let fabric = Fabric {
+        alias: format!("warren {} {} {id}", here.region, here.host),
+        vni: claim.vni,
+        local: here.vtep,
+        mtu,
+        fdb: BTreeMap::new(),
+    };
+    let mut network = Network { fabric, members: BTreeMap::new(), peers: BTreeMap::new() };
+    for entry in own {
+        let member = Member {
+            address_conflict: has_conflict(inputs, entry),
+            ..own_member(entry, claim.subnet, here, mtu)
+        };
+        network.members.insert(entry.member.to_string(), member);
+    }
+    let mut macs = BTreeSet::new();
+    let mut ambiguous = false;
+    // The strongest claim comes last, so that it keeps a key that another member has copied.
+    let mut holders: Vec<&Claim> = ledger.claims(id).holders().collect();
+    holders.sort_unstable_by(|a, b| b.cmp(a));
+    for holder in holders {
+        if let Some(peer) = addressed_peer(inputs, id, holder, &network.members) {
+            ambiguous |= !macs.insert(peer.peer.mac) || network.peers.contains_key(&peer.key);
+            peer.add_to(&mut network);
+        }
+    }
+    Some(ProjectedNetwork { network, ambiguous })
+}
+
+/// Updates the desired state `last` after a change to the members at these addresses. `last` must not be ambiguous.
+pub fn update_network(
+    inputs: &Inputs<'_>,
+    id: NetworkId,
+    own: &[&Entry],
+    last: &Network,
+    addresses: &BTreeSet<Ipv4Addr>,
+) -> NetworkUpdate {
+    let claims = inputs.ledger.claims(id);
+    let holders = addresses.iter().filter_map(|address| claims.address_holder(*address));
+    let new: Vec<AddressedPeer> =
+        holders.filter_map(|holder| addressed_peer(inputs, id, holder, &last.members)).collect();
+    let here = |peer: &Peer| addresses.contains(peer.endpoint.ip());
+    let old: Vec<(PublicKey, Mac)> =
+        last.peers.iter().filter(|(_, peer)| here(peer)).map(|(key, peer)| (*key, peer.mac)).collect();
+    let own = own.iter().filter(|e| e.state != MemberState::Released && addresses.contains(&e.address));
+    let own: Vec<(&str, bool)> = own.map(|e| (e.member.as_str(), has_conflict(inputs, e))).collect();
+    let same = old.len() == new.len()
+        && new.iter().all(|peer| peer.is_in(last))
+        && own
+            .iter()
+            .all(|(id, conflict)| last.members.get(*id).is_some_and(|m| m.address_conflict == *conflict));
+    if same {
+        return NetworkUpdate::Unchanged;
+    }
+    let mut network = last.clone();
+    for (key, mac) in old {
+        network.peers.remove(&key);
+        network.fabric.fdb.remove(&mac);
+    }
+    for peer in new {
+        if network.peers.contains_key(&peer.key) || network.fabric.fdb.contains_key(&peer.peer.mac) {
+            return NetworkUpdate::Ambiguous;
+        }
+        peer.add_to(&mut network);
+    }
+    for (id, conflict) in own {
+        if let Some(member) = network.members.get_mut(id) {
+            member.address_conflict = conflict;
+        }
+    }
+    NetworkUpdate::Changed(network)
+}
+
+impl AddressedPeer {
+    fn add_to(self, network: &mut Network) {
+        if let Some(vtep) = self.vtep {
+            network.fabric.fdb.insert(self.peer.mac, vtep);
+        }
+        network.peers.insert(self.key, self.peer);
+    }
+
+    fn is_in(&self, network: &Network) -> bool {
+        network.peers.get(&self.key) == Some(&self.peer)
+            && network.fabric.fdb.get(&self.peer.mac) == self.vtep.as_ref()
+    }
+}
+
+/// The peer for the holder of an address. None if the holder's host has expired, or if the holder is a local member
+/// that is not on disk yet.
+fn addressed_peer(
+    inputs: &Inputs<'_>,
+    id: NetworkId,
+    holder: &Claim,
+    own: &BTreeMap<String, Member>,
+) -> Option<AddressedPeer> {
+    let (key, host, record) = held(inputs.view, id, holder)?;
+    let remote = key.0 != inputs.here.host;
+    if !remote && !own.contains_key(key.2.as_str()) {
+        return None;
+    }
+    let public = PublicKey(record.key.0);
+    let endpoint = &host.records.host;
+    let is_reachable = remote && same_family(host, inputs.here.vtep.address);
+    let peer = Peer {
+        endpoint: SocketAddrV4::new(record.address, WIREGUARD_PORT),
+        mac: mac(&holder.host, &holder.member),
+        allowed_ips: addresses(id, record),
+        initiate_handshake: remote && record.state == MemberState::Ready && (inputs.young)(&key),
+    };
+    let vtep = is_reachable.then_some(Vtep { address: endpoint.vtep, port: endpoint.port });
+    Some(AddressedPeer { key: public, peer, vtep })
+}
+
+/// The record of a holder, with its host. None if the host has expired.
+pub(super) fn held<'v>(
+    view: &'v View,
+    network: NetworkId,
+    holder: &Claim,
+) -> Option<(MemberKey, &'v Host, &'v MemberRecord)> {
+    let host = view.hosts.get(&holder.host)?;
+    let record = host.records.members.get(&(network, holder.member.clone()))?;
+    Some(((holder.host.clone(), network, holder.member.clone()), host, record))
+}
+
+fn has_conflict(inputs: &Inputs<'_>, entry: &Entry) -> bool {
+    let key = (inputs.here.host.clone(), entry.network, entry.member.clone());
+    inputs.ledger.has_lost_address(&key, &entry.record())
+}
+
+fn own_member(entry: &Entry, subnet: Ipv4Net, here: &LocalHost, mtu: u32) -> Member {
+    Member {
+        netns: entry.netns.clone(),
+        ifname: entry.ifname.clone(),
+        mtu: netplumb::state::wg_mtu(mtu),
+        mac: mac(&here.host, &entry.member),
+        address: entry.address,
+        subnet,
+        address6: entry.address6,
+        ula: ula(entry.network),
+        private_key: entry.private_key.clone(),
+        public_key: PublicKey(entry.public_key.0),
+        port: WIREGUARD_PORT,
+        address_conflict: false,
+        awaiting_runtime: entry.is_awaiting_runtime(),
+        guard: here.guard,
+    }
+}
+
+fn addresses(network: NetworkId, record: &MemberRecord) -> AllowedIps {
+    let address6 = address6_of(network, record).map(IpAddr::V6);
+    [Some(IpAddr::V4(record.address)), address6].into_iter().flatten().collect()
+}

@@ -1,0 +1,95 @@
+//! The members of a network as they appear in DNS. Pure.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use blake2::Blake2b;
+use blake2::digest::{Digest as _, consts::U8};
+use gossip::View;
+use gossip::id::{AppId, NetworkId};
+use gossip::liveness::Liveness;
+use gossip::record::{MemberRecord, MemberState};
+use resolver::{TxtRecord, ZoneMember};
+
+use super::address6_of;
+use super::network::held;
+use crate::host::allocation::{Ledger, MemberKey};
+
+/// The member to publish in DNS for an address: it holds the address and is ready, and its host is up and not draining.
+/// While this host is isolated, members of dead hosts stay in DNS: those hosts are probably up. A member that lost its
+/// ordinal has no numbered name.
+pub fn zone_member(
+    view: &View,
+    ledger: &Ledger,
+    network: NetworkId,
+    address: Ipv4Addr,
+) -> Option<ZoneMember> {
+    let (key, host, record) = held(view, network, ledger.claims(network).address_holder(address)?)?;
+    let liveness = host.liveness;
+    let is_up = liveness.is_up() || (view.isolated && liveness == Liveness::Dead);
+    if record.state != MemberState::Ready || !is_up || host.records.host.draining {
+        return None;
+    }
+    let ports = record.ports().map(|port| resolver::PublishedPort {
+        service: port.service(),
+        protocol: port.protocol.as_str(),
+        number: port.number.get(),
+    });
+    // Skip an alias that equals the member's own app name: the process type decides whether that name resolves to the
+    // member.
+    let aliases = record.discovery.aliases.iter().map(|name| (name, AppId::of_name(network, name)));
+    let aliases = aliases.filter(|(_, app)| *app != record.app);
+    let dotted_names = record.discovery.dotted_names.iter();
+    let dotted_names = dotted_names.filter(|name| ledger.networks.publishes_name(network, name));
+    Some(ZoneMember {
+        app: record.app.to_string(),
+        app_name: record.app_name.as_ref().map(ToString::to_string),
+        aliases: aliases.map(|(name, app)| (name.to_string(), app.to_string())).collect(),
+        dotted_names: dotted_names.map(ToString::to_string).collect(),
+        project: record.discovery.project.as_ref().map(ToString::to_string),
+        unhealthy: record.discovery.unhealthy,
+        process_type: record.process_type.to_string(),
+        ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
+        address: record.address,
+        address6: address6_of(network, record).filter(|_| ledger.networks.publishes_ipv6(network)),
+        ports: ports.collect(),
+        txt: txt_record(&key, record),
+        suspect: matches!(liveness, Liveness::Suspect | Liveness::Dead),
+    })
+}
+
+/// The TXT record of a member: human-readable details.
+fn txt_record(key: &MemberKey, record: &MemberRecord) -> TxtRecord {
+    let (host, _, member) = key;
+    let ports = record.ports.iter().map(|port| format!("port={port}"));
+    [format!("member={member}"), format!("host={host}"), format!("address={}", record.address)]
+        .into_iter()
+        .chain(ports)
+        .collect()
+}
+
+/// The SOA serial of a zone, from the sum of its members' fingerprints. All hosts compute the same serial, in whatever
+/// order the members were added.
+pub fn serial(prints: u64) -> u32 {
+    (prints >> 32) as u32
+}
+
+/// A hash of the member's names, addresses, ports and health.
+pub fn fingerprint(member: &ZoneMember) -> u64 {
+    let mut hash = Blake2b::<U8>::new();
+    let names = member.aliases.iter().map(|(name, _)| name).chain(&member.app_name).chain(&member.project);
+    for label in [&member.app, &member.process_type].into_iter().chain(names).chain(&member.dotted_names) {
+        hash.update((label.len() as u64).to_le_bytes());
+        hash.update(label);
+    }
+    hash.update([u8::from(member.unhealthy)]);
+    hash.update(member.ordinal.unwrap_or_default().to_le_bytes());
+    hash.update(member.address.octets());
+    hash.update(member.address6.unwrap_or(Ipv6Addr::UNSPECIFIED).octets());
+    for port in &member.ports {
+        hash.update((port.service.len() as u64).to_le_bytes());
+        hash.update(&port.service);
+        hash.update(port.protocol);
+        hash.update(port.number.to_le_bytes());
+    }
+    u64::from_be_bytes(hash.finalize().into())
+}

@@ -1,0 +1,162 @@
+//! The members of this host: attaching and detaching containers, and keeping their members in order.
+//!
+//! | to read about | open |
+//! | --- | --- |
+//! | an attach | `attaching`, with its steps `add`, `build` and `confirm` |
+//! | Docker, which asks for an address before the container exists | `endpoints`, `reservations` |
+//! | containers that have ended | `containers` |
+//! | lost addresses, lost journal entries, new keys | `reallocate`, `recover`, `keys` |
+
+mod add;
+pub mod attach;
+mod attaching;
+mod build;
+mod confirm;
+mod containers;
+mod endpoints;
+mod keys;
+mod pending;
+mod reallocate;
+mod recover;
+mod reservations;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use gossip::id::{MemberId, NetworkId};
+use netplumb::kernel::Kernel;
+use tokio::time::Instant;
+
+pub use confirm::Propagation;
+pub use keys::KeyRotation;
+pub(crate) use recover::{Recovery, Search, release_dead_entries};
+
+use self::build::BuildQueue;
+use self::pending::PendingAttaches;
+use crate::agent::{Handle, Registry, lost_at_restart};
+use crate::error::Error;
+use crate::host::HostState;
+use crate::host::model::{Entry, ItemId};
+use crate::networks::allocate::RETRY;
+
+/// Time limit for removing all members from the kernel.
+const DETACH_ALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a detach waits for the recovery of a lost journal.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Attaches and detaches the containers of this host.
+pub struct Members<K> {
+    handle: Handle,
+    kernel: Arc<K>,
+    /// Attach containers even if the kernel has no nf_tables.
+    unguarded: bool,
+    pending: PendingAttaches,
+    builds: BuildQueue,
+    recovery: Arc<Recovery<K>>,
+}
+
+impl<K: Kernel> Members<K> {
+    /// `search` is None if the journal was complete.
+    pub(crate) fn start(
+        handle: &Handle,
+        registry: &mut Registry,
+        kernel: Arc<K>,
+        unguarded: bool,
+        search: Option<Search>,
+    ) -> Arc<Members<K>> {
+        let builds = BuildQueue::start(handle, registry);
+        let recovery = Recovery::start(handle, registry, kernel.clone(), search, builds.pause.clone());
+        let pending = PendingAttaches::default();
+        let members =
+            Arc::new(Members { handle: handle.clone(), kernel, unguarded, pending, builds, recovery });
+        let confirming = handle.clone();
+        registry.handle(move |from, asked, responder| {
+            confirm::answer(confirming.clone(), from, asked, responder)
+        });
+        registry.spawn(containers::check(members.clone()));
+        registry.spawn(containers::release_unused(members.clone()));
+        registry.spawn(reallocate::follow_conflicts(handle.clone()));
+        members
+    }
+
+    pub(crate) fn recovery(&self) -> Arc<Recovery<K>> {
+        self.recovery.clone()
+    }
+
+    /// Cancels the attaches of a container that are in progress, and waits until they have ended.
+    pub async fn cancel_attaches(&self, network: NetworkId, container: &str) {
+        self.pending.cancel(network, container).await;
+    }
+
+    /// Detaches a member. When this returns, the member is out of DNS and its release is on disk. The reconciler starts
+    /// removing it at once and retries failures; an attach into the same container waits for the removal.
+    ///
+    /// # Errors
+    /// The journal cannot be written. The member is detached, but reappears if the agent restarts before the disk
+    /// recovers.
+    pub async fn detach(self: Arc<Self>, entry: Entry) -> Result<(), Error> {
+        self.end(entry.member).await.map(|_| ())
+    }
+
+    /// Detaches all of these members, and waits until their kernel objects are gone.
+    pub async fn detach_all(self: Arc<Self>, entries: Vec<Entry>) -> Result<(), Error> {
+        let members: Vec<MemberId> = entries.into_iter().map(|entry| entry.member).collect();
+        let ended = join_all(members.iter().map(|member| self.end(member.clone()))).await;
+        let revisions = ended.into_iter().collect::<Result<Vec<u64>, Error>>()?;
+        let Some(last) = revisions.into_iter().max() else { return Ok(()) };
+        let status = self.handle.wait_for_kernel(last, Instant::now() + DETACH_ALL_TIMEOUT).await?;
+        members.iter().find_map(|member| status.failed.get(member)).map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Removes a member without waiting for the disk.
+    pub async fn remove_member(self: Arc<Self>, member: MemberId) -> Result<(), Error> {
+        self.release(member).await.map(|_| ())
+    }
+
+    /// Detaches a member that is missing from the journal. If the journal was lost, and the region has not yet reported
+    /// which members this host had, this call excludes the member from recovery. Returns whether recovery was still
+    /// pending.
+    pub async fn detach_unknown(self: Arc<Self>, member: MemberId) -> Result<bool, Error> {
+        let is_unknown = self.wait_for_recovery(&member).await?;
+        if is_unknown {
+            self.handle.wait_for_disk(ItemId::Member(member)).await.map_err(lost_at_restart)?;
+        }
+        Ok(is_unknown)
+    }
+
+    /// Waits briefly for recovery to finish if the member has no journal entry. Such a member's release is saved only
+    /// during recovery, so a crash before recovery would bring the member back. Returns whether recovery was pending.
+    async fn wait_for_recovery(&self, member: &MemberId) -> Result<bool, Error> {
+        let (deadline, mut has_waited) = (Instant::now() + RECOVERY_TIMEOUT, false);
+        let (recovery, member) = (self.recovery.clone(), member.clone());
+        let exclude = move |local: &mut HostState| recovery.exclude(local, &member);
+        while Instant::now() < deadline && self.handle.change(exclude.clone()).await? {
+            has_waited = true;
+            tokio::time::sleep(RETRY).await;
+        }
+        Ok(has_waited)
+    }
+
+    /// Publishes a member's release and waits for the disk, in this order: a full or hanging disk must not keep a
+    /// stopped container in DNS. Returns the revision of the desired kernel state that omits the member.
+    async fn end(&self, member: MemberId) -> Result<u64, Error> {
+        let revision = self.release(member.clone()).await?;
+        self.wait_for_recovery(&member).await?;
+        self.handle.wait_for_disk(ItemId::Member(member)).await.map_err(lost_at_restart)?;
+        Ok(revision)
+    }
+
+    /// Publishes a member's release. Its address then cools down before it is reused. Returns the revision of the desired
+    /// kernel state that omits the member.
+    async fn release(&self, member: MemberId) -> Result<u64, Error> {
+        let recovery = self.recovery.clone();
+        let release = move |local: &mut HostState| {
+            recovery.exclude(local, &member);
+            let (counter, until) =
+                (local.resources.ledger.next_counter(), local.now + local.settings.cool_down);
+            local.journal_mut().release(&member, counter, until);
+        };
+        Ok(self.handle.change_kernel(release).await?.1)
+    }
+}

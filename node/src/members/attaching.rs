@@ -1,0 +1,225 @@
+//! Attaching a container: open its namespace and add a member. Once the member's kernel objects exist and other hosts
+//! have confirmed it, publish it as ready. A failure undoes every step.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::id::MemberId;
+use gossip::record::MemberState;
+use netplumb::kernel::{Container, Kernel, NetnsSource};
+use tokio::time::Instant;
+
+use super::Members;
+use super::add::{self, AddOutcome};
+use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
+use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm};
+use super::pending::PendingAttach;
+use crate::dns::DnsService;
+use crate::error::Error;
+use crate::host::HostState;
+use crate::host::model::{Entry, ItemId};
+use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_rounds_until};
+
+/// How long an attach waits for a container of the same name to exit. During a restart, the old container may still be
+/// exiting while the new one starts.
+const NAME_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval for checking whether the container of the same name has exited.
+const NAME_INTERVAL: Duration = Duration::from_millis(50);
+
+impl<K: Kernel> Members<K> {
+    /// Attaches a container. The member is ready, on disk and in the kernel when this returns.
+    pub async fn attach(self: Arc<Self>, request: AttachRequest) -> Result<(Entry, Propagation), Error> {
+        let pending = self.pending.begin(request.network.id(&self.handle.region), &request.container);
+        self.run_attach(request, pending).await
+    }
+
+    /// Like [`attach`](Self::attach), for a caller that may disconnect. The attach runs in a separate task, which rolls
+    /// it back if this future is dropped.
+    pub async fn attach_cancellable(
+        self: Arc<Self>,
+        request: AttachRequest,
+    ) -> Result<(Entry, Propagation), Error> {
+        let pending = self.pending.begin(request.network.id(&self.handle.region), &request.container);
+        let _disconnected = pending.cancel_on_drop();
+        let attached = tokio::spawn(self.run_attach(request, pending)).await;
+        attached.unwrap_or_else(|e| Err(Error::failed(format!("the attach task failed: {e}"))))
+    }
+
+    async fn run_attach(
+        self: Arc<Self>,
+        request: AttachRequest,
+        pending: PendingAttach,
+    ) -> Result<(Entry, Propagation), Error> {
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        let options = &request.options;
+        check_naming(&request.container, options.ordinal, &options.ports)?;
+        options.container_id.as_deref().map_or(Ok(()), |id| check_naming(id, None, &[]))?;
+        options.ifname.as_deref().map_or(Ok(()), check_ifname)?;
+        let mut delay = AllocationDelay::default();
+        let entry = match self.add_member(&request, deadline, &pending, &mut delay).await? {
+            (entry, true) => entry,
+            (entry, false) => return Ok((entry, Propagation { delay, ..Propagation::default() })),
+        };
+        let timeout = options.wait_ms.map_or(CONFIRMATION_TIMEOUT, Duration::from_millis);
+        let propagation = tokio::select! {
+            propagation = self.build_and_confirm(&entry, timeout, deadline) => propagation?,
+            // After a cancellation, `pending.check()` below returns the error.
+            _ = pending.cancelled() => Propagation::default(),
+        };
+        let ready = async {
+            pending.check()?;
+            self.mark_ready(&entry.member).await
+        };
+        match ready.await {
+            Ok(entry) => Ok((entry, Propagation { delay, ..propagation })),
+            Err(error) => {
+                self.undo(entry.member).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Opens the container's namespace and checks that it can be attached to a private network.
+    async fn open_netns(&self, netns: &Netns) -> Result<Container, Error> {
+        let source = match netns {
+            Netns::Path(path) => NetnsSource::Path(path.clone()),
+            Netns::Pid { id, inode } => NetnsSource::Pid { pid: *id, inode: *inode },
+        };
+        let container = self.kernel.inspect_container(&source).await.map_err(|e| Error::from(&e))?;
+        if container.is_host {
+            return Err(Error::conflict(
+                "this is the host's own network namespace: a private network is for containers",
+            )
+            .hint("run the container without --network host"));
+        }
+        self.check_guard(&container)?;
+        Ok(container)
+    }
+
+    /// Fails if the kernel lacks nf_tables and so cannot protect private addresses, unless `unguarded` is set.
+    pub(super) fn check_guard(&self, container: &Container) -> Result<(), Error> {
+        if container.nf_tables || self.unguarded {
+            return Ok(());
+        }
+        Err(Error::failed(
+            "this kernel has no nf_tables, so the private address cannot be protected from the container's other \
+             networks",
+        )
+        .hint("load the nf_tables module, or set `unguarded = true` to attach without protection"))
+    }
+
+    /// Allocates the member's resources and publishes it as joining. Returns the entry, and whether it is new.
+    async fn add_member(
+        &self,
+        request: &AttachRequest,
+        deadline: Instant,
+        pending: &PendingAttach,
+        delay: &mut AllocationDelay,
+    ) -> Result<(Entry, bool), Error> {
+        let name_deadline = deadline.min(Instant::now() + NAME_TIMEOUT);
+        loop {
+            let container = self.open_netns(&request.options.netns).await?;
+            let (asked, netns) = (request.clone(), container.netns.clone());
+            let round = move |local: &mut HostState, attempt: &mut _| {
+                add::add_member(local, asked, container, attempt)
+            };
+            match run_rounds_until(&self.handle, Some(deadline), pending.cancelled(), delay, round).await? {
+                AddOutcome::Existing(entry) => return Ok((*entry, false)),
+                AddOutcome::New(entry) => return Ok((*entry, true)),
+                AddOutcome::Leftovers => {
+                    self.kernel.clean_container(&netns).await.map_err(|e| Error::from(&e))?;
+                }
+                AddOutcome::Leaving if Instant::now() + RETRY > deadline => {
+                    return Err(Error::timeout(
+                        "an earlier member is still being removed from the container",
+                    )
+                    .hint("see the agent's log for the operation that is stuck"));
+                }
+                AddOutcome::Leaving => tokio::time::sleep(RETRY).await,
+                AddOutcome::NameTaken(entry) => {
+                    self.release_name(*entry, request.options.container_id.as_deref(), name_deadline).await?;
+                }
+            }
+        }
+    }
+
+    /// Frees the container name that `entry` uses, for the container with the id `new_id`. Detaches the member if its
+    /// container has exited. Otherwise sleeps briefly so that the caller can retry, or fails if the deadline has passed.
+    async fn release_name(&self, entry: Entry, new_id: Option<&str>, deadline: Instant) -> Result<(), Error> {
+        if !self.kernel.netns_exists(&entry.netns, entry.inode).await {
+            tracing::info!(member = %entry.member, container = %entry.container, "container restarted: detaching its previous member");
+            return self.end(entry.member).await.map(|_| ());
+        }
+        // A runtime's names are unique, so the member's container has been renamed.
+        let is_other = |id: &&str| new_id.is_some_and(|new| new != *id) && *id != entry.container;
+        if let Some(id) = entry.container_id().filter(is_other).map(str::to_owned) {
+            return self
+                .identify_member(&entry.member, MemberSpec { container: id, ..MemberSpec::of(&entry) })
+                .await;
+        }
+        if Instant::now() < deadline {
+            tokio::time::sleep(NAME_INTERVAL).await;
+            return Ok(());
+        }
+        let network = entry.network();
+        let Entry { container, member, .. } = entry;
+        let message =
+            format!("{container} is already attached to {network} as {member}, in another network namespace");
+        Err(Error::conflict(message).hint("detach it first, or choose another --id"))
+    }
+
+    /// Saves the entry and builds the member's kernel objects, while collecting confirmations from other hosts. Removes
+    /// the member if saving or building fails.
+    pub(super) async fn build_and_confirm(
+        &self,
+        entry: &Entry,
+
+        timeout: Duration,
+        deadline: Instant,
+    ) -> Result<Propagation, Error> {
+        let built = async {
+            self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await?;
+            self.builds.build(&entry.member, deadline).await
+        };
+        let (built, propagation) =
+            tokio::join!(built, confirm(&self.handle, entry, timeout, Some(&self.handle.metrics)));
+        if let Err(error) = built {
+            self.undo(entry.member.clone()).await;
+            return Err(error);
+        }
+        Ok(propagation)
+    }
+
+    /// Publishes the member as ready, and waits for the disk.
+    pub(super) async fn mark_ready(&self, member: &MemberId) -> Result<Entry, Error> {
+        let built = member.clone();
+        let entry = self.handle.change_with_dns(move |local, dns| mark_ready(local, dns, &built)).await??;
+        self.handle.wait_for_disk(ItemId::Member(member.clone())).await?;
+        Ok(entry)
+    }
+
+    /// Removes the member of a failed attach, and waits until its kernel objects are gone.
+    async fn undo(&self, member: MemberId) {
+        if let Ok(revision) = self.release(member).await {
+            let _ = self.handle.wait_for_kernel(revision, Instant::now() + ATTACH_TIMEOUT).await;
+        }
+    }
+}
+
+/// Publishes a member as ready once its kernel objects exist, and opens its DNS listener.
+fn mark_ready(local: &mut HostState, dns: &mut DnsService, member: &MemberId) -> Result<Entry, Error> {
+    let has_refused_ipv6 = local.kernel.without_ipv6.contains(member);
+    let entry = local.journal_mut().change(member, |e| {
+        if e.is_identified() {
+            e.state = MemberState::Ready;
+        }
+        e.ipv6 &= !has_refused_ipv6;
+        e.address6 = e.address6.filter(|_| !has_refused_ipv6);
+    });
+    let detached = || Error::conflict("the member was detached while it was being attached");
+    let entry = entry.cloned().ok_or_else(detached)?;
+    // Listen only after the member is built: a socket that is bound while `lo` is down responds from another
+    // address.
+    dns.listen(&entry, &local.journal)?;
+    Ok(entry)
+}

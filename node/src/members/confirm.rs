@@ -1,0 +1,147 @@
+//! Confirmations: a host asks the other hosts of a network to respond once they have its new member in their kernels.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use gossip::View;
+use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::liveness::Liveness;
+use gossip::record::{MemberState, PublicKey};
+use gossip::view::Host;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::agent::{AgentState, Handle, HostRequest, Responder};
+use crate::host::model::Entry;
+use crate::metrics::Metrics;
+use crate::networks::allocate::AllocationDelay;
+
+/// Default time that an attach waits for other hosts to confirm the new member.
+pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a confirmation waits for the kernel.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the member's record before pulling it from the member's host. Eager push reaches a thousand
+/// hosts within 30 ms. With a shorter wait, every host of the network would send that host a needless request.
+const RECORD_TIMEOUT: Duration = Duration::from_millis(60);
+
+/// Which other hosts of the network have a new member in their kernels, and how long the attach was delayed.
+#[derive(Debug, Clone, Default)]
+pub struct Propagation {
+    /// Hosts that confirmed the member.
+    pub applied: Vec<HostId>,
+    /// Hosts that did not confirm the member in time.
+    pub missing: Vec<HostId>,
+    /// How long the attach waited for its allocation.
+    pub delay: AllocationDelay,
+}
+
+/// Respond as soon as this member is in your kernel.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ConfirmMember {
+    network: NetworkId,
+    member: MemberId,
+    /// The minimum counter that the member's record must have to be confirmed.
+    counter: u64,
+    key: PublicKey,
+}
+
+impl HostRequest for ConfirmMember {
+    const NAME: &'static [&'static str] = &["confirm-member"];
+    type Response = bool;
+}
+
+/// The other hosts with members of a network, live or not.
+pub(super) fn hosts_in<'a>(
+    view: &'a View,
+    own: &'a HostId,
+    network: NetworkId,
+) -> impl Iterator<Item = (&'a HostId, &'a Host)> {
+    let has_members = move |h: &Host| {
+        h.records.members.iter().any(|((of, _), r)| *of == network && r.state != MemberState::Released)
+    };
+    view.hosts.iter().filter(move |(host, h)| *host != own && has_members(h))
+}
+
+/// Asks the other live hosts of the member's network to confirm it. Their response times go into `metrics`, if given.
+pub(super) async fn confirm(
+    handle: &Handle,
+    entry: &Entry,
+    timeout: Duration,
+    metrics: Option<&Metrics>,
+) -> Propagation {
+    let (view, started) = (handle.state.borrow().gossiped.clone(), Instant::now());
+    let Entry { network, counter, public_key: key, .. } = *entry;
+    let request = &ConfirmMember { network, member: entry.member.clone(), counter, key };
+    let hosts = hosts_in(&view, &handle.host, network)
+        .filter(|(_, h)| matches!(h.liveness, Liveness::Alive | Liveness::Suspect));
+    let asking: Vec<_> = hosts
+        .map(|(host, _)| async move {
+            let is_confirmed = handle.ask(host, request, timeout).await == Ok(true);
+            if let Some(metrics) = metrics.filter(|_| is_confirmed) {
+                metrics.converged(started.elapsed());
+            }
+            (host.clone(), is_confirmed)
+        })
+        .collect();
+    let mut propagation = Propagation::default();
+    for (host, is_confirmed) in join_all(asking).await {
+        if is_confirmed { propagation.applied.push(host) } else { propagation.missing.push(host) }
+    }
+    propagation
+}
+
+/// Responds once the member is in the kernel, or at once if its network has no members here.
+pub(super) async fn answer(
+    handle: Handle,
+    from: HostId,
+    asked: ConfirmMember,
+    responder: Responder<bool>,
+) -> Option<()> {
+    let (deadline, key) = (Instant::now() + TIMEOUT, (asked.network, asked.member));
+    let is_concerned = |state: &AgentState| state.journal.durable().any(|e| e.network == asked.network);
+    let member_state = |view: &View| {
+        let record = view.hosts.get(&from)?.records.members.get(&key)?;
+        (record.counter >= asked.counter && record.key == asked.key).then_some(record.state)
+    };
+    let is_known = |state: &AgentState| !is_concerned(state) || member_state(&state.gossiped).is_some();
+    let mut states = handle.state.clone();
+    if timeout(RECORD_TIMEOUT, states.wait_for(is_known)).await.is_err() {
+        handle.gossip()?.pull(&from);
+    }
+    let state = timeout_at(deadline, states.wait_for(is_known)).await.ok()?.ok()?.clone();
+    if is_concerned(&state) {
+        handle.wait_for_kernel(state.kernel_revision, deadline).await.ok()?;
+    }
+    let member_state = member_state(&handle.state.borrow().gossiped);
+    let is_awaited = responder.send(&true);
+    if member_state.is_some_and(|state| starts_handshake(state, is_awaited)) {
+        handle.change(move |local| local.desired.remove_recent_member(&(from, key.0, key.1))).await.ok()?;
+    }
+    Some(())
+}
+
+/// Whether the member itself starts the handshake with this host. It does if its host was still waiting for the
+/// confirmation, because in that case the container has not been allowed to send anything yet.
+fn starts_handshake(state: MemberState, is_awaited: bool) -> bool {
+    is_awaited && state == MemberState::Joining
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A container may send as soon as it is ready. A packet that arrives before this host has built the member is
+    /// lost, and WireGuard repeats the handshake only after 5 s.
+    #[test]
+    fn this_host_starts_the_handshake_with_members_that_it_confirmed_late() {
+        for (state, is_awaited, expected) in [
+            (MemberState::Joining, true, true),
+            (MemberState::Joining, false, false),
+            (MemberState::Ready, true, false),
+            (MemberState::Ready, false, false),
+        ] {
+            assert_eq!(starts_handshake(state, is_awaited), expected, "{state:?}, awaited {is_awaited}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Networks: creating, changing and removing them, and allocating their resources. A network that was created exists
+//! even when it has no members.
+
+pub(crate) mod allocate;
+mod change;
+pub(crate) mod records;
+pub(crate) mod subnets;
+
+use gossip::id::{IdOrName, NetworkId};
+use ipnet::Ipv4Net;
+
+pub use change::NetworkChange;
+
+use self::allocate::run_rounds;
+use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
+use crate::error::Error;
+use crate::host::model::ItemId;
+
+/// Changes the networks of this host.
+pub struct NetworkAdmin {
+    handle: Handle,
+}
+
+impl NetworkAdmin {
+    pub(crate) fn start(handle: &Handle, registry: &mut Registry) -> NetworkAdmin {
+        registry.answer(handle, allocate::coordinate);
+        registry.spawn(expire_removals(handle.clone()));
+        NetworkAdmin { handle: handle.clone() }
+    }
+
+    /// Creates a network, with the given subnet or an automatically chosen one. It is on disk when this returns.
+    pub async fn create(
+        &self,
+        network: IdOrName<NetworkId>,
+        subnet: Option<Ipv4Net>,
+        ipv6: bool,
+    ) -> Result<(), Error> {
+        check_network_name(&network.to_string())?;
+        let written = network.clone();
+        run_rounds(&self.handle, move |local, attempt| {
+            records::create_network(local, written, subnet, ipv6, attempt)
+        })
+        .await?;
+        let saved = self.handle.wait_for_disk(ItemId::Network(network.id(&self.handle.region))).await;
+        if saved.is_err() {
+            // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
+            let _ = self.handle.change(move |local| records::remove_network(local, &network)).await?;
+        }
+        saved
+    }
+
+    /// Removes a network that was created on this host.
+    pub async fn remove(&self, network: IdOrName<NetworkId>) -> Result<(), Error> {
+        let item = ItemId::Network(network.id(&self.handle.region));
+        self.handle.change(move |local| records::remove_network(local, &network)).await??;
+        self.handle.wait_for_disk(item).await.map_err(lost_at_restart)
+    }
+
+    /// Changes the settings of a network.
+    pub async fn update(&self, network: IdOrName<NetworkId>, change: NetworkChange) -> Result<(), Error> {
+        let item = ItemId::Network(network.id(&self.handle.region));
+        self.handle.change(move |local| records::update_network(local, &network, &change)).await??;
+        self.handle.wait_for_disk(item).await.map_err(lost_at_restart)
+    }
+}
+
+async fn expire_removals(handle: Handle) -> Result<(), Error> {
+    let mut tick = interval(TICK);
+    loop {
+        tick.tick().await;
+        handle.change(records::expire_removed_networks).await?;
+    }
+}
+
+/// Checks that a network name is not reserved.
+///
+/// # Errors
+/// A container runtime uses the name for a network of its own, or `<name>.internal` is a well-known domain.
+pub(crate) fn check_network_name(name: &str) -> Result<(), Error> {
+    let why = match name {
+        "bridge" | "container" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "ns"
+        | "pasta" | "podman" | "slirp4netns" | "warren-private" => "Docker or Podman uses it".to_owned(),
+        "compute" | "containers" | "docker" | "ec2" | "google" => {
+            format!("it would hide the domain {name}.internal")
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::invalid(format!("the network name {name} is reserved: {why}")).hint("choose another name"))
+}

@@ -1,0 +1,208 @@
+//! Allocates addresses, ordinals and VNIs in rounds. In each round, this host either decides by itself or has requests
+//! for other coordinators, whose responses go into the next round.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::join_all;
+use gossip::id::{HostId, IdOrName, Name, NetworkId};
+use gossip::record::MemberState;
+use tokio::time::{Instant, sleep_until};
+
+use crate::agent::{Handle, HostRequest};
+use crate::error::{Error, ErrorKind};
+use crate::host::HostState;
+use crate::host::allocation::allocator::{Allocation, AllocationError, ResourceHolder};
+use crate::host::allocation::{AllocationRequest, AllocationResponse, Attempt, Next, Requirements};
+use crate::host::model::Entry;
+
+/// Time limit for an allocation that a caller waits for, and for the attach around it.
+pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time until the next round when this host is not ready yet.
+pub(crate) const RETRY: Duration = Duration::from_millis(20);
+/// Shortest delay that is reported to the caller.
+const NOTICEABLE: Duration = Duration::from_millis(500);
+
+impl HostRequest for AllocationRequest {
+    const NAME: &'static [&'static str] = &["allocate"];
+    type Response = AllocationResponse;
+}
+
+/// The result of one round of an allocation.
+pub(crate) type Round<T> = Result<T, Blocked>;
+
+/// Why a round ended without an allocation.
+pub(crate) enum Blocked {
+    /// Coordinators have to be asked first.
+    Ask(Vec<(HostId, AllocationRequest)>),
+    /// The allocation must wait until the given time. The string is the reason.
+    Wait(Instant, String),
+    /// The allocation failed permanently.
+    Failed(Error),
+}
+
+impl Blocked {
+    /// This host is not ready yet.
+    pub(crate) fn retry(local: &HostState, reason: String) -> Blocked {
+        Blocked::Wait(local.now + RETRY, reason)
+    }
+}
+
+impl From<Error> for Blocked {
+    fn from(error: Error) -> Blocked {
+        Blocked::Failed(error)
+    }
+}
+
+/// How long an attach waited for its allocation, and why.
+#[derive(Debug, Clone, Default)]
+pub struct AllocationDelay {
+    time: Duration,
+    reason: String,
+}
+
+impl AllocationDelay {
+    /// Describes the delay, if it is long enough to report.
+    pub fn note(&self) -> Option<String> {
+        let seconds = self.time.as_secs_f64();
+        (self.time >= NOTICEABLE).then(|| format!("delayed by {seconds:.1} s: {}", self.reason))
+    }
+
+    fn add(&mut self, time: Duration, reason: String) {
+        self.time += time;
+        self.reason = reason;
+    }
+}
+
+/// Repeats a round until the allocation succeeds, fails or times out.
+pub(crate) async fn run_rounds<T: Send + 'static>(
+    handle: &Handle,
+    round: impl FnOnce(&mut HostState, &mut Attempt) -> Round<T> + Clone + Send + 'static,
+) -> Result<T, Error> {
+    let deadline = Some(Instant::now() + ATTACH_TIMEOUT);
+    run_rounds_until(handle, deadline, std::future::pending(), &mut AllocationDelay::default(), round).await
+}
+
+/// Like [`run_rounds`], but without a deadline it retries as long as the agent runs, and it ends with the error of
+/// `cancelled`. Stopping between rounds is safe, because only the final round claims resources.
+pub(crate) async fn run_rounds_until<T: Send + 'static>(
+    handle: &Handle,
+    deadline: Option<Instant>,
+    cancelled: impl Future<Output = Error>,
+    delay: &mut AllocationDelay,
+    round: impl FnOnce(&mut HostState, &mut Attempt) -> Round<T> + Clone + Send + 'static,
+) -> Result<T, Error> {
+    let (mut attempt, mut cancelled) = (Attempt::default(), pin!(cancelled));
+    loop {
+        cancelled.as_mut().now_or_never().map_or(Ok(()), Err)?;
+        let round = round.clone();
+        let outcome;
+        (outcome, attempt) = handle.change(move |local| (round(local, &mut attempt), attempt)).await?;
+        match outcome {
+            Ok(allocated) => return Ok(allocated),
+            Err(Blocked::Failed(error)) => return Err(error),
+            Err(Blocked::Wait(until, reason)) if deadline.is_some_and(|deadline| until > deadline) => {
+                return Err(Error::unavailable(reason));
+            }
+            Err(Blocked::Wait(until, reason)) => {
+                delay.add(until.saturating_duration_since(Instant::now()), reason);
+                tokio::select! {
+                    error = &mut cancelled => return Err(error),
+                    () = sleep_until(until) => {}
+                }
+            }
+            Err(Blocked::Ask(requests)) => {
+                let asked = Instant::now();
+                let asking = requests
+                    .iter()
+                    .map(|(host, request)| handle.ask(host, request, Attempt::RESPONSE_TIMEOUT));
+                for ((host, request), response) in requests.iter().zip(join_all(asking).await) {
+                    attempt.record_response(host, request, response.ok(), asked);
+                }
+            }
+        }
+    }
+}
+
+/// Answers a host that needs a resource that this one coordinates.
+pub(super) async fn coordinate(
+    handle: Handle,
+    from: HostId,
+    request: AllocationRequest,
+) -> Option<AllocationResponse> {
+    let respond = move |local: &mut HostState| {
+        let mut allocator = local.resources.allocator(request.network(), &local.view, local.now);
+        let response = allocator.handle_request(&from, &request, &mut rand::rng());
+        tracing::debug!(%from, ?request, ?response, "allocation");
+        response
+    };
+    handle.change(respond).await.ok()
+}
+
+/// One round of an allocation.
+pub(crate) fn allocate(
+    local: &mut HostState,
+    requirements: &Requirements,
+    attempt: &mut Attempt,
+) -> Round<Allocation> {
+    let mut allocator = local.resources.allocator(requirements.network, &local.view, local.now);
+    match allocator.allocate(requirements, attempt, &mut rand::rng()) {
+        Next::Have(allocation) => Ok(allocation),
+        Next::Ask(requests) => Err(Blocked::Ask(requests)),
+        Next::Wait(until, reason) => Err(Blocked::Wait(until, reason)),
+        Next::Refused(error) => Err(Blocked::Failed(refusal(local, requirements.network, error))),
+    }
+}
+
+/// The error for the caller. It names the holder's container, because the allocator knows only the member's id.
+fn refusal(local: &HostState, network: NetworkId, error: AllocationError) -> Error {
+    let names =
+        error.holder().and_then(|holder| Some((holder.to_string(), describe(local, network, holder)?)));
+    let error = Error::from(error);
+    match names {
+        Some((by_id, by_name)) => Error { message: error.message.replace(&by_id, &by_name), ..error },
+        None => error,
+    }
+}
+
+/// Describes a holder whose record has arrived.
+fn describe(
+    local: &HostState,
+    network: NetworkId,
+    ResourceHolder { host, member }: &ResourceHolder,
+) -> Option<String> {
+    let member = member.as_ref()?;
+    let record = local.view.hosts.get(host)?.records.members.get(&(network, member.clone()))?;
+    let own = local.journal.get(member).map(|entry| entry.container.as_str());
+    let app = IdOrName::new(record.app, record.app_name.clone());
+    let who = match own.or(record.discovery.aliases.first().map(Name::as_str)) {
+        _ if record.app == Entry::unidentified_app() => "a container that is starting".to_owned(),
+        Some(container) => format!("container {container} of app {app}"),
+        None => format!("a container of app {app}"),
+    };
+    let left = if record.state == MemberState::Released { ", which has just left the network" } else { "" };
+    Some(format!("{who} on host {host}{left}"))
+}
+
+impl From<AllocationError> for Error {
+    fn from(error: AllocationError) -> Error {
+        let (kind, hint) = match &error {
+            AllocationError::OutsideSubnet(..) => {
+                (ErrorKind::Conflict, "choose an address inside the subnet, or omit --address")
+            }
+            AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address to get a free one"),
+            AllocationError::OrdinalHeld { .. } => {
+                (ErrorKind::Conflict, "omit --ordinal to get the next free one")
+            }
+            AllocationError::Full { .. } => (
+                ErrorKind::Conflict,
+                "detach members, or use another network; a full network reuses released addresses immediately",
+            ),
+            AllocationError::Unreachable { .. } | AllocationError::NotReady { .. } => {
+                (ErrorKind::Unavailable, "try again; `warren hosts` shows which hosts respond")
+            }
+        };
+        Error::new(kind, error.to_string()).hint(hint)
+    }
+}

@@ -1,0 +1,174 @@
+//! Changes to the records of networks. Pure.
+
+use std::iter;
+
+use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::record::{MemberState, NetworkRecord, Toggle};
+use gossip::view::Host;
+use ipnet::{IpNet, Ipv4Net};
+
+use super::allocate::{Blocked, Round, allocate};
+use super::change::NetworkChange;
+use super::subnets::{self, nets_of_hosts};
+use crate::error::Error;
+use crate::host::HostState;
+use crate::host::allocation::allocator::AddressRequirement;
+use crate::host::allocation::{Attempt, Requirements};
+use crate::host::model::Entry;
+use crate::text::count;
+
+/// Maximum number of networks created on one host. The limit exists because every host in the region stores a record of
+/// each network.
+const CREATED_MAX: usize = 512;
+
+/// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`
+/// can enable its AAAA records.
+pub(super) fn create_network(
+    local: &mut HostState,
+    written: IdOrName<NetworkId>,
+    subnet: Option<Ipv4Net>,
+    ipv6: bool,
+    attempt: &mut Attempt,
+) -> Round<NetworkRecord> {
+    let network = written.id(&local.here.region);
+
+    local.check_host_is_unique()?;
+    if let Some(reason) = local.not_joined() {
+        return Err(Blocked::retry(local, reason));
+    }
+    let created = local.journal.created_networks();
+    if created.len() >= CREATED_MAX && !created.contains_key(&network) {
+        let message = format!("this host has reached the limit of {CREATED_MAX} created networks");
+        return Err(Error::conflict(message)
+            .hint("remove unused ones with `warren network rm`, or create this one on another host")
+            .into());
+    }
+    let requirements = Requirements {
+        network,
+        subnet: subnet.unwrap_or_else(|| new_subnet(local, &written, iter::empty())),
+        address: AddressRequirement::None,
+        ordinal: None,
+    };
+    let mut record = with_name(allocate(local, &requirements, attempt)?.network, &written);
+    record.ipv6 |= ipv6;
+    if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
+        let message = format!("{written} already has the subnet {}, not {subnet}", record.subnet);
+        return Err(Error::conflict(message)
+            .hint(
+                "the subnet of a network cannot change: use another network, or detach all containers, remove the \
+                 network with `warren network rm` and create it again when the addresses have cooled down",
+            )
+            .into());
+    }
+    local.journal_mut().create_network(network, record.clone());
+    Ok(record)
+}
+
+/// Removes a network that was created here and has no members.
+pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
+    let network = written.id(&local.here.region);
+    let live = local.view.members().filter(|(.., record)| record.state != MemberState::Released);
+    let members = live.filter(|(_, _, of, ..)| **of == network).count();
+    if members > 0 {
+        return Err(Error::conflict(format!("{written} has {}", count(members, "member")))
+            .hint(format!("detach them first; `warren ps --all --network {written}` lists them")));
+    }
+    if local.journal.created_networks().contains_key(&network) {
+        local.journal_mut().remove_network(network);
+        return Ok(());
+    }
+    let creators = hosts_that_created(local, network);
+    if !creators.is_empty() {
+        let creators: Vec<&str> = creators.iter().map(|host| host.as_str()).collect();
+        let message = format!("{written} was created on {}, not on this host", creators.join(", "));
+        return Err(Error::not_found(message).hint("run the command there"));
+    }
+    // The network disappears by itself when its last addresses have cooled down.
+    if local.view.hosts.values().any(|h| h.records.networks.contains_key(&network)) {
+        local.journal_mut().remove_network(network);
+        return Ok(());
+    }
+    Err(Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks"))
+}
+
+/// Stops publishing removals of networks that are in use again.
+pub(super) fn expire_removed_networks(local: &mut HostState) {
+    let in_use: Vec<NetworkId> =
+        local.journal.removed_networks().filter(|network| local.view.is_in_use(*network)).collect();
+    for network in &in_use {
+        local.journal_mut().drop_removed_network(*network);
+    }
+}
+
+/// The other hosts that publish a network without having members of it.
+fn hosts_that_created(local: &HostState, network: NetworkId) -> Vec<HostId> {
+    let has_created = |(host, h): &(&HostId, &Host)| {
+        let has_members = h.records.members.keys().any(|(of, _)| *of == network);
+        **host != local.here.host && h.records.networks.contains_key(&network) && !has_members
+    };
+    local.view.hosts.iter().filter(has_created).map(|(host, _)| host.clone()).collect()
+}
+
+/// Changes the settings of a network that was created here or has members here.
+pub(super) fn update_network(
+    local: &mut HostState,
+    written: &IdOrName<NetworkId>,
+    change: &NetworkChange,
+) -> Result<(), Error> {
+    let network = written.id(&local.here.region);
+    let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
+    let record = own.or(local.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
+        Error::not_found(format!("{written} has no members on this host")).hint(
+            "run the command on a host with a member of this network (see `warren ps --all`), or on the host that created it",
+        )
+    })?;
+    let record = change.apply_names(record, local.resources.ledger.next_counter())?;
+    let mut record = with_forwarding(local, network, record, change.forward);
+    if let Some(observe) = change.requests.filter(|observe| *observe != record.observes_requests()) {
+        record.requests = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !observe });
+        local.report_requests(network, observe);
+    }
+    replace_network_record(local, network, &record);
+    Ok(())
+}
+
+/// Returns the network's record with the given forwarding setting, and applies that record to all local members.
+pub(crate) fn with_forwarding(
+    local: &mut HostState,
+    network: NetworkId,
+    mut record: NetworkRecord,
+    forward: Option<bool>,
+) -> NetworkRecord {
+    let Some(forward) = forward.filter(|forward| *forward != record.forwards()) else { return record };
+    record.forwarding = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !forward });
+    replace_network_record(local, network, &record);
+    local.report_forwarding(network, forward);
+    record
+}
+
+fn replace_network_record(local: &mut HostState, network: NetworkId, record: &NetworkRecord) {
+    let own: Vec<Entry> = local.journal.live().filter(|e| e.network == network).cloned().collect();
+    for entry in own {
+        local.change_entry(Entry { claim: record.clone(), ..entry });
+    }
+    if local.journal.created_networks().contains_key(&network) {
+        local.journal_mut().create_network(network, record.clone());
+    }
+}
+
+/// Chooses the subnet for a network that no host publishes yet, avoiding `occupied` and the hosts' networks.
+pub(crate) fn new_subnet(
+    local: &HostState,
+    network: &IdOrName<NetworkId>,
+    occupied: impl Iterator<Item = IpNet>,
+) -> Ipv4Net {
+    let hosts = nets_of_hosts(&local.view, &local.facts);
+    let id = network.id(&local.here.region);
+    subnets::new_subnet(network, id, &local.resources.ledger.networks, occupied.chain(hosts))
+}
+
+/// Fills in the record's name, if it is missing and the request referred to the network by name.
+pub(crate) fn with_name(record: NetworkRecord, network: &IdOrName<NetworkId>) -> NetworkRecord {
+    let name = record.name.clone().or_else(|| network.name().cloned());
+    NetworkRecord { name, ..record }
+}

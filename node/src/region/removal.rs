@@ -1,0 +1,83 @@
+//! Removing a dead host from the region: releases its members' resources without waiting for the host to expire.
+//! Pure.
+
+use gossip::Identity;
+use gossip::id::HostId;
+use gossip::liveness::Liveness;
+use gossip::record::REMOVED_HOSTS_MAX;
+use gossip::view::{Host, RecordSource};
+
+use crate::certificates::HostNames;
+use crate::error::Error;
+use crate::host::{EventKind, HostState};
+
+/// Removes a dead host from the region. This host keeps publishing the removal, so that hosts that are currently
+/// unreachable receive it later.
+///
+/// # Errors
+/// The host is unknown, or may be alive.
+pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &HostId) -> Result<(), Error> {
+    if let Some(reason) = local.not_joined() {
+        return Err(Error::unavailable(reason));
+    }
+    let view = local.gossiped.clone();
+    if view.removed_hosts.contains_key(host) {
+        return Ok(());
+    }
+    let Some(known) = view.hosts.get(host) else {
+        // The view forgets a host after a day, but its issuer keeps its name.
+        let is_issuer = HostNames { local, identity }.issuer_key(host).is_some();
+        if local.journal.invitations().owners().contains_key(host) && !is_issuer {
+            local.journal_mut().invitations_mut().free_name(host.clone());
+            return Ok(());
+        }
+        return Err(Error::not_found(format!("the region has no host {host}"))
+            .hint("`warren hosts` lists the region's hosts"));
+    };
+    let conflict = |message: String, hint: &str| Err(Error::conflict(message).hint(hint));
+    if view.isolated {
+        let message = format!("no other host is responding, so it is unknown whether {host} is dead");
+        return conflict(message, "run the command on a host that can reach the others");
+    }
+    match known.liveness {
+        Liveness::Dead | Liveness::Expired => {}
+        Liveness::Restarting => {
+            let message =
+                format!("the agent on {host} stopped recently; its containers may still be running");
+            return conflict(message, "start its agent again, or try again in two minutes");
+        }
+        Liveness::Alive | Liveness::Suspect => {
+            return conflict(format!("host {host} is alive"), "detach its members, or stop the host first");
+        }
+    }
+    if local.journal.removed_hosts().len() >= REMOVED_HOSTS_MAX {
+        let message = format!("this host has reached the limit of {REMOVED_HOSTS_MAX} host removals");
+        return conflict(message, "run the command on another host");
+    }
+    let (generation, members) = (known.generation, known.records.members.len());
+    tracing::warn!(%host, members, "removing a dead host");
+    local.journal_mut().remove_host(host.node_id(), generation);
+    local.events.add(EventKind::HostRemoved, format!("host {host} removed; members released: {members}"));
+    Ok(())
+}
+
+/// Stops publishing removals of hosts that have returned or that are no longer in the view.
+pub(super) fn expire_removed_hosts(local: &mut HostState, is_leaving: bool) {
+    let view = &local.gossiped;
+    let own = is_leaving.then(|| local.here.host.node_id());
+    let is_needed = |node_id: &String, newest: u64| {
+        if own.as_ref() == Some(node_id) {
+            return true;
+        }
+        let known = view.hosts.iter().find(|(host, _)| host.node_id() == *node_id);
+        // After a restart, the stored view may still show the host as up.
+        let is_back = |host: &Host| host.liveness.is_up() && host.source != RecordSource::Disk;
+        known.is_some_and(|(_, host)| !is_back(host) && host.generation <= newest)
+    };
+    let removals = local.journal.removed_hosts().iter();
+    let expired = removals.filter(|(node_id, newest)| !is_needed(node_id, **newest));
+    let expired: Vec<String> = expired.map(|(node_id, _)| node_id.clone()).collect();
+    for node_id in &expired {
+        local.journal_mut().drop_removed_host(node_id);
+    }
+}

@@ -1,0 +1,48 @@
+//! Tracks the region's revocations. A revoked host leaves the region: the others refuse its connections, and its
+//! containers must lose their peers on other hosts.
+
+use std::sync::Arc;
+
+use gossip::trust::statement::Revocation;
+use gossip::{Identity, View};
+use time::UtcOffset;
+
+use crate::agent::Handle;
+use crate::host::{EventKind, HostState, Standing, rfc3339};
+
+/// The hint that tells the operator how a revoked host can rejoin.
+const RETURN: &str = "to join again, run `warren down` here, and `warren up` with a new token";
+
+/// Reports new revocations. Returns once this host, or the issuer of its certificate, is revoked.
+pub(super) async fn wait_until_revoked(handle: &Handle, identity: &Identity) -> Option<Revocation> {
+    let mut trust = identity.trust.subscribe();
+    let mut reported = trust.borrow_and_update().clone();
+    loop {
+        if let Some(revocation) = identity.revocation() {
+            return Some(revocation);
+        }
+        trust.changed().await.ok()?;
+        let before = std::mem::replace(&mut reported, trust.borrow_and_update().clone());
+        for (_, Revocation { host, .. }) in
+            Vec::from_iter(reported.revoked().iter().filter(|(key, _)| !before.revoked().contains_key(key)))
+        {
+            tracing::warn!(%host, "the region has revoked a host");
+            let what = format!("host {host} was revoked");
+            handle.change(|local| local.events.add(EventKind::HostRevoked, what)).await.ok()?;
+        }
+    }
+}
+
+/// Takes a revoked host out of the region.
+pub(crate) fn expel(local: &mut HostState, revocation: &Revocation) {
+    let since = rfc3339(u64::try_from(revocation.at).unwrap_or(0) * 1000, UtcOffset::UTC);
+    let what = if revocation.host == local.here.host {
+        format!("the region revoked this host on {since}")
+    } else {
+        format!("the region revoked {}, which issued this host's certificate, on {since}", revocation.host)
+    };
+    tracing::error!("{what}: containers here can reach only each other");
+    local.set_standing(Standing::Revoked { what, hint: RETURN });
+    // Mark the view as complete, so that all members of other hosts are removed.
+    local.set_gossiped(Arc::new(View { complete: true, ..View::default() }));
+}

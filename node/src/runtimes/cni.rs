@@ -1,0 +1,429 @@
+//! The CNI plugin (CNI specification 1.1). The runtime runs `warren` with environment variables and the configuration
+//! on standard input. On its own, the plugin creates the container's only interface; chained after another plugin, it
+//! adds another interface.
+
+mod check;
+mod names;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use super::hints::Caller;
+use super::{spelling, warn};
+use crate::api::{MemberRow, Status};
+use crate::client::{Client, member_path};
+use crate::error::{Error, ErrorKind};
+use crate::members::attach::{AttachOptions, AttachResponse, Netns};
+
+/// What release 0.1.0 put before the container ID to name an attachment.
+const OLD_PREFIX: &str = "cni-";
+
+/// The supported versions of CNI, the oldest first.
+const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+
+/// Error codes of the specification.
+const UNSUPPORTED_VERSION: u32 = 1;
+const BAD_ENVIRONMENT: u32 = 4;
+const UNDECODABLE: u32 = 6;
+const BAD_CONFIG: u32 = 7;
+const TRY_AGAIN: u32 = 11;
+const UNAVAILABLE: u32 = 50;
+/// The base of plugin-specific error codes. The error's exit code is added to it.
+const OWN: u32 = 100;
+
+/// The network's configuration.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct NetworkConfig {
+    cni_version: String,
+    /// The configuration's own name, not that of the private network.
+    name: String,
+    network: Option<String>,
+    app: Option<IdOrName<AppId>>,
+    #[serde(rename = "processType")]
+    process: Option<ProcessType>,
+    /// The interface's name when chained.
+    ifname: Option<String>,
+    socket: Option<PathBuf>,
+    prev_result: Option<Value>,
+    runtime_config: RuntimeConfig,
+    /// The attachments that the GC command must keep. `None` if the runtime did not send a list.
+    #[serde(rename = "cni.dev/valid-attachments", deserialize_with = "present")]
+    valid: Option<Vec<Attachment>>,
+    /// All other keys. Runtimes add their own, so they are not errors.
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
+}
+
+/// The keys that a user sets for warren.
+const KEYS: [&str; 5] = ["network", "app", "processType", "ifname", "socket"];
+
+/// Reads `null` as an empty list, because runtimes written in Go encode empty lists that way. Only a missing field
+/// yields `None`.
+fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Attachment>>, D::Error> {
+    Option::deserialize(from).map(|list| Some(list.unwrap_or_default()))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct RuntimeConfig {
+    #[serde(rename = "io.kubernetes.cri.pod-annotations")]
+    annotations: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Attachment {
+    #[serde(rename = "containerID")]
+    container_id: String,
+    ifname: String,
+}
+
+/// An error in the protocol's format.
+#[derive(Debug)]
+struct CniError {
+    code: u32,
+    message: String,
+    details: String,
+}
+
+impl CniError {
+    fn new(code: u32, message: impl Into<String>) -> CniError {
+        CniError { code, message: message.into(), details: String::new() }
+    }
+
+    /// Adds warnings, which may explain the error.
+    fn with_details(self, warnings: Vec<String>) -> CniError {
+        let details: Vec<String> =
+            [self.details].into_iter().chain(warnings).filter(|text| !text.is_empty()).collect();
+        CniError { details: details.join("; "), ..self }
+    }
+}
+
+impl From<Error> for CniError {
+    fn from(error: Error) -> CniError {
+        let error = Caller::Cni.reword(error);
+        let code = match error.kind {
+            ErrorKind::NoAgent | ErrorKind::Unavailable | ErrorKind::Timeout => TRY_AGAIN,
+            ErrorKind::Invalid => BAD_CONFIG,
+            kind => OWN + u32::from(kind.exit_code()),
+        };
+        CniError { code, message: error.message, details: error.hint.unwrap_or_default() }
+    }
+}
+
+/// Whether this process was started as a CNI plugin.
+pub fn is_asked() -> bool {
+    std::env::args_os().len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
+}
+
+/// Handles the runtime's call.
+pub fn run(print: impl Fn(&str)) -> ExitCode {
+    let environment: BTreeMap<String, String> =
+        crate::text::environment().filter(|(name, _)| name.starts_with("CNI_")).collect();
+    let read = gossip::text_file::read(std::io::stdin());
+    let read = read.map_err(|e| CniError::new(UNDECODABLE, format!("cannot read standard input: {e}")));
+    let config = read.and_then(|text| config(&text, &environment));
+    let version = config.as_ref().map_or(VERSIONS[2], |config| config.cni_version.as_str()).to_owned();
+    match config.and_then(|config| Invocation { environment, config }.answer()) {
+        Ok(None) => ExitCode::SUCCESS,
+        Ok(Some(answer)) => {
+            print(&answer.to_string());
+            ExitCode::SUCCESS
+        }
+        Err(CniError { code, message, details }) => {
+            let error = json!({ "cniVersion": version, "code": code, "msg": message, "details": details });
+            print(&error.to_string());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn config(text: &str, environment: &BTreeMap<String, String>) -> Result<NetworkConfig, CniError> {
+    // Only VERSION may come without a configuration.
+    let text = if text.trim().is_empty() && environment.get("CNI_COMMAND").is_some_and(|c| c == "VERSION") {
+        "{}"
+    } else {
+        text
+    };
+    let mut config: NetworkConfig = serde_json::from_str(text)
+        .map_err(|e| CniError::new(UNDECODABLE, format!("invalid configuration: {e}")))?;
+    if config.cni_version.is_empty() {
+        config.cni_version = VERSIONS[0].to_owned();
+    }
+    Ok(config)
+}
+
+/// The options of the new member.
+#[derive(Debug, PartialEq)]
+struct MemberOptions {
+    app: IdOrName<AppId>,
+    process: ProcessType,
+    /// The required ordinal.
+    ordinal: Option<u32>,
+    /// The preferred ordinal, used if it is free.
+    index: Option<u32>,
+}
+
+struct Invocation {
+    environment: BTreeMap<String, String>,
+    config: NetworkConfig,
+}
+
+impl Invocation {
+    fn answer(&self) -> Result<Option<Value>, CniError> {
+        let command = self.variable("CNI_COMMAND")?;
+        if command == "VERSION" {
+            let newest = VERSIONS[VERSIONS.len() - 1];
+            return Ok(Some(json!({ "cniVersion": newest, "supportedVersions": VERSIONS })));
+        }
+        let version = self.config.cni_version.as_str();
+        if !VERSIONS.contains(&version) {
+            let message =
+                format!("CNI {version} is not supported; supported versions: {}", VERSIONS.join(", "));
+            return Err(CniError::new(UNSUPPORTED_VERSION, message));
+        }
+        match command {
+            "ADD" => self.add().map(Some).map_err(|error| error.with_details(self.ignored())),
+            "DEL" => self.delete().map(|()| None),
+            "CHECK" => self.check().map(|()| None),
+            "GC" => self.collect().map(|()| None),
+            "STATUS" => self.status().map(|()| None),
+            other => Err(CniError::new(
+                BAD_ENVIRONMENT,
+                format!("CNI_COMMAND is {other:?}: expected ADD, DEL, CHECK, GC, STATUS or VERSION"),
+            )),
+        }
+    }
+
+    fn add(&self) -> Result<Value, CniError> {
+        self.ignored().iter().for_each(|text| warn(text));
+        let options = self.options()?;
+        let chained = self.config.prev_result.is_some();
+        let alone = (!chained).then(|| self.variable("CNI_IFNAME").map(str::to_owned)).transpose()?;
+        let request = AttachOptions {
+            app: Some(options.app),
+            process: options.process,
+            ordinal: options.ordinal.or(options.index),
+            ifname: alone.or_else(|| self.config.ifname.clone()),
+            address: None,
+            ports: Vec::new(),
+            forward: None,
+            netns: Netns::Path(self.variable("CNI_NETNS")?.into()),
+            resolv_conf: None,
+            wait_ms: None,
+            container_id: None,
+            stable_name: names::stable(&self.arguments()),
+            aliases: Vec::new(),
+            warnings: self.ignored(),
+        };
+        let (client, network, name) = (self.client(), self.network()?, self.attachment()?);
+        let attached = match client.attach(&network, &name, &request) {
+            // Retry without the preferred ordinal: the container that this one replaces may still hold it.
+            Err(Error { kind: ErrorKind::Conflict, .. })
+                if options.ordinal.is_none() && options.index.is_some() =>
+            {
+                client.attach(&network, &name, &AttachOptions { ordinal: None, ..request })?
+            }
+            attached => attached?,
+        };
+        if attached.container != name {
+            return Err(taken(&attached));
+        }
+        Ok(self.result(&attached))
+    }
+
+    /// The member's options. Pod annotations override CNI_ARGS, which override Nomad's variables and the configuration.
+    fn options(&self) -> Result<MemberOptions, CniError> {
+        let arguments = self.arguments();
+        let given = |key: &str| {
+            let annotation = self.config.runtime_config.annotations.get(&format!("warren.{key}"));
+            annotation.or_else(|| arguments.get(&format!("WARREN_{}", key.to_uppercase()))).cloned()
+        };
+        let bad =
+            |what: &str, error: &dyn std::fmt::Display| CniError::new(BAD_CONFIG, format!("{what}: {error}"));
+        let job = arguments.get("NOMAD_JOB_ID").map(|id| names::parent_job(id));
+        let named = job.or(arguments.get("K8S_POD_NAME").map(String::as_str));
+        let app = match (given("app"), &self.config.app, named) {
+            (Some(app), ..) => app.parse().map_err(|e| bad("app", &e))?,
+            (None, Some(app), _) => app.clone(),
+            (None, None, Some(name)) => names::app(name).map_err(|e| bad("app", &e))?,
+            (None, None, None) => {
+                let message = "the container's app is missing: set \"app\" in the configuration, WARREN_APP in \
+                               CNI_ARGS or the annotation warren.app";
+                return Err(CniError::new(BAD_CONFIG, message));
+            }
+        };
+        let process = given("type").map(|text| text.parse());
+        let process =
+            process.or_else(|| arguments.get("NOMAD_GROUP_NAME").map(|group| names::process(group)));
+        let process = process.transpose().map_err(|e| bad("type", &e))?;
+        // Nomad counts from 0.
+        let index: Option<u32> = arguments.get("NOMAD_ALLOC_INDEX").and_then(|index| index.parse().ok());
+        Ok(MemberOptions {
+            app,
+            process: process
+                .or_else(|| self.config.process.clone())
+                .unwrap_or_else(crate::members::attach::web),
+            ordinal: given("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
+            index: index.and_then(|index| index.checked_add(1)),
+        })
+    }
+
+    /// Warnings about keys, arguments and annotations that look like warren's, but are not.
+    fn ignored(&self) -> Vec<String> {
+        let keys = self.config.others.keys().filter_map(|key| {
+            Some(format!("the key {key:?} is ignored: did you mean {:?}?", spelling::resembled(key, &KEYS)?))
+        });
+        let known = ["WARREN_APP", "WARREN_TYPE", "WARREN_ORDINAL"];
+        let arguments = spelling::unknown("argument", self.arguments().keys(), "WARREN_", &known);
+        let known = ["warren.app", "warren.type", "warren.ordinal"];
+        let annotations = self.config.runtime_config.annotations.keys();
+        let all =
+            keys.chain(arguments).chain(spelling::unknown("pod annotation", annotations, "warren.", &known));
+        all.map(|text| format!("CNI configuration {}: {text}", self.config.name)).collect()
+    }
+
+    /// The result for the next plugin or the runtime.
+    fn result(&self, attached: &AttachResponse) -> Value {
+        let version = &self.config.cni_version;
+        let netns = self.environment.get("CNI_NETNS").cloned().unwrap_or_default();
+        let interface = json!({ "name": attached.ifname, "mac": "", "sandbox": netns });
+        if let Some(previous) = &self.config.prev_result {
+            // Add no address to the result: the other plugin's CHECK would expect it on its own interface.
+            let mut result = previous.clone();
+            result["cniVersion"] = json!(version);
+            match result["interfaces"].as_array_mut() {
+                Some(interfaces) => interfaces.push(interface),
+                None => result["interfaces"] = json!([interface]),
+            }
+            return result;
+        }
+        let mut address = json!({ "address": format!("{}/32", attached.address), "interface": 0 });
+        if version.starts_with("0.") {
+            address["version"] = json!("4");
+        }
+        json!({
+            "cniVersion": version,
+            "interfaces": [interface],
+            "ips": [address],
+            "routes": [{ "dst": attached.subnet.to_string() }],
+            "dns": {
+                "nameservers": attached.dns.name_servers(),
+                "search": attached.dns.search,
+                "options": attached.dns.options,
+            },
+        })
+    }
+
+    fn delete(&self) -> Result<(), CniError> {
+        Ok(self.client().delete_if_exists(&self.member()?)?)
+    }
+
+    fn check(&self) -> Result<(), CniError> {
+        let member: AttachResponse = self.client().get(&self.member()?)?;
+        Ok(check::container(self.variable("CNI_NETNS")?, &member)?)
+    }
+
+    /// Detaches the containers of this configuration that the runtime no longer lists. Other configurations may use the
+    /// same private network, so their containers are ignored.
+    fn collect(&self) -> Result<(), CniError> {
+        let valid = self.config.valid.as_deref().ok_or_else(|| {
+            CniError::new(
+                BAD_CONFIG,
+                "the configuration has no \"cni.dev/valid-attachments\": nothing was detached",
+            )
+        })?;
+        let ours = self.prefix()?;
+        let names = |v: &Attachment| {
+            [format!("{ours}{}:{}", v.container_id, v.ifname), format!("{OLD_PREFIX}{}", v.container_id)]
+        };
+        let valid: Vec<String> = valid.iter().flat_map(names).collect();
+        let members: Vec<MemberRow> = self.client().get("/v1/members")?;
+        let mut collected = Ok(());
+        for MemberRow { network, container, .. } in members {
+            // An old name does not tell its configuration. Release 0.1.0 knew networks only by id.
+            let is_old = |name: &str| {
+                name.starts_with(OLD_PREFIX) && self.network().is_ok_and(|own| own == network.into())
+            };
+            let stale =
+                container.filter(|name| (name.starts_with(&ours) || is_old(name)) && !valid.contains(name));
+            let deleted =
+                stale.map(|name| self.client().delete_if_exists(&member_path(&network.into(), &name)));
+            // An error does not stop the remaining detaches (CNI specification, "GC").
+            collected = collected.and(deleted.unwrap_or(Ok(())));
+        }
+        Ok(collected?)
+    }
+
+    fn status(&self) -> Result<(), CniError> {
+        let status: Result<Status, Error> = self.client().get("/v1/status");
+        match status {
+            Ok(status) if status.ready => Ok(()),
+            Ok(status) => Err(CniError::new(UNAVAILABLE, status.problems.join("; "))),
+            Err(error) => Err(CniError { code: UNAVAILABLE, ..error.into() }),
+        }
+    }
+
+    fn client(&self) -> Client {
+        let socket = self.config.socket.clone();
+        Client::new(socket.unwrap_or_else(|| crate::config::DEFAULT_SOCKET.into()))
+    }
+
+    fn network(&self) -> Result<IdOrName<NetworkId>, CniError> {
+        let named = self.config.network.as_deref();
+        let named = named.ok_or_else(|| CniError::new(BAD_CONFIG, "the configuration has no \"network\""))?;
+        named.parse().map_err(|e| CniError::new(BAD_CONFIG, format!("{e}")))
+    }
+
+    fn member(&self) -> Result<String, CniError> {
+        Ok(member_path(&self.network()?, &self.attachment()?))
+    }
+
+    /// The container name that is sent to the agent. It consists of the three values that identify an attachment in the
+    /// CNI specification: configuration name, container ID and interface name.
+    fn attachment(&self) -> Result<String, CniError> {
+        let (container, ifname) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
+        let (name, old) =
+            (format!("{}{container}:{ifname}", self.prefix()?), format!("{OLD_PREFIX}{container}"));
+        let is_old = self.client().get::<AttachResponse>(&member_path(&self.network()?, &old)).is_ok();
+        Ok(if is_old { old } else { name })
+    }
+
+    /// The prefix of this configuration's attachments. CNI names have no colons.
+    fn prefix(&self) -> Result<String, CniError> {
+        match self.config.name.as_str() {
+            "" => Err(CniError::new(BAD_CONFIG, "the configuration has no \"name\"")),
+            name => Ok(format!("cni:{name}:")),
+        }
+    }
+
+    /// CNI_ARGS: `K=V;K=V`.
+    fn arguments(&self) -> BTreeMap<String, String> {
+        let text = self.environment.get("CNI_ARGS").map(String::as_str).unwrap_or_default();
+        let pairs = text.split(';').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+
+    fn variable(&self, name: &str) -> Result<&str, CniError> {
+        let found = self.environment.get(name).filter(|value| !value.is_empty());
+        found.map(String::as_str).ok_or_else(|| CniError::new(BAD_ENVIRONMENT, format!("{name} is not set")))
+    }
+}
+
+/// The error for a second attachment of a container to the same network.
+fn taken(attached: &AttachResponse) -> CniError {
+    let AttachResponse { network, network_name, ifname, container, .. } = attached;
+    let network = IdOrName::new(*network, network_name.clone());
+    let message =
+        format!("the container is already attached to {network} as {ifname} (attachment {container})");
+    let details = "a container can have one interface per private network".to_owned();
+    CniError { code: OWN + 6, message, details }
+}

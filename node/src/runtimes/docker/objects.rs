@@ -1,0 +1,225 @@
+//! Networks and containers as Docker's API describes them, without the fields that warren does not use. Pure.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::host::model::RuntimeLabels;
+
+/// Reads `null` as the default, because Go encodes empty maps and lists that way.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
+/// A Docker network.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Network {
+    /// Its id.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its driver.
+    pub driver: String,
+    /// The options set with `--opt`.
+    #[serde(deserialize_with = "or_default")]
+    pub options: BTreeMap<String, String>,
+    /// Its labels.
+    #[serde(deserialize_with = "or_default")]
+    pub labels: RuntimeLabels,
+    /// How its addresses are allocated.
+    #[serde(rename = "IPAM", deserialize_with = "or_default")]
+    pub ipam: Ipam,
+    /// Its endpoints by container. Empty if the network comes from a listing.
+    #[serde(deserialize_with = "or_default")]
+    pub containers: BTreeMap<String, Endpoint>,
+}
+
+/// How a network's addresses are allocated.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Ipam {
+    /// Its subnets, each with a gateway and auxiliary addresses.
+    pub config: Value,
+    /// The options set with `--ipam-opt`.
+    #[serde(deserialize_with = "or_default")]
+    pub options: BTreeMap<String, String>,
+}
+
+impl Network {
+    /// Its subnet, if the runtime knows it.
+    pub fn subnet(&self) -> Option<ipnet::Ipv4Net> {
+        self.ipam.config[0]["Subnet"].as_str()?.parse().ok()
+    }
+}
+
+/// A container's endpoint in a network.
+#[derive(Debug, Clone, Deserialize)]
+pub struct Endpoint {
+    /// The container's name.
+    #[serde(rename = "Name")]
+    pub name: String,
+    /// Its id.
+    #[serde(rename = "EndpointID")]
+    pub endpoint: String,
+    #[serde(rename = "IPv4Address", default)]
+    address: String,
+}
+
+impl Endpoint {
+    /// Its address.
+    pub fn address(&self) -> Option<Ipv4Addr> {
+        self.address.split('/').next()?.parse().ok()
+    }
+}
+
+/// A container as `GET /containers/json` lists it.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Listed {
+    /// Its id.
+    pub id: String,
+    #[serde(deserialize_with = "or_default")]
+    names: Vec<String>,
+    /// Its labels, including those of its image.
+    #[serde(deserialize_with = "or_default")]
+    pub labels: RuntimeLabels,
+    /// Its image's id.
+    #[serde(rename = "ImageID")]
+    pub image: String,
+}
+
+impl Listed {
+    /// Its name. Docker also lists the container's links, as `/<other container>/<alias>`.
+    pub fn name(&self) -> &str {
+        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
+        names.find(|name| !name.contains('/')).unwrap_or_default()
+    }
+}
+
+/// A container as `GET /containers/{id}/json` returns it.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Container {
+    /// The file that is mounted as its resolv.conf.
+    #[serde(default)]
+    pub resolv_conf_path: Option<PathBuf>,
+    /// Its id.
+    pub id: String,
+    /// Its name, with a leading slash.
+    pub name: String,
+    /// Its image's id; empty if it has no image.
+    #[serde(default)]
+    pub image: String,
+    /// Its process ID and health.
+    pub state: ContainerState,
+    /// How it was started.
+    #[serde(default)]
+    pub host_config: HostConfig,
+    /// Its configuration.
+    #[serde(default)]
+    pub config: ContainerConfig,
+    #[serde(default)]
+    network_settings: ContainerNetworks,
+}
+
+impl Container {
+    /// Its name, as people write it.
+    pub fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
+    /// Its settings for each of its networks, by the network's name.
+    pub fn networks(&self) -> &BTreeMap<String, EndpointSettings> {
+        &self.network_settings.networks
+    }
+
+    /// Its settings for the network with the given name or endpoint id.
+    pub fn settings(&self, network: &str) -> Option<&EndpointSettings> {
+        let found = self.networks().iter().find(|(name, end)| *name == network || end.endpoint == network);
+        found.map(|(_, settings)| settings)
+    }
+
+    /// Whether its health check is failing.
+    pub fn is_unhealthy(&self) -> bool {
+        self.state.health.status == "unhealthy"
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerNetworks {
+    #[serde(deserialize_with = "or_default")]
+    networks: BTreeMap<String, EndpointSettings>,
+}
+
+/// A container's settings for one network.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EndpointSettings {
+    /// The id of the network that the container was last in.
+    #[serde(rename = "NetworkID")]
+    pub network: String,
+    /// The endpoint's id; empty while the container is not running.
+    #[serde(rename = "EndpointID")]
+    pub endpoint: String,
+    /// Its aliases. Before Docker 26, they include the container's short id and its host name.
+    #[serde(deserialize_with = "or_default")]
+    pub aliases: Vec<String>,
+    /// Since Docker 25: the aliases, and the names that Docker adds.
+    #[serde(rename = "DNSNames")]
+    names: Option<Vec<String>>,
+    /// The values of `--link`, each `container` or `container:alias`.
+    #[serde(deserialize_with = "or_default")]
+    pub links: Vec<String>,
+    /// The values of `--driver-opt`.
+    #[serde(deserialize_with = "or_default")]
+    pub driver_opts: BTreeMap<String, String>,
+    /// The addresses that the user chose.
+    #[serde(rename = "IPAMConfig")]
+    pub addresses: Value,
+}
+
+impl EndpointSettings {
+    /// The container's names in this network.
+    pub fn names(&self) -> &[String] {
+        self.names.as_deref().unwrap_or(&self.aliases)
+    }
+}
+
+/// The configuration of a container or an image.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ContainerConfig {
+    /// Its labels. A container's include those of its image.
+    #[serde(deserialize_with = "or_default")]
+    pub labels: RuntimeLabels,
+}
+
+/// A container's runtime state.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ContainerState {
+    /// The ID of its first process; 0 if the container is not running.
+    pub pid: u32,
+    #[serde(default, deserialize_with = "or_default")]
+    health: ContainerHealth,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerHealth {
+    status: String,
+}
+
+/// How a container was started.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct HostConfig {
+    /// Its network mode: `host`, `container:<id>` or a network's name.
+    #[serde(default)]
+    pub network_mode: String,
+}

@@ -1,0 +1,222 @@
+//! Creates a network in Docker and Podman for each named network of the region.
+//!
+//! A stopped container cannot start again once its network has been removed. The agent therefore does not remove a
+//! network just because its record is missing: the user has to run `warren network rm` or `warren down`. Networks that
+//! the user created are never changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::id::{IdOrName, Name, NetworkId};
+use ipnet::Ipv4Net;
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use super::docker::engine::{Engine, NETWORK, Network};
+use super::podman;
+use crate::agent::AgentState;
+use crate::api::RuntimeNetworks;
+use crate::config::Config;
+use crate::error::Error;
+use crate::networks::check_network_name;
+
+/// The label of networks that an agent has created. Its value is the private network's id.
+const OWN_LABEL: &str = "warren.id";
+/// How often to check the runtimes even if the region is unchanged: Podman before version 5 has no events
+/// for networks, and a failure may have passed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between checks of the region's records.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of networks that the agent creates in one runtime. Another host could publish any number of names.
+const NETWORKS_MAX: usize = 512;
+/// How many callers can wait for an update.
+const REQUESTS_MAX: usize = 64;
+
+/// The networks that the runtimes should have.
+#[derive(Default, PartialEq)]
+struct WantedNetworks {
+    /// The named networks, each with its subnet if all hosts agree on it.
+    named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
+    removed: BTreeSet<NetworkId>,
+    is_leaving: bool,
+}
+
+/// Docker or Podman.
+pub(super) struct ContainerRuntime {
+    pub(super) engine: Engine,
+    /// The name of this agent's network driver.
+    driver: String,
+    pub(super) is_docker: bool,
+}
+
+/// Returns the task that updates the runtimes until the agent stops, and a handle to it.
+pub fn follow(
+    config: Arc<Config>,
+    mut state: watch::Receiver<AgentState>,
+) -> (RuntimeNetworks, impl Future<Output = ()>) {
+    let (requests, mut requested) = mpsc::channel::<oneshot::Sender<()>>(REQUESTS_MAX);
+    let (report, problems) = watch::channel(Vec::new());
+    let (removing, is_removing) = watch::channel(false);
+    let task = async move {
+        let runtimes = ContainerRuntime::all(&config);
+        let (mut applied, mut next_check) = (WantedNetworks::default(), Instant::now());
+        loop {
+            let changed = async {
+                tokio::time::sleep(CHANGE_INTERVAL).await;
+                state.changed().await
+            };
+            let reply = tokio::select! {
+                Some(reply) = requested.recv() => Some(reply),
+                changed = changed => if changed.is_ok() { None } else { return },
+                () = tokio::time::sleep_until(next_check) => None,
+            };
+            let now = state.borrow_and_update().clone();
+            let wanted = WantedNetworks::of(&now, &config);
+            if reply.is_some() || wanted != applied || Instant::now() >= next_check {
+                let updates = runtimes.iter().map(|runtime| runtime.update(&wanted, &removing));
+                report.send_replace(futures::future::join_all(updates).await.concat());
+                (applied, next_check) = (wanted, Instant::now() + CHECK_INTERVAL);
+            }
+            if let Some(reply) = reply {
+                let _ = reply.send(());
+            }
+        }
+    };
+    (RuntimeNetworks { requests, problems, is_removing }, task)
+}
+
+impl WantedNetworks {
+    fn of(AgentState { view, journal, generation, .. }: &AgentState, config: &Config) -> WantedNetworks {
+        let is_leaving = journal.removed_hosts().get(&config.host.node_id()) == Some(generation);
+        if is_leaving || !view.complete {
+            return WantedNetworks { is_leaving, ..WantedNetworks::default() };
+        }
+        let hosts = || view.remaining_hosts().map(|(_, host)| &host.records);
+        let mut removed: BTreeSet<NetworkId> =
+            hosts().flat_map(|of| &of.host.removed_networks).copied().collect();
+        removed.retain(|id| !view.is_in_use(*id) && !journal.created_networks().contains_key(id));
+        let mut named = BTreeMap::new();
+        for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
+            let Some(name) = record.name.clone().filter(|name| check_network_name(name.as_str()).is_ok())
+            else {
+                continue;
+            };
+            let (_, subnet) = named.entry(name).or_insert((*id, Some(record.subnet)));
+            *subnet = subnet.filter(|subnet| *subnet == record.subnet);
+        }
+        WantedNetworks { named, removed, is_leaving }
+    }
+
+    /// Whether this is an agent-created network that is no longer needed: its private network was removed or now has
+    /// another subnet, or this host is leaving the region.
+    fn is_obsolete(&self, network: &Network) -> bool {
+        let Some(id) = network.labels.get(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
+        let wanted = self.named.values().find(|(named, _)| *named == id).and_then(|(_, subnet)| *subnet);
+        let is_replaced = wanted.zip(network.subnet()).is_some_and(|(wanted, subnet)| wanted != subnet);
+        self.is_leaving || self.removed.contains(&id) || is_replaced
+    }
+}
+
+impl ContainerRuntime {
+    /// The runtimes that can have networks of warren.
+    fn all(config: &Config) -> Vec<ContainerRuntime> {
+        let docker = config.docker.plugin.as_ref().map(|_| &config.docker.socket);
+        let others = config.watch.iter().filter(|socket| **socket != config.docker.socket);
+        docker.into_iter().chain(others).map(|socket| ContainerRuntime::at(config, socket)).collect()
+    }
+
+    pub(super) fn at(config: &Config, socket: &Path) -> ContainerRuntime {
+        let is_docker = socket == config.docker.socket;
+        let plugin = config.docker.plugin.as_ref().filter(|_| is_docker);
+        let driver = plugin.and_then(|plugin| plugin.file_stem()?.to_str()).unwrap_or("warren").to_owned();
+        ContainerRuntime { engine: Engine::passive(socket), driver, is_docker }
+    }
+
+    /// The private network that one of this runtime's networks stands for.
+    pub(super) fn private_network(&self, network: &Network) -> Option<IdOrName<NetworkId>> {
+        let named = network.options.get(NETWORK).map_or(podman::private_name(&network.name), String::as_str);
+        named.parse().ok().filter(|_| network.driver == self.driver)
+    }
+
+    /// Creates and removes networks. Returns the problems; a runtime that is not running is not a problem.
+    async fn update(&self, wanted: &WantedNetworks, removing: &watch::Sender<bool>) -> Vec<String> {
+        let mut problems = Vec::new();
+        if *wanted == WantedNetworks::default() {
+            return problems;
+        }
+        let Ok(networks) = self.engine.networks().await else { return problems };
+        let tool = if self.is_docker { "docker" } else { "podman" };
+        let mut drivers = BTreeMap::new();
+        for network in &networks {
+            let name = network.name.as_str();
+            if network.driver == self.driver && wanted.is_obsolete(network) {
+                removing.send_replace(true);
+                let removed = self.remove(name, wanted.is_leaving).await;
+                removing.send_replace(false);
+                let Err(error) = removed else { continue };
+                problems.push(format!(
+                    "cannot remove the old {tool} network {name}: {error}; remove its containers"
+                ));
+            }
+            drivers.insert(name, &network.driver);
+        }
+        let mut count = networks.iter().filter(|network| network.labels.contains_key(OWN_LABEL)).count();
+        for (private, (id, subnet)) in &wanted.named {
+            let name = self.name_for(private);
+            match (drivers.get(name), subnet) {
+                (Some(driver), _) if **driver != self.driver => problems.push(format!(
+                    "the {tool} network {name} on this host has the driver {driver}, so its containers are not in the \
+                     private network {private}: remove it with `{tool} network rm {name}`"
+                )),
+                (None, _) if count >= NETWORKS_MAX => {
+                    problems.push(format!(
+                        "cannot create the {tool} network {name}: the limit is {NETWORKS_MAX}. Remove unused ones with \
+                         `warren network rm` and `{tool} network prune --filter label={OWN_LABEL}`"
+                    ));
+                    break;
+                }
+                (None, Some(subnet)) => match self.create(private, *id, *subnet).await {
+                    Ok(()) => {
+                        count += 1;
+                        tracing::info!(network = %name, "created the {tool} network");
+                    }
+                    // Podman has no network plugins before netavark 1.6.
+                    Err(error) if error.message.contains("unsupported driver") => break,
+                    Err(error) => problems.push(format!("cannot create the {tool} network {name}, will retry: {error}")),
+                },
+                _ => {}
+            }
+        }
+        problems
+    }
+
+    /// The name of a private network in this runtime.
+    fn name_for<'n>(&self, name: &'n Name) -> &'n str {
+        if self.is_docker { name.as_str() } else { podman::network_name(name.as_str()) }
+    }
+
+    /// Removes a network. If stopped containers still use it, it is removed only during `warren down` on this host.
+    async fn remove(&self, name: &str, is_leaving: bool) -> Result<(), Error> {
+        if !is_leaving && self.engine.has_containers(name).await? {
+            return Err(Error::conflict("it is in use"));
+        }
+        self.engine.remove_network(name).await
+    }
+
+    async fn create(&self, name: &Name, id: NetworkId, subnet: Ipv4Net) -> Result<(), Error> {
+        let mut network: Value = json!({
+            "Name": self.name_for(name), "Driver": self.driver, "CheckDuplicate": true, "Labels": { OWN_LABEL: id },
+        });
+        // Unlike Podman, Docker does not tell a driver the network's name.
+        if self.is_docker {
+            let options = json!({ NETWORK: name });
+            network["Options"] = options.clone();
+            network["IPAM"] =
+                json!({ "Driver": self.driver, "Options": options, "Config": [{ "Subnet": subnet }] });
+        }
+        self.engine.create_network(&network).await
+    }
+}

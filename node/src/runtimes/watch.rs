@@ -1,0 +1,263 @@
+//! Watches Docker or Podman containers. Subscribes to the runtime's events, and then lists its containers. Updates the
+//! names and the health of members, and attaches containers with the label `warren.network`. Such containers are
+//! detached when their network namespace is removed.
+
+mod backlog;
+mod member;
+mod survey;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::id::NetworkId;
+use netplumb::Kernel;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::docker::engine::{Container, Engine, RuntimeEvent};
+use super::hints::Caller;
+use super::networks::ContainerRuntime;
+use crate::api::ApiState;
+use crate::error::{Error, ErrorKind};
+use crate::host::model::{Entry, Journal, RuntimeLabels};
+use crate::store::Store;
+use backlog::Backlog;
+use member::{NETWORK, current_spec, request};
+use survey::{Survey, Surveyed};
+
+/// The shortest and the usual delay before connecting again to a runtime that does not respond.
+const RECONNECT_DELAYS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+/// How long the list of containers waits for the subscription. Podman 4 confirms it only with the first event.
+const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_millis(200);
+/// The initial and maximum delay before a failed attach is retried.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
+
+/// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
+pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: PathBuf) {
+    let runtime = ContainerRuntime::at(&api.config, &socket);
+    let mut watcher = Watcher { api, runtime, socket, survey: Survey::default(), failed: BTreeMap::new() };
+    loop {
+        let (engine, backlog, subscribed) =
+            (watcher.runtime.engine.clone(), watch::Sender::default(), Notify::new());
+        // Read events all the time: a runtime drops those that a slow reader does not take.
+        let Err(error) = tokio::select! {
+            ended = receive(&engine, &backlog, &subscribed) => ended,
+            ended = watcher.work(&backlog, &subscribed) => ended,
+        };
+        tracing::debug!("cannot watch containers: {error}");
+        watcher.api.findings.send_modify(|all| _ = all.remove(&watcher.socket));
+        // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
+        // would lose its address.
+        let is_unidentified = |entry: &Entry| entry.endpoint_id().is_some() && !entry.is_identified();
+        let mut state = watcher.api.state.clone();
+        tokio::time::sleep(RECONNECT_DELAYS[0]).await;
+        _ = timeout(RECONNECT_DELAYS[1], state.wait_for(|now| now.journal.live().any(is_unidentified))).await;
+    }
+}
+
+/// Adds the runtime's events to the backlog until the runtime stops.
+async fn receive(
+    engine: &Engine,
+    backlog: &watch::Sender<Backlog>,
+    subscribed: &Notify,
+) -> Result<Infallible, Error> {
+    // Ask for past events too, because a runtime confirms a subscription before it takes effect.
+    let mut events = engine.changes(gossip::unix_ns() / 1_000_000_000).await?;
+    subscribed.notify_one();
+    while let Some(event) = events.next().await {
+        backlog.send_modify(|backlog| backlog.push(event));
+    }
+    Err(Error::unavailable("the runtime has stopped"))
+}
+
+/// A container that could not be attached or updated.
+struct Failed {
+    is_new: bool,
+    why: String,
+    pause: Duration,
+    /// When to try again. None if the error is permanent.
+    next: Option<Instant>,
+}
+
+struct Watcher<K, S> {
+    api: ApiState<K, S>,
+    runtime: ContainerRuntime,
+    socket: PathBuf,
+    survey: Survey,
+    /// By id.
+    failed: BTreeMap<String, Failed>,
+}
+
+impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
+    /// Handles all containers, then those that change.
+    async fn work(
+        &mut self,
+        backlog: &watch::Sender<Backlog>,
+        subscribed: &Notify,
+    ) -> Result<Infallible, Error> {
+        let _ = timeout(SUBSCRIPTION_TIMEOUT, subscribed.notified()).await;
+        self.read_networks().await?;
+        let listed = self.runtime.engine.containers().await?;
+        self.survey.containers.retain(|id, _| listed.iter().any(|container| container.id == *id));
+        self.failed.clear();
+        for container in listed {
+            self.adopt(&container.id, true).await;
+        }
+        loop {
+            let journal = self.api.state.borrow().journal.clone();
+            self.report(&journal).await?;
+            match self.next(backlog, &journal).await {
+                Some(RuntimeEvent::Started(id)) => self.adopt(&id, true).await,
+                Some(RuntimeEvent::Changed(id)) => self.adopt(&id, false).await,
+                Some(RuntimeEvent::Networks) => self.read_networks().await?,
+                None => {}
+            }
+        }
+    }
+
+    /// The next change, or the next container that is due for a retry. None if the findings may have changed since the
+    /// `reported` journal: the agent can learn an interface's name after the runtime's last event.
+    async fn next(&self, backlog: &watch::Sender<Backlog>, reported: &Arc<Journal>) -> Option<RuntimeEvent> {
+        let due = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id))).min();
+        let (mut queued, mut event) = (backlog.subscribe(), None);
+        let (mut state, is_incomplete) =
+            (self.api.state.clone(), reported.live().any(Entry::is_awaiting_runtime));
+        tokio::select! {
+            true = async { state.wait_for(|now| !Arc::ptr_eq(&now.journal, reported)).await.is_ok() }, if is_incomplete => None,
+            () = async { _ = queued.wait_for(|backlog| !backlog.is_empty()).await } => {
+                backlog.send_modify(|backlog| event = backlog.pop());
+                event
+            }
+            () = sleep_until(due.map_or_else(Instant::now, |(at, _)| at)), if due.is_some() => {
+                due.map(|(_, id)| RuntimeEvent::Changed(id.clone()))
+            }
+        }
+    }
+
+    async fn read_networks(&mut self) -> Result<(), Error> {
+        let networks = self.runtime.engine.networks().await?.into_iter();
+        let ours =
+            networks.filter_map(|network| self.runtime.private_network(&network).map(|of| (network, of)));
+        self.survey.networks = ours.collect();
+        self.api.runtime_networks.update_soon();
+        Ok(())
+    }
+
+    /// Passes the inventory to the agent, and the findings to the API.
+    async fn report(&self, journal: &Journal) -> Result<(), Error> {
+        let mut findings = self.survey.findings(journal, self.runtime.is_docker);
+        // Give the first two retries a chance: Docker does not describe a container until it has started.
+        let lasting =
+            self.failed.iter().filter(|(_, of)| of.next.is_none() || of.pause > 2 * RETRY_DELAYS[0]);
+        findings.problems.extend(lasting.filter_map(|(id, failed)| {
+            let container =
+                &self.survey.containers.get(id).filter(|of| of.container.state.pid != 0)?.container;
+            Some(format!("cannot attach or update container {}: {}", container.name(), failed.why))
+        }));
+        self.api.findings.send_modify(|all| _ = all.insert(self.socket.clone(), findings));
+        let (mut inventory, before) =
+            (self.survey.inventory(&self.api.config.region), journal.inventories.get(&self.socket));
+        // A container that could not be inspected may be the last one of an image that cannot be read again.
+        if self.failed.keys().any(|id| !self.survey.containers.contains_key(id)) {
+            inventory.image_labels.extend(before.image_labels.clone());
+        }
+        if inventory == before {
+            return Ok(());
+        }
+        let socket = self.socket.clone();
+        self.api.agent.handle.change(|local| local.journal_mut().inventories.set(socket, inventory)).await
+    }
+
+    async fn adopt(&mut self, id: &str, is_new: bool) {
+        let is_new = is_new || self.failed.get(id).is_some_and(|failed| failed.is_new);
+        match self.update(id, is_new).await {
+            Ok(()) => {
+                self.failed.remove(id);
+            }
+            Err(error) => self.note(id, is_new, error),
+        }
+    }
+
+    /// Schedules a retry unless the error is permanent, and logs each error once.
+    fn note(&mut self, id: &str, is_new: bool, error: Error) {
+        let before = self.failed.remove(id);
+        if error.kind == ErrorKind::NotFound {
+            return;
+        }
+        let error = Caller::Docker.reword(error);
+        let why =
+            format!("{error}{}", error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default());
+        if before.as_ref().is_none_or(|failed| failed.why != why) {
+            tracing::warn!(container = id, "cannot attach or update a container: {why}");
+        }
+        let pause = before.map_or(RETRY_DELAYS[0], |failed| (failed.pause * 2).min(RETRY_DELAYS[1]));
+        let next = (error.kind != ErrorKind::Invalid).then(|| Instant::now() + pause);
+        self.failed.insert(id.to_owned(), Failed { is_new, why, pause, next });
+    }
+
+    /// Updates the names and health of a container's members. Attaches a labelled container only if it is new, so that
+    /// a container that was detached by hand stays detached.
+    async fn update(&mut self, id: &str, is_new: bool) -> Result<(), Error> {
+        let surveyed = self.inspect(id).await?;
+        let (container, labels) = (&surveyed.container, surveyed.own_labels());
+        let has_label = container.config.labels.contains_key(NETWORK);
+        let joins = is_new && has_label && self.api.config.watch.contains(&self.socket);
+        let attached = if joins { self.attach(container, &labels).await } else { Ok(()) };
+        for entry in self.members(container) {
+            let spec = current_spec(&entry, container, &labels)?;
+            if (&spec.container, &spec.discovery) != (&entry.container, &entry.discovery) {
+                self.api.agent.members.identify_member(&entry.member, spec).await?;
+            }
+        }
+        attached
+    }
+
+    /// Reads a container into the survey, or removes it from there if it no longer exists.
+    async fn inspect(&mut self, id: &str) -> Result<Surveyed, Error> {
+        let container = self.runtime.engine.container(id).await;
+        if container.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
+            self.survey.containers.remove(id);
+        }
+        let container = container?;
+        let known = self.api.state.borrow().journal.inventories.image_labels(&container.image).cloned();
+        let of_image =
+            self.runtime.engine.image_labels(&container.image, &container.config.labels, known).await?;
+        let surveyed = Surveyed { container, of_image };
+        self.survey.containers.insert(id.to_owned(), surveyed.clone());
+        Ok(surveyed)
+    }
+
+    /// The members of a container. A container that shares another container's namespace has no members of its own.
+    fn members(&self, container: &Container) -> Vec<Entry> {
+        let netns = std::fs::metadata(format!("/proc/{}/ns/net", container.state.pid)).ok();
+        let netns = netns.filter(|_| !container.host_config.network_mode.starts_with("container:"));
+        let is_its = |entry: &&Entry| match &entry.endpoint {
+            Some(_) => entry.endpoint_id().is_some_and(|id| container.settings(id).is_some()),
+            None => netns.as_ref().is_some_and(|netns| netns.ino() == entry.inode),
+        };
+        self.api.state.borrow().journal.live().filter(is_its).cloned().collect()
+    }
+
+    async fn attach(&self, container: &Container, labels: &RuntimeLabels) -> Result<(), Error> {
+        let Some(call) = request(container, labels)? else { return Ok(()) };
+        if self.is_member(call.network.id(&self.api.config.region), container.state.pid) {
+            return Ok(());
+        }
+        let started = Instant::now();
+        let attached = self.api.agent.members.clone().attach(call).await;
+        self.api.metrics.attached("label", started.elapsed(), attached.is_ok());
+        attached.map(|_| ())
+    }
+
+    /// Whether the container of this process has joined the network already. Compares namespaces, because the container
+    /// may have been renamed since.
+    fn is_member(&self, network: NetworkId, pid: u32) -> bool {
+        let Ok(netns) = std::fs::metadata(format!("/proc/{pid}/ns/net")) else { return false };
+        let state = self.api.state.borrow();
+        state.journal.durable().any(|e| (e.network, e.inode) == (network, netns.ino()))
+    }
+}

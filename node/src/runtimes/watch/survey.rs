@@ -1,0 +1,164 @@
+//! What a runtime's containers and networks mean for the agent: the inventory, and the findings for `warren status`.
+//! Pure.
+
+use std::collections::BTreeMap;
+
+use gossip::id::{IdOrName, NetworkId, Region};
+
+use super::member::NETWORK;
+use crate::api::Findings;
+use crate::host::model::{Inventory, Journal, RuntimeLabels};
+use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
+use crate::runtimes::docker::{labels, options};
+
+/// The containers of a runtime, running or not, and its networks that warren drives.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// By id.
+    pub(super) containers: BTreeMap<String, Surveyed>,
+    /// Each with its private network.
+    pub(super) networks: Vec<(Network, IdOrName<NetworkId>)>,
+}
+
+/// A container, as last inspected.
+#[derive(Clone)]
+pub(super) struct Surveyed {
+    pub(super) container: Container,
+    /// The labels that warren reads of its image, if they are known.
+    pub(super) of_image: Option<RuntimeLabels>,
+}
+
+impl Surveyed {
+    pub(super) fn own_labels(&self) -> RuntimeLabels {
+        labels::own(&self.container.config.labels, self.of_image.as_ref())
+    }
+}
+
+impl Survey {
+    pub(super) fn inventory(&self, region: &Region) -> Inventory {
+        let mut inventory = Inventory::default();
+        for surveyed in self.containers.values() {
+            let (container, labels) = (&surveyed.container, surveyed.own_labels());
+            inventory.image_labels.extend(surveyed.of_image.clone().map(|of| (container.image.clone(), of)));
+            let spec =
+                labels::compose_service(&labels).and_then(|_| labels::naming(container.name(), &labels).ok());
+            let Some((spec, project)) = spec.as_ref().and_then(|s| Some((s, s.discovery.project.as_ref()?)))
+            else {
+                continue;
+            };
+            let by_label =
+                labels.get(NETWORK).and_then(|network| network.parse::<IdOrName<NetworkId>>().ok());
+            let networks =
+                self.endpoints(container).map(|(_, private, settings)| (private, &settings.aliases[..]));
+            for (network, aliases) in networks.chain(by_label.iter().map(|network| (network, &[][..]))) {
+                let aliases =
+                    chosen_aliases(container, aliases).filter_map(|alias| alias.to_lowercase().parse().ok());
+                for name in spec.app.name().cloned().into_iter().chain(aliases) {
+                    inventory.services.insert(network.id(region), project, &name);
+                }
+            }
+        }
+        inventory
+    }
+
+    /// Only Docker refers to a network by its id, and has these options.
+    pub(super) fn findings(&self, journal: &Journal, is_docker: bool) -> Findings {
+        let mut findings = Findings::default();
+        let surveyed = self.containers.values();
+        findings.problems.extend(surveyed.filter_map(|surveyed| self.unknown_image(surveyed)));
+        if !is_docker {
+            return findings;
+        }
+        findings.warnings.extend(self.networks.iter().flat_map(|(network, _)| options::of_network(network)));
+        for surveyed in self.containers.values() {
+            for (network, _, settings) in self.endpoints(&surveyed.container) {
+                if !settings.network.is_empty() && settings.network != network.id {
+                    findings.problems.push(stranded(surveyed, &network.name, settings));
+                }
+                let mut moved = journal.live().filter(|e| !e.is_awaiting_runtime());
+                let Some(entry) = moved.find(|e| e.endpoint_id() == Some(&settings.endpoint)) else {
+                    continue;
+                };
+                let of_options = options::of_endpoint(settings, &entry.ifname, |name| self.has(name));
+                let all = of_options.into_iter().chain(invalid_aliases(&surveyed.container, settings));
+                let name = surveyed.container.name();
+                findings
+                    .warnings
+                    .extend(all.map(|what| format!("container {name} in {}: {what}", network.name)));
+            }
+        }
+        findings
+    }
+
+    /// A container's networks that warren drives.
+    fn endpoints<'s>(
+        &'s self,
+        container: &'s Container,
+    ) -> impl Iterator<Item = (&'s Network, &'s IdOrName<NetworkId>, &'s EndpointSettings)> {
+        let networks = self.networks.iter();
+        networks.filter_map(|(network, private)| {
+            Some((network, private, container.networks().get(&network.name)?))
+        })
+    }
+
+    /// Whether a container on this host has this name or alias.
+    fn has(&self, name: &str) -> bool {
+        self.containers.values().any(|Surveyed { container, .. }| {
+            container.name() == name
+                || container.networks().values().flat_map(|of| &of.aliases).any(|a| a == name)
+        })
+    }
+
+    fn unknown_image(&self, Surveyed { container, of_image }: &Surveyed) -> Option<String> {
+        let label = container.config.labels.keys().find(|key| key.starts_with("warren."))?;
+        (of_image.is_none() && container.state.pid != 0 && self.endpoints(container).next().is_some()).then(|| {
+            format!(
+                "the label {label} of container {} is ignored: it may come from the container's image, which was removed \
+                 before the agent could read it. Create the container again",
+                container.name()
+            )
+        })
+    }
+}
+
+/// The aliases without those that Docker and Compose add.
+fn chosen_aliases<'a>(container: &'a Container, aliases: &'a [String]) -> impl Iterator<Item = &'a String> {
+    aliases
+        .iter()
+        .filter(|alias| *alias != container.name() && Some(alias.as_str()) != container.id.get(..12))
+}
+
+/// Warnings about aliases that only Docker's own resolver accepts.
+fn invalid_aliases(container: &Container, settings: &EndpointSettings) -> Vec<String> {
+    let is_invalid = |alias: &&String| {
+        let names = labels::discovery(alias, &[], &RuntimeLabels::new());
+        names.aliases.is_empty() && names.dotted_names.is_empty()
+    };
+    let invalid = chosen_aliases(container, &settings.aliases).filter(is_invalid);
+    let why = "Use a name that is not a number, and that starts and ends with a letter or digit";
+    invalid.map(|alias| format!("other hosts cannot resolve its alias {alias:?}. {why}")).collect()
+}
+
+/// The problem of a stopped container that refers to an earlier network of the same name.
+fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings) -> String {
+    let name = surveyed.container.name();
+    let repair = match labels::compose_service(&surveyed.own_labels()) {
+        Some((project, service)) => {
+            format!(
+                "in its project's directory, run `docker compose -p {project} up -d --force-recreate {service}`"
+            )
+        }
+        None => {
+            let aliases =
+                chosen_aliases(&surveyed.container, &settings.aliases).map(|a| format!("--alias {a} "));
+            let address = settings.addresses["IPv4Address"].as_str().filter(|address| !address.is_empty());
+            let options: String = aliases.chain(address.map(|address| format!("--ip {address} "))).collect();
+            format!(
+                "run `docker network disconnect -f {network} {name} && docker network connect {options}{network} {name}`"
+            )
+        }
+    };
+    format!(
+        "container {name} cannot start, because the Docker network {network} was pruned while it was stopped: {repair}"
+    )
+}

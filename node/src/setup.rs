@@ -1,0 +1,31 @@
+//! What `warren up`, `down` and `reset` do to a host.
+
+pub(crate) mod choices;
+pub(crate) mod config_document;
+pub(crate) mod files;
+pub(crate) mod join;
+pub(crate) mod membership;
+pub(crate) mod paths;
+pub(super) mod ports;
+pub(crate) mod program;
+pub(crate) mod progress;
+pub(crate) mod region_name;
+pub(crate) mod reset;
+pub(crate) mod routes;
+pub(crate) mod runtimes;
+pub(crate) mod systemd;
+
+use std::io;
+
+#[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]
+pub(crate) fn pause(duration: std::time::Duration) {
+    std::thread::sleep(duration);
+}
+
+/// Treats a missing file as removed.
+pub(crate) fn gone(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,154 @@
+//! The settings and the certificate of a host, from the arguments of `warren up` and from what the host has already.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use gossip::id::{HostId, Region};
+use gossip::identity::Identity;
+
+use super::config_document::ConfigDocument;
+use super::ports::{PortOwner, port_owners};
+use super::region_name;
+use crate::certificates::{self, ca_files};
+use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls};
+use crate::error::Error;
+use crate::region::address;
+
+#[derive(Debug, clap::Args)]
+pub struct Choices {
+    /// A token from `warren invite`, to join its region; `-` reads it from standard input, where other users of this
+    /// machine cannot see it [default: start a new region]
+    pub token: Option<String>,
+    /// Name of the new region [default: a random one, such as blue-otter]
+    #[arg(long, conflicts_with = "token")]
+    region: Option<Region>,
+    /// Name of this host [default: its hostname]
+    #[arg(long)]
+    host: Option<HostId>,
+    /// Address of this host that warren uses [default: the one with a route to the region]
+    #[arg(long)]
+    address: Option<IpAddr>,
+    /// Address at which other hosts reach this one, if 1:1 NAT maps it to this host
+    #[arg(long, value_name = "ADDRESS")]
+    public: Option<IpAddr>,
+    /// UDP port of the agent [default: 7946]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// UDP port for VXLAN [default: the inviting host's, or 4789]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) vxlan_port: Option<u16>,
+}
+
+/// Fills in missing settings and applies the arguments.
+pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, Error> {
+    // The address of a joining host depends on which address in the token answers.
+    let find = if args.token.is_some() { address::unused } else { address::find };
+    let find_address: FindAddress<'_> = &|dir, seeds| {
+        args.address.or(args.public.filter(|_| args.token.is_some())).map_or_else(|| find(dir, seeds), Ok)
+    };
+    if let Some(Err(error)) = args.address.map(netplumb::netlink::underlay_mtu) {
+        let hint =
+            "choose one that `ip address` lists; if NAT maps the address to this host, use --public instead";
+        return Err(Error::failed(error.to_string()).hint(hint));
+    }
+    if let Some(public) = args.public {
+        settings.set("underlay.public", public.to_string())?;
+    }
+    if let Some(port) = args.vxlan_port {
+        settings.set("underlay.vxlan_port", i64::from(port))?;
+    }
+    let is_new = !settings.has("region");
+    if is_new {
+        let region = args.region.clone().unwrap_or_else(region_name::random);
+        settings.set("region", region.as_str())?;
+    }
+    let mut config = settings.check(find_address)?;
+    // Take the region from an existing CA certificate. An operator installed it, or an earlier `warren up` stopped
+    // before writing the settings.
+    if is_new && let Some(region) = ca_files::region_of(&config.tls.ca) {
+        settings.set("region", region.as_str())?;
+    }
+    if !settings.has("host") {
+        // The machine's hostname may change, but the name in the certificate does not.
+        let Tls { ca, cert, key, .. } = &config.tls;
+        let certified = Identity::load(ca, cert, key).map(|identity| identity.host);
+        let host = certified.unwrap_or_else(|_| args.host.as_ref().unwrap_or(&config.host).clone());
+        settings.set("host", host.as_str())?;
+    }
+    config = settings.check(find_address)?;
+    let fixed = [
+        ("region", args.region.as_ref().map(Region::as_str), config.region.as_str()),
+        ("name", args.host.as_ref().map(HostId::as_str), config.host.as_str()),
+    ];
+    for (what, wanted, there) in fixed {
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != there) {
+            let message = format!("the {what} of this host is {there}, not {wanted}");
+            return Err(Error::conflict(message).hint("to change it, run `warren down` first"));
+        }
+    }
+    let listen = config.gossip.listen;
+    let port = args.port.unwrap_or(listen.port());
+    if args.address.is_some() || port != listen.port() {
+        let address = match (args.address, config.underlay.address_key) {
+            (Some(address), _) => address,
+            (None, Some(_)) => listen.ip(),
+            // Listen on all addresses, because the default route's source address may change.
+            (None, None) if listen.is_ipv6() => Ipv6Addr::UNSPECIFIED.into(),
+            (None, None) => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        settings.set("gossip.listen", SocketAddr::new(address, port).to_string())?;
+        config = settings.check(find_address)?;
+    }
+    Ok(config)
+}
+
+fn port_in_use(port: u16, owner: &PortOwner, flag: &str) -> Error {
+    Error::conflict(format!("UDP port {port} is in use by {owner}"))
+        .hint(format!("stop that program, or choose another port with {flag}"))
+}
+
+pub fn check_gossip_port(config: &Config) -> Result<(), Error> {
+    let port = config.gossip.listen.port();
+    port_owners(port).first().map_or(Ok(()), |owner| Err(port_in_use(port, owner, "--port")))
+}
+
+/// A socket without a process is the kernel's, and probably serves this host's own VXLAN devices.
+pub fn check_vxlan_port(config: &Config) -> Result<(), Error> {
+    let port = config.underlay.vxlan_port;
+    let process = port_owners(port).into_iter().find(|owner| matches!(owner, PortOwner::Process { .. }));
+    process.map_or(Ok(()), |owner| Err(port_in_use(port, &owner, "--vxlan-port")))
+}
+
+/// Creates the host's certificate if it has no valid one, and the region's CA if this is the first host. Returns
+/// whether the certificate is new.
+///
+/// # Errors
+/// This host cannot issue the certificate itself: it must come from another host or from an operator.
+pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool, Error> {
+    let Err(error) = certificates::load_valid(config) else { return Ok(false) };
+    if has_operators_certificate(settings) || certificates::first_release(&config.tls.ca).is_some() {
+        return Err(error);
+    }
+    let (dir, Tls { ca, cert, key, lifetime }) = (&config.state_dir, &config.tls);
+    let is_issuer = dir.join(certificates::CA_KEY).exists();
+    if !is_issuer && (ca.exists() || !config.other_seeds().is_empty()) {
+        let hint = "run `warren invite` on another host, and then `warren up TOKEN` here";
+        return Err(Error { hint: Some(hint.to_owned()), ..error });
+    }
+    if !ca.exists() {
+        ca_files::create_ca(dir, &config.region)?;
+    }
+    let issuer = ca_files::open_ca(dir)?;
+    if *issuer.region() != config.region {
+        let message =
+            format!("{} belongs to region {}, not {}", ca.display(), issuer.region(), config.region);
+        return Err(Error::conflict(message).hint(format!("correct `region` in {DEFAULT_PATH}")));
+    }
+    let key = ca_files::key_at(key)?;
+    ca_files::issue(&issuer, &config.host, &key, *lifetime, cert, true)?;
+    Ok(true)
+}
+
+/// Whether the configuration specifies certificate files. `warren up` never changes such files.
+pub fn has_operators_certificate(settings: &ConfigDocument) -> bool {
+    ["tls.ca", "tls.cert", "tls.key"].iter().any(|key| settings.has(key))
+}

@@ -1,0 +1,113 @@
+//! The files outside of the state directory that `warren up` has created. `warren down` removes these and no others.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use super::gone;
+use crate::store::write_whole;
+
+/// A list of paths, one per line.
+pub struct InstalledFiles {
+    list: PathBuf,
+}
+
+impl InstalledFiles {
+    /// Uses the list that is stored in `state_dir`.
+    pub fn new(state_dir: &Path) -> InstalledFiles {
+        InstalledFiles { list: state_dir.join("installed") }
+    }
+
+    fn paths(&self) -> Vec<PathBuf> {
+        fs::read_to_string(&self.list).unwrap_or_default().lines().map(PathBuf::from).collect()
+    }
+
+    fn is_own(&self, path: &Path) -> bool {
+        self.paths().iter().any(|own| own == path)
+    }
+
+    /// Whether the file exists and was not created by `warren up`.
+    pub fn is_foreign(&self, path: &Path) -> bool {
+        path.symlink_metadata().is_ok() && !self.is_own(path)
+    }
+
+    /// Writes a file that is missing or belongs to `warren up`. Returns whether it has changed.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write(&self, path: &Path, bytes: &[u8], mode: u32) -> io::Result<bool> {
+        if self.is_own(path) && fs::read(path).is_ok_and(|there| there == bytes) {
+            return Ok(false);
+        }
+        self.claim(path)?;
+        write_whole(path, bytes, mode, true)?;
+        Ok(true)
+    }
+
+    /// Creates a symbolic link, unless a foreign file is in its place.
+    ///
+    /// # Errors
+    /// The link cannot be created.
+    pub fn link(&self, target: &Path, path: &Path) -> io::Result<()> {
+        if self.is_foreign(path) || fs::read_link(path).is_ok_and(|there| there == target) {
+            return Ok(());
+        }
+        self.claim(path)?;
+        gone(fs::remove_file(path))?;
+        symlink(target, path)
+    }
+
+    /// Adds a path to the list before the file is created, so that a crash cannot leave an unlisted file behind.
+    fn claim(&self, path: &Path) -> io::Result<()> {
+        if !self.is_own(path) {
+            // A host with an operator's certificates has no state directory before the agent's first start.
+            if let Some(state_dir) = self.list.parent() {
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(state_dir)?;
+            }
+            let mut list = File::options().append(true).create(true).open(&self.list)?;
+            writeln!(list, "{}", path.display())?;
+            list.sync_all()?;
+        }
+        path.parent().map_or(Ok(()), fs::create_dir_all)
+    }
+
+    /// Removes all listed files, and then the list itself.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn remove_all(&self) -> io::Result<()> {
+        for path in self.paths().iter().chain([&self.list]) {
+            let removed = gone(fs::remove_file(path));
+            removed.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_own_files_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = InstalledFiles::new(dir.path());
+        let [own, foreign] = ["sub/own", "foreign"].map(|name| dir.path().join(name));
+        fs::write(&foreign, "theirs").unwrap();
+        assert!(files.is_foreign(&foreign) && !files.is_foreign(&own));
+        assert!(files.write(&own, b"1", 0o644).unwrap());
+        assert!(!files.write(&own, b"1", 0o644).unwrap(), "the file is up to date");
+        assert!(files.write(&own, b"2", 0o644).unwrap());
+        assert!(!files.is_foreign(&own));
+        let link = dir.path().join("sub/link");
+        files.link(&own, &link).unwrap();
+        files.link(&foreign, &link).unwrap();
+        assert_eq!(fs::read_link(&link).unwrap(), foreign);
+        files.link(&own, &foreign).unwrap();
+        files.remove_all().unwrap();
+        assert_eq!(fs::read_to_string(&foreign).unwrap(), "theirs");
+        assert!(!own.exists() && link.symlink_metadata().is_err() && !dir.path().join("installed").exists());
+        files.remove_all().unwrap();
+    }
+}

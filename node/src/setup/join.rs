@@ -1,0 +1,159 @@
+//! Joins a region by invitation.
+
+use std::fs;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::pin::pin;
+use std::time::Duration;
+
+use gossip::invitation::{Admission, JoinRefused, JoinRoute, Token, request_certificate};
+use gossip::trust::certificate::all_from_pem_file;
+use tokio::time::timeout;
+
+use super::choices::{Choices, has_operators_certificate};
+use super::config_document::ConfigDocument;
+use super::gone;
+use super::membership::Membership;
+use super::progress::Progress;
+use super::routes;
+use crate::certificates;
+use crate::certificates::ca_files;
+use crate::client::block_on;
+use crate::config::{Config, DEFAULT_VXLAN_PORT};
+use crate::error::Error;
+use crate::store::forget_region;
+
+/// Reads a token, from standard input if the text is `-`.
+///
+/// # Errors
+/// The text is not a token, or was copied incompletely.
+pub fn read_token(text: &str) -> Result<Token, Error> {
+    let token = if text == "-" { gossip::text_file::read(std::io::stdin()) } else { Ok(text.to_owned()) };
+    let token = token
+        .map_err(|error| Error::invalid(format!("cannot read the token from standard input: {error}")))?;
+    token.parse().map_err(|error: gossip::invitation::MalformedToken| Error::invalid(error.to_string()))
+}
+
+/// Gets a certificate for this host, unless it belongs to the token's region already. If this host is the only host of
+/// another region, it leaves that region, because many users create such regions by first running `warren up` without a
+/// token on every host. Returns whether the certificate is new.
+///
+/// # Errors
+/// The token is refused, or this host's current region has other hosts or containers.
+pub fn join(
+    token: &Token,
+    args: &Choices,
+    config: &Config,
+    settings: &mut ConfigDocument,
+    progress: &mut Progress,
+) -> Result<bool, Error> {
+    if has_operators_certificate(settings) {
+        let message = "/etc/warren/agent.toml names this host's certificate in the section [tls]";
+        return Err(Error::conflict(message).hint("remove that section to join with a token"));
+    }
+    let cas = all_from_pem_file(&config.tls.ca).unwrap_or_default();
+    let is_moving = !cas.is_empty() && !cas.iter().any(|ca| token.names(ca));
+    if !cas.is_empty() && !is_moving && certificates::load_valid(config).is_ok() {
+        return Ok(false);
+    }
+    let old = Membership::read(config)?;
+    if is_moving && (old.members > 0 || old.other_hosts > 0) {
+        let message = format!("this host belongs to another region, {}", config.region);
+        return Err(Error::conflict(message).hint("leave it with `warren down`, and run this again"));
+    }
+    if config.underlay.address_key.is_some() {
+        let underlay = &config.underlay;
+        netplumb::netlink::underlay_mtu(underlay.address).map_err(|error| underlay.explain(&error))?;
+    }
+    let admission = ask(token, config, settings.has("gossip.advertise"), progress)?;
+    adopt(&admission, args, config, settings)?;
+    if is_moving {
+        old.end(config, progress)?;
+        let failed = |error| Error::failed(format!("{}: {error}", config.state_dir.display()));
+        for key in [certificates::CA_KEY, certificates::NEXT_CA_KEY] {
+            gone(fs::remove_file(config.state_dir.join(key))).map_err(failed)?;
+        }
+        forget_region(&config.state_dir).map_err(failed)?;
+    }
+    // A later run takes a certificate as a sign that the settings are complete.
+    settings.save()?;
+    certificates::save(&config.tls.ca, &admission.cas)?;
+    certificates::save(&config.tls.cert, &admission.chain)?;
+    Ok(true)
+}
+
+/// Takes over the region's settings, except those that the operator has chosen.
+fn adopt(
+    admission: &Admission,
+    args: &Choices,
+    config: &Config,
+    settings: &mut ConfigDocument,
+) -> Result<(), Error> {
+    settings.set("region", admission.region.as_str())?;
+    if !settings.is_operators("gossip.seeds") {
+        let seeds: toml_edit::Array = admission.seeds.iter().map(ToString::to_string).collect();
+        settings.set("gossip.seeds", seeds)?;
+    }
+    let is_chosen = args.vxlan_port.is_some() || settings.is_operators("underlay.vxlan_port");
+    let port = admission.vxlan_port.unwrap_or(DEFAULT_VXLAN_PORT);
+    if !is_chosen && port != config.underlay.vxlan_port {
+        settings.set("underlay.vxlan_port", i64::from(port))?;
+    }
+    // `--port` has chosen a wildcard before the region's address family was known.
+    let listen = config.gossip.listen;
+    if listen.ip().is_unspecified() && admission.seeds.first().is_some_and(SocketAddr::is_ipv6) {
+        settings
+            .set("gossip.listen", SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port())).to_string())?;
+    }
+    Ok(())
+}
+
+fn ask(
+    token: &Token,
+    config: &Config,
+    is_advertise_set: bool,
+    progress: &mut Progress,
+) -> Result<Admission, Error> {
+    let (mut open, mut obstacles) = (Vec::new(), Vec::new());
+    for to in token.addresses() {
+        match routes::route(*to, config, is_advertise_set) {
+            Ok(route) => open.push(route),
+            Err(obstacle) => obstacles.push((*to, obstacle)),
+        }
+    }
+    if open.is_empty() {
+        return Err(routes::unreachable(token, &obstacles));
+    }
+    ca_files::create_directory(&config.state_dir)?;
+    // Store the key before sending the request: a repeated request with the same key counts as one use of the token.
+    let key = ca_files::key_at(&config.tls.key)?;
+    let test = |route: &JoinRoute| {
+        let route = *route;
+        std::thread::spawn(move || (route.to, routes::obstacle(&route)))
+    };
+    let tests: Vec<_> = open.iter().map(test).collect();
+    let answer = block_on(async {
+        let mut answer = pin!(request_certificate(token, &config.host, &open, &key));
+        loop {
+            match timeout(Duration::from_millis(100), &mut answer).await {
+                Ok(answer) => return answer,
+                Err(_) => progress.waits_for(&format!("waiting for a certificate from {}", token.issuer())),
+            }
+        }
+    })?;
+    answer.map_err(|refused| match refused {
+        JoinRefused::Unreachable { .. } => {
+            let tested = tests.into_iter().filter_map(|test| test.join().ok());
+            routes::unreachable(token, &tested.chain(obstacles).collect::<Vec<_>>())
+        }
+        JoinRefused::IssuerUnreachable { .. } => Error::unavailable(refused.to_string()),
+        JoinRefused::Nat { seen, .. } => Error::unavailable(refused.to_string()).hint(format!(
+            "if {seen} is mapped to this host alone (1:1 NAT), add `--public {seen}`; the token is still valid. Hosts \
+             behind a masquerading router cannot join"
+        )),
+        JoinRefused::NameTaken { .. } | JoinRefused::IssuersName { .. } => {
+            Error::conflict(refused.to_string()).hint("or choose another name with --host")
+        }
+        JoinRefused::AddressTaken { .. } => Error::conflict(refused.to_string()),
+        _ => Error::failed(refused.to_string()),
+    })
+}

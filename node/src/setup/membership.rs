@@ -1,0 +1,127 @@
+//! This host's membership in its region, whether or not its agent is running.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use gossip::KnownHost;
+use gossip::id::HostId;
+use gossip::liveness::Liveness;
+use gossip::record::MemberState;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::pause;
+use super::progress::Progress;
+use super::systemd;
+use crate::api::{ResetRequest, ResetResponse, Status};
+use crate::client::Client;
+use crate::config::Config;
+use crate::error::Error;
+use crate::store::{DirStore, Store as _, known_hosts, lock_directory};
+
+/// How long an agent may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// This host's membership in its region.
+pub struct Membership {
+    /// Number of containers in private networks.
+    pub members: usize,
+    /// Number of other hosts that are known.
+    pub other_hosts: usize,
+    /// The other hosts that can issue certificates.
+    pub other_issuers: Vec<HostId>,
+    /// The agent's status, if it is running.
+    agent: Option<Status>,
+}
+
+impl Membership {
+    /// Queries the running agent, or reads the state that its last run stored.
+    ///
+    /// # Errors
+    /// The agent does not respond, or its files cannot be read.
+    pub fn read(config: &Config) -> Result<Membership, Error> {
+        if is_agent_running(config) {
+            let agent: Status = Client::new(config.socket()).get("/v1/status")?;
+            let other_hosts = agent.hosts.values().sum::<usize>().saturating_sub(1);
+            let other_issuers = agent.issuers.iter().filter(|host| **host != agent.host).cloned().collect();
+            return Ok(Membership { members: agent.members, other_hosts, other_issuers, agent: Some(agent) });
+        }
+        if !config.state_dir.exists() {
+            return Ok(Membership { members: 0, other_hosts: 0, other_issuers: Vec::new(), agent: None });
+        }
+        let stored = DirStore::open(&config.state_dir).and_then(|store| store.load());
+        let stored =
+            stored.map_err(|e| Error::failed(format!("cannot read {}: {e}", config.state_dir.display())))?;
+        let members = stored.entries.iter().filter(|entry| entry.state != MemberState::Released).count();
+        let known = known_hosts(&config.state_dir).unwrap_or_default();
+        let issuers = known.iter().filter_map(KnownHost::host_record).filter(|record| record.issues);
+        let other_issuers = issuers.map(|record| record.name).collect();
+        Ok(Membership { members, other_hosts: known.len(), other_issuers, agent: None })
+    }
+
+    /// Whether the agent's binary or its configuration has changed since the agent started.
+    pub fn is_outdated(&self) -> bool {
+        self.agent.as_ref().is_some_and(|agent| {
+            let program = fs::read_link(format!("/proc/{}/exe", agent.pid));
+            agent.restart_needed || program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+        })
+    }
+
+    /// Whether [`end`](Self::end) can tell the region, if there is anyone to tell.
+    pub fn reaches_region(&self) -> bool {
+        let alive = |agent: &Status| agent.hosts.get(Liveness::Alive.as_str()).copied().unwrap_or(0);
+        self.other_hosts == 0 || self.agent.as_ref().is_some_and(|agent| agent.ready && alive(agent) > 1)
+    }
+
+    /// Detaches all containers, makes the other hosts forget this one, and stops the agent.
+    ///
+    /// # Errors
+    /// The agent or systemd refuses.
+    pub fn end(&self, config: &Config, progress: &mut Progress) -> Result<(), Error> {
+        if let Some(agent) = &self.agent {
+            let request = ResetRequest { host: agent.host.clone(), leave: true };
+            Client::new(config.socket()).post::<ResetResponse>("/v1/reset", &request)?;
+        }
+        self.stop(config, progress)
+    }
+
+    /// Stops the agent.
+    ///
+    /// # Errors
+    /// The agent or systemd refuses.
+    pub fn stop(&self, config: &Config, progress: &mut Progress) -> Result<(), Error> {
+        if systemd::is_running() && systemd::is_installed() {
+            systemd::stop(progress)?;
+        }
+        // The agent may have been started by hand.
+        let pid = self.agent.as_ref().and_then(|agent| Pid::from_raw(agent.pid.try_into().ok()?));
+        if let Some(pid) = pid.filter(|_| is_agent_running(config)) {
+            kill_process(pid, Signal::TERM)
+                .map_err(|error| Error::failed(format!("cannot stop the agent: {error}")))?;
+        }
+        let stopping = tokio::time::Instant::now();
+        // An agent that exits releases its two locks one after the other.
+        while is_agent_running(config) || is_locked(&config.state_dir) {
+            if stopping.elapsed() > STOP_TIMEOUT {
+                return Err(Error::timeout(format!(
+                    "the agent did not stop within {} s",
+                    STOP_TIMEOUT.as_secs()
+                )));
+            }
+            progress.waits_for("stopping the agent");
+            pause(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+}
+
+/// Whether an agent holds the lock on the run directory.
+pub fn is_agent_running(config: &Config) -> bool {
+    is_locked(&config.run_dir)
+}
+
+/// A missing directory is not locked.
+fn is_locked(dir: &Path) -> bool {
+    lock_directory(dir, "directory").is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}

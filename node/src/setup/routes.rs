@@ -1,0 +1,119 @@
+//! The ways from a joining host to the addresses in its token, and what blocks them.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use gossip::invitation::{JoinRoute, Token};
+use netplumb::netlink::{delivery_error, host_addresses, host_routes, is_reachable, source_address};
+
+use crate::config::Config;
+use crate::error::Error;
+use crate::region::address::is_private;
+
+/// How long to wait for an ICMP error. The kernel gives up on a silent neighbour after 3 s.
+const ICMP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Why an address does not answer. The later ones are the more likely to be meant to work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    OwnAddress,
+    OtherFamily,
+    NoRoute,
+    /// Silence at a private address that this host knows only its default route to.
+    ForeignNetwork,
+    HostUnreachable,
+    Silence,
+    OwnFirewall,
+    PortClosed,
+}
+
+/// The route to an address of the token, or why there is none.
+///
+/// # Errors
+/// This host can tell without sending anything that it cannot reach the address.
+pub fn route(to: SocketAddr, config: &Config, is_advertise_set: bool) -> Result<JoinRoute, Obstacle> {
+    let fixed = config.underlay.address_key.map(|_| config.underlay.address).or(config.underlay.public);
+    let own = fixed.map_or_else(|| host_addresses().unwrap_or_default(), |address| vec![address]);
+    if !own.iter().any(|address| address.is_ipv6() == to.is_ipv6()) {
+        return Err(Obstacle::OtherFamily);
+    }
+    let routed = source_address(to.ip()).ok().filter(|from| is_reachable(*from)).ok_or(Obstacle::NoRoute)?;
+    if routed == to.ip() {
+        return Err(Obstacle::OwnAddress);
+    }
+    let (listen, advertise) = (config.gossip.listen.ip(), config.gossip.advertise);
+    let from = match config.underlay.address_key {
+        Some(_) if !listen.is_unspecified() => listen,
+        Some(_) => config.underlay.address,
+        None => routed,
+    };
+    let advertise = if fixed.is_some() { advertise } else { SocketAddr::new(from, advertise.port()) };
+    // Whoever sets `gossip.advertise` has arranged for NAT by hand.
+    Ok(JoinRoute { to, from, advertise, refuses_nat: !is_advertise_set })
+}
+
+/// Tests a route, in case it does not answer. Blocks.
+pub fn obstacle(route: &JoinRoute) -> Obstacle {
+    let is_routed = |to: IpAddr| match to {
+        IpAddr::V4(to) => host_routes().is_ok_and(|routes| routes.iter().any(|net| net.contains(&to))),
+        IpAddr::V6(_) => true,
+    };
+    match delivery_error(route.from, route.to, ICMP_TIMEOUT).map(|error| error.kind()) {
+        Some(io::ErrorKind::ConnectionRefused) => Obstacle::PortClosed,
+        Some(io::ErrorKind::PermissionDenied) => Obstacle::OwnFirewall,
+        _ if is_private(route.to.ip()) && !is_routed(route.to.ip()) => Obstacle::ForeignNetwork,
+        Some(_) => Obstacle::HostUnreachable,
+        None => Obstacle::Silence,
+    }
+}
+
+/// The error for a token none of whose addresses answers.
+pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error {
+    let issuer = token.issuer();
+    let describe = |(to, obstacle): &(SocketAddr, Obstacle)| {
+        let (port, family) = (to.port(), if to.is_ipv6() { "IPv6" } else { "IPv4" });
+        let public = format!(
+            "if {issuer} is behind 1:1 NAT, run `warren up --public ADDRESS` there, and use the new token"
+        );
+        let (why, fix) = match obstacle {
+            Obstacle::OwnAddress => ("that is this host's own address".to_owned(), public),
+            Obstacle::OtherFamily => (
+                format!("this host has no {family} address to use"),
+                format!("all hosts of a region use one address family: give this host an {family} address"),
+            ),
+            Obstacle::NoRoute => {
+                ("this host has no route to it".to_owned(), format!("add a route to {}", to.ip()))
+            }
+            Obstacle::ForeignNetwork => (
+                "a private address outside this host's networks".to_owned(),
+                format!("{public}; otherwise allow UDP {port} to it"),
+            ),
+            Obstacle::HostUnreachable => (
+                "the network reports it as unreachable".to_owned(),
+                format!(
+                    "check that {issuer} is on and has that address, and that its firewall allows UDP {port}"
+                ),
+            ),
+            Obstacle::Silence => (
+                "no reply".to_owned(),
+                format!("allow UDP {port} to {issuer} in its firewall and in its provider's"),
+            ),
+            Obstacle::OwnFirewall => (
+                "this host's firewall drops the packets".to_owned(),
+                format!("allow outgoing UDP {port} on this host"),
+            ),
+            Obstacle::PortClosed => (
+                "the port is closed".to_owned(),
+                format!("start the agent with `warren up` on {issuer}, or allow UDP {port} in its firewall"),
+            ),
+        };
+        (format!("{to} ({why})"), fix)
+    };
+    let places: Vec<String> = obstacles.iter().map(|each| describe(each).0).collect();
+    let error = Error::unavailable(format!("no host answers at {}", places.join(" or ")));
+    match obstacles.iter().rev().max_by_key(|(_, obstacle)| *obstacle) {
+        Some(likely) => error.hint(describe(likely).1),
+        None => error,
+    }
+}

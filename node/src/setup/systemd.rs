@@ -1,0 +1,170 @@
+//! Installs and starts the systemd units that are embedded in this binary.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use super::files::InstalledFiles;
+use super::pause;
+use super::progress::Progress;
+use super::{program, runtimes};
+use crate::error::Error;
+
+/// The unit files from `node/dist`. The packages install the same files.
+const UNITS: [(&str, &str); 4] = [
+    ("warren.service", include_str!("../../dist/warren.service")),
+    ("warren.socket", include_str!("../../dist/warren.socket")),
+    ("warren-engine.service", include_str!("../../dist/warren-engine.service")),
+    ("warren-engine.socket", include_str!("../../dist/warren-engine.socket")),
+];
+/// The directory for units that an administrator installs.
+const OWN_UNITS: &str = "/etc/systemd/system";
+/// Where packages install units.
+const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
+
+const STARTING: &str = "starting the agent";
+const STOPPING: &str = "stopping the agent";
+
+/// Whether this machine was booted with systemd (sd_booted(3)).
+pub fn is_running() -> bool {
+    Path::new("/run/systemd/system").exists()
+}
+
+fn services() -> [PathBuf; 2] {
+    [OWN_UNITS, PACKAGED_UNITS].map(|dir| Path::new(dir).join("warren.service"))
+}
+
+/// Whether the units are installed.
+pub fn is_installed() -> bool {
+    services().iter().any(|service| service.exists())
+}
+
+/// Whether a package or `make install` has installed the units, and with them the plugins and the hook.
+pub fn is_packaged(files: &InstalledFiles) -> bool {
+    services().iter().any(|service| files.is_foreign(service))
+}
+
+/// Installs the units. Also installs a copy of this binary if systemd cannot run it from its current location. Does
+/// nothing if a package or `make install` has already installed units. Returns whether anything changed.
+///
+/// # Errors
+/// A file cannot be written, or another version of warren is already installed at the copy's destination.
+pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, Error> {
+    if is_packaged(files) {
+        return Ok(false);
+    }
+    let (program, mut has_changed) = program::install(files)?;
+    for (name, text) in UNITS {
+        let text = text.replace("ExecStart=/usr/bin/warren", &format!("ExecStart={}", program.display()));
+        has_changed |= write(files, &Path::new(OWN_UNITS).join(name), text.as_bytes(), 0o644)?;
+    }
+    runtimes::install(files, &program)?;
+    if has_changed {
+        systemctl(&["daemon-reload"], progress, STARTING)?;
+    }
+    Ok(has_changed)
+}
+
+fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result<bool, Error> {
+    files.write(path, bytes, mode).map_err(|error| {
+        Error::failed(format!("cannot write {}: {error}", path.display()))
+            .hint("install warren in a system binary directory, and run `warren up` with that copy")
+    })
+}
+
+/// Starts the agent, now and at each boot. With `restart`, restarts a running agent.
+///
+/// # Errors
+/// The agent fails to start. The error is the one that the agent logged.
+pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
+    systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
+    let verb = if restart { "restart" } else { "start" };
+    systemctl(&[verb, "warren.service"], progress, STARTING).map_err(|error| last_error().unwrap_or(error))
+}
+
+/// Stops the agent's service unless it is active. This ends a restart loop, in which the agent cannot answer requests.
+///
+/// # Errors
+/// systemd fails to stop the agent.
+pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
+    let is_active =
+        || systemctl(&["is-active", "warren.service"], &mut Progress::new(|_| ()), STOPPING).is_ok();
+    if is_running() && is_installed() && !is_active() { stop(progress) } else { Ok(()) }
+}
+
+/// Stops the agent. The engine and its socket stay active.
+///
+/// # Errors
+/// systemd fails to stop the agent.
+pub fn stop(progress: &mut Progress) -> Result<(), Error> {
+    systemctl(&["stop", "warren.service", "warren.socket"], progress, STOPPING)
+}
+
+/// Disables the units, and removes the files that [`install`] has created.
+///
+/// # Errors
+/// A systemctl command fails, or a file cannot be removed.
+pub fn uninstall(files: &InstalledFiles, progress: &mut Progress) -> Result<(), Error> {
+    systemctl(&["disable", "--quiet", "--now", "warren.service"], progress, STOPPING)?;
+    systemctl(&["stop", "warren-engine.socket"], progress, STOPPING)?;
+    files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
+    systemctl(&["daemon-reload"], progress, STOPPING)
+}
+
+/// Runs systemctl; `what` is the progress message.
+fn systemctl(args: &[&str], progress: &mut Progress, what: &str) -> Result<(), Error> {
+    let line = format!("systemctl {}", args.join(" "));
+    let failed = |why: &str| Error::failed(format!("`{line}` failed: {why}"));
+    let command = Command::new("systemctl")
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn();
+    let mut child = command.map_err(|error| failed(&error.to_string()))?;
+    while child.try_wait().is_ok_and(|ended| ended.is_none()) {
+        progress.waits_for(what);
+        pause(Duration::from_millis(10));
+    }
+    let output = child.wait_with_output().map_err(|error| failed(&error.to_string()))?;
+    if output.status.success() { Ok(()) } else { Err(failed(String::from_utf8_lossy(&output.stderr).trim())) }
+}
+
+/// The last error in the agent's log, with its hint.
+fn last_error() -> Option<Error> {
+    let args = ["--unit=warren.service", "--boot", "--lines=20", "--output=cat", "--no-pager"];
+    let log = Command::new("journalctl").args(args).output().ok()?;
+    parse_error(&String::from_utf8_lossy(&log.stdout))
+}
+
+fn parse_error(log: &str) -> Option<Error> {
+    let lines: Vec<&str> = log.lines().collect();
+    let at = lines.iter().rposition(|line| line.starts_with("error: "))?;
+    let error = Error::failed(lines[at].trim_start_matches("error: "));
+    let hint = lines[at..].iter().find_map(|line| line.strip_prefix("hint: "));
+    Some(match hint {
+        Some(hint) => error.hint(hint),
+        None => error.hint("for the full log, run `journalctl -u warren`"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_run_the_installed_program() {
+        let services = UNITS.iter().filter(|(name, _)| name.ends_with(".service"));
+        for (name, text) in services {
+            assert!(text.contains("\nExecStart=/usr/bin/warren "), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_last_error_of_a_log_is_found_with_its_hint() {
+        let log = "INFO starting\nerror: first\nhint: x\nwarren.service: restarting\nerror: port in use\nhint: use another\nended";
+        let error = parse_error(log).unwrap();
+        assert_eq!((error.message.as_str(), error.hint.as_deref()), ("port in use", Some("use another")));
+        assert!(parse_error("INFO well").is_none());
+    }
+}
