@@ -6,8 +6,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use crate::id::HostId;
-use crate::record::{Key, MEMBERS_MAX, MalformedRecord};
-use crate::transport::ADMISSION_BYTES_MAX;
+use crate::records::record::{Key, MEMBERS_MAX, MalformedRecord};
+
+/// Digest size above which no new host may join. This keeps the digest well below chitchat's limit of 65,507
+/// bytes per message.
+pub(crate) const ADMISSION_BYTES_MAX: usize = 40_000;
 
 /// Why this host did not join the region.
 #[derive(Debug, thiserror::Error)]

@@ -9,12 +9,12 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::id::MemberId;
-use crate::identity::Identity;
-use crate::interner::Interner;
-use crate::liveness::Timings;
-use crate::memory;
-use crate::record::{HostRecord, MemberRecord, MemberState, PublicKey, Record};
-use crate::seal::SealVerifier;
+use crate::records::interner::Interner;
+use crate::records::liveness::Timings;
+use crate::records::record::{HostRecord, MemberRecord, MemberState, PublicKey, Record};
+use crate::records::seal::SealVerifier;
+use crate::testing;
+use crate::trust::identity::Identity;
 
 pub(crate) const NETWORK: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
 pub(crate) const APP: &str = "ap-0f2bd1c4-5a4e-4a43-9d7e-6f6a3b2c1d0e";
@@ -48,7 +48,7 @@ pub(crate) fn member(number: u32) -> Record {
 
 /// A host of region `r`.
 pub(crate) fn identity(name: &str) -> Arc<Identity> {
-    memory::identity(&"r".parse().unwrap(), &name.parse().unwrap())
+    testing::identity(&"r".parse().unwrap(), &name.parse().unwrap())
 }
 
 /// A verifier that trusts every host created by [`identity`].

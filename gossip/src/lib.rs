@@ -7,54 +7,34 @@
 //!
 //! The crate does not interpret records for the kernel or for DNS, and it writes no files.
 
-mod apply;
-mod codec;
+mod clock;
 pub mod config;
-pub mod counters;
-mod delta;
-mod eager;
-mod envelope;
 mod error;
 #[cfg(test)]
 mod fixtures;
-mod handle;
 pub mod id;
-pub mod identity;
-mod interner;
-pub mod invitation;
-mod join;
-pub mod liveness;
-pub mod memory;
-mod merge;
-mod own;
-mod packed;
-pub mod port;
-mod probe;
-mod pull;
-mod queue;
-pub mod quic;
-pub mod record;
-mod request;
-mod seal;
-mod seeds;
-mod snapshot;
-mod spread;
-mod task;
-pub mod text_file;
+mod membership;
+mod records;
+mod replication;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod transport;
 pub mod trust;
-pub mod view;
-pub mod wire;
 
-pub use config::{Config, unix_ns, unix_s};
-pub use counters::Counters;
+pub use clock::{WallClock, unix_ns, unix_s};
+pub use config::Config;
 pub use error::{JoinError, PublishError, PublishErrors};
-pub use handle::{Gossip, NodeRequest};
-pub use identity::{Identity, IdentityError};
-pub use interner::Interner;
-pub use join::JoinAttempt;
-pub use liveness::{Liveness, Timings};
-pub use own::Change;
-pub use transport::is_panic_contained;
-pub use view::{KnownHost, View};
-pub use wire::{Rejection, RequestError, Wire};
+pub use membership::handle::{Gossip, NodeRequest};
+pub use membership::invitation;
+pub use membership::join::JoinAttempt;
+pub use records::interner::Interner;
+pub use records::liveness::{Liveness, Timings};
+pub use records::view::{KnownHost, View};
+pub use records::{liveness, port, record, view};
+pub use replication::own::Change;
+pub use replication::rounds::is_panic_contained;
+pub use transport::counters::Counters;
+pub use transport::wire::{Rejection, RequestError, Wire};
+pub use transport::{counters, quic, wire};
+pub use trust::identity::{Identity, IdentityError};
+pub use trust::{identity, text_file};

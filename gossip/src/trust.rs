@@ -6,10 +6,12 @@
 
 pub mod authority;
 pub mod certificate;
+pub mod identity;
 pub mod key;
 mod pem;
 pub mod statement;
 mod store;
+pub mod text_file;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

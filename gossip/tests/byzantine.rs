@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gossip::memory::{MemoryNetwork, MemoryWire, Tampering, TamperingWire};
+use gossip::testing::{MemoryNetwork, MemoryWire, Tampering, TamperingWire};
 use gossip::{JoinAttempt, Wire as _};
 use serde_json::json;
 use tokio::time::{Instant, sleep};

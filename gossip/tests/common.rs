@@ -140,7 +140,7 @@ pub fn member(number: u32) -> Record {
 
 pub fn config(host: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Config {
     Config {
-        identity: gossip::memory::identity(&REGION.parse().unwrap(), &host_id(host)),
+        identity: gossip::testing::identity(&REGION.parse().unwrap(), &host_id(host)),
         listen: address,
         advertise: address,
         seeds: seeds.iter().map(SocketAddr::to_string).collect(),

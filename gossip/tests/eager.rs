@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::id::{HostId, NetworkId};
-use gossip::memory::{Delay, Link, MemoryNetwork, MemoryWire};
 use gossip::record::{Key, Record};
+use gossip::testing::{Delay, Link, MemoryNetwork, MemoryWire};
 use gossip::view::RecordSource;
 use gossip::{Change, Config, Counters, Gossip, JoinAttempt, JoinError, Timings, View, Wire as _};
 use tokio::time::{Instant, sleep, timeout};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::memory::{self, MemoryNetwork, MemoryWire};
+use gossip::testing::{self, MemoryNetwork, MemoryWire};
 use gossip::trust::Statements;
 use gossip::trust::statement::{Revocation, Signed};
 use gossip::{Config, Gossip, Identity, JoinAttempt, KnownHost, View, Wire as _};
@@ -19,7 +19,7 @@ struct Host {
 }
 
 fn identity(number: usize) -> Arc<Identity> {
-    memory::identity(&REGION.parse().unwrap(), &host_id(&name(number)))
+    testing::identity(&REGION.parse().unwrap(), &host_id(&name(number)))
 }
 
 fn wire(network: &MemoryNetwork, number: usize, identity: &Arc<Identity>) -> MemoryWire {
@@ -70,7 +70,7 @@ fn revocation(region: &[Host], number: usize) -> Statements {
     let key = gossip::trust::certificate::HostCertificate::read(&certificate).unwrap().key;
     let region = REGION.parse().unwrap();
     let revocation = Revocation { host: host_id(&name(number)), key, at: 1, region };
-    let ca = memory::authority(&revocation.region);
+    let ca = testing::authority(&revocation.region);
     Statements { revocations: vec![Signed::new(&revocation, ca.key())], ..Statements::default() }
 }
 

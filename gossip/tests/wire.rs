@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::{Authority, REGION, an_hour, anywhere, bind, host_id, patience};
 use bytes::Bytes;
 use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
-use gossip::memory::{Delay, Link, MemoryNetwork};
+use gossip::testing::{Delay, Link, MemoryNetwork};
 use gossip::wire::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedFrame};
 use gossip::{Rejection, RequestError, Wire};
 use tokio::time::{sleep, timeout};

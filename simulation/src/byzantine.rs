@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use gossip::id::{HostId, NetworkId};
-use gossip::memory::{MemoryWire, TamperingWire};
 use gossip::record::{HostRecord, MemberRecord, MemberState, Record};
+use gossip::testing::{MemoryWire, TamperingWire};
 use gossip::{Change, Config, Gossip, JoinAttempt, View};
 use tokio::task::JoinSet;
 

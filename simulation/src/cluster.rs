@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
-use gossip::memory;
+use gossip::testing;
 use gossip::{Timings, Wire as _};
 use node::agent::AgentState;
 use node::config::Thresholds;
@@ -142,7 +142,7 @@ impl Cluster {
         let network = self.conditions.network.shard(shard.number);
         let host = &mut self.hosts[host];
         ensure!(host.agent.is_none(), "{} is already running", host.id);
-        let identity = memory::identity(&region, &host.id);
+        let identity = testing::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
         let wire = Arc::new(wire);
         let counters = wire.counters();

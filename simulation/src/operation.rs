@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use gossip::memory::Tampering;
+use gossip::testing::Tampering;
 
 /// One step of a scenario. Hosts, networks and apps are given by number.
 #[derive(Debug, Clone, PartialEq)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::text_file;
+use super::text_file;
 
 /// The contents of all blocks with this label. Line breaks do not matter, and may be written as `\n`.
 pub(super) fn blocks(text: &str, label: &str) -> Result<Vec<Vec<u8>>, String> {

@@ -260,5 +260,8 @@ fn the_number_of_revocations_is_bounded() {
     all.revocations.pop();
     assert_eq!(merge(&mut trust, &all), Ok(true));
     let bytes = serde_json::to_vec(&trust.statements()).unwrap().len();
-    assert!(bytes < crate::wire::RESPONSE_BYTES_MAX, "all statements fit in one response: {bytes}");
+    assert!(
+        bytes < crate::transport::wire::RESPONSE_BYTES_MAX,
+        "all statements fit in one response: {bytes}"
+    );
 }

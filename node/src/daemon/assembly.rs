@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::Identity;
-use gossip::config::WallClock;
+use gossip::WallClock;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::state::{Guard, Vtep};

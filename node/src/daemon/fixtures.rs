@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use gossip::id::{AppId, NetworkId};
-use gossip::memory::MemoryNetwork;
+use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
 
 use super::{Agent, Environment, start};
@@ -43,7 +43,7 @@ pub(crate) async fn agent_with<S: Store + Clone>(
     clock: impl Fn() -> u64 + Send + Sync + 'static,
 ) -> Agent<MemoryKernel, S> {
     let seams = Environment {
-        identity: gossip::memory::identity(&config.region, &config.host),
+        identity: gossip::testing::identity(&config.region, &config.host),
         transport: Arc::new(network.wire(&config.region, &config.host, config.gossip.advertise)),
         kernel: kernel.clone(),
         store,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::config::WallClock;
+use gossip::WallClock;
 use netplumb::kernel::Kernel;
 use tokio::time::{Instant, sleep};
 

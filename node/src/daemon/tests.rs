@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use gossip::id::{IdOrName, NetworkId};
-use gossip::memory::MemoryNetwork;
 use gossip::record::MemberState;
+use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
 use tokio::time::{Instant, timeout};
 

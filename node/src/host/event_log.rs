@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use gossip::config::WallClock;
+use gossip::WallClock;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::view::{Host, HostChange};

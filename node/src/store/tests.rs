@@ -5,8 +5,8 @@ use std::fs;
 use std::time::Duration;
 
 use gossip::id::{HostId, NetworkId};
-use gossip::memory::MemoryNetwork;
 use gossip::record::{MemberState, NetworkRecord};
+use gossip::testing::MemoryNetwork;
 use gossip::{Liveness, View};
 
 use super::file::{Durability, replace};

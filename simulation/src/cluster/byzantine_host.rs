@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use gossip::memory::{Delay, Link};
-use gossip::{Config, Interner, memory};
+use gossip::testing::{Delay, Link};
+use gossip::{Config, Interner, testing};
 
 use super::Cluster;
 use crate::byzantine::ByzantineHost;
@@ -16,7 +16,7 @@ impl Cluster {
         if self.byzantine_host.is_none() {
             let (id, address) = ("byzantine".parse()?, SocketAddr::from(([10, 99, 0, 1], 7946)));
             let config = Config {
-                identity: memory::identity(&self.region, &id),
+                identity: testing::identity(&self.region, &id),
                 listen: address,
                 advertise: address,
                 seeds: self.hosts.iter().map(|host| host.address.to_string()).collect(),

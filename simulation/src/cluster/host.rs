@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use gossip::config::WallClock;
+use gossip::WallClock;
 use gossip::id::{AppId, HostId, NetworkId, ProcessType, Region};
 use gossip::{Counters, Identity};
 use netplumb::MemoryKernel;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gossip::memory::{Link, MemoryNetwork};
+use gossip::testing::{Link, MemoryNetwork};
 use tokio::time::Instant;
 
 /// The loss rate above which a live host may be declared dead.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use gossip::id::HostId;
-use gossip::memory;
+use gossip::testing;
 use tokio::time::Instant;
 
 use super::{Cluster, EndReason, HostState, running_agent};
@@ -29,7 +29,7 @@ impl Cluster {
         let key = view.hosts.get(id).and_then(|host| host.records.seal.as_ref()?.key());
         let (trust, key) = (revoking.identity.trust.clone(), key.context("the host is unknown")?);
         let now = Duration::from_nanos(now_ns).as_secs().cast_signed();
-        let authority = memory::authority(&self.region);
+        let authority = testing::authority(&self.region);
         let statements = node::certificates::statements::revoke(&trust.current(), &authority, id, key, now)?;
         self.trace.add(format_args!("{id} is revoked"));
         // This notifies the agent's gossip task, which may run on another thread.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use gossip::id::{MemberId, NetworkId};
-use gossip::memory::{Delay, Link};
+use gossip::testing::{Delay, Link};
 use tokio::time::Instant;
 
 use super::{KERNEL_REPAIR, Runner};

@@ -1,6 +1,6 @@
 //! The scenario `byzantine-host`. The seed determines the attacks, their order, and what honest hosts do meanwhile.
 
-use gossip::memory::Tampering;
+use gossip::testing::Tampering;
 use rand::seq::SliceRandom as _;
 use rand::{random, random_bool, random_range};
 

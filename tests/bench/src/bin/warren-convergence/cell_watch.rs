@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gossip::id::{HostId, NetworkId};
-use gossip::memory::MemoryWire;
+use gossip::testing::MemoryWire;
 use gossip::trust::{Statements, TrustStore};
 use gossip::view::Host;
 use gossip::{KnownHost, Timings, View, Wire as _};

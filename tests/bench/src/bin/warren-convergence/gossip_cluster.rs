@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use gossip::config::WallClock;
+use gossip::WallClock;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, Region};
-use gossip::memory::{Link, MemoryNetwork};
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
+use gossip::testing::{Link, MemoryNetwork};
 use gossip::{Change, Config, Gossip, Identity, Interner, JoinAttempt, Timings, View};
 use simulation::cluster::{SEEDS, address_of, sent_bytes};
 use tokio::sync::watch;
@@ -106,7 +106,7 @@ impl GossipCluster {
     ) -> anyhow::Result<impl Future<Output = anyhow::Result<GossipInstance>> + Send + 'static> {
         let id = name(number)?;
         let address = address_of(number as u16);
-        let identity = gossip::memory::identity(&self.region, &id);
+        let identity = gossip::testing::identity(&self.region, &id);
         let first = (number - number % self.cell_hosts) as u16;
         let config = Config {
             identity: identity.clone(),
@@ -135,7 +135,7 @@ impl GossipCluster {
     pub fn revoke(&self, by: &GossipInstance, host: &HostId) -> anyhow::Result<()> {
         let key = by.view().hosts.get(host).and_then(|host| host.records.seal.as_ref()?.key());
         let key = key.with_context(|| format!("{} has no records from {host}", by.id))?;
-        let (trust, authority) = (&by.identity.trust, gossip::memory::authority(&self.region));
+        let (trust, authority) = (&by.identity.trust, gossip::testing::authority(&self.region));
         let now = Duration::from_nanos((self.clock)()).as_secs().cast_signed();
         trust.merge(&node::certificates::statements::revoke(
             &trust.current(),

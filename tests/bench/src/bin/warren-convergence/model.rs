@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use gossip::memory::{Delay, Link};
+use gossip::testing::{Delay, Link};
 
 use super::gossip_cluster::Settings;
 

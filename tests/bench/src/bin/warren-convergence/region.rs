@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::try_join_all;
-use gossip::memory::Link;
 use gossip::record::MemberState;
+use gossip::testing::Link;
 use gossip::{Change, Liveness};
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;

@@ -1,0 +1,148 @@
+//! Joining a region by invitation. A token contains the hash of the region's CA, the addresses of some hosts, and a
+//! secret that proves that its holder was invited.
+
+mod refused;
+mod request;
+mod token;
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use rustls::pki_types::CertificateDer;
+use tokio::time;
+
+use crate::clock::unix_s;
+use crate::id::{HostId, Region};
+use crate::transport::quic::join::{Unanswered, ask};
+use crate::trust::key::SigningKey;
+use crate::trust::{Statements, Trust, Untrusted};
+
+pub use refused::JoinRefused;
+pub use request::{IssuedCertificate, JoinRequest, WantedCertificate};
+pub use token::{MalformedToken, Token};
+
+/// How long to keep retrying if no host responds.
+const ASKING_BOUND: Duration = Duration::from_secs(8);
+/// Delay before an address is tried again.
+const PAUSE: Duration = Duration::from_millis(500);
+/// How long the first address is tried alone. It is the one that the inviting host prefers.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// How long other addresses may take after one has found NAT. They may be on a path without it.
+const AFTER_NAT: Duration = Duration::from_secs(2);
+
+/// A way from a joining host to an address in its token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JoinRoute {
+    /// The address in the token.
+    pub to: SocketAddr,
+    /// The local address to send from.
+    pub from: IpAddr,
+    /// Where other hosts will reach the joining host.
+    pub advertise: SocketAddr,
+    /// Whether to refuse the join if the region sees another address than `from` or `advertise`.
+    pub refuses_nat: bool,
+}
+
+impl JoinRoute {
+    /// The routes to all addresses in a token, for a host that has the address it advertises.
+    pub fn direct(token: &Token, advertise: SocketAddr) -> Vec<JoinRoute> {
+        let route =
+            |to: &SocketAddr| JoinRoute { to: *to, from: advertise.ip(), advertise, refuses_nat: true };
+        token.addresses().iter().map(route).collect()
+    }
+}
+
+/// What a host needs to be part of a region, besides its own key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Admission {
+    /// The region.
+    pub region: Region,
+    /// The certificates of the region's CAs.
+    pub cas: Vec<CertificateDer<'static>>,
+    /// The host's certificate, followed by its issuer's intermediate certificate, if any.
+    pub chain: Vec<CertificateDer<'static>>,
+    /// The region's statements.
+    pub statements: Statements,
+    /// Gossip addresses of other hosts, first the one that answered.
+    pub seeds: Vec<SocketAddr>,
+    /// The issuer's VXLAN port, if it has told it.
+    pub vxlan_port: Option<u16>,
+}
+
+/// Asks the hosts in a token for a certificate with this host's name and key.
+///
+/// Retrying is safe: repeats of the same request count as one use of the token.
+///
+/// # Errors
+/// No host responds, or the request is refused. The error says why, and what to do next.
+pub async fn request_certificate(
+    token: &Token,
+    host: &HostId,
+    routes: &[JoinRoute],
+    key: &SigningKey,
+) -> Result<Admission, JoinRefused> {
+    let attempt = async |route: JoinRoute, delay: Duration| {
+        time::sleep(delay).await;
+        (route, request_from(route, token, host, key).await)
+    };
+    let delays = std::iter::once(Duration::ZERO).chain(std::iter::repeat(HEAD_START));
+    let mut attempts: FuturesUnordered<_> =
+        routes.iter().zip(delays).map(|(route, delay)| attempt(*route, delay)).collect();
+    let mut refused = JoinRefused::Unreachable { addresses: routes.iter().map(|route| route.to).collect() };
+    let mut deadline = time::Instant::now() + ASKING_BOUND;
+    while let Ok(Some((route, outcome))) = time::timeout_at(deadline, attempts.next()).await {
+        match outcome {
+            Ok(admission) => return Ok(admission),
+            Err(Some(refusal)) if refusal.is_final() => return Err(refusal),
+            Err(None) => attempts.push(attempt(route, PAUSE)),
+            Err(Some(refusal)) => {
+                match refusal {
+                    JoinRefused::IssuerUnreachable { .. } => attempts.push(attempt(route, PAUSE)),
+                    JoinRefused::Nat { .. } => deadline = deadline.min(time::Instant::now() + AFTER_NAT),
+                    _ => {}
+                }
+                refused = refusal;
+            }
+        }
+    }
+    Err(refused)
+}
+
+/// Requests the certificate from one host. Returns `Err(None)` if that host does not respond.
+async fn request_from(
+    route: JoinRoute,
+    token: &Token,
+    host: &HostId,
+    key: &SigningKey,
+) -> Result<Admission, Option<JoinRefused>> {
+    let (at, source) = (route.to, route.refuses_nat.then_some(route.from));
+    let wanted = &WantedCertificate { host: host.clone(), address: route.advertise, at: unix_s(), source };
+    let request = JoinRequest::sign(token, key, wanted);
+    let request = serde_json::to_vec(&request).expect("a request is serializable");
+    let (presented, answer) =
+        ask(route.from, at, token.ca(), &request).await.map_err(|unanswered| match unanswered {
+            Unanswered::OtherCa => Some(JoinRefused::OtherRegion { address: at }),
+            Unanswered::Silent(why) => {
+                tracing::debug!(%at, "no answer: {why}");
+                None
+            }
+        })?;
+    let altered = || Some(JoinRefused::Altered);
+    let answer: Result<IssuedCertificate, _> = serde_json::from_slice(&answer).map_err(|_| altered())?;
+    let IssuedCertificate { chain, statements, mut seeds, vxlan_port } = answer.map_err(Some)?;
+    seeds.sort_by_key(|seed| *seed != at);
+    let trust = Trust::in_presented(&presented, token.ca()).ok_or_else(altered)?;
+    let trust = trust.merged(&statements).map_err(|_| altered())?.unwrap_or(trust);
+    let (certificate, issuers) = chain.split_first().ok_or_else(altered)?;
+    let certified = trust.verify(certificate, issuers, unix_s()).map_err(|error| match error {
+        Untrusted::Revoked(_) => Some(JoinRefused::Revoked { host: wanted.host.clone() }),
+        _ => altered(),
+    })?;
+    if (&certified.host, certified.key) != (&wanted.host, key.verifying_key()) {
+        return Err(altered());
+    }
+    let cas = trust.authorities().cas.clone();
+    Ok(Admission { region: certified.region, cas, chain, statements, seeds, vxlan_port })
+}

@@ -1,0 +1,227 @@
+//! Contacts other hosts, and answers their probes and snapshot requests.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
+use tokio::time::Instant;
+
+use super::GossipTask;
+use crate::error::ADMISSION_BYTES_MAX;
+use crate::id::HostId;
+use crate::membership::probe::{self, ProbeResponse};
+use crate::records::liveness::Liveness;
+use crate::records::view::{Host, View};
+use crate::replication::rounds::digest_bytes;
+use crate::replication::snapshot::{self, Snapshot};
+
+/// A seed that is not a live host of the view is contacted every Nth interval, so that parts of a region that are
+/// unaware of each other can merge.
+const SEED_PERIOD: u64 = 10;
+/// The number of suspects to contact per interval is `SUSPECT_DIGESTS_BYTES` divided by the size of one digest, but at
+/// least `SUSPECTS_MIN`.
+const SUSPECTS_MIN: usize = 8;
+const SUSPECT_DIGESTS_BYTES: usize = 128 << 10;
+const DIGEST_ENTRY_BYTES: usize = 48;
+/// Number of gossip rounds with random hosts per interval, as in chitchat.
+const FAN_OUT: usize = 3;
+/// Number of hosts to request a snapshot from in one interval.
+const SNAPSHOT_SOURCES: usize = 2;
+
+impl GossipTask {
+    pub(super) async fn answer_probe(&mut self, from: &HostId, address: SocketAddr) -> ProbeResponse {
+        let generation = self.highest_seen(from).await;
+        let node_id = from.node_id();
+        let chitchat = self.chitchat.chitchat();
+        let chitchat = chitchat.lock().await;
+        let duplicate = chitchat.node_states().keys().find(|id| {
+            *id.node_id == *node_id
+                && id.gossip_advertise_addr != address
+                && chitchat.failure_detection_timeout(id).is_some()
+        });
+        let duplicate = duplicate.filter(|_| self.builder.is_live(&node_id, Instant::now()));
+        let duplicate = duplicate.map(|id| id.gossip_advertise_addr);
+        let bytes = digest_bytes(chitchat.node_states().keys());
+        let region_full = (generation.is_none() && bytes > ADMISSION_BYTES_MAX).then_some(bytes);
+        ProbeResponse { generation, duplicate, region_full }
+    }
+
+    /// Returns one page of a snapshot, or why there is none.
+    pub(super) async fn serve_snapshot(&mut self, to: SocketAddr, body: &[u8]) -> Vec<u8> {
+        let others = self
+            .builder
+            .reachable()
+            .sample(&mut rand::rng(), 2 * SNAPSHOT_SOURCES)
+            .copied()
+            .collect::<Vec<_>>();
+        let chitchat = self.chitchat.chitchat();
+        let chitchat = chitchat.lock().await;
+        self.read_states(&chitchat);
+        self.view_pending = true;
+        self.snapshots.answer(to, body, &chitchat, &self.builder, others.into_iter(), Instant::now())
+    }
+
+    /// Applies a snapshot that was fetched after gossip started.
+    pub(super) async fn apply_snapshot(&mut self, snapshot: Snapshot) {
+        let now = Instant::now();
+        let chitchat = self.chitchat.chitchat();
+        let mut chitchat = chitchat.lock().await;
+        if let Err(error) = snapshot.restore(&mut self.builder, &mut self.seals, now) {
+            // Count the invalid seal, but do not treat the sender as a forger: it re-encoded the records, and their
+            // owner may have encoded them differently.
+            self.context.wire.counters().invalid_seal(snapshot.from, "snapshot", &error);
+        }
+        snapshot.apply(&mut chitchat, &mut self.seals, &self.context.config.interner);
+        self.admit(&chitchat);
+        self.read_states(&chitchat);
+        self.publish_view();
+    }
+
+    /// Starts the gossip rounds of one interval: with random reachable hosts, suspects, hosts that are down, and a
+    /// seed. Contacting seeds and hosts that are down lets a region recover from a long partition.
+    pub(super) fn contact_hosts(&mut self) {
+        self.intervals += 1;
+        self.contact_random_hosts();
+        let view = self.builder.view().clone();
+        silent_hosts(&view).for_each(|address| self.rounds.start(address));
+        // Contact suspects directly. When a large region splits into small parts, the three random hosts are rarely
+        // in the same part, so hosts that are still connected would declare each other dead.
+        let now = Instant::now();
+        let is_recovering = |host: &HostId| self.builder.is_live(&host.node_id(), now);
+        let suspects = suspects(&view, now, self.context.config.timings.detection, is_recovering);
+        for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
+            self.rounds.start(address);
+        }
+        let alone = self.builder.reachable().is_empty();
+        if alone || !view.complete || self.intervals.is_multiple_of(SEED_PERIOD) {
+            let seeds = self.context.seeds.borrow().addresses.clone();
+            let known = view.hosts.values().map(|host| host.address).filter(|_| !view.complete);
+            // Skip a seed that is known to be alive. Otherwise all hosts of the region would keep contacting it.
+            let is_needed =
+                |address: &SocketAddr| !view.complete || !self.builder.reachable().contains(address);
+            if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()).filter(is_needed) {
+                self.rounds.start(address);
+            }
+        }
+        // Ask another host for this host's highest generation. chitchat stops spreading a dead generation long before
+        // views drop it. A machine that took over a dead host's name during a partition, with a lower generation, would
+        // otherwise be ignored and never find out.
+        if (self.intervals.is_multiple_of(SEED_PERIOD) || !self.higher_generations.is_empty())
+            && self.generation_request.is_none()
+            && let Some(address) = self.builder.reachable().choose(&mut rand::rng())
+        {
+            let (wire, generation_max) = (self.context.wire.clone(), self.context.config.generation_max());
+            self.generation_request =
+                Some(Box::pin(probe::highest_generation(wire, *address, generation_max)));
+        }
+        if !self.builder.is_complete() && self.snapshot_request.is_none() && !alone {
+            let wire = self.context.wire.clone();
+            let peers: Vec<_> =
+                self.builder.reachable().sample(&mut rand::rng(), SNAPSHOT_SOURCES).copied().collect();
+            let generation_max = self.context.config.generation_max();
+            self.snapshot_request =
+                Some(Box::pin(async move { snapshot::fetch(&*wire, peers, generation_max).await }));
+        }
+    }
+
+    /// Starts a gossip round with each of a few random hosts, and returns how many were contacted.
+    pub(super) fn contact_random_hosts(&self) -> usize {
+        let chosen = self.builder.reachable().sample(&mut rand::rng(), FAN_OUT);
+        let contacted = chosen.len();
+        chosen.for_each(|address| self.rounds.start(*address));
+        contacted
+    }
+}
+
+/// Picks one random host that is dead or restarting, and one that has expired. Picks them separately, so that many
+/// decommissioned hosts do not delay the recovery from a short partition.
+fn silent_hosts(view: &View) -> impl Iterator<Item = SocketAddr> {
+    let groups: [&[Liveness]; 2] = [&[Liveness::Dead, Liveness::Restarting], &[Liveness::Expired]];
+    groups.into_iter().filter_map(|group| {
+        let hosts = view.hosts.values().filter(|host| group.contains(&host.liveness));
+        hosts.map(|host| host.address).choose(&mut rand::rng())
+    })
+}
+
+/// Number of suspects to contact in one interval.
+fn suspects_max(hosts: usize) -> usize {
+    (SUSPECT_DIGESTS_BYTES / (DIGEST_ENTRY_BYTES * hosts.max(1))).max(SUSPECTS_MIN)
+}
+
+/// Suspects, hosts that have been dead for less than `bound`, and dead hosts whose heartbeats have resumed.
+fn suspects(
+    view: &View,
+    now: Instant,
+    bound: Duration,
+    is_recovering: impl Fn(&HostId) -> bool,
+) -> impl Iterator<Item = SocketAddr> {
+    let suspects = move |(id, host): &(&HostId, &Host)| match host.liveness {
+        Liveness::Suspect => true,
+        Liveness::Dead => host.down_since.is_some_and(|since| now < since + bound) || is_recovering(id),
+        Liveness::Alive | Liveness::Restarting | Liveness::Expired => false,
+    };
+    view.hosts.iter().filter(suspects).map(|(_, host)| host.address)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::fixtures::host;
+    use crate::records::record::Record;
+    use crate::records::view::{HostRecords, RecordSource};
+
+    /// A view with one host per state. Each host's port is its position.
+    fn view_of(states: impl IntoIterator<Item = Liveness>, down_since: Option<Instant>) -> View {
+        let hosts = (0..).zip(states).map(|(port, liveness): (u16, _)| {
+            let name = format!("h{port}");
+            let Record::Host(record) = host(&name) else { unreachable!("expected a host record") };
+            let records =
+                HostRecords { host: record, networks: BTreeMap::new(), members: BTreeMap::new(), seal: None };
+            let host = Host {
+                generation: 1,
+                version: 1,
+                address: ([192, 0, 2, 2], port).into(),
+                liveness,
+                down_since,
+                source: RecordSource::Gossip,
+                records: Arc::new(records),
+            };
+            (name.parse::<HostId>().unwrap(), host)
+        });
+        View { hosts: hosts.collect(), ..View::default() }
+    }
+
+    #[test]
+    fn a_dead_or_restarting_host_is_contacted_however_many_have_expired() {
+        for liveness in [Liveness::Dead, Liveness::Restarting] {
+            let view = view_of([Liveness::Alive, liveness].into_iter().chain([Liveness::Expired; 100]), None);
+            let ports: Vec<u16> = silent_hosts(&view).map(|address| address.port()).collect();
+            assert!(matches!(ports[..], [1, expired] if expired > 1), "{liveness:?}: {ports:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn suspects_and_recently_dead_or_recovering_hosts_are_contacted() {
+        let (start, bound) = (Instant::now(), Duration::from_secs(6));
+        let check = |liveness, silent_s: Option<u64>, expected: bool| {
+            let view = view_of([liveness], silent_s.map(|ago| start - Duration::from_secs(ago)));
+            let is_contacted = |is_recovering| suspects(&view, start, bound, |_| is_recovering).count() == 1;
+            assert_eq!(is_contacted(false), expected, "{liveness:?} {silent_s:?}");
+            assert_eq!(
+                is_contacted(true),
+                expected || liveness == Liveness::Dead,
+                "{liveness:?} {silent_s:?}"
+            );
+        };
+        check(Liveness::Alive, None, false);
+        check(Liveness::Restarting, None, false);
+        check(Liveness::Suspect, None, true);
+        check(Liveness::Dead, Some(0), true);
+        check(Liveness::Dead, Some(5), true);
+        check(Liveness::Dead, Some(6), false);
+        check(Liveness::Expired, Some(1000), false);
+    }
+}

@@ -1,0 +1,153 @@
+//! Eager push: sends this host's changes, and applies and forwards those of other hosts.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use chitchat::Chitchat;
+use futures::FutureExt as _;
+use rand::seq::IndexedRandom as _;
+use tokio::time::Instant;
+
+use super::GossipTask;
+use crate::id::HostId;
+use crate::records::seal::InvalidSeal;
+use crate::records::view::RecordSource;
+use crate::replication::eager::{self, PushOutcome};
+use crate::replication::rounds::Repair;
+use crate::transport::spread;
+use crate::transport::wire::ReceivedFrame;
+
+/// Maximum number of frames to handle before yielding to other events.
+const FRAMES_AT_ONCE: usize = 64;
+
+impl GossipTask {
+    /// Pushes the pending changes to some random hosts.
+    pub(super) async fn push_own(&mut self) {
+        let frame = {
+            let chitchat = self.chitchat.chitchat();
+            let mut chitchat = chitchat.lock().await;
+            let owner = chitchat.self_chitchat_id().clone();
+            self.eager.own_frame(&owner, chitchat.self_node_state(), Instant::now())
+        };
+        let Some(frame) = frame.filter(|_| self.context.config.eager_push) else { return };
+        for to in self.push_targets(&[]) {
+            self.eager.spend(frame.len(), Instant::now());
+            self.context.wire.push(to, frame.clone());
+        }
+    }
+
+    /// Applies a frame and any others that are queued, and forwards those with new changes.
+    pub(super) async fn receive_frames(&mut self, first: ReceivedFrame) {
+        let wire = self.context.wire.clone();
+        self.receive_frame(first).await;
+        for _ in 1..FRAMES_AT_ONCE {
+            let Some(next) = wire.recv_frame().now_or_never().flatten() else { return };
+            self.receive_frame(next).await;
+        }
+    }
+
+    async fn receive_frame(&mut self, ReceivedFrame { from, host, frame }: ReceivedFrame) {
+        if self.builder.is_avoided(&host, Instant::now()) {
+            return self.context.wire.counters().frame("avoided");
+        }
+        if let Some(statements) = spread::read_frame(&frame) {
+            return self.receive_statements(from, host, statements);
+        }
+        let outcome = self.apply_frame(&frame).await;
+        self.context.wire.counters().frame(outcome.outcome());
+        match outcome {
+            PushOutcome::Applied { owner, is_news } => {
+                self.publish_view_soon();
+                if is_news && self.context.config.eager_push {
+                    self.forward(frame, [from, owner.gossip_advertise_addr]);
+                }
+            }
+            PushOutcome::Gap { owner, pull: Some(wanted) } => self.pull(&owner.node_id, wanted, from).await,
+            PushOutcome::Rejected(error) => self.reject(from, Some(host), "frame", &error),
+            PushOutcome::Malformed => self.context.wire.counters().malformed(from, "frame", &"invalid frame"),
+            _ => {}
+        }
+    }
+
+    /// Applies a frame to chitchat's state and to the view.
+    pub(super) async fn apply_frame(&mut self, frame: &[u8]) -> PushOutcome {
+        let now = Instant::now();
+        let chitchat = self.chitchat.chitchat();
+        let mut chitchat = chitchat.lock().await;
+        let hosts = chitchat.node_states().len();
+        let newest = |node_id: &str| self.builder.accepted_generation(node_id);
+        let outcome = self.eager.receive(frame, &mut chitchat, newest, &mut self.seals, now);
+        match &outcome {
+            PushOutcome::Applied { owner, .. } => {
+                if let Some(state) = chitchat.node_state(owner) {
+                    self.builder.read_state(owner, state, RecordSource::Push, now);
+                }
+                if chitchat.node_states().len() != hosts {
+                    self.removed.remove(owner);
+                    self.admit(&chitchat);
+                }
+            }
+            PushOutcome::Removed(owner) if self.removed.insert(owner.clone()) => self.admit(&chitchat),
+            _ => {}
+        }
+        outcome
+    }
+
+    /// Sets which generations may appear in incoming digests: those in chitchat's state or in the view, and removed
+    /// ones that are waiting for a heartbeat.
+    pub(super) fn admit(&self, chitchat: &Chitchat) {
+        let states = chitchat.node_states().keys().chain(&self.removed).cloned();
+        self.context.wire.set_verified(&mut states.chain(self.builder.owners()));
+    }
+
+    /// Sends another host the records that it lacks.
+    pub(super) async fn repair(&mut self, Repair { to, owners }: Repair) {
+        let chitchat = self.chitchat.chitchat();
+        let chitchat = chitchat.lock().await;
+        for (owner, version) in owners {
+            let Some(state) = chitchat.node_state(&owner).filter(|state| state.max_version() > version)
+            else {
+                continue;
+            };
+            let frame = eager::repair(&owner, state, version);
+            self.eager.spend(frame.len(), Instant::now());
+            self.context.wire.push(to, frame);
+        }
+    }
+
+    /// Counts records with an invalid seal. If the sender must have forged them, its frames are ignored for a while.
+    /// `host` is the name in the sender's certificate; if it is `None`, the sender is looked up by its address, `from`.
+    pub(super) fn reject(
+        &mut self,
+        from: SocketAddr,
+        host: Option<HostId>,
+        kind: &'static str,
+        error: &InvalidSeal,
+    ) {
+        self.context.wire.counters().invalid_seal(from, kind, error);
+        if error.is_forgery() {
+            let host = host.or_else(|| self.builder.host_at(from));
+            host.into_iter().for_each(|host| self.builder.avoid(host, Instant::now()));
+            self.publish_view_soon();
+        }
+    }
+
+    fn forward(&mut self, frame: Bytes, not_to: [SocketAddr; 2]) {
+        for to in self.push_targets(&not_to) {
+            if !self.eager.may_forward(frame.len(), Instant::now()) {
+                self.context.wire.counters().frame("shed");
+                return;
+            }
+            self.context.wire.push(to, frame.clone());
+        }
+    }
+
+    /// Random hosts to push to: enough that a change reaches nearly all hosts. The rest get it in their next gossip
+    /// round.
+    pub(super) fn push_targets(&self, not_to: &[SocketAddr]) -> Vec<SocketAddr> {
+        let hosts = self.builder.reachable().len() + 1;
+        let fan_out = (hosts as f64).ln().ceil() as usize + 3;
+        let drawn = self.builder.reachable().sample(&mut rand::rng(), fan_out + not_to.len()).copied();
+        drawn.filter(|to| !not_to.contains(to)).take(fan_out).collect()
+    }
+}

@@ -1,0 +1,51 @@
+//! A member's aliases, project and health, which DNS uses in addition to its app.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{DomainName, Name};
+use crate::records::port::{PORTS_MAX, Port};
+
+/// Space in a record that ports, project and aliases share, in bytes. Equal to the size of the longest port list.
+const SHARED_BYTES: usize = PORTS_MAX * r#""udp/65535:abcdefghijklmno","#.len();
+
+/// What a container's runtime reports for DNS. It can change while the container runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discovery {
+    /// The member's other names: the container's name, and its network aliases.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<Name>,
+    /// Its other names that have dots. They resolve only if the network lists their domain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dotted_names: Vec<DomainName>,
+    /// Its Compose project. For short names, containers prefer members of their own project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
+    /// Whether its health check is failing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
+}
+
+impl Discovery {
+    /// Leaves out the names that do not fit into a record with these ports.
+    #[must_use]
+    pub fn fit(mut self, ports: &[Port]) -> Discovery {
+        let quoted = |text: &str| text.len() + r#""","#.len();
+        let mut bytes = r#""project":"aliases":[],"#.len();
+        bytes += ports.iter().map(|port| quoted(&port.to_string())).sum::<usize>();
+        let mut fits = |more: usize| {
+            bytes += more;
+            bytes <= SHARED_BYTES
+        };
+        self.project = self.project.filter(|name| fits(quoted(name.as_str())));
+        // These names are published last, in a list of their own.
+        let is_prefixed = |name: &Name| Name::has_id_prefix(name.as_str());
+        self.aliases.sort_by_key(is_prefixed);
+        if self.aliases.iter().any(is_prefixed) {
+            fits(r#""aliases2":[],"#.len());
+        }
+        self.aliases.retain(|name| fits(quoted(name.as_str())));
+        fits(r#""dotted_names":[],"#.len());
+        self.dotted_names.retain(|name| fits(quoted(name.as_str())));
+        self
+    }
+}

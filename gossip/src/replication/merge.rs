@@ -1,0 +1,492 @@
+//! Builds the [`View`] from chitchat's state. Pure.
+//!
+//! It scales to a thousand hosts: [`changed_states`](ViewBuilder::changed_states) compares version numbers, only
+//! changed records are parsed, and each view shares the unchanged parts of the previous one.
+
+mod expelled;
+mod forgers;
+mod reading;
+mod removed;
+mod vanished;
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chitchat::{ChitchatId, NodeState};
+use imbl::OrdMap;
+use tokio::time::Instant;
+
+use crate::config::Config;
+use crate::id::{HostId, MemberId, NetworkId, Region};
+use crate::records::interner::Interner;
+use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
+use crate::records::view::{Host, HostRecords, RecordSource, View, ago};
+use crate::transport::counters::Counters;
+pub(crate) use vanished::Vanished;
+
+/// One generation of a host, as chitchat's failure detector sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GenerationHeartbeat<'a> {
+    pub(crate) owner: &'a ChitchatId,
+    pub(crate) heartbeat: u64,
+    /// The highest version that chitchat stores for this generation.
+    pub(crate) version: u64,
+    /// The failure detector's timeout. Only live generations have one.
+    pub(crate) timeout: Option<Duration>,
+}
+
+/// A host's last known records, from disk or from another host's snapshot.
+#[derive(Debug, Clone)]
+pub(crate) struct KnownRecords<'a> {
+    pub(crate) node_id: &'a str,
+    pub(crate) generation: u64,
+    pub(crate) version: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) source: RecordSource,
+    /// When the host went down, according to the source of these records.
+    pub(crate) down_since: Option<Instant>,
+}
+
+/// The state that views are built from.
+///
+/// The view uses each host's newest generation whose `host` record has arrived. A generation's initial records
+/// share one seal, so they all arrive together. Within a generation the view never regresses: if chitchat resets a
+/// state, the view keeps the previous records until the state is refilled.
+#[derive(Debug)]
+pub(crate) struct ViewBuilder {
+    own: HostId,
+    own_node_id: String,
+    region: Region,
+    /// The generation and address that this agent publishes under. `None` until it joins.
+    published: Option<(u64, SocketAddr)>,
+    timings: Timings,
+    counters: Arc<Counters>,
+    interner: Interner,
+    hosts: BTreeMap<Arc<str>, TrackedHost>,
+    vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
+    /// Whether the initial sync is complete: all records of the region have arrived.
+    synced: bool,
+    /// Whether seeds are configured.
+    has_seeds: bool,
+    duplicate: Option<SocketAddr>,
+    /// Hosts that have changed since the last view. Tracking them avoids comparing every record.
+    changed: BTreeSet<Arc<str>>,
+    /// Hosts to remove from the view.
+    dropped: BTreeSet<HostId>,
+    vanished_changed: bool,
+    /// The hosts that operators have removed, by node id, with the newest generation to remove. Merged from all host
+    /// records.
+    removed: BTreeMap<String, u64>,
+    /// Hosts that have sent forged records, and when they last did.
+    forgers: BTreeMap<HostId, Instant>,
+    view: Arc<View>,
+    /// Gossip addresses of the other hosts that are alive or suspect.
+    reachable: Vec<SocketAddr>,
+}
+
+/// One host with all its generations.
+#[derive(Debug)]
+pub(crate) struct TrackedHost {
+    tracker: LivenessTracker,
+    sample: HeartbeatSample,
+    /// The current generation, once a `host` record has arrived.
+    accepted: Option<Accepted>,
+    /// Newer generations without a valid `host` record, each with the version that was read.
+    pending: BTreeMap<u64, u64>,
+}
+
+/// A host's current generation, with its records.
+#[derive(Debug, Clone)]
+pub(crate) struct Accepted {
+    pub(crate) host: HostId,
+    pub(crate) generation: u64,
+    pub(crate) version: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) source: RecordSource,
+    pub(crate) records: Arc<HostRecords>,
+}
+
+impl KnownRecords<'_> {
+    fn accepted(&self, records: Arc<HostRecords>) -> Accepted {
+        Accepted {
+            host: records.host.name.clone(),
+            generation: self.generation,
+            version: self.version,
+            address: self.address,
+            source: self.source,
+            records,
+        }
+    }
+}
+
+impl TrackedHost {
+    fn new(tracker: LivenessTracker) -> Self {
+        Self { tracker, sample: HeartbeatSample::default(), accepted: None, pending: BTreeMap::new() }
+    }
+
+    pub(crate) fn accepted(&self) -> Option<&Accepted> {
+        self.accepted.as_ref()
+    }
+
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        self.tracker.silent_since()
+    }
+
+    /// Marks the records from disk as confirmed by another host. Returns false if they were not from disk.
+    fn confirm(&mut self, source: RecordSource) -> bool {
+        let written = self.accepted.as_mut().filter(|accepted| accepted.source == RecordSource::Disk);
+        written.map(|accepted| accepted.source = source).is_some()
+    }
+
+    /// Whether the records come from disk only and may be outdated.
+    fn is_stale(&self) -> bool {
+        let written = self.accepted.as_ref().is_some_and(|accepted| accepted.source == RecordSource::Disk);
+        written && self.tracker.liveness() != Liveness::Expired
+    }
+
+    /// Whether this version of a generation still needs to be read. Always false for a superseded generation.
+    fn misses(&self, generation: u64, version: u64) -> bool {
+        match &self.accepted {
+            Some(accepted) if generation < accepted.generation => false,
+            Some(accepted) if generation == accepted.generation => version > accepted.version,
+            _ => self.pending.get(&generation) != Some(&version),
+        }
+    }
+}
+
+impl ViewBuilder {
+    /// Starts from the stored hosts. Those that were up must send a heartbeat within the detection time; the others
+    /// stay down.
+    pub(crate) fn new(config: &Config, counters: Arc<Counters>, now: Instant) -> Self {
+        let mut builder = Self {
+            own: config.identity.host.clone(),
+            own_node_id: config.identity.host.node_id(),
+            region: config.identity.region.clone(),
+            published: None,
+            timings: config.timings,
+            counters,
+            interner: config.interner.clone(),
+            hosts: BTreeMap::new(),
+            vanished: BTreeMap::new(),
+            synced: false,
+            has_seeds: false,
+            duplicate: None,
+            changed: BTreeSet::new(),
+            dropped: BTreeSet::new(),
+            vanished_changed: false,
+            removed: BTreeMap::new(),
+            forgers: BTreeMap::new(),
+            view: Arc::default(),
+            reachable: Vec::new(),
+        };
+        for host in config.known_hosts.iter().filter(|known| known.host != config.identity.host) {
+            let known = KnownRecords {
+                node_id: &host.host.node_id(),
+                generation: host.generation,
+                version: host.version,
+                address: host.address,
+                source: RecordSource::Disk,
+                down_since: host.down_ms.map(|ms| ago(ms, now)),
+            };
+            builder.restore(&known, host.key_values.iter().map(|(k, v)| (k.as_str(), v.as_str())), now);
+        }
+        builder
+    }
+
+    /// The last view built.
+    pub(crate) fn view(&self) -> &Arc<View> {
+        &self.view
+    }
+
+    /// Gossip addresses of the other hosts that are alive or suspect in the last view.
+    pub(crate) fn reachable(&self) -> &[SocketAddr] {
+        &self.reachable
+    }
+
+    /// A host's newest known generation.
+    pub(crate) fn generation(&self, node_id: &str) -> Option<u64> {
+        self.hosts.get(node_id).map(|track| track.tracker.generation())
+    }
+
+    /// Whether a host's heartbeats are arriving.
+    pub(crate) fn is_live(&self, node_id: &str, now: Instant) -> bool {
+        self.hosts.get(node_id).is_some_and(|track| track.tracker.is_live(now, &self.timings))
+    }
+
+    /// A host's current generation: the one that the view uses.
+    pub(crate) fn accepted_generation(&self, node_id: &str) -> Option<u64> {
+        self.hosts.get(node_id)?.accepted().map(|accepted| accepted.generation)
+    }
+
+    /// chitchat's id of a host's current generation.
+    pub(crate) fn owner(&self, node_id: &str) -> Option<ChitchatId> {
+        let (node_id, track) = self.hosts.get_key_value(node_id)?;
+        let accepted = track.accepted()?;
+        Some(ChitchatId::new(node_id.clone(), accepted.generation, accepted.address))
+    }
+
+    /// chitchat's ids of all current generations.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = ChitchatId> + '_ {
+        self.hosts.keys().filter_map(|node_id| self.owner(node_id))
+    }
+
+    /// The hosts whose node ids sort after `after`, in order. Returns all hosts if `after` is `None`.
+    pub(crate) fn hosts_after(&self, after: Option<&str>) -> impl Iterator<Item = (&str, &TrackedHost)> {
+        let range = match after {
+            Some(after) => (std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded),
+            None => (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded),
+        };
+        self.hosts.range::<str, _>(range).map(|(node_id, track)| (&**node_id, track))
+    }
+
+    pub(crate) fn vanished(&self) -> &BTreeMap<(HostId, NetworkId, MemberId), Vanished> {
+        &self.vanished
+    }
+
+    /// Whether this host has all records of the region and can therefore serve a snapshot.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.synced
+    }
+
+    /// Marks the view as complete, and any remaining records from disk as confirmed. Call after restoring a whole
+    /// snapshot.
+    pub(crate) fn set_complete(&mut self) {
+        self.synced = true;
+        for (node_id, track) in &mut self.hosts {
+            if track.confirm(RecordSource::Snapshot) {
+                self.changed.insert(node_id.clone());
+            }
+        }
+    }
+
+    /// Records the generation that this agent now publishes under, and restarts failure detection.
+    pub(crate) fn begin_generation(&mut self, generation: u64, address: SocketAddr, now: Instant) {
+        self.published = Some((generation, address));
+        self.restart_detection(now);
+    }
+
+    /// Sets whether there are seeds other than this host.
+    pub(crate) fn set_has_seeds(&mut self, has_seeds: bool) {
+        self.has_seeds = has_seeds;
+    }
+
+    /// Restarts the detection time of each host that is up, because no heartbeats could arrive until now.
+    pub(crate) fn restart_detection(&mut self, now: Instant) {
+        self.hosts.values_mut().for_each(|track| track.tracker.restart_detection(now));
+    }
+
+    /// Returns the states that have unread versions. `owners` must be sorted.
+    pub(crate) fn changed_states<'a>(
+        &self,
+        owners: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>,
+    ) -> Vec<(&'a ChitchatId, &'a NodeState)> {
+        let mut tracks = self.hosts.iter().peekable();
+        let mut moved = Vec::new();
+        for (owner, state) in owners {
+            let track = loop {
+                let Some((node_id, track)) = tracks.peek() else { break None };
+                match (**node_id).cmp(&owner.node_id) {
+                    Ordering::Less => _ = tracks.next(),
+                    // Do not advance: the next state may be another generation of the same host.
+                    Ordering::Equal => break Some(*track),
+                    Ordering::Greater => break None,
+                }
+            };
+            if track.is_none_or(|track| track.misses(owner.generation_id, state.max_version()))
+                && !self.is_foreign_self(owner)
+            {
+                moved.push((owner, state));
+            }
+        }
+        moved
+    }
+
+    /// Records direct contact with these hosts.
+    pub(crate) fn record_contact(&mut self, hosts: impl IntoIterator<Item = HostId>, now: Instant) {
+        for host in hosts {
+            if let Some(track) = self.hosts.get_mut(&*host.node_id()) {
+                track.tracker.record_contact(now);
+            }
+        }
+    }
+
+    /// Updates the liveness of all hosts. The heartbeats are sorted by owner.
+    pub(crate) fn update_liveness<'a>(
+        &mut self,
+        beats: impl Iterator<Item = GenerationHeartbeat<'a>>,
+        now: Instant,
+    ) {
+        for track in self.hosts.values_mut() {
+            track.sample = HeartbeatSample::default();
+        }
+        self.duplicate = None;
+        let mut tracks = self.hosts.iter_mut().peekable();
+        for GenerationHeartbeat { owner, heartbeat, version, timeout } in beats {
+            if *owner.node_id == *self.own_node_id {
+                let newer = self.published.is_some_and(|(generation, address)| {
+                    owner.generation_id > generation && owner.gossip_advertise_addr != address
+                });
+                if newer && timeout.is_some() {
+                    self.duplicate = Some(owner.gossip_advertise_addr);
+                }
+                continue;
+            }
+            while tracks.next_if(|(node_id, _)| **node_id < owner.node_id).is_some() {}
+            if let Some((node_id, track)) = tracks.peek_mut()
+                && **node_id == owner.node_id
+            {
+                track.sample.add(owner.generation_id, heartbeat, timeout);
+                let same = |a: &Accepted| a.generation == owner.generation_id && a.version <= version;
+                if track.accepted().is_some_and(same) && track.confirm(RecordSource::Gossip) {
+                    self.changed.insert(node_id.clone());
+                }
+            }
+        }
+        self.age(now);
+        self.synced |= self.is_synced();
+    }
+
+    /// Builds a view if anything has changed.
+    pub(crate) fn build(&mut self) -> Option<Arc<View>> {
+        let whole = self.synced || self.is_alone();
+        let unreached = self.has_seeds && !self.synced;
+        let same = self.changed.is_empty()
+            && self.dropped.is_empty()
+            && !self.vanished_changed
+            && self.forgers.keys().eq(&self.view.forgers)
+            && (whole, unreached, self.duplicate)
+                == (self.view.complete, self.view.seeds_unreachable, self.view.duplicate_host);
+        if same {
+            return None;
+        }
+        let mut view = (*self.view).clone();
+        // Most changes affect only one host's members, so the region-wide fields rarely need to be recomputed.
+        let mut region_changed = !self.dropped.is_empty();
+        for name in std::mem::take(&mut self.dropped) {
+            view.hosts.remove(&name);
+            view.removed_hosts.remove(&name);
+        }
+        self.update_removed();
+        for node_id in std::mem::take(&mut self.changed) {
+            if let Some((name, host)) = self.host(&node_id) {
+                let host = self.without_members_if_removed(&node_id, &name, host, &mut view.removed_hosts);
+                let now = region_state(&host);
+                region_changed |=
+                    view.hosts.insert(name, host).is_none_or(|before| region_state(&before) != now);
+            }
+        }
+        if std::mem::take(&mut self.vanished_changed) {
+            let members = self.vanished.iter().map(|(key, vanished)| (key.clone(), vanished.member.clone()));
+            view.vanished_members = members.collect();
+        }
+        view.forgers = self.forgers.keys().cloned().collect();
+        if region_changed {
+            view.isolated = is_isolated(&self.own, &view);
+            view.stale = self.others().any(TrackedHost::is_stale);
+            self.reachable = reachable_hosts(&self.own, &view.hosts);
+        }
+        (view.complete, view.seeds_unreachable, view.duplicate_host) = (whole, unreached, self.duplicate);
+        self.view = Arc::new(view);
+        Some(self.view.clone())
+    }
+
+    fn host(&self, node_id: &str) -> Option<(HostId, Host)> {
+        let track = self.hosts.get(node_id)?;
+        let accepted = track.accepted()?;
+        let is_own = node_id == self.own_node_id;
+        let host = Host {
+            generation: accepted.generation,
+            version: accepted.version,
+            address: accepted.address,
+            liveness: if is_own { Liveness::Alive } else { track.tracker.liveness() },
+            down_since: if is_own { None } else { track.tracker.down_since() },
+            source: accepted.source,
+            records: accepted.records.clone(),
+        };
+        Some((accepted.host.clone(), host))
+    }
+
+    /// Whether a state has this host's name but is from an older generation or another agent.
+    fn is_foreign_self(&self, owner: &ChitchatId) -> bool {
+        *owner.node_id == *self.own_node_id
+            && self.published != Some((owner.generation_id, owner.gossip_advertise_addr))
+    }
+
+    fn age(&mut self, now: Instant) {
+        // Collect first and remove later: `retain` on the map took 2 % of a simulated agent's time.
+        let mut forgotten = Vec::new();
+        for (node_id, track) in self.hosts.iter_mut().filter(|(node_id, _)| ***node_id != *self.own_node_id) {
+            let before = track.tracker.liveness();
+            track.sample.restart_window_s =
+                track.accepted.as_ref().and_then(|accepted| accepted.records.host.restart_window_s);
+            let liveness = track.tracker.update(&track.sample, now, &self.timings);
+            if liveness != before {
+                self.changed.insert(node_id.clone());
+            }
+            if track.tracker.is_forgotten(now, &self.timings) {
+                forgotten.push(node_id.clone());
+            }
+        }
+        for node_id in forgotten {
+            let track = self.hosts.remove(&node_id);
+            self.dropped.extend(track.and_then(|track| track.accepted).map(|accepted| accepted.host));
+        }
+        self.expire_vanished(now);
+        self.expire_forgers(now);
+    }
+
+    fn others(&self) -> impl Iterator<Item = &TrackedHost> {
+        self.hosts.iter().filter(|(node_id, _)| ***node_id != *self.own_node_id).map(|(_, track)| track)
+    }
+
+    /// Whether the initial records of all hosts have arrived. One digest lists all hosts, so two conditions suffice:
+    /// another host is live, and the `host` record of the newest generation has arrived for every host that is up.
+    fn is_synced(&self) -> bool {
+        let complete = |track: &TrackedHost| {
+            track.accepted.as_ref().is_some_and(|a| a.generation >= track.sample.newest_generation)
+        };
+        self.others().any(|track| track.sample.live_generation.is_some())
+            && self.others().filter(|track| track.tracker.liveness().is_up()).all(complete)
+    }
+
+    fn is_alone(&self) -> bool {
+        let is_removed = |track: &TrackedHost| {
+            track.accepted().is_some_and(|of| self.view.removed_hosts.contains_key(&of.host))
+        };
+        self.others().all(|track| track.tracker.liveness() == Liveness::Expired || is_removed(track))
+    }
+}
+
+/// The fields of a host that `isolated`, `stale` and `reachable` depend on.
+fn region_state(host: &Host) -> (Liveness, SocketAddr, bool, bool) {
+    (
+        host.liveness,
+        host.address,
+        host.records.host.restart_window_s.is_some(),
+        host.source == RecordSource::Disk,
+    )
+}
+
+/// Gossip addresses of the hosts that are alive or suspect.
+fn reachable_hosts(own: &HostId, hosts: &OrdMap<HostId, Host>) -> Vec<SocketAddr> {
+    let others = hosts.iter().filter(|(id, _)| *id != own);
+    others
+        .filter(|(_, host)| matches!(host.liveness, Liveness::Alive | Liveness::Suspect))
+        .map(|(_, host)| host.address)
+        .collect()
+}
+
+/// Whether this host expects at least two other hosts and reaches none. Hosts that left gracefully or were removed are
+/// not expected, so a region may shrink to one host.
+fn is_isolated(own: &HostId, view: &View) -> bool {
+    let others = view.hosts.iter().filter(|(id, _)| *id != own && !view.removed_hosts.contains_key(id));
+    let mut others = others.map(|(_, host)| host);
+    let expected = others.clone().filter(|host| host.records.host.restart_window_s.is_none()).count();
+    expected >= 2 && !others.any(|host| matches!(host.liveness, Liveness::Alive | Liveness::Suspect))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,225 @@
+//! Parses the records of hosts that have changed.
+//!
+//! All records of another host are parsed again. Per-record versions cannot be used to find the changes: seals do not
+//! cover those versions, so a relaying host can lower them. This host's own versions are reliable, so its unchanged
+//! member records are reused.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use chitchat::{ChitchatId, NodeState};
+use tokio::time::Instant;
+
+use super::{Accepted, KnownRecords, TrackedHost, ViewBuilder};
+use crate::records::interner::Fingerprint;
+use crate::records::liveness::LivenessTracker;
+use crate::records::record::{
+    CERTIFICATE_KEY, HostRecord, Key, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal,
+};
+use crate::records::view::{HostRecords, RecordSource};
+
+impl ViewBuilder {
+    /// Reads a state that [`changed_states`](Self::changed_states) returned or that was just written.
+    pub(crate) fn read_state(
+        &mut self,
+        owner: &ChitchatId,
+        state: &NodeState,
+        source: RecordSource,
+        now: Instant,
+    ) {
+        let (node_id, version) = (&*owner.node_id, state.max_version());
+        if self.is_foreign_self(owner) {
+            return;
+        }
+        if !self.hosts.contains_key(node_id) {
+            let track = TrackedHost::new(LivenessTracker::new(owner.generation_id, now));
+            self.hosts.insert(owner.node_id.clone(), track);
+        }
+        let Some(track) = self.hosts.get(node_id) else { return };
+        if !track.misses(owner.generation_id, version) {
+            return;
+        }
+        let same = track.accepted.as_ref().filter(|accepted| accepted.generation == owner.generation_id);
+        let last_host = same.map(|accepted| &accepted.records.host);
+        let fingerprint = self.interner.fingerprint(node_id, state.key_values());
+        let own = same.filter(|_| *node_id == *self.own_node_id);
+        let unchanged = |key: &str| own?.unchanged_member(key, state);
+        let records =
+            self.shared(fingerprint, || self.read(node_id, state.key_values(), last_host, unchanged));
+        let accepted = records.map(|records| Accepted {
+            host: records.host.name.clone(),
+            generation: owner.generation_id,
+            version,
+            address: owner.gossip_advertise_addr,
+            source,
+            records,
+        });
+        match accepted {
+            Some(accepted) => self.accept(&owner.node_id, accepted, now),
+            None => self.defer(owner, version),
+        }
+    }
+
+    /// Restores a host's last known records. Records from chitchat take precedence.
+    pub(crate) fn restore<'a>(
+        &mut self,
+        known: &KnownRecords<'_>,
+        key_values: impl Iterator<Item = (&'a str, &'a str)> + Clone,
+        now: Instant,
+    ) {
+        self.restore_liveness(known, now);
+        let tracked = self.hosts.get(known.node_id);
+        if tracked.is_some_and(|track| !track.misses(known.generation, known.version)) {
+            return;
+        }
+        let fingerprint = self.interner.fingerprint(known.node_id, key_values.clone());
+        let read = || self.read(known.node_id, key_values, None, |_| None);
+        let Some(records) = self.shared(fingerprint, read) else { return };
+        let node_id = self.interner.text(known.node_id);
+        if !self.hosts.contains_key(&node_id) {
+            let tracker = self.tracker_for(known, now);
+            self.hosts.insert(node_id.clone(), TrackedHost::new(tracker));
+        }
+        self.accept(&node_id, known.accepted(records), now);
+    }
+
+    /// Restores a known host's liveness, even if its records have not changed. Does nothing if this agent has
+    /// received a heartbeat from the host. Once gossip has started, only the "down" state is restored.
+    fn restore_liveness(&mut self, known: &KnownRecords<'_>, now: Instant) {
+        let tracker = self.tracker_for(known, now);
+        let gossips = self.published.is_some();
+        let Some(track) = self.hosts.get_mut(known.node_id) else { return };
+        let outdated = known.generation < track.tracker.generation();
+        // A snapshot's sender may have lost contact with the host long before this agent did.
+        let was_seen_later = known.generation == track.tracker.generation()
+            && known.down_since.is_some_and(|since| track.silent_since() > Some(since));
+        if outdated
+            || was_seen_later
+            || track.tracker.has_heartbeat()
+            || (gossips && known.down_since.is_none())
+        {
+            return;
+        }
+        track.tracker = tracker;
+        self.changed.insert(self.interner.text(known.node_id));
+    }
+
+    fn tracker_for(&self, known: &KnownRecords<'_>, now: Instant) -> LivenessTracker {
+        // This host is up, whatever happened to its previous agent.
+        match known.down_since.filter(|_| known.node_id != self.own_node_id) {
+            Some(since) => LivenessTracker::down(known.generation, since, now, &self.timings),
+            None => LivenessTracker::new(known.generation, now),
+        }
+    }
+
+    fn accept(&mut self, node_id: &Arc<str>, accepted: Accepted, now: Instant) {
+        let Some(track) = self.hosts.get_mut(node_id) else { return };
+        track.pending = track.pending.split_off(&(accepted.generation + 1));
+        let (host, generation, records) =
+            (accepted.host.clone(), accepted.generation, accepted.records.clone());
+        let before = track.accepted.replace(accepted);
+        self.changed.insert(node_id.clone());
+        if let Some(before) = before {
+            if before.host != host {
+                self.dropped.insert(before.host.clone());
+            }
+            // The members of a replaced machine are not coming back.
+            let key = |records: &HostRecords| records.seal.as_ref().and_then(Seal::key);
+            if before.generation == generation || key(&before.records) == key(&records) {
+                self.note_vanished(&before, &records, now);
+            }
+        }
+    }
+
+    /// Notes a generation without a valid `host` record. It is read again when its version changes.
+    fn defer(&mut self, owner: &ChitchatId, version: u64) {
+        if let Some(track) = self.hosts.get_mut(&*owner.node_id) {
+            track.pending.insert(owner.generation_id, version);
+        }
+    }
+
+    /// Returns the interned records with this fingerprint. Calls `read` to parse them if they are not interned yet.
+    fn shared(
+        &self,
+        fingerprint: Option<Fingerprint>,
+        read: impl FnOnce() -> Option<Read>,
+    ) -> Option<Arc<HostRecords>> {
+        if let Some(records) = fingerprint.and_then(|fingerprint| self.interner.get(&fingerprint)) {
+            return Some(records);
+        }
+        let Read { records, clean } = read()?;
+        let records = Arc::new(records);
+        Some(match fingerprint.filter(|_| clean) {
+            Some(fingerprint) => self.interner.put(fingerprint, records),
+            None => records,
+        })
+    }
+
+    /// Parses one host's records. Falls back to `last_host` if there is no `host` record, and returns `None` if both
+    /// are missing. Does not parse a record that `unchanged` returns for its key.
+    pub(super) fn read<'a>(
+        &self,
+        node_id: &str,
+        key_values: impl Iterator<Item = (&'a str, &'a str)>,
+        last_host: Option<&HostRecord>,
+        unchanged: impl Fn(&str) -> Option<Record>,
+    ) -> Option<Read> {
+        let (mut host, mut networks, mut members) = (None, BTreeMap::new(), BTreeMap::new());
+        let (mut certificate, mut signature) = (None, None);
+        let mut clean = true;
+        for (key, value) in key_values {
+            match key {
+                CERTIFICATE_KEY => {
+                    certificate = Some(value.to_owned());
+                    continue;
+                }
+                SEAL_KEY => {
+                    signature = Some(value.to_owned());
+                    continue;
+                }
+                _ => {}
+            }
+            let record = if members.len() >= MEMBERS_MAX && key.starts_with("mem/") {
+                Err(MalformedRecord::TooManyMembers)
+            } else if let Some(record) = unchanged(key) {
+                Ok(record)
+            } else {
+                Record::decode(node_id, key, value)
+                    .and_then(|record| record.check_name(&self.region).map(|()| record))
+            };
+            match record {
+                Ok(Record::Host(record)) => host = Some(record),
+                Ok(Record::Network(network, record)) => _ = networks.insert(network, record),
+                Ok(Record::Member(network, member, record)) => _ = members.insert((network, member), record),
+                Err(error) => {
+                    clean = false;
+                    self.counters.quarantined(node_id, &error);
+                }
+            }
+        }
+        // Use `collect` to save memory: it fills the B-tree's nodes, whereas inserting in order leaves them half empty.
+        let members = members.into_iter().collect();
+        clean &= host.is_some();
+        let last = || last_host.cloned();
+        // Drop the signature if malformed records were skipped, because it would no longer verify.
+        let signature = signature.filter(|_| clean);
+        let seal = certificate.map(|certificate| Seal { certificate, signature });
+        Some(Read { records: HostRecords { host: host.or_else(last)?, networks, members, seal }, clean })
+    }
+}
+
+impl Accepted {
+    /// The accepted member record with this key, if its version in `state` shows that it has not been written since.
+    fn unchanged_member(&self, key: &str, state: &NodeState) -> Option<Record> {
+        state.get_versioned(key).filter(|value| value.version <= self.version)?;
+        let Key::Member(network, member) = key.parse().ok()? else { return None };
+        let record = self.records.members.get(&(network, member.clone()))?;
+        Some(Record::Member(network, member, record.clone()))
+    }
+}
+
+/// Parsed records, and whether all of them were valid.
+pub(super) struct Read {
+    pub(super) records: HostRecords,
+    clean: bool,
+}

@@ -1,0 +1,154 @@
+//! The endpoint's configuration: mutual TLS 1.3 between the hosts of a region, and QUIC's parameters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blake2::{Blake2b512, Digest as _};
+use quinn::congestion::CubicConfig;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::crypto::{CryptoError, HmacKey};
+use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, TransportConfig, VarInt};
+use rustls::client::{Resumption, WantsClientCert};
+use rustls::server::NoServerSessionStorage;
+use rustls::version::TLS13;
+use rustls::{ClientConfig, ConfigBuilder};
+
+use super::QuicError;
+use super::verifier::{JOIN_ALPN, Presenter, RegionVerifier, Trusted, provider};
+use crate::transport::wire::MESSAGE_BYTES_MAX;
+use crate::trust::certificate::CertificateHash;
+use crate::trust::identity::Identity;
+
+const ALPN: &[u8] = b"warren/1";
+/// Long enough that gossip keeps most connections open: among 1,000 hosts, each pair gossips about every 3 minutes.
+/// There are no keep-alives, because they would cause more wakeups than gossip itself.
+const IDLE_TIMEOUT_MS: u32 = 15 * 60_000;
+/// Initial congestion window. A new connection must carry the digest of a thousand hosts, about 30 kB, in one flight.
+const INITIAL_WINDOW_BYTES: u64 = 128 * 1024;
+/// quinn allocates state for this many streams of each kind on every connection.
+const STREAMS_MAX: u32 = 48;
+const RECEIVE_WINDOW_BYTES: u32 = 1024 * 1024;
+const CONNECTION_ID_BYTES: usize = 8;
+
+/// TLS configuration for incoming connections.
+pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicError> {
+    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(RegionVerifier::new(Trusted::Region(identity.trust.clone())))
+        .with_cert_resolver(Presenter::new(identity)?);
+    tls.alpn_protocols = vec![ALPN.to_vec(), JOIN_ALPN.to_vec()];
+    // Disable session resumption, because a resumed session skips certificate verification.
+    tls.session_storage = Arc::new(NoServerSessionStorage {});
+    tls.send_tls13_tickets = 0;
+    let tls = QuicServerConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
+    let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls));
+    config.transport_config(Arc::new(transport()));
+    // Disable connection migration: after an address change, agents reconnect and exchange `Hello` messages again.
+    config.migration(false);
+    Ok(config)
+}
+
+/// TLS configuration for outgoing connections.
+pub(super) fn client(identity: &Identity) -> Result<quinn::ClientConfig, QuicError> {
+    let presenter = Presenter::new(identity)?;
+    connecting(Trusted::Region(identity.trust.clone()), ALPN, |tls| tls.with_client_cert_resolver(presenter))
+}
+
+/// TLS for a host that has no certificate yet.
+pub(super) fn joining(ca: CertificateHash) -> Result<quinn::ClientConfig, QuicError> {
+    connecting(Trusted::Ca(ca), JOIN_ALPN, |tls| tls.with_no_client_auth())
+}
+
+pub(super) fn connecting(
+    trusted: Trusted,
+    protocol: &[u8],
+    authenticate: impl FnOnce(ConfigBuilder<ClientConfig, WantsClientCert>) -> ClientConfig,
+) -> Result<quinn::ClientConfig, QuicError> {
+    let tls = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(RegionVerifier::new(trusted));
+    let mut tls = authenticate(tls);
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    tls.resumption = Resumption::disabled();
+    let tls = QuicClientConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
+    let mut config = quinn::ClientConfig::new(Arc::new(tls));
+    config.transport_config(Arc::new(transport()));
+    Ok(config)
+}
+
+/// Endpoint parameters that stay the same across restarts. Keeping the reset key lets a restarted agent tell other
+/// hosts that their old connections are dead (RFC 9000, section 10.3), long before those connections time out.
+pub(super) fn endpoint(identity: &Identity) -> EndpointConfig {
+    let mut config = EndpointConfig::new(Arc::new(ResetKey::of(identity)));
+    // Replace quinn's default generator, which makes the endpoint silently drop packets that carry a previous process's
+    // connection ids.
+    config.cid_generator(|| Box::new(RandomIds));
+    // After a crash, every other host needs a reset. Resets cannot amplify an attack, because each is smaller than the
+    // packet that caused it.
+    config.min_reset_interval(Duration::from_millis(1));
+    config
+}
+
+fn transport() -> TransportConfig {
+    let mut congestion = CubicConfig::default();
+    congestion.initial_window(INITIAL_WINDOW_BYTES);
+    let mut transport = TransportConfig::default();
+    transport
+        .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
+        .max_concurrent_uni_streams(VarInt::from_u32(STREAMS_MAX))
+        .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
+        .stream_receive_window(VarInt::from_u32(MESSAGE_BYTES_MAX as u32 + 1))
+        .receive_window(VarInt::from_u32(RECEIVE_WINDOW_BYTES))
+        .datagram_receive_buffer_size(None)
+        // Latency within a region is low. The default of 333 ms would retransmit a lost first packet too late.
+        .initial_rtt(Duration::from_millis(50))
+        .congestion_controller_factory(Arc::new(congestion));
+    transport
+}
+
+struct ResetKey([u8; 64]);
+
+impl ResetKey {
+    fn of(identity: &Identity) -> Self {
+        let mut hash = Blake2b512::new();
+        hash.update(b"warren stateless reset");
+        hash.update(identity.key.for_tls().secret_der());
+        Self(hash.finalize().into())
+    }
+
+    fn tag(&self, data: &[u8]) -> [u8; 64] {
+        // BLAKE2 resists length extension, so a prefixed key makes a MAC (BLAKE2 paper, section 2.9).
+        Blake2b512::new().chain_update(self.0).chain_update(data).finalize().into()
+    }
+}
+
+impl HmacKey for ResetKey {
+    fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
+        signature_out.copy_from_slice(&self.tag(data));
+    }
+
+    fn signature_len(&self) -> usize {
+        64
+    }
+
+    fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
+        if self.tag(data) == signature { Ok(()) } else { Err(CryptoError) }
+    }
+}
+
+struct RandomIds;
+
+impl ConnectionIdGenerator for RandomIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        ConnectionId::new(&rand::random::<[u8; CONNECTION_ID_BYTES]>())
+    }
+
+    fn cid_len(&self) -> usize {
+        CONNECTION_ID_BYTES
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
