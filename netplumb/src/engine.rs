@@ -11,33 +11,26 @@
 //! either can crash or be upgraded without interrupting connections. The agent's DNS sockets survive in the same way.
 
 mod channel;
-mod checksum;
 mod client;
 mod event_loop;
 #[cfg(test)]
 mod fixtures;
-mod gro;
 #[cfg(test)]
 mod key_tests;
-mod keys;
 mod optional_fds;
 mod output;
 mod output_queue;
-mod packet;
-mod peer;
+pub(crate) mod packets;
 pub mod privileges;
 mod protocol;
-mod segments;
 mod server;
-mod session;
 #[cfg(test)]
 mod tests;
 mod thread;
 mod tun;
-mod tunnels;
 mod uapi;
 mod udp;
-mod vnet;
+pub(crate) mod wireguard;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,18 +44,18 @@ use tokio::time::Instant;
 
 pub use self::client::{EngineClient, EngineStatus};
 use self::event_loop::{ActiveInterface, InterfaceTable};
+pub(crate) use self::packets::segments::SEGMENTS_MAX;
 pub use self::protocol::PeerConfig;
 use self::protocol::{OLDEST_VERSION, VERSION};
-pub(crate) use self::segments::SEGMENTS_MAX;
 pub use self::server::EngineServer;
 use self::thread::EngineThread;
 use self::tun::Tun;
 pub use self::tun::{Framing, netns_of, open_tun};
-use self::tunnels::Tunnels;
 pub use self::uapi::DIRECTORY as UAPI_DIRECTORY;
 use self::udp::WireguardSocket;
 pub use self::udp::open_udp;
-use crate::state::{AllowedIps, InterfaceConfig, PrivateKey, PublicKey};
+use self::wireguard::tunnels::Tunnels;
+use crate::model::state::{AllowedIps, InterfaceConfig, PrivateKey, PublicKey};
 
 /// A WireGuard interface with its descriptors.
 #[derive(Debug, Clone)]

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use crate::engine::EngineError;
-use crate::nft::NftError;
 
 /// Why a kernel operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -126,6 +125,31 @@ impl Error {
             _ => Error::Netlink { what, source },
         }
     }
+}
+
+/// Why the firewall rules could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum NftError {
+    /// The kernel lacks nf_tables, or an expression that the rules need.
+    #[error("the kernel does not support nf_tables ({0}): load the module nf_tables, or set `unguarded`")]
+    Unsupported(io::Error),
+    /// The kernel cannot store this member id or interface name.
+    #[error("invalid name {0:?}: a member id must be 1 to 100 bytes long, and an interface name 1 to 15")]
+    Name(String),
+    /// The kernel allows neither way of redirecting DNS queries in this namespace.
+    #[error(
+        "the container has its own user namespace, so its DNS queries need NAT with conntrack zones, which the kernel \
+         does not provide ({0}): load the modules nft_ct, nft_nat and nft_chain_nat on the host"
+    )]
+    NoNat(io::Error),
+    /// Any other kernel error.
+    #[error("failed to {action}: {source}; check that the agent has CAP_NET_ADMIN in this network namespace")]
+    Kernel {
+        /// The operation.
+        action: &'static str,
+        /// The kernel's error.
+        source: io::Error,
+    },
 }
 
 impl From<NftError> for Error {

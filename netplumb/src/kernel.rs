@@ -11,9 +11,9 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::error::Error;
-use crate::observed::{Observed, ObservedMember};
-use crate::op::Op;
-use crate::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
+use crate::model::observed::{Observed, ObservedMember};
+use crate::model::op::Op;
+use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 
 /// A host's kernel.
 pub trait Kernel: Send + Sync + 'static {

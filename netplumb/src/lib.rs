@@ -5,28 +5,26 @@
 //! [`reconciler::Reconciler`] changes the kernel until it matches the desired state. This crate knows nothing about
 //! gossip.
 
-mod dump;
 pub mod engine;
 pub mod error;
 pub mod kernel;
-pub mod memory;
-pub mod netlink;
-pub mod netns;
+mod linux;
+mod model;
 mod netns_owner;
-pub mod nft;
-pub mod observed;
-pub mod op;
 pub mod plan;
 pub mod reconciler;
-pub mod state;
-pub mod traffic;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use error::Error;
 pub use kernel::{
     Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
     Traffic,
 };
-pub use memory::MemoryKernel;
-pub use netlink::probe::{Feature, probe_features};
-pub use netlink::{Backend, NetlinkKernel};
+pub use linux::netlink::probe::{Feature, probe_features};
+pub use linux::netlink::{Backend, NetlinkKernel};
+pub use linux::{netlink, netns, nft, traffic};
+pub use model::{observed, op, state};
 pub use reconciler::{Reconciler, Report};
+#[cfg(feature = "testing")]
+pub use testing::MemoryKernel;

@@ -16,7 +16,7 @@ mod tests;
 
 pub use crate::plan::diff::diff;
 
-use crate::op::Op;
+use crate::model::op::Op;
 
 /// Which objects of remote members may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

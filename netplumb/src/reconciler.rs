@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::kernel::{Kernel, Location};
-use crate::observed::{Observed, ObservedNetwork};
-use crate::op::Op;
+use crate::model::observed::{Observed, ObservedNetwork};
+use crate::model::op::Op;
+use crate::model::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 use crate::plan::{Plan, Prune, diff};
-use crate::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 
 /// An audit checks members until it has compared this many peers, which takes about 10 ms.
 const AUDIT_PEERS: usize = 1000;

@@ -25,7 +25,7 @@ use self::inventory::{InterfaceRecord, Inventory};
 use super::optional_fds::OptionalFds;
 use super::protocol::{Reply, Request};
 use super::{EngineError, Interface, InterfaceState, PeerConfig, uapi};
-use crate::state::{PrivateKey, PublicKey};
+use crate::model::state::{PrivateKey, PublicKey};
 
 /// How long a call waits for a new engine. Short, because the call may block the agent's event loop.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);

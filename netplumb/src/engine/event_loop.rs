@@ -14,12 +14,12 @@ use tokio::time::Instant;
 
 use super::output::{BUFFER_BYTES, Context};
 use super::output_queue::{OutputBuffers, OutputQueue};
-use super::segments::{PADDING, Segments};
+use super::packets::segments::{PADDING, Segments};
 use super::tun::{ReadOutcome, Tun};
-use super::tunnels::Tunnels;
 use super::udp::{ReceivedBatch, WireguardSocket};
+use super::wireguard::tunnels::Tunnels;
 use super::{EngineError, Interface, InterfaceState, PeerConfig};
-use crate::state::{PrivateKey, PublicKey};
+use crate::model::state::{PrivateKey, PublicKey};
 
 /// Maximum reads from one descriptor before others get their turn: about a millisecond of work.
 const READS_MAX: usize = 64;

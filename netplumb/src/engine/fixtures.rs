@@ -7,12 +7,12 @@ use boringtun::x25519::{self, StaticSecret};
 use tokio::time::Instant;
 
 use super::output::{BUFFER_BYTES, Context, Output};
-use super::packet::tests::packet4;
-use super::segments::{PADDING, Segments};
-use super::tunnels::Tunnels;
-use super::vnet::VnetHeader;
+use super::packets::packet::tests::packet4;
+use super::packets::segments::{PADDING, Segments};
+use super::packets::vnet::VnetHeader;
+use super::wireguard::tunnels::Tunnels;
 use super::{Counters, PeerConfig};
-use crate::state::{InterfaceConfig, PrivateKey, PublicKey};
+use crate::model::state::{InterfaceConfig, PrivateKey, PublicKey};
 
 /// An interface and its output.
 pub(super) struct TestHost {

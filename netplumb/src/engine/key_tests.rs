@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 
 use super::fixtures::*;
-use super::packet::tests::packet4;
-use crate::state::{PrivateKey, PublicKey};
+use super::packets::packet::tests::packet4;
+use crate::model::state::{PrivateKey, PublicKey};
 
 const INITIATION: u8 = 1;
 

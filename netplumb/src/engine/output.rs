@@ -5,11 +5,11 @@ use std::net::SocketAddrV4;
 use tokio::time::Instant;
 
 /// Buffer size for the largest packet plus WireGuard's 32 bytes of overhead. boringtun panics if a buffer is too small.
-pub(super) const BUFFER_BYTES: usize = 65_536 + 64;
+pub(crate) const BUFFER_BYTES: usize = 65_536 + 64;
 
 /// Receives the output of one event. Output is produced in place, without a copy: ask for a buffer, write to
 /// it, then commit the bytes that were written.
-pub(super) trait Output {
+pub(crate) trait Output {
     /// Buffer for the next message, at least [`BUFFER_BYTES`] long.
     fn message_buffer(&mut self) -> &mut [u8];
     /// Sends the first `length` bytes of the message buffer to a peer.
@@ -21,7 +21,7 @@ pub(super) trait Output {
 }
 
 /// The current time and the output of the event that is being handled.
-pub(super) struct Context<'a> {
-    pub(super) now: Instant,
-    pub(super) output: &'a mut dyn Output,
+pub(crate) struct Context<'a> {
+    pub(crate) now: Instant,
+    pub(crate) output: &'a mut dyn Output,
 }

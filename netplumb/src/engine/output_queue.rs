@@ -5,8 +5,8 @@ use std::net::SocketAddrV4;
 
 use tokio::time::Instant;
 
-use super::gro::GroBatches;
 use super::output::{BUFFER_BYTES, Output};
+use super::packets::gro::GroBatches;
 use super::tun::Tun;
 use super::udp::{GsoBatch, WireguardSocket};
 

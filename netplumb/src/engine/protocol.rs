@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{EngineError, InterfaceState};
-use crate::state::{AllowedIps, InterfaceConfig, PrivateKey, PublicKey, private_key};
+use crate::model::state::{AllowedIps, InterfaceConfig, PrivateKey, PublicKey, private_key};
 
 /// Protocol version of this build. Version 4 adds [`Request::SetKey`] and [`Request::ReplacePeers`] to version
 /// 3.

@@ -22,8 +22,8 @@ use super::channel::{Channel, unix_socket};
 use super::optional_fds::OptionalFds;
 use super::protocol::{self, HELLO_BYTES, Reply, Request, VERSION};
 use super::{Engine, EngineError, Interface, PeerConfig, uapi};
+use crate::model::state::InterfaceConfig;
 use crate::netns_owner;
-use crate::state::InterfaceConfig;
 
 /// How long to keep stored descriptors while no agent is connected. During an agent restart, DNS queries queue in these
 /// sockets. Once the sockets are closed, queries go to the container's other name servers. That must happen before

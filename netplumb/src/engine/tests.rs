@@ -1,4 +1,4 @@
-//! Handshakes, sessions and limits of [`super::tunnels::Tunnels`].
+//! Handshakes, sessions and limits of [`super::wireguard::tunnels::Tunnels`].
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::PeerConfig;
 use super::fixtures::*;
-use crate::state::{AllowedIps, PublicKey};
+use crate::model::state::{AllowedIps, PublicKey};
 
 const INITIATION: u8 = 1;
 const COOKIE: u8 = 3;
@@ -340,7 +340,11 @@ fn peers_without_traffic_have_no_session() {
         a.act(|tunnels, cx| tunnels.set_peer(&peer, cx));
     }
     assert!(!a.tunnels.has_live_peers() && a.tunnels.retry_due().is_none());
-    assert!(size_of::<super::peer::PeerTunnel>() <= 120, "{}", size_of::<super::peer::PeerTunnel>());
+    assert!(
+        size_of::<super::wireguard::peer::PeerTunnel>() <= 120,
+        "{}",
+        size_of::<super::wireguard::peer::PeerTunnel>()
+    );
 }
 
 proptest! {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::gro::TunOffloads;
-use super::vnet::{HEADER_BYTES, VnetHeader};
+use super::packets::gro::TunOffloads;
+use super::packets::vnet::{HEADER_BYTES, VnetHeader};
 
 /// Offloads we support for packets from this host: completing checksums and splitting TCP packets.
 const OFFLOADS: c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;

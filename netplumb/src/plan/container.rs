@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use crate::state::{Guard, GuardRules, IPV6_MTU_MIN, Member};
+use crate::model::state::{Guard, GuardRules, IPV6_MTU_MIN, Member};
 
 /// The desired objects in the container.
 pub(super) struct DesiredContainer {

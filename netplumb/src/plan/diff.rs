@@ -5,18 +5,18 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
-use crate::observed::{
+use crate::model::observed::{
     Bridge, BridgePort, Observed, ObservedBinding, ObservedContainer, ObservedFabric, ObservedInterface,
     ObservedMember, ObservedNetwork, PeerTable, PortFlags, Vxlan, port_name,
 };
-use crate::op::{BindingChange, ContainerChange, FabricChange, Op};
-use crate::plan::container::DesiredContainer;
-use crate::plan::peers::{self, PeerChanges};
-use crate::plan::{Plan, Prune};
-use crate::state::{
+use crate::model::op::{BindingChange, ContainerChange, FabricChange, Op};
+use crate::model::state::{
     Desired, Fabric, InterfaceConfig, InterfaceRef, Mac, Member, Network, OwnedMember, OwnedObjects, Peer,
     Vtep,
 };
+use crate::plan::container::DesiredContainer;
+use crate::plan::peers::{self, PeerChanges};
+use crate::plan::{Plan, Prune};
 
 /// Maximum number of entries or peers in one op. Keeps each op short.
 const CHUNK: usize = 256;

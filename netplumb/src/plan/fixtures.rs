@@ -7,9 +7,9 @@ use ipnet::IpNet;
 use proptest::prelude::*;
 
 use super::{Plan, Prune, diff};
-use crate::observed::{Observed, ObservedInterface, ObservedPeer, port_name};
-use crate::op::Op;
-use crate::state::{
+use crate::model::observed::{Observed, ObservedInterface, ObservedPeer, port_name};
+use crate::model::op::Op;
+use crate::model::state::{
     Desired, Fabric, Guard, InterfaceRef, Mac, Member, NetnsRef, Network, OwnedMember, OwnedObjects, Peer,
     PrivateKey, PublicKey, SmallSet, Vtep,
 };
@@ -257,6 +257,6 @@ pub(crate) fn one_network(network: Network) -> Desired {
     Desired { networks: BTreeMap::from([(NETWORKS[0].to_owned(), network.into())]) }
 }
 
-pub(crate) fn first_container(kernel: &MemoryKernel) -> crate::observed::ObservedContainer {
+pub(crate) fn first_container(kernel: &MemoryKernel) -> crate::model::observed::ObservedContainer {
     kernel.state().networks[NETWORKS[0]].members[&member_id(0)].container.clone().unwrap()
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::observed::{ObservedBinding, ObservedPeer, PeerTable};
-use crate::state::{Member, Network, Peer, PublicKey};
+use crate::model::observed::{ObservedBinding, ObservedPeer, PeerTable};
+use crate::model::state::{Member, Network, Peer, PublicKey};
 
 /// How an interface's peers differ from the desired ones.
 pub(super) struct PeerChanges {

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::fixtures::*;
 use super::{Prune, diff};
 use crate::Kernel;
-use crate::observed::port_name;
-use crate::op::{BindingChange, ContainerChange, FabricChange, Op};
-use crate::state::Desired;
+use crate::model::observed::port_name;
+use crate::model::op::{BindingChange, ContainerChange, FabricChange, Op};
+use crate::model::state::Desired;
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]

@@ -2,9 +2,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::Error;
-use crate::memory::MemoryKernel;
-use crate::op::ContainerChange;
+use crate::model::op::ContainerChange;
 use crate::plan::fixtures::*;
+use crate::testing::MemoryKernel;
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
@@ -160,14 +160,14 @@ fn in_a_large_network_an_audit_checks_every_guard_and_the_peers_of_one_member() 
         (network.members[&member_id(0)].clone(), network.peers.values().next().unwrap().clone());
     network.members.insert(
         member_id(1),
-        crate::state::Member { netns: netns(0, 1), mac: crate::state::Mac([2; 6]), ..first },
+        crate::model::state::Member { netns: netns(0, 1), mac: crate::model::state::Mac([2; 6]), ..first },
     );
     network.peers.extend((0..1000_u16).map(u16::to_be_bytes).map(|[high, low]| {
         let address = std::net::Ipv4Addr::new(10, 241, high, low);
         let (endpoint, allowed_ips) = (std::net::SocketAddrV4::new(address, 1), [address.into()].into());
         (
             PublicKey(std::array::from_fn(|at| [high, low, 7][at.min(2)])),
-            crate::state::Peer { endpoint, allowed_ips, ..peer.clone() },
+            crate::model::state::Peer { endpoint, allowed_ips, ..peer.clone() },
         )
     }));
     let (kernel, desired, mut owned) = (kernel(), one_network(network), all_owned());
@@ -178,7 +178,7 @@ fn in_a_large_network_an_audit_checks_every_guard_and_the_peers_of_one_member() 
         .for_each(|members| members.retain(|id, _| [0, 1].map(member_id).contains(id)));
     let mut reconciler = Reconciler::new(kernel.clone());
     assert!(block_on(reconciler.reconcile(&desired, &owned, Prune::All)).is_clean());
-    let mut repaired_after = |damage: fn(&mut crate::observed::ObservedContainer)| {
+    let mut repaired_after = |damage: fn(&mut crate::model::observed::ObservedContainer)| {
         kernel.edit(|state| {
             let members = state.networks.values_mut().flat_map(|network| network.members.values_mut());
             members.filter_map(|member| member.container.as_mut()).for_each(damage);

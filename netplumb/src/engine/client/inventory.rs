@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::super::optional_fds::OptionalFds;
 use super::super::protocol::{Reply, Request};
 use super::super::{EngineError, Interface, PeerConfig};
-use crate::observed::{ObservedPeer, PeerTable};
-use crate::state::PublicKey;
+use crate::model::observed::{ObservedPeer, PeerTable};
+use crate::model::state::PublicKey;
 
 /// All interfaces and stored descriptors.
 #[derive(Default)]

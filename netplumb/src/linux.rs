@@ -1,0 +1,7 @@
+//! The real kernel: netlink, namespaces, nftables and packet capture.
+
+pub(crate) mod dump;
+pub mod netlink;
+pub mod netns;
+pub mod nft;
+pub mod traffic;

@@ -1,0 +1,332 @@
+//! The kernel of this host, over netlink.
+//!
+//! A netlink socket belongs to the namespace it was opened in. Sockets of the agent's own namespaces are kept
+//! open. Sockets in containers are closed after each operation, because they would keep the namespace alive.
+
+mod apply;
+mod container;
+mod echo;
+mod link;
+mod neighbour;
+mod observe;
+pub mod port_probe;
+pub(crate) mod probe;
+mod route;
+mod search;
+mod socket;
+mod underlay;
+mod watch;
+mod wireguard;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub use underlay::{
+    default_address, delivery_error, host_addresses, host_routes, is_reachable, source_address, underlay_mtu,
+};
+
+use self::socket::Rtnl;
+use self::watch::NamespaceWatch;
+use self::wireguard::Wireguard;
+use super::netns::{self, Namespaces};
+use super::nft;
+use crate::engine::EngineClient;
+use crate::error::Error;
+use crate::kernel::{
+    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
+    Traffic,
+};
+use crate::model::observed::{Observed, ObservedMember};
+use crate::model::op::Op;
+use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PublicKey};
+
+/// Which WireGuard implementation to use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    /// The kernel's if available, otherwise the engine.
+    Auto,
+    /// The kernel's WireGuard.
+    Kernel,
+    /// The engine ([`crate::engine`]).
+    Userspace,
+}
+
+/// The kernel of this host. Clones share their state.
+#[derive(Clone)]
+pub struct NetlinkKernel(Arc<Host>);
+
+struct Host {
+    namespaces: Namespaces,
+    /// A socket in the host's namespace.
+    underlay: Mutex<Rtnl>,
+    /// Sockets in the agent's own namespaces, by name, with the namespace's inode. The open socket keeps the
+    /// inode from being reused.
+    sockets: Mutex<BTreeMap<String, (u64, Rtnl)>>,
+    /// Reports changes in the namespaces of owned objects.
+    watch: NamespaceWatch,
+    wireguard: Wireguard,
+    /// The last decoded guard of each member, with the fingerprint that its table had.
+    guards: Mutex<BTreeMap<String, ([u8; 32], GuardRules)>>,
+    cookie: u64,
+    /// Whether firewall rules can be installed. Cached, because checking requires an nf_tables transaction.
+    nf_tables: bool,
+}
+
+impl NetlinkKernel {
+    /// Uses the calling thread's namespace as the host's, and keeps the agent's own namespaces as mounts in
+    /// `<run_dir>/netns/`. `engine` runs WireGuard if the kernel does not. If the kernel does, the engine's interfaces
+    /// are removed.
+    ///
+    /// Errors: [`Error::NoWireguard`] for [`Backend::Kernel`] on a kernel without WireGuard, and failures to
+    /// open a socket.
+    pub fn new(
+        run_dir: impl Into<PathBuf>,
+        backend: Backend,
+        engine: Arc<EngineClient>,
+    ) -> Result<NetlinkKernel, Error> {
+        let failed = |error| Error::kernel("inspect the host's network namespace", error);
+        let wireguard = match (backend, backend != Backend::Userspace && wireguard::kernel_has_wireguard()) {
+            (Backend::Kernel, false) => return Err(Error::NoWireguard),
+            (Backend::Kernel | Backend::Auto, true) => {
+                // Remove any interfaces left over from the userspace backend, to free their UDP ports.
+                engine.retain(&BTreeSet::new());
+                Wireguard::Kernel
+            }
+            (Backend::Userspace, _) | (Backend::Auto, false) => Wireguard::Userspace(engine),
+        };
+        Ok(NetlinkKernel(Arc::new(Host {
+            namespaces: Namespaces::new(&run_dir.into()),
+            underlay: Mutex::new(Rtnl::open().map_err(failed)?),
+            sockets: Mutex::default(),
+            watch: NamespaceWatch::open(),
+            wireguard,
+            guards: Mutex::default(),
+            cookie: netns::cookie().map_err(failed)?,
+            nf_tables: nft::is_supported(),
+        })))
+    }
+
+    /// Whether WireGuard runs in the kernel rather than in the engine.
+    pub fn uses_kernel_wireguard(&self) -> bool {
+        matches!(self.0.wireguard, Wireguard::Kernel)
+    }
+
+    /// Runs `work` on a blocking thread, because netlink calls may wait for the machine-wide RTNL lock.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Host) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let host = self.0.clone();
+        match tokio::task::spawn_blocking(move || netns::batch(|| work(&host))).await {
+            Ok(result) => result.map_err(|error| Error::kernel("start a thread", error))?,
+            Err(error) => match error.try_into_panic() {
+                Ok(panic) => std::panic::resume_unwind(panic),
+                Err(error) => Err(Error::kernel(
+                    "finish an operation while the agent is shutting down",
+                    io::Error::other(error),
+                )),
+            },
+        }
+    }
+}
+
+impl Kernel for NetlinkKernel {
+    async fn preflight(&self) -> Vec<Problem> {
+        let found = self
+            .blocking(|host| Ok(probe::problems(&host.namespaces, &host.wireguard, host.nf_tables)))
+            .await;
+        found.unwrap_or_else(|error| vec![Problem { message: error.to_string(), fatal: true }])
+    }
+
+    async fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
+        self.blocking(move |host| host.underlay_mtu(address)).await
+    }
+
+    async fn host_routes(&self) -> Result<Vec<ipnet::Ipv4Net>, Error> {
+        self.blocking(|host| underlay::routes_at(&mut lock(&host.underlay))).await
+    }
+
+    async fn underlay_changed(&self) {
+        self.0.watch.underlay_changed().await
+    }
+
+    async fn inspect_container(&self, source: &NetnsSource) -> Result<Container, Error> {
+        let source = source.clone();
+        self.blocking(move |host| probe::identify(&source, host.cookie, host.nf_tables)).await
+    }
+
+    async fn netns_exists(&self, netns: &NetnsRef, inode: u64) -> bool {
+        fs::metadata(&netns.path).is_ok_and(|found| found.ino() == inode)
+    }
+
+    async fn remove_orphans(&self, owned: &OwnedObjects) -> Result<(), Error> {
+        let owned = owned.clone();
+        self.blocking(move |host| host.remove_orphans(&owned)).await
+    }
+
+    async fn clean_container(&self, netns: &NetnsRef) -> Result<(), Error> {
+        let netns = netns.clone();
+        self.blocking(move |_| netns.enter(container::remove_leftovers)?).await
+    }
+
+    async fn find_interfaces(&self, members: &BTreeMap<String, PublicKey>) -> Vec<FoundInterface> {
+        let members = members.clone();
+        let found = self.blocking(move |host| Ok(search::find(&host.wireguard, &members))).await;
+        found.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to search containers for interfaces");
+            Vec::new()
+        })
+    }
+
+    async fn observe(&self, owned: &OwnedObjects) -> Result<Observed, Error> {
+        let owned = owned.clone();
+        self.blocking(move |host| host.observe(&owned)).await
+    }
+
+    async fn observe_members(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> Result<BTreeMap<String, ObservedMember>, Error> {
+        let members = members.clone();
+        self.blocking(move |host| host.observe_members(&members)).await
+    }
+
+    async fn observe_guards(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeMap<String, GuardRules> {
+        let members = members.clone();
+        let observe = move |host: &Host| {
+            let guard = |(id, member): (String, OwnedMember)| {
+                let rules = member.interface.netns.enter(|| host.observe_guard(&id)).ok()??;
+                Some((id, rules))
+            };
+            Ok(members.into_iter().filter_map(guard).collect())
+        };
+        self.blocking(observe).await.unwrap_or_default()
+    }
+
+    async fn apply(&self, op: &Op) -> Result<(), Error> {
+        self.apply_all(std::slice::from_ref(op)).await.pop().unwrap_or(Ok(()))
+    }
+
+    async fn apply_all(&self, ops: &[Op]) -> Vec<Result<(), Error>> {
+        let ops = ops.to_vec();
+        let done = self.blocking(move |host| Ok(host.apply_all(&ops))).await;
+        done.unwrap_or_else(|error| vec![Err(error)])
+    }
+
+    async fn watch(&self, owned: &OwnedObjects) {
+        let owned = owned.clone();
+        let watched = self.blocking(move |host| {
+            host.watch.follow(&host.locations(&owned), &host.underlay);
+            Ok(())
+        });
+        // Only fails while the agent is shutting down.
+        let _ = watched.await;
+    }
+
+    async fn changed(&self) -> BTreeSet<Location> {
+        self.0.watch.changed().await
+    }
+
+    async fn traffic(&self, owned: &OwnedObjects) -> Vec<Traffic> {
+        let owned = owned.clone();
+        self.blocking(move |host| Ok(host.traffic(&owned))).await.unwrap_or_default()
+    }
+
+    async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
+        let request = request.clone();
+        self.blocking(move |host| host.echo(&request)).await
+    }
+
+    async fn echo_requests_received(&self, member: &str) -> Result<u64, Error> {
+        let name = binding_name(member);
+        let failed = |error| Error::kernel("count received echo requests", error);
+        self.blocking(move |host| {
+            let binding = host.open_namespace(&name)?;
+            netns::enter(binding.as_fd(), echo::requests_received).and_then(|count| count).map_err(failed)
+        })
+        .await
+    }
+}
+
+impl Host {
+    fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
+        underlay::mtu_at(&mut lock(&self.underlay), address)
+    }
+
+    /// Reads a member's guard in the calling thread's namespace. Decodes it only if the table has changed.
+    fn observe_guard(&self, member: &str) -> Option<GuardRules> {
+        let fingerprint = nft::fingerprint().ok()?;
+        if let Some((_, rules)) = lock(&self.guards).get(member).filter(|(last, _)| *last == fingerprint) {
+            return Some(rules.clone());
+        }
+        let rules = nft::observe().ok()?.remove(member)?;
+        if nft::fingerprint().ok()? == fingerprint {
+            lock(&self.guards).insert(member.to_owned(), (fingerprint, rules.clone()));
+        }
+        Some(rules)
+    }
+
+    fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
+        let ping = || echo::echo(request.destination, request.packet_bytes, request.timeout);
+        let answered = match &request.source {
+            EchoSource::Binding(member) => {
+                let binding = self.open_namespace(&binding_name(member))?;
+                netns::enter(binding.as_fd(), ping).and_then(|answered| answered)
+            }
+            EchoSource::Container(netns) => netns.enter(ping)?,
+        };
+        answered.map_err(|error| Error::kernel("send an ICMP echo request", error))
+    }
+
+    /// Runs `work` with the socket of the agent's namespace `name`.
+    fn with_socket<T>(
+        &self,
+        name: &str,
+        what: &str,
+        work: impl FnOnce(&mut Rtnl) -> io::Result<T>,
+    ) -> Result<T, Error> {
+        let failed = |error| Error::kernel(format!("{what} in {name}"), error);
+        let netns = self.open_namespace(name)?;
+        let inode = rustix::fs::fstat(&netns).map_err(|error| failed(error.into()))?.st_ino;
+        // Take the socket out of the map while it is in use, so that other namespaces need not wait for the lock.
+        let kept = lock(&self.sockets).remove(name).filter(|(of, _)| *of == inode);
+        let mut rtnl = match kept {
+            Some((_, rtnl)) => rtnl,
+            None => netns::enter(netns.as_fd(), Rtnl::open).and_then(|opened| opened).map_err(failed)?,
+        };
+        let done = work(&mut rtnl).map_err(failed)?;
+        lock(&self.sockets).insert(name.to_owned(), (inode, rtnl));
+        Ok(done)
+    }
+
+    /// Caches a socket for the agent's namespace `name`.
+    fn keep_socket(&self, name: &str, netns: BorrowedFd<'_>, rtnl: Rtnl) -> Result<(), Error> {
+        let failed = |error: rustix::io::Errno| Error::kernel(format!("inspect {name}"), error.into());
+        let inode = rustix::fs::fstat(netns).map_err(failed)?.st_ino;
+        lock(&self.sockets).insert(name.to_owned(), (inode, rtnl));
+        Ok(())
+    }
+
+    fn open_namespace(&self, name: &str) -> Result<std::os::fd::OwnedFd, Error> {
+        let netns = self.namespaces.open(name)?;
+        netns.ok_or_else(|| Error::Missing { what: format!("network namespace {name}") })
+    }
+}
+
+fn fabric_name(network: &str) -> String {
+    format!("net-{network}")
+}
+
+fn binding_name(member: &str) -> String {
+    format!("bind-{member}")
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,147 @@
+//! Reads the state and traffic of owned objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::link::{BRIDGE, ETHERNET, LOOPBACK, VXLAN};
+use super::socket::Rtnl;
+use super::{Host, binding_name, fabric_name};
+use crate::error::Error;
+use crate::kernel::{Location, Traffic};
+use crate::linux::netns;
+use crate::model::observed::{
+    Bridge, Ethernet, Observed, ObservedBinding, ObservedFabric, ObservedMember, ObservedNetwork, Vxlan,
+};
+use crate::model::state::{Mac, OwnedMember, OwnedObjects, Vtep};
+
+impl Host {
+    pub(super) fn observe(&self, owned: &OwnedObjects) -> Result<Observed, Error> {
+        let mut observed = Observed::default();
+        for (name, owned_members) in &owned.networks {
+            let mut network = ObservedNetwork { fabric: self.observe_fabric(name)?, ..Default::default() };
+            network.members = self.observe_members(owned_members)?;
+            observed.networks.insert(name.clone(), network);
+        }
+        Ok(observed)
+    }
+
+    pub(super) fn observe_members(
+        &self,
+        owned_members: &BTreeMap<String, OwnedMember>,
+    ) -> Result<BTreeMap<String, ObservedMember>, Error> {
+        let member =
+            |(id, owned_member): (&String, &OwnedMember)| -> Result<(String, ObservedMember), Error> {
+                let container = super::container::observe(
+                    &self.wireguard,
+                    id,
+                    &owned_member.interface,
+                    &owned_member.other_prefixes,
+                )?;
+                Ok((id.clone(), ObservedMember { binding: self.observe_binding(id)?, container }))
+            };
+        owned_members.iter().map(member).collect()
+    }
+
+    fn observe_fabric(&self, network: &str) -> Result<Option<ObservedFabric>, Error> {
+        let name = fabric_name(network);
+        let Some(sysctls_ok) = self.sysctls_ok(&name)? else { return Ok(None) };
+        let read = |rtnl: &mut Rtnl| -> io::Result<ObservedFabric> {
+            let mut links = rtnl.links()?;
+            let bridge = links.remove(BRIDGE);
+            let index = bridge.as_ref().map(|bridge| bridge.index);
+            let vxlan = links.remove(VXLAN);
+            let (device, port) =
+                vxlan.as_ref().map_or((0, 0), |link| (link.index, link.vxlan.map_or(0, |vxlan| vxlan.port)));
+            let table = rtnl.fdb(device, port)?;
+            let alias = links.remove(LOOPBACK).map(|lo| lo.alias).unwrap_or_default();
+            let names: BTreeMap<u32, &String> = links.values().map(|link| (link.index, &link.name)).collect();
+            let named = |(mac, port): (Mac, u32)| Some((mac, (*names.get(&port)?).clone()));
+            Ok(ObservedFabric {
+                alias,
+                sysctls_ok,
+                bridge: bridge.map(|link| Bridge { mtu: link.mtu, up: link.up, snooping: link.snooping }),
+                vxlan: vxlan.and_then(|link| {
+                    let is = link.vxlan?;
+                    let local = Vtep { address: is.local?, port: is.port };
+                    Some(Vxlan { vni: is.vni, local, learning: is.learning, port: link.port(index) })
+                }),
+                fdb: table.remote,
+                local_fdb: table.local.into_iter().filter_map(named).collect(),
+                ports: links.values().map(|link| (link.name.clone(), link.port(index))).collect(),
+            })
+        };
+        self.with_socket(&name, "observe", read).map(Some)
+    }
+
+    fn observe_binding(&self, member: &str) -> Result<Option<ObservedBinding>, Error> {
+        let name = binding_name(member);
+        let Some(sysctls_ok) = self.sysctls_ok(&name)? else { return Ok(None) };
+        let read = |rtnl: &mut Rtnl| -> io::Result<ObservedBinding> {
+            let mut links = rtnl.links()?;
+            let alias = links.remove(LOOPBACK).map(|lo| lo.alias).unwrap_or_default();
+            let mut binding = ObservedBinding { alias, sysctls_ok, ..ObservedBinding::default() };
+            let Some(link) = links.remove(ETHERNET) else { return Ok(binding) };
+            let addresses = rtnl.addresses()?.into_iter().filter_map(|(index, address)| match address {
+                IpNet::V4(address) if index == link.index => Some(address),
+                _ => None,
+            });
+            binding.ethernet = Some(Ethernet {
+                mac: link.mac.unwrap_or(Mac([0; 6])),
+                mtu: link.mtu,
+                up: link.up,
+                addresses: addresses.collect(),
+            });
+            binding.neighbours = rtnl.neighbours(link.index)?;
+            Ok(binding)
+        };
+        self.with_socket(&name, "observe", read).map(Some)
+    }
+
+    /// Whether all sysctls are set. None if the namespace does not exist.
+    fn sysctls_ok(&self, name: &str) -> Result<Option<bool>, Error> {
+        let Some(netns) = self.namespaces.open(name)? else { return Ok(None) };
+        let sysctls_ok = netns::enter(netns.as_fd(), netns::has_sysctls);
+        sysctls_ok.map(Some).map_err(|error| Error::kernel(format!("enter {name}"), error))
+    }
+
+    pub(super) fn traffic(&self, owned: &OwnedObjects) -> Vec<Traffic> {
+        let mut traffic = Vec::new();
+        for (network, owned_members) in &owned.networks {
+            for (member, owned_member) in owned_members {
+                let exchanged = self.wireguard.traffic(member, &owned_member.interface).into_iter();
+                let (network, member) = (Arc::<str>::from(&**network), Arc::<str>::from(&**member));
+                traffic.extend(exchanged.map(|is| Traffic {
+                    network: network.clone(),
+                    member: member.clone(),
+                    peer: is.peer,
+                    last_handshake: is.handshake,
+                    received: is.received,
+                    sent: is.sent,
+                }));
+            }
+        }
+        traffic
+    }
+
+    /// The network and member that each namespace belongs to, by path.
+    pub(super) fn locations(&self, owned: &OwnedObjects) -> BTreeMap<OsString, BTreeSet<Location>> {
+        let mut locations: BTreeMap<OsString, BTreeSet<Location>> = BTreeMap::new();
+        let directory = &self.namespaces.directory;
+        for (network, owned_members) in &owned.networks {
+            let location =
+                |member: Option<&String>| Location { network: network.clone(), member: member.cloned() };
+            locations.entry(directory.join(fabric_name(network)).into()).or_default().insert(location(None));
+            for (id, owned_member) in owned_members {
+                for path in [directory.join(binding_name(id)), owned_member.interface.netns.path.clone()] {
+                    locations.entry(path.into()).or_default().insert(location(Some(id)));
+                }
+            }
+        }
+        locations
+    }
+}

@@ -1,0 +1,257 @@
+//! Watches many namespaces for changes with a single socket (NETLINK_LISTEN_ALL_NSID, netlink(7)).
+//!
+//! The socket is in the host's namespace. It receives the messages of every namespace that has an id there
+//! (RTM_NEWNSID). Unlike a socket, the id does not keep a container's namespace alive. Messages only indicate which
+//! namespace to observe again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Mutex, OnceLock};
+
+use netlink_packet_core::NetlinkMessage;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
+use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::{Socket, SocketAddr};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
+
+use super::lock;
+use super::socket::{Rtnl, set_option};
+use crate::kernel::Location;
+use crate::linux::dump::{HEADER_BYTES, kind, messages};
+use crate::linux::netns;
+
+/// The multicast groups to subscribe to: links, FDB entries, addresses, routes and namespace ids (linux/rtnetlink.h).
+const GROUPS: u32 = (libc::RTMGRP_LINK
+    | libc::RTMGRP_NEIGH
+    | libc::RTMGRP_IPV4_IFADDR
+    | libc::RTMGRP_IPV4_ROUTE
+    | libc::RTMGRP_IPV6_IFADDR
+    | libc::RTMGRP_IPV6_ROUTE) as u32
+    | 1 << (libc::RTNLGRP_NSID - 1);
+/// Size of the receive buffer, enough for a burst of messages. If it overflows, all namespaces count as changed.
+const BUFFER_BYTES: usize = 4 << 20;
+
+/// The socket and the namespaces it watches.
+pub(crate) struct NamespaceWatch {
+    socket: Option<Socket>,
+    ready: OnceLock<Option<AsyncFd<OwnedFd>>>,
+    /// By path. Paths are stored as strings, which compare much faster.
+    watched: Mutex<BTreeMap<OsString, WatchedNetns>>,
+    /// Notified when a link, address or route in the host's own namespace changes.
+    underlay: Notify,
+}
+
+/// A watched namespace.
+struct WatchedNetns {
+    inode: u64,
+    nsid: i32,
+    locations: BTreeSet<Location>,
+}
+
+impl NamespaceWatch {
+    /// Opens the socket, without watching any namespace yet. If that fails, only audits find changes.
+    pub(crate) fn open() -> NamespaceWatch {
+        let socket = open_socket().inspect_err(|error| {
+            tracing::warn!(%error, "cannot watch namespaces: only audits will find changes by other programs");
+        });
+        let underlay = Notify::new();
+        NamespaceWatch { socket: socket.ok(), ready: OnceLock::new(), watched: Mutex::default(), underlay }
+    }
+
+    /// Watches exactly the namespaces at these paths.
+    pub(crate) fn follow(&self, wanted: &BTreeMap<OsString, BTreeSet<Location>>, host: &Mutex<Rtnl>) {
+        if self.socket.is_none() {
+            return;
+        }
+        let mut watched = lock(&self.watched);
+        watched.retain(|path, _| wanted.contains_key(path));
+        for (path, locations) in wanted {
+            let Ok(inode) = fs::metadata(path).map(|found| found.ino()) else { continue };
+            let kept = watched.get(path).filter(|netns| netns.inode == inode).map(|netns| netns.nsid);
+            let nsid = kept.map_or_else(|| netns_id(path.as_ref(), host), Ok);
+            match nsid {
+                Ok(nsid) => {
+                    _ = watched
+                        .insert(path.clone(), WatchedNetns { inode, nsid, locations: locations.clone() })
+                }
+                // The error is harmless: either the namespace was just removed, or the next audit will check it.
+                Err(error) => tracing::debug!(path = %path.display(), %error, "cannot watch a namespace"),
+            }
+        }
+    }
+
+    /// Waits until something changes. Never returns if the socket could not be opened.
+    pub(crate) async fn changed(&self) -> BTreeSet<Location> {
+        let Some(ready) = self.ready.get_or_init(|| self.register()) else {
+            return std::future::pending().await;
+        };
+        loop {
+            let Ok(mut readable) = ready.readable().await else { return std::future::pending().await };
+            let locations = self.drain();
+            readable.clear_ready();
+            if !locations.is_empty() {
+                return locations;
+            }
+        }
+    }
+
+    /// Waits until a link, address or route of the host may have changed. Works only while another task is awaiting
+    /// [`NamespaceWatch::changed`].
+    pub(crate) async fn underlay_changed(&self) {
+        self.underlay.notified().await;
+    }
+
+    fn register(&self) -> Option<AsyncFd<OwnedFd>> {
+        let same = self.socket.as_ref()?.as_fd().try_clone_to_owned().ok()?;
+        // SAFETY: the `AsyncFd` owns the descriptor and closes it on drop.
+        unsafe { AsyncFd::register_with_interest(same, Interest::READABLE) }.ok()
+    }
+
+    /// Reads all pending messages.
+    fn drain(&self) -> BTreeSet<Location> {
+        let mut locations = BTreeSet::new();
+        let Some(socket) = &self.socket else { return locations };
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            match receive(socket.as_fd(), &mut buffer) {
+                Ok((length, nsid)) => self.collect_changes(&buffer[..length], nsid, &mut locations),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
+                    locations.extend(lock(&self.watched).values().flat_map(|netns| netns.locations.clone()));
+                    self.underlay.notify_one();
+                }
+                Err(_) => return locations,
+            }
+        }
+    }
+
+    /// Handles messages from one namespace. Messages without a namespace id come from the host's namespace.
+    fn collect_changes(&self, bytes: &[u8], nsid: Option<i32>, locations: &mut BTreeSet<Location>) {
+        for message in messages(bytes) {
+            match nsid {
+                Some(nsid) if is_relevant(message) => {
+                    let watched = lock(&self.watched);
+                    let matching = watched.values().filter(|netns| netns.nsid == nsid);
+                    locations.extend(matching.flat_map(|netns| netns.locations.clone()));
+                }
+                Some(_) => {}
+                None => {
+                    if is_link_address_or_route(message) {
+                        self.underlay.notify_one();
+                    }
+                    self.forget_closed_netns(message);
+                }
+            }
+        }
+    }
+
+    /// Stops watching a namespace that was removed, because the kernel may reuse its id.
+    fn forget_closed_netns(&self, message: &[u8]) {
+        let parsed = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).map(|m| m.payload);
+        if let Ok(netlink_packet_core::NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNsId(gone))) =
+            parsed
+            && let Some(gone) = id(&gone)
+        {
+            lock(&self.watched).retain(|_, netns| netns.nsid != gone);
+        }
+    }
+}
+
+fn open_socket() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    socket.set_non_blocking(true)?;
+    set_option(&socket, libc::SOL_NETLINK, libc::NETLINK_LISTEN_ALL_NSID, 1)?;
+    set_option(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER_BYTES as libc::c_int)?;
+    socket.bind(&SocketAddr::new(0, GROUPS))?;
+    Ok(socket)
+}
+
+/// Receives a datagram and the id of its namespace.
+fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Option<i32>)> {
+    let mut control = [0_u64; 8];
+    let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+    // SAFETY: all zeroes are a valid msghdr.
+    let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
+    header.msg_iov = &raw mut part;
+    header.msg_iovlen = 1;
+    header.msg_control = control.as_mut_ptr().cast();
+    // The field's type differs between glibc and musl.
+    header.msg_controllen = size_of_val(&control) as _;
+    // SAFETY: the header points to buffers that outlive the call, with their lengths.
+    let length = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut header, 0) };
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    let mut nsid = None;
+    // SAFETY: the kernel filled in the header, and the macros stay within its control messages.
+    unsafe {
+        let mut next = libc::CMSG_FIRSTHDR(&raw const header);
+        while let Some(message) = next.as_ref() {
+            if (message.cmsg_level, message.cmsg_type) == (libc::SOL_NETLINK, libc::NETLINK_LISTEN_ALL_NSID) {
+                nsid = Some(libc::CMSG_DATA(next).cast::<i32>().read_unaligned());
+            }
+            next = libc::CMSG_NXTHDR(&raw const header, next);
+        }
+    }
+    Ok((length, nsid))
+}
+
+/// Whether a message is about a link, address, route or FDB entry. Neighbour entries are left to the audits, because
+/// the entries in containers change constantly and warren's own entries are slow to read.
+fn is_relevant(message: &[u8]) -> bool {
+    let is_neighbour = matches!(kind(message), libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH);
+    // The address family follows the header.
+    let is_row = is_neighbour && message.get(HEADER_BYTES) == Some(&(libc::AF_BRIDGE as u8));
+    is_row || is_link_address_or_route(message)
+}
+
+fn is_link_address_or_route(message: &[u8]) -> bool {
+    matches!(
+        kind(message),
+        libc::RTM_NEWLINK
+            | libc::RTM_DELLINK
+            | libc::RTM_NEWADDR
+            | libc::RTM_DELADDR
+            | libc::RTM_NEWROUTE
+            | libc::RTM_DELROUTE
+    )
+}
+
+/// The id of the namespace at `path`. Assigns one if it has none.
+fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
+    let netns = netns::open(path).map_err(io::Error::other)?;
+    let descriptor = NsidAttribute::Fd(netns.as_raw_fd() as u32);
+    let mut host = lock(host);
+    let asked = |host: &mut Rtnl| -> io::Result<Option<i32>> {
+        let answer = host.get(RouteNetlinkMessage::GetNsId(message(vec![descriptor.clone()])))?;
+        Ok(match answer {
+            Some(RouteNetlinkMessage::NewNsId(answer)) => id(&answer).filter(|id| *id >= 0),
+            _ => None,
+        })
+    };
+    if let Some(id) = asked(&mut host)? {
+        return Ok(id);
+    }
+    let any = NsidAttribute::Id(-1);
+    host.request(RouteNetlinkMessage::NewNsId(message(vec![descriptor.clone(), any])), 0)?;
+    asked(&mut host)?.ok_or_else(|| io::Error::other("the kernel assigned no id to the namespace"))
+}
+
+fn message(attributes: Vec<NsidAttribute>) -> NsidMessage {
+    let mut message = NsidMessage::default();
+    message.attributes = attributes;
+    message
+}
+
+fn id(message: &NsidMessage) -> Option<i32> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        NsidAttribute::Id(id) => Some(*id),
+        _ => None,
+    })
+}

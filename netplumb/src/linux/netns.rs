@@ -1,0 +1,303 @@
+//! Network namespaces: entering and identifying them, and mounting the agent's own so that they persist.
+
+use std::cell::Cell;
+use std::ffi::OsStr;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
+
+use crate::error::Error;
+use crate::model::state::NetnsRef;
+
+/// `f_type` of a mounted namespace (linux/magic.h).
+const NSFS_MAGIC: rustix::fs::FsWord = 0x6e73_6673;
+/// The calling thread's network namespace. `/proc/self` would refer to the main thread's namespace instead.
+const CURRENT: &str = "/proc/thread-self/ns/net";
+
+/// Sysctls that our namespaces must not inherit from the host, by path below `/proc/sys/net`. A missing file
+/// means that the kernel lacks the feature.
+const SYSCTLS: [(&str, &str); 10] = [
+    // Disable IPv6, or every link would send neighbour discovery and MLD packets across the network.
+    ("ipv6/conf/all/disable_ipv6", "1"),
+    ("ipv6/conf/default/disable_ipv6", "1"),
+    // Must come before the other IPv4 settings, because writing `ip_forward` resets them.
+    ("ipv4/ip_forward", "0"),
+    ("ipv4/conf/all/accept_redirects", "0"),
+    ("ipv4/conf/default/accept_redirects", "0"),
+    // A new address is added before the old one is removed, and must survive that removal.
+    ("ipv4/conf/all/promote_secondaries", "1"),
+    ("ipv4/conf/default/promote_secondaries", "1"),
+    ("bridge/bridge-nf-call-iptables", "0"),
+    ("bridge/bridge-nf-call-ip6tables", "0"),
+    ("bridge/bridge-nf-call-arptables", "0"),
+];
+
+thread_local! {
+    /// Whether [`on_thread`] started this thread.
+    static IS_TEMPORARY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work` in `netns`, on a temporary thread. Long-lived threads never change their namespace.
+///
+/// Errors: EPERM without CAP_SYS_ADMIN, EINVAL if the descriptor is not a namespace.
+pub fn enter<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    on_thread(move || {
+        move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))?;
+        Ok(work())
+    })
+}
+
+/// Runs `work` in a new namespace that is destroyed afterwards.
+pub fn enter_new<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    on_thread(move || {
+        leave()?;
+        Ok(work())
+    })
+}
+
+/// The calling thread's namespace.
+pub fn current() -> io::Result<OwnedFd> {
+    Ok(File::open(CURRENT)?.into())
+}
+
+/// SO_NETNS_COOKIE of the calling thread's namespace (Linux 5.14).
+pub fn cookie() -> io::Result<u64> {
+    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::DGRAM, None)?;
+    let mut cookie = 0_u64;
+    let mut length = size_of::<u64>() as libc::socklen_t;
+    // SAFETY: the option writes at most `length` bytes to `cookie`, which is that long.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_NETNS_COOKIE,
+            (&raw mut cookie).cast(),
+            &raw mut length,
+        )
+    };
+    if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Runs `work` on a temporary thread. All calls of [`enter`] within `work` share that thread, which is much faster than
+/// starting one for each call.
+///
+/// Errors: the thread cannot be started.
+pub fn batch<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    on_thread(|| Ok(work()))
+}
+
+/// Runs `work`, which may change its thread's namespace, without changing the caller's.
+fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let return_to =
+        |netns: &OwnedFd| move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network));
+    // Check first that the thread is permitted to return.
+    if IS_TEMPORARY.get()
+        && let Ok(origin) = current()
+        && return_to(&origin).is_ok()
+    {
+        let result = work();
+        return_to(&origin).expect("cannot return to the previous network namespace");
+        return result;
+    }
+    let work = || {
+        IS_TEMPORARY.set(true);
+        work()
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Moves the calling thread to a new namespace.
+fn leave() -> io::Result<()> {
+    // SAFETY: NEWNET unshares no memory and no descriptors, so other threads are not affected.
+    Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
+}
+
+impl NetnsRef {
+    /// Opens the namespace and checks that its path has not been reused for another namespace. The descriptor keeps the
+    /// namespace alive, so close it soon.
+    ///
+    /// Errors: [`Error::NetnsGone`], [`Error::NetnsRecycled`], [`Error::NotNetns`], [`Error::NotPermitted`].
+    pub fn open(&self) -> Result<OwnedFd, Error> {
+        let netns = open(&self.path)?;
+        self.verify(netns.as_fd(), || ())?;
+        Ok(netns)
+    }
+
+    /// Runs `work` in the namespace, like [`enter`], after checking that its path has not been reused.
+    ///
+    /// Errors: as [`NetnsRef::open`].
+    pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, Error> {
+        let netns = open(&self.path)?;
+        self.verify(netns.as_fd(), work)
+    }
+
+    fn verify<T: Send>(&self, netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> Result<T, Error> {
+        let checked = enter(netns, || Ok((cookie()? == self.cookie).then(work)));
+        match checked.and_then(|result: io::Result<Option<T>>| result) {
+            Ok(Some(done)) => Ok(done),
+            Ok(None) => Err(Error::NetnsRecycled(self.path.clone())),
+            Err(error) => Err(entering(&self.path, error)),
+        }
+    }
+}
+
+/// Opens a network namespace.
+pub(crate) fn open(path: &Path) -> Result<OwnedFd, Error> {
+    match File::open(path) {
+        // Unmounting a namespace leaves an empty file.
+        Ok(file) if is_namespace(&file) => Ok(file.into()),
+        Ok(file) => Err(if file.metadata().is_ok_and(|is| is.len() == 0 && !path.starts_with("/proc")) {
+            Error::NetnsGone(path.to_owned())
+        } else {
+            Error::NotNetns(path.to_owned())
+        }),
+        Err(error) => match error.raw_os_error() {
+            // ESRCH: the process ended while its namespace was being opened.
+            Some(libc::ENOENT | libc::ENOTDIR | libc::ESRCH) => Err(Error::NetnsGone(path.to_owned())),
+            // The path refers to a socket or a device.
+            Some(libc::ENXIO | libc::ENODEV) => Err(Error::NotNetns(path.to_owned())),
+            _ => Err(Error::kernel(format!("open {}", path.display()), error)),
+        },
+    }
+}
+
+/// Maps an error of [`enter`] for the namespace at `path`.
+pub(crate) fn entering(path: &Path, error: io::Error) -> Error {
+    match error.raw_os_error() {
+        Some(libc::EINVAL) => Error::NotNetns(path.to_owned()),
+        _ => Error::kernel(format!("enter {}", path.display()), error),
+    }
+}
+
+fn is_namespace(file: impl AsFd) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|stat| stat.f_type == NSFS_MAGIC)
+}
+
+/// Whether all [`SYSCTLS`] are set in the calling thread's namespace.
+pub(crate) fn has_sysctls() -> bool {
+    SYSCTLS.iter().all(|(name, value)| match fs::read_to_string(sysctl(name)) {
+        Ok(found) => found.trim_end() == *value,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    })
+}
+
+/// Sets all [`SYSCTLS`] in the calling thread's namespace, to which `/proc/sys/net` refers.
+pub(crate) fn set_sysctls() -> io::Result<()> {
+    SYSCTLS.iter().try_for_each(|(name, value)| write_sysctl(name, value))
+}
+
+/// Writes a sysctl in the calling thread's namespace, if it exists.
+pub(crate) fn write_sysctl(name: &str, value: &str) -> io::Result<()> {
+    match fs::write(sysctl(name), value) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Reads a sysctl in the calling thread's namespace. Empty if it does not exist.
+pub(crate) fn read_sysctl(name: &str) -> io::Result<String> {
+    match fs::read_to_string(sysctl(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        result => result.map(|text| text.trim().to_owned()),
+    }
+}
+
+/// Whether IPv6 is available in the calling thread's namespace.
+pub(crate) fn has_ipv6() -> bool {
+    sysctl("ipv6/conf/all/disable_ipv6").exists()
+}
+
+/// Whether IPv6 is available in the calling thread's namespace, and its owner has not disabled it.
+pub(crate) fn allows_ipv6() -> bool {
+    read_sysctl("ipv6/conf/all/disable_ipv6").is_ok_and(|disabled| disabled == "0")
+}
+
+fn sysctl(name: &str) -> PathBuf {
+    Path::new("/proc/sys/net").join(name)
+}
+
+/// The agent's own namespaces, mounted in one directory.
+#[derive(Debug)]
+pub(crate) struct Namespaces {
+    /// `<run_dir>/netns/`.
+    pub(crate) directory: PathBuf,
+}
+
+impl Namespaces {
+    /// Uses `<run_dir>/netns/`.
+    pub(crate) fn new(run_dir: &Path) -> Namespaces {
+        Namespaces { directory: run_dir.join("netns") }
+    }
+
+    /// Names of the existing namespaces.
+    pub(crate) fn names(&self) -> Result<Vec<String>, Error> {
+        let failed = |error: io::Error| Error::kernel("list network namespaces", error);
+        match fs::read_dir(&self.directory) {
+            Ok(entries) => Ok(entries.flatten().filter_map(|e| e.file_name().into_string().ok()).collect()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// Opens the namespace `name`, if it exists.
+    pub(crate) fn open(&self, name: &str) -> Result<Option<OwnedFd>, Error> {
+        match open(&self.path(name)?) {
+            Ok(netns) => Ok(Some(netns)),
+            Err(Error::NetnsGone(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates the namespace `name`, unless it exists, and runs `prepare` in it.
+    pub(crate) fn create<T: Send>(
+        &self,
+        name: &str,
+        prepare: impl FnOnce() -> io::Result<T> + Send,
+    ) -> Result<(OwnedFd, T), Error> {
+        let failed = |error: io::Error| Error::kernel(format!("create network namespace {name}"), error);
+        if let Some(netns) = self.open(name)? {
+            let prepared = enter(netns.as_fd(), prepare).and_then(|done| done).map_err(failed)?;
+            return Ok((netns, prepared));
+        }
+        let path = self.path(name)?;
+        fs::create_dir_all(&self.directory).map_err(failed)?;
+        OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
+        let made = on_thread(|| {
+            leave()?;
+            mount_bind(CURRENT, &path)?;
+            prepare()
+        });
+        let prepared = made.map_err(failed)?;
+        Ok((open(&path)?, prepared))
+    }
+
+    /// Unmounts the namespace `name`. The kernel removes it when nothing uses it any more.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
+        let path = self.path(name)?;
+        let failed = |error: io::Error| Error::kernel(format!("remove network namespace {name}"), error);
+        // A crash can leave several mounts on top of each other.
+        while self.open(name)?.is_some() {
+            unmount(&path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).map_err(|e| failed(e.into()))?;
+        }
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn path(&self, name: &str) -> Result<PathBuf, Error> {
+        let file = Path::new(name).file_name() == Some(OsStr::new(name)) && name.len() < 256;
+        if file && !name.contains('\0') {
+            Ok(self.directory.join(name))
+        } else {
+            Err(Error::BadName(name.to_owned()))
+        }
+    }
+}

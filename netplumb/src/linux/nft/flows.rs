@@ -1,0 +1,287 @@
+//! The nft table `inet warren-flows-<member>`: it counts the connections to a member, by peer and port.
+//!
+//! The table is not part of the member's desired state, so an attach neither waits for it nor fails without it. It is
+//! removed together with the guard.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED};
+use netlink_packet_netfilter::nftables::{
+    ExpressionAttribute, Expressions, InetHookNumber, MetaKey, NfTablesMessage, Operator, Register,
+    SetAttribute, SetDescription, SetElementList, SetElementMessage, SetFlags, SetMessage,
+};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use super::rule::{
+    DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6,
+    Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, base_chain, compare, expression,
+    load, load_into, meta, padded_name, verdict,
+};
+use super::socket::BatchEnd;
+use super::{FLOWS, MEMBER, Table, append, create, create_table, delete_table, discard_table, socket};
+use crate::linux::dump::{attributes, dump, nested};
+
+/// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
+struct IpFamily {
+    suffix: &'static str,
+    protocol: u8,
+    /// The nft type id of `ipv4_addr` or `ipv6_addr`, which `nft list` needs.
+    key_type: u32,
+    address_bytes: u32,
+    /// The register that holds the port, directly after the address.
+    port_register: Register,
+}
+
+const FAMILIES: [IpFamily; 2] = [
+    IpFamily {
+        suffix: "",
+        protocol: NFPROTO_IPV4,
+        key_type: 7,
+        address_bytes: 4,
+        port_register: Register::Reg32_01,
+    },
+    IpFamily {
+        suffix: "6",
+        protocol: NFPROTO_IPV6,
+        key_type: 8,
+        address_bytes: 16,
+        port_register: Register::Reg2,
+    },
+];
+
+/// A dynamic set that counts matching packets by peer address, and optionally by port.
+struct FlowSet {
+    name: &'static str,
+    has_port: bool,
+    /// Maximum number of elements. Three quarters of a power of two: the kernel preallocates 4/3 as many buckets,
+    /// rounded up to a power of two.
+    size: u32,
+    timeout_s: u64,
+}
+
+const ACCEPTED: FlowSet = FlowSet { name: "accepted", has_port: true, size: 1536, timeout_s: 3600 };
+/// Refused connections. The key omits the port, so that a port scan occupies only one element.
+const REFUSED: FlowSet = FlowSet { name: "refused", has_port: false, size: 384, timeout_s: 3600 };
+const REFUSED_PORTS: FlowSet = FlowSet { name: "refused-ports", has_port: true, size: 96, timeout_s: 60 };
+const DATAGRAMS: FlowSet = FlowSet { name: "datagrams", has_port: true, size: 384, timeout_s: 600 };
+
+/// How often the kernel frees expired elements. By default the kernel would wake up every second for every set.
+const COLLECTION_INTERVAL_MS: u32 = 60_000;
+/// Size limit for the dump of one set. Even a full set stays below it.
+const DUMP_BYTES_MAX: usize = 256 * 1024;
+/// Datagrams sent to this port or a higher one are treated as replies.
+const EPHEMERAL_PORT_MIN: u16 = 32_768;
+
+/// Offsets in the TCP header, and its flags.
+const SEQUENCE: u32 = 4;
+const FLAGS: u32 = 13;
+const SYN: u8 = 0x02;
+const RST: u8 = 0x04;
+const ACK: u8 = 0x10;
+
+/// Counters by the peer's address and the member's port.
+pub type FlowCounts = BTreeMap<SocketAddr, u64>;
+
+/// The flow counters of a member. Idle counters expire.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Flows {
+    /// Accepted TCP connections.
+    pub accepted: FlowCounts,
+    /// Refused TCP connections, all with port 0.
+    pub refused: FlowCounts,
+    /// Some of the ports that refused connections in the last minute.
+    pub refused_ports: FlowCounts,
+    /// Received UDP datagrams.
+    pub datagrams: FlowCounts,
+    /// Whether new peers or ports may have been missed because a set is full.
+    pub is_full: bool,
+}
+
+/// Reads a member's counters. If there are none, installs them and returns None.
+///
+/// # Errors
+/// The member has no guard, or the kernel lacks dynamic sets.
+pub fn read_or_install(member: &str, ifname: &str) -> io::Result<Option<Flows>> {
+    match read(&format!("{FLOWS}{member}")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => install(member, ifname).map(|()| None),
+        flows => flows.map(Some),
+    }
+}
+
+fn install(member: &str, ifname: &str) -> io::Result<()> {
+    let (table, guard) = (format!("{FLOWS}{member}"), format!("{MEMBER}{member}"));
+    let mut socket = socket::NftSocket::open()?;
+    let found = Table::read(&mut socket)?;
+    if !found.chains.contains_key(&guard) {
+        return Err(io::Error::other("the container does not have warren's firewall rules"));
+    }
+    let mut requests = Vec::from_iter(found.flow_tables.contains(&table).then(|| delete_table(&table)));
+    requests.push(create_table(&table));
+    let sets = [ACCEPTED, REFUSED, REFUSED_PORTS, DATAGRAMS];
+    let sets = sets.iter().flat_map(|set| FAMILIES.map(|family| (set, family)));
+    requests.extend(sets.zip(1..).map(|((set, family), id)| set.create(&table, &family, id)));
+    for (chain, hook, rules) in [
+        ("sent", InetHookNumber::LocalOut, tcp_rules(ifname)),
+        ("received", InetHookNumber::LocalIn, udp_rules(ifname)),
+    ] {
+        requests.push(create(&table, chain, base_chain(hook)));
+        requests.extend(rules.into_iter().map(|rule| append(&table, chain, rule)));
+    }
+    socket.batch(requests, BatchEnd::Commit)?;
+    // A concurrent detach may have removed the guard, in which case nothing else would remove this table.
+    if !Table::read(&mut socket)?.chains.contains_key(&guard) {
+        socket.batch(discard_table(&table), BatchEnd::Commit)?;
+    }
+    Ok(())
+}
+
+/// Rules that count the member's replies to SYNs. Segments with data leave the chain at its first rule.
+fn tcp_rules(ifname: &str) -> Vec<Rule> {
+    let flags = |mask: u8, value: u8| {
+        vec![load(TRANSPORT_HEADER, FLAGS, 1), and(vec![mask]), compare(Operator::Equal, vec![value])]
+    };
+    let tcp = || vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![TCP.0])];
+    let accepted = [tcp(), flags(SYN | ACK, SYN | ACK)].concat();
+    // Only the reset that answers a SYN has the sequence number 0 (RFC 9293, 3.10.7.1).
+    let mut refused = [tcp(), flags(RST | ACK, RST | ACK)].concat();
+    refused.extend([load(TRANSPORT_HEADER, SEQUENCE, 4), compare(Operator::Equal, vec![0; 4])]);
+    let mut rules = vec![
+        // This rule need not check the protocol, because the next one accepts all other protocols anyway.
+        [flags(SYN | RST, 0), vec![verdict(NF_ACCEPT)]].concat(),
+        accept_unless(MetaKey::L4Proto, vec![TCP.0]),
+        accept_unless(MetaKey::Oifname, padded_name(ifname)),
+    ];
+    for (set, condition) in [(ACCEPTED, &accepted), (REFUSED, &refused), (REFUSED_PORTS, &refused)] {
+        rules.extend(set.count(condition, [DESTINATION4, DESTINATION6], SOURCE_PORT));
+    }
+    rules
+}
+
+fn udp_rules(ifname: &str) -> Vec<Rule> {
+    let to_server = vec![
+        load(TRANSPORT_HEADER, DESTINATION_PORT, 2),
+        compare(Operator::LessThan, EPHEMERAL_PORT_MIN.to_be_bytes().to_vec()),
+    ];
+    let others =
+        [accept_unless(MetaKey::L4Proto, vec![UDP.0]), accept_unless(MetaKey::Iifname, padded_name(ifname))];
+    [others, DATAGRAMS.count(&to_server, [SOURCE4, SOURCE6], DESTINATION_PORT)].concat()
+}
+
+/// A rule that accepts packets unless `key` equals `value`. Accepting ends only this chain; other tables still see the
+/// packet.
+fn accept_unless(key: MetaKey, value: Vec<u8>) -> Rule {
+    vec![meta(key), compare(Operator::NotEqual, value), verdict(NF_ACCEPT)]
+}
+
+impl FlowSet {
+    fn name(&self, family: &IpFamily) -> String {
+        format!("{}{}", self.name, family.suffix)
+    }
+
+    fn create(&self, table: &str, family: &IpFamily, id: u32) -> NfTablesMessage {
+        const INET_SERVICE: u32 = 13;
+        let (key_type, key_bytes) = if self.has_port {
+            ((family.key_type << 6) | INET_SERVICE, family.address_bytes + 4)
+        } else {
+            (family.key_type, family.address_bytes)
+        };
+        let attributes = vec![
+            SetAttribute::Table(table.to_owned()),
+            SetAttribute::Name(self.name(family)),
+            SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
+            SetAttribute::KeyType(key_type),
+            SetAttribute::KeyLen(key_bytes),
+            SetAttribute::Id(id),
+            SetAttribute::Description(vec![SetDescription::Size(self.size)]),
+            SetAttribute::Timeout(self.timeout_s * 1000),
+            SetAttribute::GarbageCollectionInterval(COLLECTION_INTERVAL_MS),
+        ];
+        NfTablesMessage::NewSet(SetMessage { attributes })
+    }
+
+    /// `<condition> update @set { <address> . <port> counter }`, for IPv4 and IPv6. The addresses and the port are
+    /// given as header offsets.
+    fn count(&self, condition: &Rule, [address4, address6]: [u32; 2], port: u32) -> [Rule; 2] {
+        [(&FAMILIES[0], address4), (&FAMILIES[1], address6)].map(|(family, address)| {
+            let mut rule = vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family.protocol])];
+            rule.extend(condition.iter().cloned());
+            rule.push(load(NETWORK_HEADER, address, family.address_bytes as usize));
+            rule.extend(self.has_port.then(|| load_into(family.port_register, TRANSPORT_HEADER, port, 2)));
+            rule.push(self.update(family));
+            rule
+        })
+    }
+
+    fn update(&self, family: &IpFamily) -> Vec<ExpressionAttribute> {
+        const NFTA_DYNSET_SET_NAME: u16 = 1;
+        const NFTA_DYNSET_OP: u16 = 3;
+        const NFTA_DYNSET_SREG_KEY: u16 = 4;
+        const NFTA_DYNSET_EXPR: u16 = 7;
+        let name = ExpressionAttribute::Name("counter".to_owned());
+        let mut counter = vec![0; name.buffer_len()];
+        name.emit(&mut counter);
+        let attributes = vec![
+            DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{}\0", self.name(family)).into_bytes()),
+            DefaultNla::new(NFTA_DYNSET_OP, libc::NFT_DYNSET_OP_UPDATE.to_be_bytes().to_vec()),
+            DefaultNla::new(NFTA_DYNSET_SREG_KEY, libc::NFT_REG_1.to_be_bytes().to_vec()),
+            DefaultNla::new(NFTA_DYNSET_EXPR | NLA_F_NESTED, counter),
+        ];
+        expression("dynset", Expressions::Other { expression_type: "dynset".to_owned(), attributes })
+    }
+
+    /// Reads the set's counters. Parses the reply by hand, because netlink-packet-netfilter discards the counters.
+    fn read(&self, socket: &Socket, table: &str, family: &IpFamily) -> io::Result<FlowCounts> {
+        const NFGENMSG_BYTES: usize = 4;
+        const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+        let set = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(self.name(family))];
+        let request = NetfilterMessage::new(
+            NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0),
+            NfTablesMessage::GetSetElement(SetElementMessage { attributes: set }),
+        );
+        let (counts, is_complete) = dump(socket, request, DUMP_BYTES_MAX, |reply| -> Vec<_> {
+            let list =
+                reply.get(NFGENMSG_BYTES..).and_then(|all| nested(all, &[NFTA_SET_ELEM_LIST_ELEMENTS]));
+            attributes(list.unwrap_or_default()).filter_map(|(_, element)| parse_element(element)).collect()
+        })?;
+        if is_complete {
+            Ok(counts.into_iter().collect())
+        } else {
+            Err(io::Error::other("another program has replaced warren's nftables sets"))
+        }
+    }
+
+    /// Whether the set may be full. Leaves a margin for expired elements, which take up space but are not listed.
+    fn is_full(&self, counts: &FlowCounts) -> bool {
+        counts.len() >= self.size as usize * 7 / 8
+    }
+}
+
+fn read(table: &str) -> io::Result<Flows> {
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    let read = |set: FlowSet| -> io::Result<FlowCounts> {
+        let [four, six] = FAMILIES.map(|family| set.read(&socket, table, &family));
+        Ok(four?.into_iter().chain(six?).collect())
+    };
+    let (accepted, refused, datagrams) = (read(ACCEPTED)?, read(REFUSED)?, read(DATAGRAMS)?);
+    let is_full = ACCEPTED.is_full(&accepted) || REFUSED.is_full(&refused) || DATAGRAMS.is_full(&datagrams);
+    Ok(Flows { accepted, refused, refused_ports: read(REFUSED_PORTS)?, datagrams, is_full })
+}
+
+fn parse_element(element: &[u8]) -> Option<(SocketAddr, u64)> {
+    /// NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE.
+    const KEY: [u16; 2] = [1, 1];
+    /// NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS.
+    const PACKETS: [u16; 3] = [7, 2, 2];
+    let key = nested(element, &KEY)?;
+    let (address, port) = match key.split_first_chunk::<16>() {
+        Some((address, port)) => (IpAddr::from(*address), port),
+        None => key.split_first_chunk::<4>().map(|(address, port)| (IpAddr::from(*address), port))?,
+    };
+    let port = port.first_chunk().map_or(0, |port| u16::from_be_bytes(*port));
+    let packets = u64::from_be_bytes(*nested(element, &PACKETS)?.first_chunk()?);
+    Some((SocketAddr::new(address, port), packets))
+}

@@ -1,0 +1,187 @@
+//! A netfilter netlink socket with dumps and atomic batches (include/uapi/linux/netfilter/nfnetlink.h).
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
+
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload,
+};
+use netlink_packet_netfilter::nftables::NfTablesMessage;
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use netlink_sys::{Socket, SocketAddr};
+
+use crate::linux::dump::{dump, is_interrupted, messages, until_consistent};
+
+/// The nftables subsystem id, sent in a batch's begin and end messages.
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
+
+/// Length of the netfilter header.
+const NFGENMSG_BYTES: usize = 4;
+
+/// What the kernel does with a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchEnd {
+    Commit,
+    /// Check the batch without applying it.
+    DryRun,
+}
+
+/// A netfilter socket, tied to the namespace in which it was opened. The kernel replies within the system call that
+/// sends the request, so calls never wait.
+pub(super) struct NftSocket {
+    socket: Socket,
+    sequence: u32,
+}
+
+impl AsFd for NftSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl NftSocket {
+    pub(super) fn open() -> io::Result<NftSocket> {
+        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        socket.bind_auto()?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        socket.set_non_blocking(true)?;
+        // Stop the kernel from including a copy of the request in each error reply.
+        socket.set_cap_ack(true)?;
+        Ok(NftSocket { socket, sequence: 0 })
+    }
+
+    /// Takes over another process's socket and discards any unread replies.
+    pub(super) fn adopt(socket: OwnedFd) -> NftSocket {
+        // SAFETY: the descriptor is open, and its ownership moves to the socket.
+        let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };
+        while socket.recv_from_full().is_ok() {}
+        NftSocket { socket, sequence: 0 }
+    }
+
+    /// Whether the socket's network namespace belongs to a user namespace other than the initial one.
+    pub(super) fn is_in_user_namespace(&self) -> bool {
+        const SIOCGSKNS: libc::Ioctl = 0x894c;
+        /// The initial user namespace has a fixed inode (USER_NS_INIT_INO).
+        const INITIAL: u64 = 0xefff_fffd;
+        let related = |of: BorrowedFd<'_>, request: libc::Ioctl| {
+            // SAFETY: both requests take no argument, and return a new descriptor or -1.
+            let namespace = unsafe { libc::ioctl(of.as_raw_fd(), request) };
+            // SAFETY: nothing else owns the new descriptor.
+            (namespace >= 0).then(|| unsafe { OwnedFd::from_raw_fd(namespace) })
+        };
+        let owner =
+            related(self.as_fd(), SIOCGSKNS).and_then(|netns| related(netns.as_fd(), libc::NS_GET_USERNS));
+        owner.is_some_and(|owner| rustix::fs::fstat(owner).is_ok_and(|owner| owner.st_ino != INITIAL))
+    }
+
+    /// Reads all replies to `request`. Skips objects that cannot be decoded, because another program must have created
+    /// or modified them.
+    pub(super) fn dump(&mut self, request: &NfTablesMessage) -> io::Result<Vec<NfTablesMessage>> {
+        until_consistent(|| self.dump_once(request))
+    }
+
+    /// The undecoded attributes of each reply.
+    pub(super) fn dump_raw(&self, request: NfTablesMessage) -> io::Result<Vec<Vec<u8>>> {
+        let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request);
+        let attributes = |reply: &[u8]| reply.get(NFGENMSG_BYTES..).map(<[u8]>::to_vec);
+        Ok(dump(&self.socket, request, usize::MAX, attributes)?.0)
+    }
+
+    fn dump_once(&mut self, request: &NfTablesMessage) -> io::Result<Option<Vec<NfTablesMessage>>> {
+        let bytes = self.message(NLM_F_REQUEST | NLM_F_DUMP, 0, request.clone().into());
+        let sequence = self.sequence;
+        self.socket.send(&bytes, 0)?;
+        let mut found = Vec::new();
+        let mut interrupted = false;
+        loop {
+            for message in messages(&self.socket.recv_from_full()?.0) {
+                interrupted |= is_interrupted(message);
+                let Some(message) = decode(message).filter(|m| m.header.sequence_number == sequence) else {
+                    continue;
+                };
+                match message.payload {
+                    NetlinkPayload::InnerMessage(NetfilterMessage {
+                        inner: NetfilterMessageInner::NfTables(object),
+                        ..
+                    }) => found.push(object),
+                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                    NetlinkPayload::Done(done) if done.code < 0 => {
+                        return Err(io::Error::from_raw_os_error(-done.code));
+                    }
+                    NetlinkPayload::Done(_) => return Ok((!interrupted).then_some(found)),
+                    _ => (),
+                }
+            }
+        }
+    }
+
+    /// Sends all `requests` as one batch and reads all replies.
+    pub(super) fn batch(&mut self, requests: Vec<NfTablesMessage>, end: BatchEnd) -> io::Result<()> {
+        let mut bytes = self.message(NLM_F_REQUEST, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchBegin.into());
+        let first = self.sequence;
+        for request in requests {
+            let flags = match request {
+                NfTablesMessage::NewRule(_) => NLM_F_CREATE | NLM_F_APPEND,
+                NfTablesMessage::NewTable(_)
+                | NfTablesMessage::NewChain(_)
+                | NfTablesMessage::NewSet(_)
+                | NfTablesMessage::NewSetElement(_) => NLM_F_CREATE,
+                _ => 0,
+            };
+            bytes.extend(self.message(NLM_F_REQUEST | NLM_F_ACK | flags, 0, request.into()));
+        }
+        let last = self.sequence;
+        if end == BatchEnd::Commit {
+            bytes.extend(self.message(NLM_F_REQUEST, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchEnd.into()));
+        }
+        self.socket.send(&bytes, 0)?;
+        self.acknowledged(first, last, self.sequence)
+    }
+
+    /// Reads the acknowledgements for sequence numbers `first + 1..=last`. Fails if it encounters an error for any
+    /// message in `first..=end`.
+    fn acknowledged(&self, first: u32, last: u32, end: u32) -> io::Result<()> {
+        let mut missing = last - first;
+        while missing > 0 {
+            for message in messages(&self.socket.recv_from_full()?.0).filter_map(decode) {
+                if !(first..=end).contains(&message.header.sequence_number) {
+                    continue;
+                }
+                if let NetlinkPayload::Error(answer) = message.payload {
+                    if answer.code.is_some() {
+                        return Err(answer.to_io());
+                    }
+                    missing = missing.saturating_sub(1);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn message(&mut self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {
+        self.sequence += 1;
+        let mut header = NetlinkHeader::default();
+        header.flags = flags;
+        header.sequence_number = self.sequence;
+        // The first and last message of a batch have no address family.
+        let family = match inner {
+            NetfilterMessageInner::None(_) => NetfilterProtoFamily::Unspec,
+            _ => NetfilterProtoFamily::Inet,
+        };
+        let body = NetfilterMessage::new(NetfilterHeader::new(family, 0, resource), inner);
+        let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(body));
+        message.finalize();
+        let mut bytes = vec![0; message.buffer_len()];
+        message.serialize(&mut bytes);
+        bytes
+    }
+}
+
+fn decode(message: &[u8]) -> Option<NetlinkMessage<NetfilterMessage>> {
+    NetlinkMessage::deserialize(message).ok()
+}

@@ -1,0 +1,7 @@
+//! Observes a container's TCP traffic without changing it. [`crate::linux::nft::flows`] counts its connections.
+
+mod capture;
+mod sockets;
+
+pub use capture::{Capture, CapturedSegment, RequestSample};
+pub use sockets::{SocketState, TcpSocket, tcp_sockets};

@@ -1,0 +1,95 @@
+//! The TCP sockets of a namespace (sock_diag(7)).
+
+use std::io;
+use std::net::SocketAddr;
+
+use netlink_packet_core::Parseable as _;
+use netlink_packet_sock_diag::SockDiagMessage;
+use netlink_packet_sock_diag::constants::{
+    AF_INET, AF_INET6, IPPROTO_TCP, TCP_ESTABLISHED, TCP_LISTEN, TCP_SYN_SENT,
+};
+use netlink_packet_sock_diag::inet::nlas::Nla;
+use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+
+use crate::linux::dump::dump;
+
+/// Size limit for one dump: enough for about 20,000 sockets.
+const DUMP_BYTES_MAX: usize = 8 << 20;
+/// Offsets in `struct tcp_info`, whose length depends on the kernel.
+const TCPI_RTT: usize = 68;
+const TCPI_TOTAL_RETRANS: usize = 100;
+
+/// The state of a TCP socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SocketState {
+    /// Listening for connections.
+    Listening,
+    /// Waiting for the reply to its SYN.
+    Connecting,
+    /// Connected.
+    Established,
+}
+
+/// A TCP socket. IPv4-mapped addresses appear as IPv4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TcpSocket {
+    /// Its state.
+    pub state: SocketState,
+    /// The local address.
+    pub local: SocketAddr,
+    /// The remote address.
+    pub peer: SocketAddr,
+    /// The smoothed round-trip time, in microseconds.
+    pub rtt_us: u32,
+    /// Number of retransmitted segments.
+    pub retransmits: u32,
+}
+
+/// The sockets of the calling thread's namespace, and whether the list is complete. To list them, the kernel scans the
+/// socket table of the whole host.
+///
+/// # Errors
+/// The kernel lacks the module `tcp_diag`.
+pub fn tcp_sockets() -> io::Result<(Vec<TcpSocket>, bool)> {
+    let (mut sockets, mut is_complete) = (Vec::new(), true);
+    for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
+        let request = SockDiagMessage::InetRequest(InetRequest {
+            family,
+            protocol: IPPROTO_TCP,
+            extensions: ExtensionFlags::INFO,
+            states: StateFlags::LISTEN | StateFlags::SYN_SENT | StateFlags::ESTABLISHED,
+            socket_id,
+        });
+        let socket = Socket::new(NETLINK_SOCK_DIAG)?;
+        let (found, has_all) = dump(&socket, request, DUMP_BYTES_MAX, parse)?;
+        sockets.extend(found);
+        is_complete &= has_all;
+    }
+    Ok((sockets, is_complete))
+}
+
+fn parse(reply: &[u8]) -> Option<TcpSocket> {
+    let InetResponse { header, nlas } = InetResponse::parse(reply).ok()?;
+    let field = |offset: usize| {
+        nlas.iter().find_map(|nla| match nla {
+            Nla::TcpInfo(bytes) => Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?)),
+            _ => None,
+        })
+    };
+    let state = match header.state {
+        TCP_LISTEN => SocketState::Listening,
+        TCP_SYN_SENT => SocketState::Connecting,
+        TCP_ESTABLISHED => SocketState::Established,
+        _ => return None,
+    };
+    let id = header.socket_id;
+    Some(TcpSocket {
+        state,
+        local: SocketAddr::new(id.source_address.to_canonical(), id.source_port),
+        peer: SocketAddr::new(id.destination_address.to_canonical(), id.destination_port),
+        rtt_us: field(TCPI_RTT)?,
+        retransmits: field(TCPI_TOTAL_RETRANS)?,
+    })
+}

@@ -1,0 +1,5 @@
+//! What the kernel should contain, what it does contain, and the operations in between. Pure.
+
+pub mod observed;
+pub mod op;
+pub mod state;

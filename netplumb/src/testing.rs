@@ -1,0 +1,496 @@
+//! An in-memory kernel for simulations and tests. It enforces the same rules as the real kernel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ipnet::IpNet;
+
+use crate::error::Error;
+use crate::kernel::{
+    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
+    Traffic,
+};
+use crate::model::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwork};
+use crate::model::op::{BindingChange, ContainerChange, FabricChange, Op};
+use crate::model::state::{InterfaceRef, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
+
+/// One host's kernel. Clones share their state, just as successive agents on a host share the real kernel.
+#[derive(Debug, Clone, Default)]
+pub struct MemoryKernel(Arc<Mutex<MemoryHost>>);
+
+/// Returns an error for ops that should fail.
+type Fault = Box<dyn Fn(&Op) -> Option<Error> + Send>;
+
+#[derive(Default)]
+struct MemoryHost {
+    underlay: BTreeMap<IpAddr, u32>,
+    /// Running containers by the path of their namespace.
+    containers: BTreeMap<PathBuf, RunningContainer>,
+    cookies: u64,
+    /// Shared with callers of [`MemoryKernel::state`].
+    state: Arc<Observed>,
+    /// The interface that each member's latest container op applied to, by network and member.
+    interfaces: BTreeMap<(String, String), InterfaceRef>,
+    /// The private key of each interface, by network and member.
+    keys: BTreeMap<(String, String), PrivateKey>,
+    /// The key of each interface before its last change. It stays valid, as in the engine.
+    former_keys: BTreeMap<(String, String), PublicKey>,
+    occupied_vnis: BTreeSet<(u32, u16)>,
+    fault: Option<Fault>,
+    applied: usize,
+}
+
+impl std::fmt::Debug for MemoryHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryHost").field("state", &self.state).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug)]
+struct RunningContainer {
+    pid: Option<u32>,
+    container: Container,
+}
+
+impl MemoryKernel {
+    /// A host with one interface that has this address and MTU in bytes.
+    pub fn new(address: IpAddr, mtu: u32) -> MemoryKernel {
+        let kernel = MemoryKernel::default();
+        kernel.set_underlay(address, mtu);
+        kernel
+    }
+
+    /// Adds an interface with this address, or changes its MTU in bytes.
+    pub fn set_underlay(&self, address: IpAddr, mtu: u32) {
+        self.host().underlay.insert(address, mtu);
+    }
+
+    /// Starts a container with `lo` and IPv6. Replaces a container at the same path.
+    pub fn start_container(&self, path: impl Into<PathBuf>, pid: Option<u32>) -> NetnsRef {
+        let (mut host, path) = (self.host(), path.into());
+        host.stop(&path);
+        host.cookies += 1;
+        let netns = NetnsRef { path: path.clone(), cookie: host.cookies };
+        let container = Container {
+            netns: netns.clone(),
+            inode: host.cookies,
+            is_host: false,
+            links: BTreeSet::from(["lo".to_owned()]),
+            addresses: Vec::new(),
+            routes: Vec::new(),
+            ipv6: true,
+            nf_tables: true,
+            has_leftovers: false,
+        };
+        host.containers.insert(path, RunningContainer { pid, container });
+        netns
+    }
+
+    /// Changes a running container, for example its interfaces or whether it supports IPv6.
+    pub fn edit_container(&self, path: impl AsRef<Path>, edit: impl FnOnce(&mut Container)) {
+        if let Some(running) = self.host().containers.get_mut(path.as_ref()) {
+            edit(&mut running.container);
+        }
+    }
+
+    /// Stops a container and removes its namespace.
+    pub fn stop_container(&self, path: impl AsRef<Path>) {
+        self.host().stop(path.as_ref());
+    }
+
+    /// The state of all objects, owned or not.
+    pub fn state(&self) -> Arc<Observed> {
+        self.host().state.clone()
+    }
+
+    /// Changes objects as another program would.
+    pub fn edit(&self, edit: impl FnOnce(&mut Observed)) {
+        edit(self.host().state_mut());
+    }
+
+    /// Reserves a VNI on a UDP port, as another program on the host would.
+    pub fn occupy_vni(&self, vni: u32, port: u16) {
+        self.host().occupied_vnis.insert((vni, port));
+    }
+
+    /// Injects failures: an op fails if `fault` returns an error for it.
+    pub fn set_fault(&self, fault: impl Fn(&Op) -> Option<Error> + Send + 'static) {
+        self.host().fault = Some(Box::new(fault));
+    }
+
+    /// Undoes [`MemoryKernel::set_fault`].
+    pub fn clear_fault(&self) {
+        self.host().fault = None;
+    }
+
+    /// The key that a member's interface had before its last change. It is still valid.
+    pub fn former_key(&self, network: &str, member: &str) -> Option<PublicKey> {
+        self.host().former_keys.get(&(network.to_owned(), member.to_owned())).copied()
+    }
+
+    /// Number of ops that succeeded.
+    pub fn applied(&self) -> usize {
+        self.host().applied
+    }
+
+    fn host(&self) -> MutexGuard<'_, MemoryHost> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Kernel for MemoryKernel {
+    async fn preflight(&self) -> Vec<Problem> {
+        Vec::new()
+    }
+
+    async fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
+        self.host().underlay.get(&address).copied().ok_or(Error::NoSuchAddress(address))
+    }
+
+    /// Never returns: [`MemoryKernel::set_underlay`] sends no notification.
+    async fn underlay_changed(&self) {
+        std::future::pending().await
+    }
+
+    async fn inspect_container(&self, source: &NetnsSource) -> Result<Container, Error> {
+        let host = self.host();
+        match source {
+            NetnsSource::Path(path) => {
+                let running = host.containers.get(path).ok_or_else(|| Error::NetnsGone(path.clone()))?;
+                Ok(running.container.clone())
+            }
+            NetnsSource::Pid { pid, inode } => {
+                let of_pid = host.containers.values().find(|running| running.pid == Some(*pid));
+                let running = of_pid.ok_or(Error::ProcessGone(*pid))?;
+                match inode {
+                    Some(inode) if *inode != running.container.inode => {
+                        Err(Error::NetnsRecycled(running.container.netns.path.clone()))
+                    }
+                    _ => Ok(running.container.clone()),
+                }
+            }
+        }
+    }
+
+    async fn netns_exists(&self, netns: &NetnsRef, inode: u64) -> bool {
+        self.host().containers.get(&netns.path).is_some_and(|running| running.container.inode == inode)
+    }
+
+    async fn remove_orphans(&self, owned: &OwnedObjects) -> Result<(), Error> {
+        let mut host = self.host();
+        let state = host.state_mut();
+        state.networks.retain(|name, _| owned.networks.contains_key(name));
+        for (name, network) in &mut state.networks {
+            network.members.retain(|id, _| owned.networks[name].contains_key(id));
+        }
+        Ok(())
+    }
+
+    async fn clean_container(&self, netns: &NetnsRef) -> Result<(), Error> {
+        let mut host = self.host();
+        host.find(netns)?;
+        let path = netns.path.clone();
+        if let Some(running) = host.containers.get_mut(&path) {
+            running.container.has_leftovers = false;
+        }
+        Ok(())
+    }
+
+    async fn find_interfaces(&self, members: &BTreeMap<String, PublicKey>) -> Vec<FoundInterface> {
+        let host = self.host();
+        let found = host.interfaces.iter().filter_map(|((network, member), interface)| {
+            let key = members.get(member)?;
+            let inode = host.find(&interface.netns).ok()?.inode;
+            let container_state = host.member(network, member, interface).container?;
+            container_state.interface.as_ref()?;
+            let private_key = host.keys.get(&(network.clone(), member.clone()))?.clone();
+            let (member, netns, ifname) = (member.clone(), interface.netns.clone(), interface.ifname.clone());
+            let subnet = container_state.routes.keys().find_map(|destination| match destination {
+                IpNet::V4(subnet) => Some(*subnet),
+                IpNet::V6(_) => None,
+            });
+            let of_key = private_key.public() == *key;
+            of_key.then_some(FoundInterface { member, netns, inode, ifname, private_key, subnet })
+        });
+        found.collect()
+    }
+
+    async fn observe(&self, owned: &OwnedObjects) -> Result<Observed, Error> {
+        let host = self.host();
+        let mut observed = Observed::default();
+        for (name, owned_members) in &owned.networks {
+            let network = host.state.networks.get(name);
+            let mut observed_network = ObservedNetwork {
+                fabric: network.and_then(|network| network.fabric.clone()),
+                members: BTreeMap::new(),
+            };
+            for (id, owned_member) in owned_members {
+                observed_network.members.insert(id.clone(), host.member(name, id, &owned_member.interface));
+            }
+            observed.networks.insert(name.clone(), observed_network);
+        }
+        Ok(observed)
+    }
+
+    async fn observe_members(
+        &self,
+        owned_members: &BTreeMap<String, OwnedMember>,
+    ) -> Result<BTreeMap<String, ObservedMember>, Error> {
+        let host = self.host();
+        let members = owned_members.iter().map(|(id, owned_member)| {
+            let of = host.state.networks.iter().find(|(_, network)| network.members.contains_key(id));
+            let observed_member = host.member(of.map_or("", |(name, _)| name), id, &owned_member.interface);
+            (id.clone(), observed_member)
+        });
+        Ok(members.collect())
+    }
+
+    async fn apply(&self, op: &Op) -> Result<(), Error> {
+        let mut host = self.host();
+        host.check(op)?;
+        if let Some(error) = host.fault.as_ref().and_then(|fault| fault(op)) {
+            return Err(error);
+        }
+        if let Op::Container { network, member, interface, change } = op {
+            let untouched = host
+                .container_state(network, member, interface)
+                .is_none()
+                .then(|| host.find(&interface.netns).map(untouched_container));
+            host.interfaces.insert((network.clone(), member.clone()), interface.clone());
+            host.set_key((network.clone(), member.clone()), change);
+            let networks = &mut host.state_mut().networks;
+            let members = &mut networks.entry(network.clone()).or_default().members;
+            let observed_member = members.entry(member.clone()).or_default();
+            if let Some(untouched) = untouched {
+                observed_member.container = untouched.ok();
+            }
+        }
+        host.state_mut().apply(op);
+        host.applied += 1;
+        Ok(())
+    }
+
+    async fn watch(&self, _: &OwnedObjects) {}
+
+    /// Never returns: [`MemoryKernel::edit`] sends no notification, so that audits have something to find.
+    async fn changed(&self) -> BTreeSet<Location> {
+        std::future::pending().await
+    }
+
+    async fn traffic(&self, owned: &OwnedObjects) -> Vec<Traffic> {
+        let host = self.host();
+        let mut traffic = Vec::new();
+        for (network, owned_members) in &owned.networks {
+            let Some(observed_network) = host.state.networks.get(network) else { continue };
+            for member in owned_members.keys() {
+                let interface = observed_network
+                    .members
+                    .get(member)
+                    .and_then(|m| m.container.as_ref())
+                    .and_then(|i| i.interface.as_ref());
+                traffic.extend(interface.into_iter().flat_map(|interface| interface.peers.keys()).map(
+                    |peer| Traffic {
+                        network: network.as_str().into(),
+                        member: member.as_str().into(),
+                        peer: *peer,
+                        last_handshake: None,
+                        received: 0,
+                        sent: 0,
+                    },
+                ));
+            }
+        }
+        traffic
+    }
+
+    /// No packets are simulated, so there is never a reply.
+    async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
+        let host = self.host();
+        if let EchoSource::Container(netns) = &request.source {
+            host.find(netns)?;
+        }
+        Ok(EchoResult::Timeout)
+    }
+
+    async fn echo_requests_received(&self, _: &str) -> Result<u64, Error> {
+        Ok(0)
+    }
+}
+
+impl MemoryHost {
+    fn state_mut(&mut self) -> &mut Observed {
+        Arc::make_mut(&mut self.state)
+    }
+
+    /// Stores the interface's private key. On a rotation, also keeps the former key.
+    fn set_key(&mut self, interface: (String, String), change: &ContainerChange) {
+        match change {
+            ContainerChange::Interface { config, .. } => {
+                self.former_keys.remove(&interface);
+                self.keys.insert(interface, config.private_key.clone());
+            }
+            ContainerChange::InterfaceKey(key) => {
+                let former = self.keys.insert(interface.clone(), key.clone());
+                if let Some(former) = former.filter(|former| former != key) {
+                    self.former_keys.insert(interface, former.public());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn stop(&mut self, path: &Path) {
+        self.containers.remove(path);
+        let ended = self.interfaces.extract_if(.., |_, interface| interface.netns.path == path);
+        for ((network, member), _) in ended.collect::<Vec<_>>() {
+            let members = self.state_mut().networks.get_mut(&network).map(|network| &mut network.members);
+            if let Some(member) = members.and_then(|members| members.get_mut(&member)) {
+                member.container = None;
+            }
+        }
+    }
+
+    fn find(&self, netns: &NetnsRef) -> Result<&Container, Error> {
+        let running = self.containers.get(&netns.path).ok_or_else(|| Error::NetnsGone(netns.path.clone()))?;
+        match running.container.netns.cookie == netns.cookie {
+            true => Ok(&running.container),
+            false => Err(Error::NetnsRecycled(netns.path.clone())),
+        }
+    }
+
+    /// The member's state. Its container objects exist only while the container is running.
+    fn member(&self, network: &str, id: &str, interface: &InterfaceRef) -> ObservedMember {
+        let known = self.state.networks.get(network).and_then(|network| network.members.get(id));
+        let container = self.find(&interface.netns).ok();
+        let container_state = container.map(|container| {
+            self.container_state(network, id, interface)
+                .cloned()
+                .unwrap_or_else(|| untouched_container(container))
+        });
+        ObservedMember { binding: known.and_then(|known| known.binding.clone()), container: container_state }
+    }
+
+    /// The member's objects in this container.
+    fn container_state(
+        &self,
+        network: &str,
+        id: &str,
+        interface: &InterfaceRef,
+    ) -> Option<&ObservedContainer> {
+        let made = self.interfaces.get(&(network.to_owned(), id.to_owned()));
+        if made.is_some_and(|made| made.netns != interface.netns) {
+            return None;
+        }
+        self.state.networks.get(network)?.members.get(id)?.container.as_ref()
+    }
+
+    /// Returns the error that the real kernel would return.
+    fn check(&self, op: &Op) -> Result<(), Error> {
+        let missing = |what: &str| Err(Error::Missing { what: format!("{what} of {}", op.network()) });
+        let network = self.state.networks.get(op.network());
+        let fabric = network.and_then(|network| network.fabric.as_ref());
+        let member = op.member().and_then(|id| network.and_then(|network| network.members.get(id)));
+        let has_binding = member.is_some_and(|member| member.binding.is_some());
+        match op {
+            Op::Fabric { change: FabricChange::Namespace { .. } | FabricChange::RemoveNamespace, .. } => {
+                Ok(())
+            }
+            Op::Fabric { change: FabricChange::Vxlan { vni, local, .. }, .. } if fabric.is_some() => {
+                self.check_vni(op.network(), *vni, local.port)
+            }
+            Op::Fabric { .. } if fabric.is_none() => missing("network namespace"),
+            Op::Binding {
+                change: BindingChange::Namespace { .. } | BindingChange::RemoveNamespace, ..
+            } => Ok(()),
+            Op::Binding { change: BindingChange::Veth { .. }, .. } if fabric.is_none() => {
+                missing("network namespace")
+            }
+            Op::Binding { .. } if !has_binding => missing("binding namespace"),
+            Op::Fabric { .. } | Op::Binding { .. } => Ok(()),
+            Op::Container { network, member, interface, change } => {
+                self.check_container(network, member, interface, change, has_binding)
+            }
+        }
+    }
+
+    fn check_vni(&self, network: &str, vni: u32, port: u16) -> Result<(), Error> {
+        let mut others = self.state.networks.iter().filter(|(name, _)| *name != network);
+        let same = |(_, other): (&String, &ObservedNetwork)| {
+            let vxlan = other.fabric.as_ref().and_then(|fabric| fabric.vxlan);
+            vxlan.is_some_and(|vxlan| (vxlan.vni, vxlan.local.port) == (vni, port))
+        };
+        match self.occupied_vnis.contains(&(vni, port)) || others.any(same) {
+            true => Err(Error::VniInUse { vni, port }),
+            false => Ok(()),
+        }
+    }
+
+    fn check_container(
+        &self,
+        network: &str,
+        member: &str,
+        interface: &InterfaceRef,
+        change: &ContainerChange,
+        has_binding: bool,
+    ) -> Result<(), Error> {
+        let container = self.find(&interface.netns)?;
+        let device = self
+            .container_state(network, member, interface)
+            .and_then(|container_state| container_state.interface.as_ref());
+        match change {
+            ContainerChange::Guard(_) if !container.nf_tables => {
+                Err(Error::from(crate::error::NftError::Unsupported(std::io::ErrorKind::Unsupported.into())))
+            }
+            ContainerChange::Interface { .. } if !has_binding => {
+                Err(Error::Missing { what: format!("binding namespace of {member}") })
+            }
+            ContainerChange::Interface { .. }
+                if device.is_none() && self.name_taken(container, network, member, interface) =>
+            {
+                Err(Error::NameTaken { ifname: interface.ifname.clone() })
+            }
+            ContainerChange::Address(IpNet::V6(_)) if !container.ipv6 => {
+                Err(Error::NoIpv6 { ifname: interface.ifname.clone() })
+            }
+            ContainerChange::Address(_)
+            | ContainerChange::InterfaceKey(_)
+            | ContainerChange::InterfaceMtu(_)
+            | ContainerChange::InterfaceUp
+            | ContainerChange::Route { .. }
+            | ContainerChange::Peers(_)
+            | ContainerChange::ReplacePeers(_)
+                if device.is_none() =>
+            {
+                Err(Error::Missing { what: interface.ifname.clone() })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn name_taken(
+        &self,
+        container: &Container,
+        network: &str,
+        member: &str,
+        interface: &InterfaceRef,
+    ) -> bool {
+        let others = self
+            .interfaces
+            .iter()
+            .filter(|((n, m), other)| (n.as_str(), m.as_str()) != (network, member) && *other == interface);
+        let has_device = |key: &(String, String)| {
+            let member = self.state.networks.get(&key.0).and_then(|network| network.members.get(&key.1));
+            member
+                .and_then(|m| m.container.as_ref())
+                .is_some_and(|container_state| container_state.interface.is_some())
+        };
+        container.links.contains(&interface.ifname) || others.into_iter().any(|(key, _)| has_device(key))
+    }
+}
+
+/// A container with none of our objects.
+fn untouched_container(container: &Container) -> ObservedContainer {
+    ObservedContainer { ipv6: container.ipv6, ..ObservedContainer::default() }
+}

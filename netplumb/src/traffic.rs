@@ -1,7 +1,0 @@
-//! Observes a container's TCP traffic without changing it. [`crate::nft::flows`] counts its connections.
-
-mod capture;
-mod sockets;
-
-pub use capture::{Capture, CapturedSegment, RequestSample};
-pub use sockets::{SocketState, TcpSocket, tcp_sockets};
