@@ -2,35 +2,18 @@
 //! read-only.
 
 pub(crate) mod connections;
-mod diagnose;
-mod drain;
-mod find;
 pub(crate) mod findings;
-mod hosts;
 mod input;
-mod invitations;
-mod lookup;
-mod map;
-mod members;
 mod metrics;
-mod names;
-mod networks;
 mod openapi;
 mod page;
 mod problem;
-mod problems;
 mod public;
 #[cfg(test)]
 pub(crate) mod reference;
-mod region;
-mod reset;
-mod rotate_keys;
 mod routes;
 pub(crate) mod runtime_networks;
-mod status;
-mod traffic;
-mod trust_problems;
-mod warnings;
+pub(crate) mod v1;
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -47,23 +30,23 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-pub use diagnose::{HostDiagnosis, PingReply, RemoteHost};
-pub use drain::{DrainRequest, DrainResponse};
 pub use findings::{Findings, RuntimeFindings};
-pub use hosts::HostRow;
-pub use invitations::{Invitation, InvitationRequest};
-pub use lookup::Lookup;
-pub use map::RequestLog;
-pub use members::MemberRow;
-pub use names::NameRow;
-pub use networks::{NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
-pub use region::{RegionDetail, SignedStatements};
-pub use reset::{ResetRequest, ResetResponse};
-pub use rotate_keys::{KeyRow, RotateKeysRequest};
 pub(crate) use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
-pub use status::{NetworkClaims, Status};
-pub use traffic::{MemberTraffic, TrafficCounters};
+pub use v1::diagnose::{HostDiagnosis, PingReply, RemoteHost};
+pub use v1::drain::{DrainRequest, DrainResponse};
+pub use v1::hosts::HostRow;
+pub use v1::invitations::{Invitation, InvitationRequest};
+pub use v1::lookup::Lookup;
+pub use v1::map::RequestLog;
+pub use v1::members::MemberRow;
+pub use v1::names::NameRow;
+pub use v1::networks::{NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
+pub use v1::region::{RegionDetail, SignedStatements};
+pub use v1::reset::{ResetRequest, ResetResponse};
+pub use v1::rotate_keys::{KeyRow, RotateKeysRequest};
+pub use v1::status::{NetworkClaims, Status};
+pub use v1::traffic::{MemberTraffic, TrafficCounters};
 
 use crate::agent::AgentState;
 use crate::config::Config;

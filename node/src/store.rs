@@ -3,6 +3,7 @@
 mod directory;
 mod file;
 mod format;
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use directory::{
     save_reached_address,
 };
 pub use file::{is_disk_full, write_public, write_whole};
+#[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryStore;
 
 /// What a store holds when the agent starts.

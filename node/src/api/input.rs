@@ -16,7 +16,7 @@ use super::problem::Rejection;
 use crate::error::Error;
 
 /// Path parameters.
-pub(super) struct Path<T>(pub T);
+pub(crate) struct Path<T>(pub T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
     type Rejection = Error;
@@ -36,7 +36,7 @@ impl<T: JsonSchema> OperationInput for Path<T> {
 }
 
 /// Query parameters.
-pub(super) struct Query<T>(pub T);
+pub(crate) struct Query<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     type Rejection = Error;
@@ -56,7 +56,7 @@ impl<T: JsonSchema> OperationInput for Query<T> {
 }
 
 /// A JSON body.
-pub(super) struct Body<T>(pub T);
+pub(crate) struct Body<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Rejection;

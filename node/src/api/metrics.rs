@@ -4,7 +4,7 @@ use gossip::record::MemberState;
 use netplumb::engine::EngineStatus;
 use netplumb::kernel::Traffic;
 
-use super::status::{self, NetworkClaims};
+use super::v1::status::{self, NetworkClaims};
 use crate::agent::AgentState;
 use crate::host::allocation::Ledger;
 use crate::metrics::{Metrics, Samples};

@@ -27,10 +27,11 @@ use serde::Deserialize;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::ApiState;
 use super::input::Query;
-use super::map::network_map;
-use super::status::status_of;
-use super::{ApiState, diagnose, find};
+use super::v1::map::network_map;
+use super::v1::status::status_of;
+use super::v1::{diagnose, find};
 use crate::error::Error;
 use crate::store::Store;
 use crate::traffic::{Edge, TrafficMap};

@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorKind, Problem};
 pub(super) const JSON: &str = "application/problem+json";
 
 /// An error with its HTTP status, which may be more precise than the default status for its `ErrorKind`.
-pub(super) struct Rejection {
+pub(crate) struct Rejection {
     status: StatusCode,
     error: Error,
 }

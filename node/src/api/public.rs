@@ -12,7 +12,7 @@ use axum::response::{IntoResponse as _, Response};
 
 use super::ApiState;
 use super::problem::misdirected;
-use super::problems::not_ready;
+use super::v1::problems::not_ready;
 use crate::config::Config;
 use crate::error::Error;
 use crate::host::projection;

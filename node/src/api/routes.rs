@@ -9,10 +9,11 @@ use netplumb::Kernel;
 
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
-use super::{
-    ApiState, diagnose, drain, hosts, invitations, map, members, names, networks, openapi, page, region,
-    reset, rotate_keys, status, traffic,
+use super::v1::{
+    diagnose, drain, hosts, invitations, map, members, names, networks, region, reset, rotate_keys, status,
+    traffic,
 };
+use super::{ApiState, openapi, page};
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
 use crate::store::Store;
 

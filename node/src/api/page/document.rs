@@ -10,7 +10,7 @@ use super::markup::{Tone, escape, prose, section};
 use super::network;
 use super::scene::{Scene, members, network_name};
 use crate::agent::AgentState;
-use crate::api::status::Status;
+use crate::api::v1::status::Status;
 use crate::client::http::segment;
 use crate::text::count;
 

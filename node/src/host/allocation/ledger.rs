@@ -198,7 +198,7 @@ impl Ledger {
         applied: &mut LedgerChanges,
         rivals: &mut BTreeSet<MemberKey>,
     ) {
-        let moved = HostState::of(*old) != HostState::of(*new);
+        let moved = LedgerHost::of(*old) != LedgerHost::of(*new);
         applied.hosts |=
             moved || old.map(|host| host.records.host.mtu) != new.map(|host| host.records.host.mtu);
         self.networks.apply(id, *old, *new);
@@ -249,16 +249,16 @@ impl Ledger {
 
 /// The properties of a host that affect all its members.
 #[derive(PartialEq)]
-struct HostState {
+struct LedgerHost {
     liveness: Liveness,
     expired_since: Option<tokio::time::Instant>,
     tunnel_endpoint: (std::net::IpAddr, u16),
     draining: bool,
 }
 
-impl HostState {
-    fn of(host: Option<&Host>) -> Option<HostState> {
-        host.map(|host| HostState {
+impl LedgerHost {
+    fn of(host: Option<&Host>) -> Option<LedgerHost> {
+        host.map(|host| LedgerHost {
             liveness: host.liveness,
             expired_since: expired_since(host),
             tunnel_endpoint: (host.records.host.vtep, host.records.host.port),

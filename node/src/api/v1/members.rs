@@ -13,10 +13,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::ApiState;
-use super::input::{Body, Path, Query};
 use super::problems;
 use crate::agent::AgentState;
+use crate::api::ApiState;
+use crate::api::input::{Body, Path, Query};
 use crate::client::NEEDS_BRIDGE;
 use crate::config::Config;
 use crate::error::Error;
@@ -99,7 +99,7 @@ impl MemberRow {
     }
 }
 
-pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<MemberRow>> {
+pub(crate) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<MemberRow>> {
     let state = api.state.borrow().clone();
     let ledger = state.ledger();
     let rows = state.view.members().map(|(host, standing, network, member, record)| {
@@ -132,7 +132,7 @@ pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-pub(super) struct MemberPath {
+pub(crate) struct MemberPath {
     /// The network.
     #[schemars(with = "schema::Network")]
     network: IdOrName<NetworkId>,
@@ -141,7 +141,7 @@ pub(super) struct MemberPath {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-pub(super) struct DetachQuery {
+pub(crate) struct DetachQuery {
     /// The runtime's id for the container. Selects its member whatever its name.
     container_id: Option<String>,
     /// With `container_id`: the inode of the container's network namespace. Selects a member that was attached without an id.
@@ -158,7 +158,7 @@ impl DetachQuery {
     }
 }
 
-pub(super) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(MemberPath { network, id: container }): Path<MemberPath>,
     Body(request): Body<AttachOptions>,
@@ -171,7 +171,7 @@ pub(super) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
     Ok(Json(response(&api.config, &api.state.borrow(), &entry, applied)))
 }
 
-pub(super) async fn detach<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn detach<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(MemberPath { network, id }): Path<MemberPath>,
     Query(query): Query<DetachQuery>,
@@ -196,7 +196,7 @@ fn not_found(network: &IdOrName<NetworkId>, id: &str) -> Error {
         .hint("`warren ps` lists this host's members")
 }
 
-pub(super) async fn inspect<K, S: Clone>(
+pub(crate) async fn inspect<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Path(MemberPath { network, id }): Path<MemberPath>,
 ) -> Result<Json<AttachResponse>, Error> {
@@ -261,7 +261,7 @@ fn networks_of_container(state: &AgentState, entry: &Entry) -> Vec<String> {
 }
 
 /// What containers on this host were started with, but do not get.
-pub(super) fn warnings(state: &AgentState) -> Vec<String> {
+pub(crate) fn warnings(state: &AgentState) -> Vec<String> {
     let has_default_route =
         |entry: &Entry| entry.netns.enter(|| default_address(false)).is_ok_and(|found| found.is_some());
     let warnings = state.journal.live().flat_map(|entry| {

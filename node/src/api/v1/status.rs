@@ -11,8 +11,9 @@ use netplumb::engine::EngineStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::input::Query;
-use super::{ApiState, problems, warnings};
+use super::{problems, warnings};
+use crate::api::ApiState;
+use crate::api::input::Query;
 use crate::error::Error;
 use crate::host::Event;
 use crate::host::allocation::Ledger;
@@ -128,7 +129,7 @@ pub struct NetworkClaims {
 
 impl NetworkClaims {
     /// Counts the claims of `network`.
-    pub(super) fn of(ledger: &Ledger, network: NetworkId, record: &NetworkRecord) -> NetworkClaims {
+    pub(crate) fn of(ledger: &Ledger, network: NetworkId, record: &NetworkRecord) -> NetworkClaims {
         let claims = ledger.claims(network);
         let (tally, (ordinals, ordinal_conflicts)) = (claims.count_addresses(), claims.count_ordinals());
         let used = tally.held + tally.released + tally.retained;
@@ -147,7 +148,7 @@ impl NetworkClaims {
 }
 
 /// Number of claims in the region, by resource and state.
-pub(super) fn claims(ledger: &Ledger) -> [(&'static str, &'static str, usize); 8] {
+pub(crate) fn claims(ledger: &Ledger) -> [(&'static str, &'static str, usize); 8] {
     let (mut addresses, mut ordinals, mut ordinal_conflicts) = (AddressCounts::default(), 0, 0);
     for (_, claims) in ledger.all_claims() {
         let (tally, (held, conflicts)) = (claims.count_addresses(), claims.count_ordinals());
@@ -170,11 +171,11 @@ pub(super) fn claims(ledger: &Ledger) -> [(&'static str, &'static str, usize); 8
     ]
 }
 
-pub(super) async fn status<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Status> {
+pub(crate) async fn status<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Status> {
     Json(status_of(&api))
 }
 
-pub(super) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
+pub(crate) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
     let state = api.state.borrow().clone();
     let ledger = state.ledger();
     let mut hosts = BTreeMap::new();
@@ -212,13 +213,13 @@ pub(super) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct EventsQuery {
+pub(crate) struct EventsQuery {
     /// Return only events with a higher number.
     #[serde(default)]
     after: u64,
 }
 
-pub(super) async fn events<K, S: Clone>(
+pub(crate) async fn events<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<EventsQuery>,
 ) -> Result<Json<Vec<Event>>, Error> {

@@ -8,8 +8,8 @@ use gossip::id::HostId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::Body;
+use crate::api::ApiState;
+use crate::api::input::Body;
 use crate::error::Error;
 use crate::schema;
 use crate::store::Store;
@@ -49,7 +49,7 @@ pub struct Invitation {
     pub uses: usize,
 }
 
-pub(super) async fn invite<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn invite<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     body: Option<Body<InvitationRequest>>,
 ) -> Result<Json<Invitation>, Error> {

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use super::{ApiState, members, region};
+use super::{members, region};
 use crate::agent::AgentState;
+use crate::api::ApiState;
 use crate::host::allocation::Ledger;
 use crate::host::model::Entry;
 use crate::networks::subnets::hidden_routes;
 use crate::text::count;
 
 /// All warnings, each with a suggested fix.
-pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+pub(crate) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     let mut warnings = members::warnings(state);
     warnings.extend(of_underlay(api, state, ledger));
     warnings.extend(api.findings.borrow().values().flat_map(|findings| findings.warnings.clone()));
@@ -29,7 +30,7 @@ pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledge
 }
 
 /// The warnings about the hosts' networks, which `warren doctor` repeats.
-pub(super) fn of_underlay<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+pub(crate) fn of_underlay<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     let port = api.config.underlay.vxlan_port;
     let other = state.view.hosts_up().find(|(_, host)| host.records.host.port != port);
     let mismatch = other.map(|(host, other)| {

@@ -7,8 +7,8 @@ use gossip::record::MemberState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::Body;
+use crate::api::ApiState;
+use crate::api::input::Body;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::schema;
@@ -43,7 +43,7 @@ pub struct KeyRow {
     pub error: Option<String>,
 }
 
-pub(super) async fn rotate_keys<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn rotate_keys<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     body: Option<Body<RotateKeysRequest>>,
 ) -> Result<Json<Vec<KeyRow>>, Error> {

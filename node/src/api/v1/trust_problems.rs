@@ -6,12 +6,12 @@ use gossip::liveness::Liveness;
 use gossip::trust::certificate::HostCertificate;
 use gossip::view::{FIRST_RELEASE, RecordSource};
 
-use super::ApiState;
 use crate::agent::AgentState;
+use crate::api::ApiState;
 use crate::text::duration;
 
 /// These problems, and whether they explain why no other host responds.
-pub(super) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> (Vec<String>, bool) {
+pub(crate) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> (Vec<String>, bool) {
     let (view, refused) = (&state.view, refused_here(api, state, now));
     let (expired, outdated) = (expired_hosts(view, now), outdated_hosts(view));
     let named = expired.len() + outdated.len();
@@ -86,7 +86,7 @@ fn no_issuer<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option
 }
 
 /// Warns if one failure would leave the region without an issuer.
-pub(super) fn few_issuers(view: &View, here: &HostId) -> Option<String> {
+pub(crate) fn few_issuers(view: &View, here: &HostId) -> Option<String> {
     let [(only, issuer)] = view.issuers().collect::<Vec<_>>()[..] else { return None };
     let others = view.remaining_hosts().map(|(host, _)| host).filter(|host| *host != only);
     let second = others.max_by_key(|host| (*host == here, view.hosts[*host].liveness == Liveness::Alive))?;

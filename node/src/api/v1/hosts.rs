@@ -11,8 +11,8 @@ use gossip::view::Host;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::Path;
+use crate::api::ApiState;
+use crate::api::input::Path;
 use crate::error::Error;
 use crate::schema;
 use crate::store::Store;
@@ -41,7 +41,7 @@ pub struct HostRow {
     pub version: Option<String>,
 }
 
-pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<HostRow>> {
+pub(crate) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<HostRow>> {
     let state = api.state.borrow().clone();
     let row = |(id, host): (&HostId, &Host)| HostRow {
         host: id.clone(),
@@ -58,13 +58,13 @@ pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-pub(super) struct HostPath {
+pub(crate) struct HostPath {
     /// The host's name.
     #[schemars(with = "schema::HostId")]
     host: HostId,
 }
 
-pub(super) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(HostPath { host }): Path<HostPath>,
 ) -> Result<NoContent, Error> {

@@ -16,10 +16,10 @@ use schemars::JsonSchema;
 
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
+use crate::api::ApiState;
 
-use super::input::Query;
 use crate::agent::HostRequest;
+use crate::api::input::Query;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
 use crate::schema;
@@ -35,14 +35,14 @@ const NETWORKS_AT_ONCE: usize = 16;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct MapQuery {
+pub(crate) struct MapQuery {
     /// The network. Default: all networks with members.
     #[serde(default)]
     #[schemars(with = "Option<schema::Network>")]
     network: Option<IdOrName<NetworkId>>,
 }
 
-pub(super) async fn map<K: Kernel, S: Store + Clone>(
+pub(crate) async fn map<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<MapQuery>,
 ) -> Result<Json<Vec<TrafficMap>>, Error> {
@@ -58,7 +58,7 @@ pub(super) async fn map<K: Kernel, S: Store + Clone>(
 }
 
 /// Builds a network's map from the traffic reports of all its hosts.
-pub(super) async fn network_map<K: Kernel, S: Store + Clone>(
+pub(crate) async fn network_map<K: Kernel, S: Store + Clone>(
     api: &ApiState<K, S>,
     network: NetworkId,
 ) -> TrafficMap {
@@ -73,7 +73,7 @@ pub(super) async fn network_map<K: Kernel, S: Store + Clone>(
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RequestsQuery {
+pub(crate) struct RequestsQuery {
     /// The app that serves the requests.
     #[schemars(with = "schema::App")]
     app: IdOrName<AppId>,
@@ -101,7 +101,7 @@ pub struct RequestLog {
     pub cursor: String,
 }
 
-pub(super) async fn requests<K: Kernel, S: Store + Clone>(
+pub(crate) async fn requests<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<RequestsQuery>,
 ) -> Result<Json<RequestLog>, Error> {

@@ -12,9 +12,9 @@ use ipnet::Ipv6Net;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::{Body, Path};
 use super::status::NetworkClaims;
+use crate::api::ApiState;
+use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::allocation;
 use crate::host::projection;
@@ -120,13 +120,13 @@ pub struct NetworkSettings {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-pub(super) struct NetworkPath {
+pub(crate) struct NetworkPath {
     /// The network.
     #[schemars(with = "schema::Network")]
     network: IdOrName<NetworkId>,
 }
 
-pub(super) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<NetworkRow>> {
+pub(crate) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<NetworkRow>> {
     Json(rows(&api))
 }
 
@@ -156,14 +156,14 @@ fn rows<K, S: Clone>(api: &ApiState<K, S>) -> Vec<NetworkRow> {
     rows.collect()
 }
 
-pub(super) async fn inspect<K, S: Clone>(
+pub(crate) async fn inspect<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<Json<NetworkDetail>, Error> {
     detail(&api, &network).map(Json)
 }
 
-pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn create<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(request): Body<NetworkRequest>,
@@ -184,7 +184,7 @@ pub(super) async fn create<K: netplumb::Kernel, S: Store + Clone>(
     Ok(Json(detail(&api, &network)?))
 }
 
-pub(super) async fn update<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn update<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
@@ -218,7 +218,7 @@ fn domains(texts: &[String]) -> Result<BTreeSet<DomainName>, Error> {
     texts.iter().flat_map(|text| text.split(',')).map(domain).collect()
 }
 
-pub(super) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<NoContent, Error> {

@@ -8,9 +8,9 @@ use gossip::id::{AppId, IdOrName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::Query;
 use super::lookup::{self, Lookup};
+use crate::api::ApiState;
+use crate::api::input::Query;
 use crate::error::Error;
 use crate::schema;
 
@@ -29,13 +29,13 @@ pub struct NameRow {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct NamesQuery {
+pub(crate) struct NamesQuery {
     /// Return only names of this app.
     #[schemars(with = "Option<schema::App>")]
     app: Option<IdOrName<AppId>>,
 }
 
-pub(super) async fn list<K, S: Clone>(
+pub(crate) async fn list<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<NamesQuery>,
 ) -> Result<Json<Vec<NameRow>>, Error> {
@@ -56,7 +56,7 @@ pub(super) async fn list<K, S: Clone>(
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct LookupQuery {
+pub(crate) struct LookupQuery {
     /// The name to resolve.
     name: String,
     /// The member or container on this host that sends the query. Default: a container in all networks with members on
@@ -65,7 +65,7 @@ pub(super) struct LookupQuery {
     client: Option<String>,
 }
 
-pub(super) async fn look_up<K, S: Clone>(
+pub(crate) async fn look_up<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<LookupQuery>,
 ) -> Result<Json<Lookup>, Error> {

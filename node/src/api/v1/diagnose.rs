@@ -15,9 +15,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::input::Query;
-use super::{ApiState, find};
+use super::find;
 use crate::agent::AgentState;
+use crate::api::ApiState;
+use crate::api::input::Query;
 use crate::diagnosis::explain::{
     Explanation, HostSide, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, check_path, probe_targets,
 };
@@ -41,14 +42,14 @@ const PACKET_BYTES_MIN: u32 = 28;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ExplainQuery {
+pub(crate) struct ExplainQuery {
     /// The container that connects: a member, a container on this host, an address or a private name.
     from: String,
     /// The container to reach.
     to: String,
 }
 
-pub(super) async fn explain<K: Kernel, S: Store + Clone>(
+pub(crate) async fn explain<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<ExplainQuery>,
 ) -> Result<Json<Explanation>, Error> {
@@ -57,7 +58,7 @@ pub(super) async fn explain<K: Kernel, S: Store + Clone>(
     Ok(Json(explain_path(&api, from, to).await))
 }
 
-pub(super) async fn explain_path<K: Kernel, S: Store + Clone>(
+pub(crate) async fn explain_path<K: Kernel, S: Store + Clone>(
     api: &ApiState<K, S>,
     from: PathEnd,
     to: PathEnd,
@@ -131,7 +132,7 @@ pub struct RemoteHost {
     pub port_probe: Option<PortProbe>,
 }
 
-pub(super) async fn doctor<K: Kernel, S: Store + Clone>(
+pub(crate) async fn doctor<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
 ) -> Json<HostDiagnosis> {
     // Update the runtimes' networks now: this is the last request of `warren up`, and `docker run` may follow
@@ -182,7 +183,7 @@ async fn remote_host<K: Kernel, S: Store + Clone>(
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct PingQuery {
+pub(crate) struct PingQuery {
     /// The container to ping from: a member or container on this host. Default: any that shares a network with the
     /// target.
     from: Option<String>,
@@ -207,7 +208,7 @@ pub struct PingReply {
     pub result: PingResult,
 }
 
-pub(super) async fn ping<K: Kernel, S: Store + Clone>(
+pub(crate) async fn ping<K: Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Query(query): Query<PingQuery>,
 ) -> Result<Json<PingReply>, Error> {

@@ -11,8 +11,9 @@ use gossip::record::MemberState;
 use gossip::view::Host;
 use tokio::time::Instant;
 
-use super::{ApiState, trust_problems};
+use super::trust_problems;
 use crate::agent::{AgentState, JournalStatus};
+use crate::api::ApiState;
 use crate::config::Config;
 use crate::host::KernelStatus;
 use crate::host::allocation::Ledger;
@@ -24,7 +25,7 @@ use crate::text::count;
 const JOINING_MAX: Duration = Duration::from_secs(20);
 
 /// All problems, the most important first. A cause comes before the problems that it may lead to.
-pub(super) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+pub(crate) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     // Problems that affect all containers on this host.
     let (mut problems, is_silence_explained) = trust_problems::all(api, state, gossip::unix_s());
     problems.extend(not_ready(state, &api.config).filter(|_| !is_silence_explained));
@@ -98,7 +99,7 @@ fn suspicious_hosts(state: &AgentState) -> impl Iterator<Item = String> {
 }
 
 /// Why the agent is not ready.
-pub(super) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
+pub(crate) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
     if let Some(why) = &state.not_joined {
         return Some(format!("not joined: {why}"));
     }
@@ -123,7 +124,7 @@ pub(super) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
 
 /// Reports a problem if the agent has seeds but no other host has responded since the agent started. Such an agent has
 /// joined but is not ready, because the rest of the region may be running and unreachable from this host.
-pub(super) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<String> {
+pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<String> {
     let seeds = config.other_seeds().join(", ");
     state.view.seeds_unreachable.then(|| {
         format!(

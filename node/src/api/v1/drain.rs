@@ -5,8 +5,8 @@ use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::Body;
+use crate::api::ApiState;
+use crate::api::input::Body;
 use crate::error::Error;
 use crate::store::Store;
 
@@ -29,7 +29,7 @@ pub struct DrainResponse {
     pub ttl_s: u32,
 }
 
-pub(super) async fn drain<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn drain<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainResponse>, Error> {

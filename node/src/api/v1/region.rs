@@ -12,9 +12,10 @@ use gossip::trust::{Statements, Trust};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::input::Body;
-use super::{ApiState, trust_problems};
+use super::trust_problems;
 use crate::agent::AgentState;
+use crate::api::ApiState;
+use crate::api::input::Body;
 use crate::certificates::statements::{HostCertificates, hosts_losing_trust};
 use crate::error::Error;
 use crate::schema;
@@ -177,7 +178,7 @@ fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertif
 }
 
 /// Warnings about the region's authorities: conditions that need an operator's attention but are not failures yet.
-pub(super) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
+pub(crate) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
     let trust = api.identity.trust.current();
     let progress = |what: String, command: String| {
         let waiting = awaiting_renewal(state, &trust, &host_certificates(api, state)).len();
@@ -196,7 +197,7 @@ pub(super) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<St
     removals.chain(trust_problems::few_issuers(&state.view, &api.config.host)).collect()
 }
 
-pub(super) async fn inspect<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<RegionDetail> {
+pub(crate) async fn inspect<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<RegionDetail> {
     Json(detail(&api))
 }
 
@@ -236,7 +237,7 @@ pub struct SignedStatements(
     pub Statements,
 );
 
-pub(super) async fn add_statements<K, S: Clone>(
+pub(crate) async fn add_statements<K, S: Clone>(
     State(api): State<ApiState<K, S>>,
     Body(SignedStatements(statements)): Body<SignedStatements>,
 ) -> Result<Json<RegionDetail>, Error> {

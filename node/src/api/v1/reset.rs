@@ -6,8 +6,8 @@ use gossip::id::HostId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
-use super::input::Body;
+use crate::api::ApiState;
+use crate::api::input::Body;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::schema;
@@ -32,7 +32,7 @@ pub struct ResetResponse {
     pub members: usize,
 }
 
-pub(super) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
     Body(request): Body<ResetRequest>,
 ) -> Result<Json<ResetResponse>, Error> {

@@ -11,7 +11,7 @@ use netplumb::kernel::Traffic;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ApiState;
+use crate::api::ApiState;
 use crate::host::model::Entry;
 use crate::host::model::Journal;
 use crate::host::projection;
@@ -75,7 +75,7 @@ pub struct MemberTraffic {
     pub sent_bytes: u64,
 }
 
-pub(super) async fn traffic<K: netplumb::Kernel, S: Store + Clone>(
+pub(crate) async fn traffic<K: netplumb::Kernel, S: Store + Clone>(
     State(api): State<ApiState<K, S>>,
 ) -> Json<TrafficCounters> {
     let journal = api.state.borrow().journal.clone();

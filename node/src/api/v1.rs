@@ -1,0 +1,20 @@
+//! The handlers of the routes below `/v1`.
+
+pub(crate) mod diagnose;
+pub(crate) mod drain;
+pub(crate) mod find;
+pub(crate) mod hosts;
+pub(crate) mod invitations;
+pub(crate) mod lookup;
+pub(crate) mod map;
+pub(crate) mod members;
+pub(crate) mod names;
+pub(crate) mod networks;
+pub(crate) mod problems;
+pub(crate) mod region;
+pub(crate) mod reset;
+pub(crate) mod rotate_keys;
+pub(crate) mod status;
+pub(crate) mod traffic;
+pub(crate) mod trust_problems;
+pub(crate) mod warnings;
