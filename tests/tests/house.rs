@@ -1,10 +1,10 @@
-//! Project conventions that no linter checks: module dependencies, where I/O is allowed, unique type names, and file
-//! length.
+//! Project conventions that no linter checks: module dependencies, where I/O is allowed, unique type names, and the
+//! size of types, files and folders.
 
 #[path = "house/modules.rs"]
 mod modules;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -183,4 +183,38 @@ fn files_have_at_most_500_lines() {
             assert!(lines <= 500, "{path} has {lines} lines: split it by topic");
         }
     }
+}
+
+#[test]
+fn a_type_has_its_methods_in_at_most_three_files() {
+    for name in ["gossip", "netplumb", "resolver", "node"] {
+        let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (path, text) in files(&root().join(name).join("src")) {
+            for item in syn::parse_file(&text).expect("sources are Rust").items {
+                if let syn::Item::Impl(block @ syn::ItemImpl { trait_: None, .. }) = &item
+                    && let syn::Type::Path(of) = &*block.self_ty
+                    && let Some(last) = of.path.segments.last()
+                {
+                    found.entry(last.ident.to_string()).or_default().insert(path.clone());
+                }
+            }
+        }
+        assert!(found.len() > 10, "too few types in {name}: {found:?}");
+        found.retain(|_, files| files.len() > 3);
+        assert!(found.is_empty(), "give a part of these types a type of its own: {found:#?}");
+    }
+}
+
+/// `cli` is exempt, because it has one file per command.
+#[test]
+fn a_folder_has_at_most_24_modules() {
+    let mut modules: BTreeMap<PathBuf, usize> = BTreeMap::new();
+    for name in ["gossip", "netplumb", "resolver", "node"] {
+        for (path, _) in files(&root().join(name).join("src")) {
+            let is_module = !path.ends_with("/lib.rs") && !path.ends_with("/main.rs");
+            *modules.entry(Path::new(&path).with_file_name("")).or_default() += usize::from(is_module);
+        }
+    }
+    modules.retain(|folder, count| *count > 24 && !folder.ends_with("cli"));
+    assert!(modules.is_empty(), "group these by concept: {modules:#?}");
 }

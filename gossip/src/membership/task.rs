@@ -1,10 +1,7 @@
 //! The task that runs chitchat: it publishes this host's records, builds the view and checks liveness.
 
-mod generation;
-mod peers;
-mod pull;
-mod push;
-mod trust;
+mod contact;
+mod exchange;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +32,7 @@ use crate::replication::snapshot::{Snapshot, SnapshotServer};
 use crate::transport::wire::Wire;
 use crate::trust::identity::OwnCertificate;
 use crate::trust::{Trust, TrustStore};
-use pull::Pulled;
+use exchange::Pulled;
 
 /// Interval between liveness checks. It grows with the number of hosts.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
@@ -124,7 +121,7 @@ impl GossipTask {
             (config.now_ns)().max(config.generation_floor).max(seen.map_or(0, |seen| seen.saturating_add(1)));
         (context.persist)(generation).map_err(JoinError::Persist)?;
         let (rounds, repairs) = Rounds::new();
-        let chitchat = generation::start(config, &context.wire, &rounds, generation, &own)
+        let chitchat = contact::start(config, &context.wire, &rounds, generation, &own)
             .await
             .map_err(JoinError::Start)?;
         let eager = EagerPush::new(config.interval, config.interner.clone());

@@ -1,13 +1,10 @@
 //! Builds the [`View`] from chitchat's state. Pure.
 //!
 //! It scales to a thousand hosts: [`changed_states`](ViewBuilder::changed_states) compares version numbers, only
-//! changed records are parsed, and each view shares the unchanged parts of the previous one.
+//! the records of changed hosts are parsed, and each view shares the unchanged parts of the previous one.
 
-mod expelled;
-mod forgers;
+mod departures;
 mod reading;
-mod removed;
-mod vanished;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +22,7 @@ use crate::records::interner::Interner;
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::view::{Host, HostRecords, RecordSource, View, ago};
 use crate::transport::counters::Counters;
-pub(crate) use vanished::Vanished;
+pub(crate) use departures::Vanished;
 
 /// One generation of a host, as chitchat's failure detector sees it.
 #[derive(Debug, Clone, Copy)]

@@ -7,7 +7,6 @@ mod apply;
 mod container;
 mod echo;
 mod link;
-mod neighbour;
 mod observe;
 pub mod port_probe;
 pub(crate) mod probe;

@@ -1,21 +1,29 @@
-//! Eager push: sends this host's changes, and applies and forwards those of other hosts.
+//! Exchanges records and statements with other hosts: pushes this host's changes, applies and forwards those of others,
+//! and pulls what is missing.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use chitchat::Chitchat;
+use chitchat::{Chitchat, ChitchatId, NodeState};
 use futures::FutureExt as _;
 use rand::seq::IndexedRandom as _;
-use tokio::time::Instant;
+use tokio::time::{self, Instant};
 
 use super::GossipTask;
 use crate::id::HostId;
+use crate::records::record::CERTIFICATE_KEY;
 use crate::records::seal::InvalidSeal;
 use crate::records::view::RecordSource;
-use crate::replication::eager::{self, PushOutcome};
+use crate::replication::eager::{self, Pull, PushOutcome};
+use crate::replication::pull::{self, Missing};
 use crate::replication::rounds::Repair;
+use crate::transport::request::RequestKind;
 use crate::transport::spread;
-use crate::transport::wire::ReceivedFrame;
+use crate::transport::wire::{FRAME_BYTES_MAX, ReceivedFrame};
+use crate::trust::statement::InvalidStatement;
+use crate::trust::{Statements, Trust};
 
 /// Maximum number of frames to handle before yielding to other events.
 const FRAMES_AT_ONCE: usize = 64;
@@ -149,5 +157,104 @@ impl GossipTask {
         let fan_out = (hosts as f64).ln().ceil() as usize + 3;
         let drawn = self.builder.reachable().sample(&mut rand::rng(), fan_out + not_to.len()).copied();
         drawn.filter(|to| !not_to.contains(to)).take(fan_out).collect()
+    }
+}
+
+/// How long a response may take.
+const BOUND: Duration = Duration::from_secs(1);
+/// Maximum number of requests in flight. Further pulls are skipped, and their records arrive by gossip instead.
+const WAITING_MAX: usize = 64;
+
+/// A host's response, if there was one.
+pub(super) struct Pulled {
+    from: SocketAddr,
+    answer: Option<Vec<u8>>,
+}
+
+impl GossipTask {
+    /// Requests the records of `owner` from the host at `from`.
+    pub(super) async fn pull(&mut self, owner: &str, wanted: Pull, from: SocketAddr) {
+        if from == self.context.config.advertise || self.pulls.len() >= WAITING_MAX {
+            return;
+        }
+        let chitchat = self.chitchat.chitchat();
+        let missing = match wanted {
+            Pull::Missing => Missing::of(owner, &*chitchat.lock().await),
+            Pull::Whole => Missing { node_id: owner, generation: 0, version: 0 },
+        };
+        let question = RequestKind::Records.wrap(missing.encode());
+        let wire = self.context.wire.clone();
+        self.pulls.push(Box::pin(async move {
+            let answer = time::timeout(BOUND, wire.request(from, question)).await;
+            Pulled { from, answer: answer.ok().and_then(Result::ok) }
+        }));
+    }
+
+    /// Applies the response to a pull. If the response is missing or invalid, the records arrive by gossip instead.
+    pub(super) async fn apply_pulled(&mut self, Pulled { from, answer }: Pulled) {
+        let outcome = match answer {
+            Some(frame) if frame.is_empty() => return,
+            Some(frame) => Some(self.apply_frame(&frame).await),
+            None => None,
+        };
+        match outcome {
+            Some(PushOutcome::Applied { .. }) => self.publish_view_soon(),
+            Some(PushOutcome::Rejected(error)) => self.reject(from, None, "response", &error),
+            Some(PushOutcome::Gap { .. } | PushOutcome::Malformed) | None => self.rounds.start(from),
+            Some(_) => {}
+        }
+    }
+
+    /// Answers another host's pull. On `None`, that host falls back on gossip.
+    pub(super) async fn answer_pull(&mut self, question: &[u8]) -> Option<Vec<u8>> {
+        let chitchat = self.chitchat.chitchat();
+        let chitchat = chitchat.lock().await;
+        pull::answer(question, &chitchat, &self.builder)
+    }
+}
+
+impl GossipTask {
+    /// Applies the statements in a frame. [`apply_trust`](Self::apply_trust) forwards the new ones.
+    pub(super) fn receive_statements(
+        &mut self,
+        from: SocketAddr,
+        host: HostId,
+        statements: Result<Statements, InvalidStatement>,
+    ) {
+        let merged = statements.and_then(|statements| self.context.config.identity.trust.merge(&statements));
+        let outcome = match &merged {
+            Ok(true) => "applied",
+            Ok(false) => "duplicate",
+            Err(_) => "malformed",
+        };
+        self.context.wire.counters().frame(outcome);
+        if let Err(error) = merged {
+            self.context.wire.counters().malformed(from, "statement", &error);
+            self.builder.avoid(host, Instant::now());
+            self.publish_view_soon();
+        }
+    }
+
+    /// Forwards new statements and removes untrusted hosts from the view. Call when the trust store changes.
+    pub(super) fn apply_trust(&mut self, trust: Arc<Trust>) {
+        let before = std::mem::replace(&mut self.trust, trust);
+        let news = spread::frame(&self.trust.statements_since(&before));
+        // If this host was offline for a long time, the new statements may not fit into a frame. In that case, the
+        // other hosts already have them.
+        if news.len() <= FRAME_BYTES_MAX {
+            for to in self.push_targets(&[]) {
+                self.context.wire.push(to, news.clone());
+            }
+        }
+        let seals = &mut self.seals;
+        self.builder.expel(|node_id, certificate| seals.is_trusted(node_id, certificate));
+        self.publish_view();
+    }
+
+    /// Whether the region trusts the certificate in a state. Needed because chitchat keeps the states of revoked hosts.
+    pub(super) fn is_trusted(&mut self, owner: &ChitchatId, state: &NodeState) -> bool {
+        state
+            .get(CERTIFICATE_KEY)
+            .is_none_or(|certificate| self.seals.is_trusted(&owner.node_id, certificate))
     }
 }
