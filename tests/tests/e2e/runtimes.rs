@@ -1,6 +1,7 @@
 //! Docker, Podman and CNI runtimes.
 
 mod cni;
+mod deprecated;
 mod differential;
 mod docker;
 mod docker_daemon;

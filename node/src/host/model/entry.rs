@@ -195,3 +195,16 @@ mod private_key {
         bytes.map(PrivateKey).ok_or_else(|| D::Error::custom("private key is not 32 bytes of base64"))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_docker_endpoints_of_the_first_release_are_read() {
+        let read = |text| serde_json::from_str::<RuntimeEndpoint>(text).unwrap();
+        let created = RuntimeEndpoint::Created { id: "e".into(), sandbox: "/run/s".into() };
+        assert_eq!(read(r#"{"held":{"id":"e","sandbox":"/run/s"}}"#), created);
+        assert_eq!(read(r#"{"taken":{"id":"e"}}"#), RuntimeEndpoint::Joined { id: "e".into() });
+    }
+}

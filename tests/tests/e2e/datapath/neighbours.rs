@@ -1,4 +1,4 @@
-//! Attacks on an agent by a local user or from the underlay. Test names refer to docs/design/security-findings.md.
+//! Attacks on an agent by a local user or from the underlay.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
