@@ -46,11 +46,11 @@ scenarios! {
 #[test]
 #[ignore = "takes minutes: `make sim-slow`"]
 fn seeds_that_once_failed_pass() {
-    for seed in ["26", "71", "120", "243", "266", "392", "743", "926", "1126", "1265", "1319"] {
-        assert_passes(&["--seed", seed, "--hosts", "8"]);
-    }
-    for seed in ["10", "124", "143", "249", "331", "571", "668", "1190", "1374", "1771"] {
-        assert_passes(&["--seed", seed]);
-    }
-    assert_passes(&["--seed", "9", "--hosts", "25"]);
+    let eight = ["26", "71", "120", "243", "266", "392", "743", "926", "1126", "1265", "1319"];
+    let any = ["10", "124", "143", "249", "331", "571", "668", "1190", "1374", "1771"];
+    std::thread::scope(|scope| {
+        scope.spawn(|| any.map(|seed| assert_passes(&["--seed", seed])));
+        assert_passes(&["--seed", "9", "--hosts", "25"]);
+        eight.map(|seed| assert_passes(&["--seed", seed, "--hosts", "8"]))
+    });
 }
