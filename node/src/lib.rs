@@ -1,8 +1,8 @@
 //! The host agent of warren, and its command line.
 //!
-//! The journal of local members ([`model`]) becomes this host's records. Gossip merges the records of all hosts into a
-//! view. Pure functions ([`projection`]) turn the view into the desired kernel state and into DNS zones. Requests
-//! arrive through the API ([`api`]) and from container runtimes ([`integrations`]).
+//! The journal of local members becomes this host's records, and gossip merges the records of all hosts into a view.
+//! [`host`] turns both into the desired kernel state and DNS zones, and [`agent`] applies them. The [`features`] change
+//! the journal, on behalf of the API ([`api`]) and of container runtimes ([`runtimes`]).
 
 pub mod agent;
 pub mod api;
