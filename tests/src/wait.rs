@@ -6,8 +6,8 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// How often a condition is polled.
-const POLL: Duration = Duration::from_millis(20);
+/// The shortest and the longest pause between two polls of a condition.
+const POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
 
 /// A duration of this many seconds.
 pub const fn seconds(n: u64) -> Duration {
@@ -26,12 +26,14 @@ pub fn eventually<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> R
     let timeout = patience(timeout);
     let deadline = Instant::now() + timeout;
     loop {
-        match check() {
+        let (result, took) = timed(&mut check);
+        match result {
             Ok(found) => return found,
             Err(seen) if Instant::now() >= deadline => {
                 panic!("timed out after {timeout:?}: {what}; last seen: {seen}")
             }
-            Err(_) => pause(POLL),
+            // Most checks start processes. Without longer pauses, waiting tests would take the cores from the others.
+            Err(_) => pause((4 * took).clamp(POLL.0, POLL.1)),
         }
     }
 }
