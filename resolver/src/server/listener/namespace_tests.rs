@@ -14,6 +14,9 @@ use tokio::time::Instant;
 
 const LISTEN: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 240, 0, 53), 61053);
 
+/// A child that one test forks holds the sockets of the others until it calls exec, so they take turns.
+static ALONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// A network namespace with loopback up. Deleted on drop.
 struct Namespace(String);
 
@@ -79,6 +82,7 @@ fn run(program: &str, args: &[&str]) -> Output {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dig_accepts_replies_of_all_sizes() {
+    let _alone = ALONE.lock().await;
     let namespace = Namespace::new("dig");
     // Each case lists the number of members, dig's options, and the reply's expected flags, address count and size.
     // Without +ignore, dig retries over TCP if the reply is truncated.
@@ -105,6 +109,7 @@ async fn dig_accepts_replies_of_all_sizes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_listener_leaves_port_53_to_the_app() {
+    let _alone = ALONE.lock().await;
     let namespace = Namespace::new("port");
     let listener = namespace.serve(1);
     let taken = Sockets::open(namespace.open().as_fd(), LISTEN).unwrap_err();
@@ -119,6 +124,7 @@ async fn the_listener_leaves_port_53_to_the_app() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_namespace_exists_until_its_listener_is_dropped() {
+    let _alone = ALONE.lock().await;
     // The far end of a veth pair disappears with the namespace of the near end.
     let (near, far) = (Namespace::new("near"), Namespace::new("far"));
     run(
