@@ -19,6 +19,8 @@ mod pending;
 mod reallocate;
 mod recover;
 mod reservations;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;

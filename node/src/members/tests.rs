@@ -1,0 +1,57 @@
+//! Tests of attaches with whole agents.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use gossip::id::NetworkId;
+use gossip::testing::MemoryNetwork;
+use tokio::time::sleep;
+
+use crate::daemon::fixtures::{agent, agent_with, call, config, kernel};
+use crate::store::MemoryStore;
+
+#[tokio::test(start_paused = true)]
+async fn waiting_members_are_built_in_groups_and_not_during_a_pause() {
+    let (network, kernel, private) = (MemoryNetwork::new(), kernel(1), NetworkId::random());
+    let agent = agent(&network, 1, &kernel, MemoryStore::default(), gossip::unix_ns).await;
+    let attach = |name: usize| agent.members.clone().attach(call(&kernel, private, &format!("c{name}")));
+    attach(0).await.unwrap();
+    let pause = agent.members.builds.pause.lock().await;
+    let attaches = tokio::spawn(try_join_all((1..=10).map(attach)));
+    sleep(Duration::from_secs(1)).await;
+    let built = || agent.handle.snapshot().journal.durable().count() - 1;
+    assert_eq!((agent.handle.snapshot().journal.live().count(), built()), (11, 0));
+
+    // The lock is fair, so this pause begins after the next group.
+    drop(pause);
+    let pause = agent.members.builds.pause.lock().await;
+    sleep(Duration::from_secs(1)).await;
+    assert!((1..=6).contains(&built()), "{}", built());
+    drop(pause);
+    attaches.await.unwrap().unwrap();
+    assert_eq!(built(), 10);
+}
+
+/// If every host pulled at once, the attaching host would get a needless request from each.
+#[tokio::test(start_paused = true)]
+async fn a_confirming_host_pulls_the_record_only_if_it_is_late() {
+    for (is_pushed, pulls) in [(true, 0), (false, 1)] {
+        let (network, kernels, private) = (MemoryNetwork::new(), [kernel(1), kernel(2)], NetworkId::random());
+        let mut slow = config(1, 1);
+        slow.thresholds.eager = is_pushed;
+        let host = agent_with(slow, &network, &kernels[0], MemoryStore::default(), gossip::unix_ns).await;
+        let other = agent(&network, 2, &kernels[1], MemoryStore::default(), gossip::unix_ns).await;
+        other.members.clone().attach(call(&kernels[1], private, "first")).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        let counters = other.handle.gossip().unwrap().counters();
+        let requests = || counters.get("gossip_messages_total", &[("direction", "out"), ("kind", "request")]);
+        let (mut sent, mut confirmed) = (0, 0);
+        for name in 0..10 {
+            let before = requests();
+            let (_, propagation) =
+                host.members.clone().attach(call(&kernels[0], private, &format!("c{name}"))).await.unwrap();
+            (sent, confirmed) = (sent.max(requests() - before), confirmed + propagation.applied.len());
+        }
+        assert_eq!((sent, confirmed), (pulls, 10), "eager push: {is_pushed}");
+    }
+}
