@@ -28,6 +28,8 @@ const FIRST_ID_16: u32 = 65_520;
 /// The kernel refuses one of the calls. Without root, the process keeps its user and root directory.
 pub fn drop_all(empty: &Path) -> io::Result<()> {
     raise_fd_limit()?;
+    // In a static binary, random numbers come from /dev/urandom. The first one opens that file for good.
+    let _: u8 = rand::random();
     let root = rustix::process::geteuid().is_root();
     if root {
         enter_nowhere(empty)?;
