@@ -100,7 +100,7 @@ pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> Finding {
             };
             finding(name, Health::Failed, why).hint(hint)
         }
-        Some(why) => finding(name, Health::Ok, format!("not available ({why}), and not needed")),
+        Some(_) => finding(name, Health::Ok, "not available, and not needed"),
     }
 }
 
