@@ -27,7 +27,7 @@ const NEW: &str = "upgrade.new";
                   HOST.pem and HOST.key to each host before you restart its agent."
 )]
 pub struct UpgradeArgs {
-    /// Directory with ca.pem and the hosts' certificates
+    /// Directory with ca.pem, ca.key and the hosts' certificates
     #[arg(long)]
     dir: PathBuf,
 }
