@@ -93,12 +93,15 @@ impl RunningLoop {
         (RunningLoop { stop: Some(stop), task, events, gossip, _tasks: tasks }, handle)
     }
 
-    /// Stops the loop, and saves the events. Returns the last state, and the name service, which answers until dropped.
+    /// Stops the loop. Returns the last state, and the name service, which answers until dropped.
     pub(crate) async fn stop(&mut self) -> Option<(HostState, DnsService)> {
         self.stop.take()?.send(()).ok()?;
-        let last = (&mut self.task).await.ok();
+        (&mut self.task).await.ok()
+    }
+
+    /// Waits until the events of a stopped loop are saved.
+    pub(crate) async fn flush(&mut self) {
         let _ = (&mut self.events).await;
-        last
     }
 }
 

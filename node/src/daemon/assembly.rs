@@ -70,7 +70,9 @@ impl<K, S: Store> Agent<K, S> {
     pub async fn stop(mut self) {
         self.tasks.shutdown().await;
         if let Some((local, _dns)) = self.event_loop.stop().await {
+            // Tell the region first, because the disk may hang.
             self.region.stop(&local, &self.store).await;
+            self.event_loop.flush().await;
         }
     }
 }

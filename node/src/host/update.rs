@@ -47,7 +47,7 @@ impl HostState {
         self.finish_teardown();
         self.desired.expire_recent_members(now);
         self.resources.untrack_others(&self.journal, now);
-        self.is_outdated |= self.resources.disputes.tick(now);
+        self.is_outdated |= self.resources.disputes.tick(now) || self.journal.has_changed();
         if self.journal.any_expired(now) {
             self.journal_mut().expire(now);
         }
@@ -58,7 +58,7 @@ impl HostState {
         self.is_outdated
     }
 
-    /// Lets the changes so far reach the disk only. They take effect with the next change.
+    /// Lets the changes so far reach the disk only. They take effect with the next change or tick.
     pub(crate) fn defer_update(&mut self) {
         self.is_outdated = false;
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Members;
 use super::add::{self, AddOutcome};
 use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
-use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm};
+use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
 use super::pending::PendingAttach;
 use crate::dns::DnsService;
 use crate::error::Error;
@@ -126,16 +126,17 @@ impl<K: Kernel> Members<K> {
             match run_rounds_until(&self.handle, Some(deadline), pending.cancelled(), delay, round).await? {
                 AddOutcome::Existing(entry) => return Ok((*entry, false)),
                 AddOutcome::New(entry) => return Ok((*entry, true)),
-                AddOutcome::Leftovers => {
+                // While a lost journal is being recovered, the leftovers may turn out to be a member.
+                AddOutcome::Leftovers if let Ok(_alone) = self.recovery.running.try_lock() => {
                     self.kernel.clean_container(&netns).await.map_err(|e| Error::from(&e))?;
                 }
-                AddOutcome::Leaving if Instant::now() + RETRY > deadline => {
+                AddOutcome::Leftovers | AddOutcome::Leaving if Instant::now() + RETRY > deadline => {
                     return Err(Error::timeout(
                         "an earlier member is still being removed from the container",
                     )
                     .hint("see the agent's log for the operation that is stuck"));
                 }
-                AddOutcome::Leaving => tokio::time::sleep(RETRY).await,
+                AddOutcome::Leftovers | AddOutcome::Leaving => tokio::time::sleep(RETRY).await,
                 AddOutcome::NameTaken(entry) => {
                     self.release_name(*entry, request.options.container_id.as_deref(), name_deadline).await?;
                 }
@@ -181,8 +182,9 @@ impl<K: Kernel> Members<K> {
             self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await?;
             self.builds.build(&entry.member, deadline).await
         };
+        let hosts = live_hosts_in(&self.handle, entry.network);
         let (built, propagation) =
-            tokio::join!(built, confirm(&self.handle, entry, timeout, Some(&self.handle.metrics)));
+            tokio::join!(built, confirm(&self.handle, entry, hosts, timeout, Some(&self.handle.metrics)));
         if let Err(error) = built {
             self.undo(entry.member.clone()).await;
             return Err(error);

@@ -63,25 +63,33 @@ pub(super) fn hosts_in<'a>(
     view.hosts.iter().filter(move |(host, h)| *host != own && has_members(h))
 }
 
-/// Asks the other live hosts of the member's network to confirm it. Their response times go into `metrics`, if given.
+/// The hosts that must confirm a new member: the other live hosts of its network.
+pub(super) fn live_hosts_in(handle: &Handle, network: NetworkId) -> Vec<HostId> {
+    let view = handle.state.borrow().gossiped.clone();
+    let is_live = |(_, h): &(&HostId, &Host)| matches!(h.liveness, Liveness::Alive | Liveness::Suspect);
+    hosts_in(&view, &handle.host, network).filter(is_live).map(|(host, _)| host.clone()).collect()
+}
+
+/// Asks these hosts to confirm a member. Their response times go into `metrics`, if given.
 pub(super) async fn confirm(
     handle: &Handle,
     entry: &Entry,
+    hosts: Vec<HostId>,
     timeout: Duration,
     metrics: Option<&Metrics>,
 ) -> Propagation {
-    let (view, started) = (handle.state.borrow().gossiped.clone(), Instant::now());
+    let started = Instant::now();
     let Entry { network, counter, public_key: key, .. } = *entry;
     let request = &ConfirmMember { network, member: entry.member.clone(), counter, key };
-    let hosts = hosts_in(&view, &handle.host, network)
-        .filter(|(_, h)| matches!(h.liveness, Liveness::Alive | Liveness::Suspect));
+
     let asking: Vec<_> = hosts
-        .map(|(host, _)| async move {
-            let is_confirmed = handle.ask(host, request, timeout).await == Ok(true);
+        .into_iter()
+        .map(|host| async move {
+            let is_confirmed = handle.ask(&host, request, timeout).await == Ok(true);
             if let Some(metrics) = metrics.filter(|_| is_confirmed) {
                 metrics.converged(started.elapsed());
             }
-            (host.clone(), is_confirmed)
+            (host, is_confirmed)
         })
         .collect();
     let mut propagation = Propagation::default();
@@ -115,7 +123,7 @@ pub(super) async fn answer(
     }
     let member_state = member_state(&handle.state.borrow().gossiped);
     let is_awaited = responder.send(&true);
-    if member_state.is_some_and(|state| starts_handshake(state, is_awaited)) {
+    if is_concerned(&state) && member_state.is_some_and(|state| starts_handshake(state, is_awaited)) {
         handle.change(move |local| local.desired.remove_recent_member(&(from, key.0, key.1))).await.ok()?;
     }
     Some(())

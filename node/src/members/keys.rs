@@ -70,10 +70,10 @@ impl KeyRotation {
         let (keys, id, hosts) = (self.clone(), member.clone(), silent.clone());
         let (prepared, revision) =
             self.handle.change_kernel(move |local| keys.prepare(local, &id, &hosts)).await?;
-        let (entry, pause) = prepared?;
+        let (entry, hosts, pause) = prepared?;
         sleep(pause).await;
         self.handle.wait_for_kernel(revision, Instant::now() + TIMEOUT).await?;
-        let missing = confirm(&self.handle, &entry, TIMEOUT, None).await.missing;
+        let missing = confirm(&self.handle, &entry, hosts, TIMEOUT, None).await.missing;
         silent.extend(missing.iter().cloned());
         if let Some(host) = missing.first() {
             return Err(unconfirmed(host));
@@ -93,13 +93,14 @@ impl KeyRotation {
         Ok(public_key)
     }
 
-    /// Checks that a member may get a new key. Returns its entry, and how long to wait before the change.
+    /// Checks that a member may get a new key. Returns its entry, the hosts that must confirm its current key, and
+    /// how long to wait before the change.
     fn prepare(
         &self,
         local: &HostState,
         member: &MemberId,
         silent: &BTreeSet<HostId>,
-    ) -> Result<(Entry, Duration), Error> {
+    ) -> Result<(Entry, Vec<HostId>, Duration), Error> {
         local.check_host_is_unique()?;
         if let Some(reason) = local.not_joined() {
             return Err(Error::unavailable(reason));
@@ -112,13 +113,16 @@ impl KeyRotation {
         }
         // Refuse the rotation if a host is restarting or dead: it cannot confirm the key, but its containers may still
         // be running.
+        let mut hosts = Vec::new();
         for (host, h) in hosts_in(&local.gossiped, &local.here.host, entry.network) {
-            if matches!(h.liveness, Liveness::Restarting | Liveness::Dead) || silent.contains(host) {
-                return Err(unconfirmed(host));
+            match h.liveness {
+                Liveness::Alive | Liveness::Suspect if !silent.contains(host) => hosts.push(host.clone()),
+                Liveness::Expired => {}
+                _ => return Err(unconfirmed(host)),
             }
         }
         let age = Duration::from_millis(local.events.now_ms().saturating_sub(entry.key_since_ms));
-        Ok((entry.clone(), PAUSE.saturating_sub(age)))
+        Ok((entry.clone(), hosts, PAUSE.saturating_sub(age)))
     }
 
     /// Sets a new key for a member's interface.

@@ -56,6 +56,8 @@ pub(crate) struct Recovery<K> {
     kernel: Arc<K>,
     /// None if the journal was complete, or once the search has finished.
     search: Mutex<Option<Search>>,
+    /// Locked during the search. Nothing else may remove a container's leftovers then.
+    pub(super) running: tokio::sync::Mutex<()>,
     /// Keeps new members from being built, because their objects would look like leftovers.
     builds: Arc<tokio::sync::Mutex<()>>,
 }
@@ -68,8 +70,8 @@ impl<K: Kernel> Recovery<K> {
         search: Option<Search>,
         builds: Arc<tokio::sync::Mutex<()>>,
     ) -> Arc<Recovery<K>> {
-        let recovery =
-            Arc::new(Recovery { handle: handle.clone(), kernel, search: Mutex::new(search), builds });
+        let (search, running) = (Mutex::new(search), tokio::sync::Mutex::default());
+        let recovery = Arc::new(Recovery { handle: handle.clone(), kernel, search, running, builds });
         registry.answer(handle, async |handle: Handle, from: HostId, ListMyMembers| {
             Some(published_members(&handle.state.borrow().gossiped, &from))
         });
@@ -106,7 +108,10 @@ impl<K: Kernel> Recovery<K> {
     /// warren's kernel objects that no journal entry refers to. Call it only once the region's records are known, or if
     /// this is the only host: before that, leftovers may belong to live members.
     pub(crate) async fn recover(self: Arc<Self>, remembered: Vec<PublishedMember>) -> Result<(), Error> {
-        let _paused = self.builds.lock().await;
+        if self.lock().is_none() {
+            return Ok(());
+        }
+        let _alone = (self.running.lock().await, self.builds.lock().await);
         let Some(records) = self.lock().as_ref().map(|search| search.saved.clone()) else { return Ok(()) };
         let state = self.handle.snapshot();
         let (mut saved, mut claims) = (Vec::new(), BTreeMap::new());

@@ -7,7 +7,9 @@ use gossip::id::NetworkId;
 use gossip::testing::MemoryNetwork;
 use tokio::time::sleep;
 
+use crate::agent::TICK;
 use crate::daemon::fixtures::{agent, agent_with, call, config, kernel};
+use crate::host::HostState;
 use crate::store::MemoryStore;
 
 #[tokio::test(start_paused = true)]
@@ -54,4 +56,40 @@ async fn a_confirming_host_pulls_the_record_only_if_it_is_late() {
         }
         assert_eq!((sent, confirmed), (pulls, 10), "eager push: {is_pushed}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_is_not_replaced_if_a_host_stops_before_it_has_confirmed_the_current_one() {
+    let (network, kernels, private) = (MemoryNetwork::new(), [kernel(1), kernel(2)], NetworkId::random());
+    let host = agent(&network, 1, &kernels[0], MemoryStore::default(), gossip::unix_ns).await;
+    let other = agent(&network, 2, &kernels[1], MemoryStore::default(), gossip::unix_ns).await;
+    other.members.clone().attach(call(&kernels[1], private, "other")).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    let (entry, _) = host.members.clone().attach(call(&kernels[0], private, "new")).await.unwrap();
+    // The rotation of a new key begins with a pause.
+    let stop = async {
+        sleep(Duration::from_millis(10)).await;
+        other.stop().await;
+    };
+    let (rotated, ()) = tokio::join!(host.keys.rotate(vec![entry.member]), stop);
+    let error = rotated[0].1.as_ref().unwrap_err();
+    assert!(error.message.contains("host-2 has members in the network and has not confirmed"), "{error}");
+}
+
+/// The checks of containers read snapshots. With an old one, they would release a member that Docker has moved.
+#[tokio::test(start_paused = true)]
+async fn a_deferred_change_reaches_the_snapshot_with_the_next_tick() {
+    let (network, kernel) = (MemoryNetwork::new(), kernel(1));
+    let agent = agent(&network, 1, &kernel, MemoryStore::default(), gossip::unix_ns).await;
+    let (entry, _) = agent.members.clone().attach(call(&kernel, NetworkId::random(), "old")).await.unwrap();
+    sleep(Duration::from_millis(300_500)).await;
+    let rename = move |local: &mut HostState| {
+        local.journal_mut().change(&entry.member, |entry| entry.container = "new".into());
+        local.defer_update();
+    };
+    agent.handle.change(rename).await.unwrap();
+    let name = || agent.handle.snapshot().journal.live().next().unwrap().container.clone();
+    assert_eq!(name(), "old");
+    sleep(TICK).await;
+    assert_eq!(name(), "new");
 }
