@@ -109,7 +109,17 @@ async fn would_start_docker(socket: &Path) -> bool {
     systemctl.args(["is-active", "docker.socket", "docker.service"]).kill_on_drop(true);
     let states = systemctl.output().await.map(|output| output.stdout).unwrap_or_default();
     let states = String::from_utf8_lossy(&states);
-    matches!(states.lines().collect::<Vec<_>>()[..], ["active", "inactive" | "failed" | "deactivating"])
+    match states.lines().collect::<Vec<_>>()[..] {
+        ["active", "deactivating"] => true,
+        // A daemon that was started by hand has replaced systemd's socket with its own.
+        ["active", "inactive" | "failed"] => !is_dockerd_running(),
+        _ => false,
+    }
+}
+
+fn is_dockerd_running() -> bool {
+    let pid = std::fs::read_to_string("/run/docker.pid").unwrap_or_default();
+    std::fs::read_to_string(format!("/proc/{}/comm", pid.trim())).is_ok_and(|name| name.trim() == "dockerd")
 }
 
 #[cfg(test)]

@@ -17,10 +17,10 @@ const REGION: &str = "blue-otter";
 const WRITABLE_CGROUPS: &str =
     "for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done";
 
-/// Starts Docker and imports stand-ins for the README's images.
+/// Starts Docker by hand, without activating systemd's `docker.socket`, and imports stand-ins for the README's images.
 const START_DOCKER: &str = "
 dockerd >/tmp/dockerd.log 2>&1 </dev/null &
-until docker version >/dev/null 2>&1; do sleep 0.1; done
+timeout 120 sh -c 'until grep -q \"API listen\" /tmp/dockerd.log; do sleep 0.1; done'
 docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' /root/nginx/image.tar nginx
 docker import -c 'ENTRYPOINT [\"/usr/bin/curl\"]' /root/curl/image.tar curlimages/curl";
 
