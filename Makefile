@@ -14,7 +14,7 @@ help: ## this list
 
 demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leaves them running
 	@.ci/deps demo
-	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 5 minutes on two cores."
+	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 6 minutes on two cores."
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo $(if $(filter-out 0,$(KEEP)),--keep)
 
@@ -25,7 +25,7 @@ test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@$(MAKE) --no-print-directory unit
 	@echo "== 2 of 3: 20 simulated regions, each with injected faults"
 	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..20
-	@echo "== 3 of 3: end-to-end tests, about 20 minutes"
+	@echo "== 3 of 3: end-to-end tests, about 12 minutes on two cores"
 	@$(MAKE) --no-print-directory e2e
 	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
 	  sort -u target/left-out | sed 's/^/  /'; fi
