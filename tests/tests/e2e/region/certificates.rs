@@ -107,11 +107,15 @@ fn certificates_are_renewed_under_traffic() {
     let _echo = server.echo(PORT);
     let to = SocketAddr::new(IpAddr::from(attached.address), PORT);
     let flow = Flow::start(client.netns(), to, 1000, Duration::from_millis(50));
+    // Wait for three certificate lifetimes.
+    tests::wait::pause(seconds(36));
     for (host, before) in hosts.iter().zip(before) {
-        eventually(seconds(40), "two certificate lifetimes have passed", || {
-            want(expiry(host) >= before.map(|at| at + 24), (host.name(), expiry(host), before))
-                .inspect_err(|_| tests::wait::pause(Duration::from_millis(500)))
-        });
+        assert!(
+            expiry(host) >= before.map(|at| at + 24),
+            "{}: {:?}, was {before:?}",
+            host.name(),
+            expiry(host)
+        );
         host.wait_hosts(2);
         let events = host.warren(&["events", "-o", "json"]).rows();
         assert!(!events.iter().any(|event| event["kind"] == "host-dead"), "{events:?}");
