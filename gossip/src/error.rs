@@ -41,7 +41,7 @@ pub enum JoinError {
     #[error("cannot publish this host's records: {0}")]
     Records(#[from] PublishError),
     /// chitchat did not start.
-    #[error("cannot start gossip: {0}")]
+    #[error("cannot start gossip: {0:#}")]
     Start(#[source] anyhow::Error),
 }
 

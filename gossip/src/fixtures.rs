@@ -4,9 +4,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chitchat::{Chitchat, ChitchatConfig, ChitchatId, FailureDetectorConfig, ProtocolVersion};
-use tokio::sync::watch;
-
 use crate::config::Config;
 use crate::id::MemberId;
 use crate::records::interner::Interner;
@@ -54,23 +51,6 @@ pub(crate) fn identity(name: &str) -> Arc<Identity> {
 /// A verifier that trusts every host created by [`identity`].
 pub(crate) fn verifier() -> SealVerifier {
     SealVerifier::new(identity("a").trust.clone(), Arc::new(|| 1000), Interner::default())
-}
-
-/// A chitchat instance with these records as its own state, and no background task.
-pub(crate) fn chitchat(owner: &ChitchatId, records: Vec<(String, String)>) -> Chitchat {
-    let config = ChitchatConfig {
-        chitchat_id: owner.clone(),
-        cluster_id: "r".into(),
-        gossip_interval: Duration::from_secs(1),
-        listen_addr: owner.gossip_advertise_addr,
-        seed_nodes: Vec::new(),
-        failure_detector_config: FailureDetectorConfig::default(),
-        marked_for_deletion_grace_period: Duration::from_secs(900),
-        catchup_callback: None,
-        extra_liveness_predicate: None,
-        protocol_version: ProtocolVersion::V1,
-    };
-    Chitchat::with_chitchat_id_and_seeds(config, watch::channel(Default::default()).1, records)
 }
 
 /// The configuration of a host at 192.0.2.1 without seeds or known hosts.

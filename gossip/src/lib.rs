@@ -32,7 +32,7 @@ pub use records::liveness::{Liveness, Timings};
 pub use records::view::{KnownHost, View};
 pub use records::{liveness, port, record, view};
 pub use replication::own::Change;
-pub use replication::rounds::is_panic_contained;
+pub use replication::replica::is_panic_contained;
 pub use transport::counters::Counters;
 pub use transport::wire::{Rejection, RequestError, Wire};
 pub use transport::{counters, quic, wire};

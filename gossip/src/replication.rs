@@ -5,5 +5,5 @@ pub(crate) mod eager;
 pub(crate) mod merge;
 pub(crate) mod own;
 pub(crate) mod pull;
-pub(crate) mod rounds;
+pub(crate) mod replica;
 pub(crate) mod snapshot;

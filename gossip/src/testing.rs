@@ -6,7 +6,7 @@
 mod delivery;
 mod identity;
 mod link;
-mod meter;
+
 mod shard;
 mod tampering;
 
@@ -18,25 +18,26 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::ChitchatEnvelope;
+
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{self, Instant};
 
 use crate::id::{HostId, Region};
+pub use crate::replication::replica::codec::Codec;
 use crate::transport::counters::Counters;
 use crate::transport::queue::Queue;
 use crate::transport::spread;
 use crate::transport::wire::{
-    FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Rejection,
-    Request, RequestError, Wire,
+    Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame,
+    Rejection, Request, RequestError, Wire,
 };
 use crate::trust::identity::Identity;
 use crate::trust::statement::Revocation;
 pub use identity::{authority, identity};
 use link::{Arrivals, Links, Transfer};
 pub use link::{Delay, Link};
-use meter::Meter;
+
 use shard::{Shard, relay};
 pub use tampering::{Tampering, TamperingWire};
 
@@ -115,7 +116,7 @@ impl MemoryNetwork {
             envelopes: Queue::new(WAITING_MAX),
             frames: Queue::patient(FRAMES_WAITING_MAX),
             questions: Queue::new(WAITING_MAX),
-            meter: Mutex::default(),
+
             counters: Arc::default(),
             identity: OnceLock::new(),
         });
@@ -208,7 +209,7 @@ impl Network {
 /// A message between agents.
 #[derive(Debug)]
 enum Payload {
-    Envelope { envelope: ChitchatEnvelope, bytes: usize },
+    Envelope { envelope: Envelope, bytes: usize },
     Frame(Bytes),
     Question { body: Vec<u8>, delivery: oneshot::Sender<Delivered> },
 }
@@ -225,7 +226,7 @@ struct Agent {
     envelopes: Queue<ReceivedEnvelope>,
     frames: Queue<ReceivedFrame>,
     questions: Queue<Request>,
-    meter: Mutex<Meter>,
+
     counters: Arc<Counters>,
     /// If unset, the agent does not reject revoked hosts.
     identity: OnceLock<Arc<Identity>>,
@@ -253,7 +254,7 @@ impl Agent {
             Payload::Envelope { envelope, bytes } => {
                 self.counters.message("in", "envelope", bytes);
                 let host = sender.host.clone();
-                let envelope = ReceivedEnvelope { from, host, envelope, heartbeats: Vec::new() };
+                let envelope = ReceivedEnvelope { from, host, envelope };
                 if self.envelopes.push(envelope).is_some() {
                     self.counters.dropped("envelope");
                 }
@@ -330,15 +331,18 @@ impl Wire for MemoryWire {
         self.agent.address
     }
 
-    fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope) {
-        let (envelope, bytes) = lock(&self.agent.meter).measure(envelope);
-        let Some((at, again)) = self.depart(to, "envelope", bytes) else { return };
-        if let Some(again) = again
-            && let Some(envelope) = meter::copy(&envelope)
-        {
-            self.send_at(again, to, Payload::Envelope { envelope, bytes });
+    fn send(&self, to: SocketAddr, envelope: Envelope) {
+        let bytes = match &envelope {
+            Envelope::Bytes(bytes) => bytes.len(),
+            Envelope::Value(_, length) => *length,
+        };
+        if let Some((at, _)) = self.depart(to, "envelope", bytes) {
+            self.send_at(at, to, Payload::Envelope { envelope, bytes });
         }
-        self.send_at(at, to, Payload::Envelope { envelope, bytes });
+    }
+
+    fn is_simulated(&self) -> bool {
+        true
     }
 
     async fn recv(&self) -> Option<ReceivedEnvelope> {

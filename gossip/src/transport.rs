@@ -1,9 +1,8 @@
 //! Carries messages and requests between hosts.
 
-pub(crate) mod codec;
 pub(crate) mod compression;
 pub mod counters;
-pub(crate) mod envelope;
+
 pub(crate) mod queue;
 pub mod quic;
 pub(crate) mod request;

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use crate::common::{Authority, REGION, an_hour, anywhere, bind, host_id, patience};
 use bytes::Bytes;
-use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
+
 use gossip::testing::{Delay, Link, MemoryNetwork};
-use gossip::wire::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedFrame};
+use gossip::wire::{
+    Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame,
+};
 use gossip::{Rejection, RequestError, Wire};
 use tokio::time::{sleep, timeout};
 
@@ -39,9 +41,13 @@ impl Network for Simulated {
     }
 }
 
-fn envelope(text: &str) -> ChitchatEnvelope {
-    let message = ChitchatMessage::Syn { cluster_id: text.into(), digest: Default::default() };
-    ChitchatEnvelope { version: ProtocolVersion::V1, message }
+fn envelope(text: &str) -> Envelope {
+    Envelope::Bytes(text.to_owned().into())
+}
+
+fn text_of(received: ReceivedEnvelope) -> String {
+    let Envelope::Bytes(bytes) = received.envelope else { panic!("bytes were sent") };
+    String::from_utf8(bytes.into()).unwrap()
 }
 
 async fn contract(network: &mut impl Network) {
@@ -65,7 +71,7 @@ async fn envelopes_arrive_from_the_advertised_address(network: &mut impl Network
     for (from, to, text) in [(&a, &b, "to b"), (&b, &a, "to a"), (&a, &b, &long)] {
         from.send(to.advertise(), envelope(text));
         let received = timeout(patience(BOUND), to.recv()).await.unwrap().unwrap();
-        assert_eq!((received.from, received.envelope), (from.advertise(), envelope(text)));
+        assert_eq!((received.from, text_of(received)), (from.advertise(), text.to_owned()));
     }
     let counted = |wire: &dyn Wire, direction| {
         wire.counters().get("gossip_messages_total", &[("direction", direction), ("kind", "envelope")])
@@ -206,7 +212,7 @@ async fn an_unreachable_host_does_not_block_others(network: &mut impl Network) {
     }
     a.send(b.advertise(), envelope("found"));
     let received = timeout(Duration::from_secs(2), b.recv()).await.unwrap().unwrap();
-    assert_eq!(received.envelope, envelope("found"));
+    assert_eq!(text_of(received), "found");
     assert!(timeout(Duration::from_millis(200), a.request(unreachable, vec![1])).await.is_err());
 }
 
@@ -269,7 +275,7 @@ async fn agents_that_connect_to_each_other_at_once_reach_each_other() {
         }
         for wire in [&a, &b] {
             let received = timeout(patience(BOUND), wire.recv()).await.unwrap().unwrap();
-            assert_eq!(received.envelope, envelope(&text));
+            assert_eq!(text_of(received), text);
         }
     }
 }

@@ -73,7 +73,8 @@ fn crates_import_only_what_the_architecture_allows() {
 #[test]
 fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
-        (&["gossip"], &["gossip/src/transport/quic", "gossip/src/transport/codec.rs"], "UdpSocket"),
+        (&["gossip"], &["gossip/src/transport/quic", "gossip/src/replication/replica/codec.rs"], "UdpSocket"),
+        (&["gossip", "node"], &["gossip/src/replication/replica"], "chitchat::"),
         (&["node"], &["node/src/api.rs"], "TcpListener"),
         (
             &["node"],

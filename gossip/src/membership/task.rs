@@ -1,4 +1,4 @@
-//! The task that runs chitchat: it publishes this host's records, builds the view and checks liveness.
+//! The gossip task: it publishes this host's records, builds the view and checks liveness.
 
 mod contact;
 mod exchange;
@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use chitchat::{Chitchat, ChitchatHandle, ChitchatId};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -21,13 +20,14 @@ use super::seeds::Seeds;
 use crate::config::Config;
 use crate::error::{JoinError, PublishErrors};
 use crate::id::HostId;
+use crate::records::delta::Owner;
 use crate::records::record::{HostRecord, Record};
 use crate::records::seal::SealVerifier;
 use crate::records::view::{RecordSource, View};
 use crate::replication::eager::{EagerPush, Pull};
 use crate::replication::merge::{GenerationHeartbeat, ViewBuilder};
 use crate::replication::own::{Change, OwnRecords};
-use crate::replication::rounds::{Repair, Rounds};
+use crate::replication::replica::{Repair, Replica, Rounds, States};
 use crate::replication::snapshot::{Snapshot, SnapshotServer};
 use crate::transport::wire::Wire;
 use crate::trust::identity::OwnCertificate;
@@ -64,10 +64,25 @@ pub(crate) struct Context {
     pub(crate) seeds: watch::Receiver<Seeds>,
 }
 
+impl Context {
+    async fn start_replica(
+        &self,
+        rounds: &Arc<Rounds>,
+        generation: u64,
+        records: &OwnRecords,
+    ) -> anyhow::Result<Replica> {
+        let Self { config, wire, .. } = self;
+        let own =
+            Owner::new(config.interner.text(&config.identity.host.node_id()), generation, config.advertise);
+        let records = records.initial(&own);
+        Replica::start(config, wire, rounds, own, records).await
+    }
+}
+
 pub(crate) struct GossipTask {
     context: Context,
     rounds: Arc<Rounds>,
-    chitchat: Arc<ChitchatHandle>,
+    replica: Replica,
     /// The current generation, shared with the handles.
     generation: Arc<AtomicU64>,
     own: OwnRecords,
@@ -77,7 +92,7 @@ pub(crate) struct GossipTask {
     seals: SealVerifier,
     builder: ViewBuilder,
     /// Verified generations that chitchat has removed, and that are waiting for a heartbeat.
-    removed: BTreeSet<ChitchatId>,
+    removed: BTreeSet<Owner>,
     /// Pending repairs: records to send to the hosts that lack them.
     repairs: mpsc::Receiver<Repair>,
     views: watch::Sender<Arc<View>>,
@@ -121,15 +136,13 @@ impl GossipTask {
             (config.now_ns)().max(config.generation_floor).max(seen.map_or(0, |seen| seen.saturating_add(1)));
         (context.persist)(generation).map_err(JoinError::Persist)?;
         let (rounds, repairs) = Rounds::new();
-        let chitchat = contact::start(config, &context.wire, &rounds, generation, &own)
-            .await
-            .map_err(JoinError::Start)?;
+        let replica = context.start_replica(&rounds, generation, &own).await.map_err(JoinError::Start)?;
         let eager = EagerPush::new(config.interval, config.interner.clone());
         let trust = config.identity.trust.current();
         let mut task = Self {
             context,
             rounds,
-            chitchat,
+            replica,
             generation: Arc::new(AtomicU64::new(generation)),
             own,
             eager,
@@ -155,7 +168,7 @@ impl GossipTask {
         };
         if let Some(snapshot) = snapshot {
             let (names, seals) = (task.context.config.interner.clone(), &mut task.seals);
-            task.chitchat.with_chitchat(|chitchat| snapshot.apply(chitchat, seals, &names)).await;
+            snapshot.apply(&mut task.replica.lock().await, seals, &names);
         }
         task.begin_generation(generation).await;
         Ok(task)
@@ -182,7 +195,7 @@ impl GossipTask {
         let wire = self.context.wire.clone();
         let mut check = Box::pin(time::sleep_until(Instant::now()));
         let mut intervals = ticks(self.context.config.interval);
-        let mut ended = Box::pin(self.chitchat.termination_watcher());
+        let mut ended = Box::pin(self.replica.ended());
         let mut trust = self.trust().subscribe();
         // The trust store may have changed since the view was built.
         trust.mark_changed();
@@ -205,7 +218,7 @@ impl GossipTask {
                 () = &mut check => {
                     let is_followed = self.check().await;
                     if !is_followed && self.restart().await {
-                        ended = Box::pin(self.chitchat.termination_watcher());
+                        ended = Box::pin(self.replica.ended());
                     }
                     check.as_mut().reset(Instant::now() + self.check_pause());
                 }
@@ -253,38 +266,33 @@ impl GossipTask {
     }
 
     async fn publish(&mut self, changes: Vec<Change>) -> Result<(), PublishErrors> {
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
-        let state = chitchat.self_node_state();
-        let before = state.max_version();
-        let published = self.own.change(changes, Some(state));
-        if state.max_version() > before {
+        let mut states = self.replica.lock().await;
+        let before = states.own().version();
+        let published = self.own.change(changes, Some(&mut states));
+        if states.own().version() > before {
             self.eager.changed(before, Instant::now());
         }
-        self.read_states(&chitchat);
+        self.read_states(&states);
         self.publish_view();
         published
     }
 
     /// Publishes this host's renewed certificate.
     async fn publish_certificate(&mut self) {
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
-        let state = chitchat.self_node_state();
-        let before = state.max_version();
-        self.own.publish_certificate(state);
+        let mut states = self.replica.lock().await;
+        let before = states.own().version();
+        self.own.publish_certificate(&mut states);
         self.eager.changed(before, Instant::now());
-        self.read_states(&chitchat);
+        self.read_states(&states);
     }
 
     /// Updates the view and the liveness of all hosts. Returns false if this host needs a new generation.
     async fn check(&mut self) -> bool {
         let now = Instant::now();
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
+        let states = self.replica.lock().await;
         let generation = self.generation.load(Ordering::Relaxed);
-        let is_outrun = self.rounds.is_outrun(generation, chitchat.self_node_state().heartbeat().into());
-        self.read_states(&chitchat);
+        let is_outrun = self.rounds.is_outrun(generation, states.own().heartbeat());
+        self.read_states(&states);
         let still = now - std::mem::replace(&mut self.checked_at, now);
         if still > self.context.config.timings.stabilization {
             // This host could not receive heartbeats, so their absence says nothing about the other hosts.
@@ -293,8 +301,13 @@ impl GossipTask {
         }
         self.builder.set_has_seeds(self.context.seeds.borrow().any());
         self.builder.record_contact(self.rounds.take_contacts(), now);
-        self.builder.update_liveness(heartbeats(&chitchat), now);
-        self.superseded = match self.is_superseded(&chitchat, generation) {
+        let heartbeat = |state| GenerationHeartbeat {
+            state,
+            heartbeat: state.heartbeat(),
+            timeout: states.timeout(state),
+        };
+        self.builder.update_liveness(states.iter().map(heartbeat), now);
+        self.superseded = match contact::is_superseded(&states) {
             true => self.superseded.or(Some(now)),
             false => None,
         };
@@ -303,11 +316,11 @@ impl GossipTask {
         !is_outrun && !self.is_outdated() && settled && !self.ended
     }
 
-    fn read_states(&mut self, chitchat: &Chitchat) {
+    fn read_states(&mut self, states: &States) {
         let now = Instant::now();
-        for (owner, state) in self.builder.changed_states(chitchat.node_states().iter()) {
-            if self.is_trusted(owner, state) {
-                self.builder.read_state(owner, state, RecordSource::Gossip, now);
+        for state in self.builder.changed_states(states.iter()) {
+            if self.is_trusted(state) {
+                self.builder.read_state(state, RecordSource::Gossip, now);
             }
         }
     }
@@ -367,7 +380,7 @@ impl GossipTask {
                 }
             }
         }
-        self.chitchat.abort();
+        self.replica.abort();
         if time::timeout(CLOSE_TIMEOUT, self.context.wire.close()).await.is_err() {
             tracing::debug!("not all connections were closed in time");
         }
@@ -394,16 +407,6 @@ async fn response<T>(request: &mut Option<BoxFuture<'static, Option<T>>>) -> Opt
     let response = response.await;
     *request = None;
     response
-}
-
-fn heartbeats(chitchat: &Chitchat) -> impl Iterator<Item = GenerationHeartbeat<'_>> {
-    chitchat.node_states().iter().map(|(owner, state)| GenerationHeartbeat {
-        owner,
-        heartbeat: state.heartbeat().into(),
-        version: state.max_version(),
-        // chitchat drops the samples of dead hosts, and with them the timeout.
-        timeout: chitchat.failure_detection_timeout(owner),
-    })
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Deltas: the changes to one host's records between two versions. Frames and snapshots carry them.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-use chitchat::{ChitchatId, DeletionStatus, NodeState, VersionedValue};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use super::record::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use super::seal::InvalidSeal;
@@ -16,12 +16,27 @@ pub(crate) const STATE_BYTES_MAX: usize = 1024 * 1024;
 /// Longest gossip node id; see [`HostId::node_id`](crate::id::HostId::node_id).
 const NODE_ID_BYTES_MAX: usize = 16;
 
+/// One generation of a host.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner {
+    pub(crate) node_id: Arc<str>,
+    pub(crate) generation: u64,
+    /// Its gossip address.
+    pub(crate) address: SocketAddr,
+}
+
+impl Owner {
+    pub(crate) fn new(node_id: impl Into<Arc<str>>, generation: u64, address: SocketAddr) -> Self {
+        Self { node_id: node_id.into(), generation, address }
+    }
+}
+
 /// The records that a host wrote after version `range.from`, as of version `range.to`.
 ///
 /// A key that was written several times appears once, with its last version.
 #[derive(Debug, Clone)]
 pub(crate) struct Delta<'a> {
-    pub(crate) owner: ChitchatId,
+    pub(crate) owner: Owner,
     pub(crate) range: VersionRange,
     pub(crate) key_values: Vec<KeyValue<'a>>,
 }
@@ -102,17 +117,7 @@ impl VersionRange {
     }
 }
 
-impl<'a> Delta<'a> {
-    /// The changes to a state after version `from`.
-    pub(crate) fn cut(owner: &ChitchatId, state: &'a NodeState, from: u64) -> Self {
-        let key_values = state.key_values_including_deleted().filter(|(_, value)| value.version > from);
-        Self {
-            owner: owner.clone(),
-            range: VersionRange { from, to: state.max_version(), gc: state.last_gc_version() },
-            key_values: key_values.map(|(key, value)| KeyValue::of(key, value)).collect(),
-        }
-    }
-
+impl Delta<'_> {
     /// Checks everything that could make chitchat panic.
     pub(crate) fn check(&self) -> Result<(), MalformedDelta> {
         let VersionRange { from, to, .. } = self.range;
@@ -143,21 +148,7 @@ pub(crate) fn record_bytes(key: &str, value: &str) -> usize {
     key.len() + value.len() + 12
 }
 
-impl<'a> KeyValue<'a> {
-    fn of(key: &'a str, value: &'a VersionedValue) -> Self {
-        let status = if value.is_deleted() { Status::Deleted } else { Status::Set };
-        Self { key, value: &value.value, version: value.version, status }
-    }
-
-    /// The value in chitchat's form. A tombstone's grace period starts at `now`.
-    pub(crate) fn versioned(&self, now: Instant) -> VersionedValue {
-        let status = match self.status {
-            Status::Set => DeletionStatus::Set,
-            Status::Deleted => DeletionStatus::Deleted(now),
-        };
-        VersionedValue { value: self.value.to_owned(), version: self.version, status }
-    }
-
+impl KeyValue<'_> {
     /// Approximate length on the wire.
     pub(crate) fn bytes(&self) -> usize {
         record_bytes(self.key, self.value)
@@ -173,7 +164,7 @@ mod tests {
         let (long_key, long_value) = ("k".repeat(KEY_BYTES_MAX + 1), "v".repeat(VALUE_BYTES_MAX + 1));
         let check = |from, to, key: &str, value: &str, version| {
             let key_values = vec![KeyValue { key, value, version, status: Status::Set }];
-            let owner = ChitchatId::new("a", 1, ([192, 0, 2, 1], 7946).into());
+            let owner = Owner::new("a", 1, ([192, 0, 2, 1], 7946).into());
             Delta { owner, range: VersionRange { from, to, gc: 0 }, key_values }.check()
         };
         assert_eq!(check(3, 5, "host", "x", 4), Ok(()));

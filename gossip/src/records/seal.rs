@@ -8,9 +8,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::delta::Owner;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use chitchat::ChitchatId;
 use ring::digest::{Context, SHA256};
 use rustls::pki_types::CertificateDer;
 
@@ -76,14 +76,14 @@ impl InvalidSeal {
 
 impl<'a> SealedRecords<'a> {
     pub(crate) fn new(
-        owner: &'a ChitchatId,
+        owner: &'a Owner,
         version: u64,
         key_values: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Self {
         Self {
             node_id: &owner.node_id,
-            generation: owner.generation_id,
-            address: owner.gossip_advertise_addr,
+            generation: owner.generation,
+            address: owner.address,
             version,
             key_values: key_values.collect(),
         }

@@ -10,15 +10,16 @@ pub(crate) mod frame;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::Ipv4Addr;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use chitchat::{Chitchat, ChitchatId, NodeState};
+
 use tokio::time::Instant;
 
 use super::apply::{ApplyOutcome, apply};
-use crate::records::delta::{Delta, KeyValue, MalformedDelta, check_owner};
+use super::replica::{States, StoredState};
+use crate::records::delta::{Delta, KeyValue, MalformedDelta, Owner, check_owner};
 use crate::records::interner::Interner;
 use crate::records::seal::{InvalidSeal, SealVerifier};
 use frame::{Frame, Header, encode, key_values};
@@ -86,7 +87,7 @@ pub(crate) struct EagerPush {
     forwards: Bucket,
     pulls: Bucket,
     /// When a host's missing records were last pulled.
-    pulled: BTreeMap<ChitchatId, Instant>,
+    pulled: BTreeMap<Owner, Instant>,
     /// Minimum time between pulls of one host's records.
     interval: Duration,
     seen: Interner,
@@ -96,7 +97,7 @@ pub(crate) struct EagerPush {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PushOutcome {
     /// The frame's changes to `owner` were applied. If `is_news` is set, the frame must be forwarded.
-    Applied { owner: ChitchatId, is_news: bool },
+    Applied { owner: Owner, is_news: bool },
     /// All records in the frame are already stored.
     Duplicate,
     /// The frame contains this host's own records.
@@ -105,9 +106,9 @@ pub(crate) enum PushOutcome {
     Old,
     /// Earlier versions are missing, or the frame's seal does not match the merged state. `pull` specifies what to
     /// request from the sender.
-    Gap { owner: ChitchatId, pull: Option<Pull> },
+    Gap { owner: Owner, pull: Option<Pull> },
     /// chitchat has removed the frame's generation, and accepts it again only after a new heartbeat.
-    Removed(ChitchatId),
+    Removed(Owner),
     /// The frame's seal is invalid.
     Rejected(InvalidSeal),
     /// The frame cannot be parsed, or would make chitchat panic.
@@ -171,13 +172,13 @@ impl EagerPush {
     }
 
     /// Builds a frame with the pending changes. `None` if nothing has been written yet.
-    pub(crate) fn own_frame(&mut self, owner: &ChitchatId, state: &NodeState, now: Instant) -> Option<Bytes> {
+    pub(crate) fn own_frame(&mut self, state: StoredState<'_>, now: Instant) -> Option<Bytes> {
         self.due = None;
         while self.changes.front().is_some_and(|(at, _)| *at + WINDOW <= now) {
             self.changes.pop_front();
         }
-        let oldest = self.changes.front().map_or(state.max_version(), |(_, before)| *before);
-        let mut delta = Delta::cut(owner, state, 0);
+        let oldest = self.changes.front().map_or(state.version(), |(_, before)| *before);
+        let mut delta = state.cut(0);
         if bytes(&delta.key_values) > WHOLE_BYTES_MAX {
             delta = delta.since(oldest);
         }
@@ -199,32 +200,33 @@ impl EagerPush {
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
-        chitchat: &mut Chitchat,
+        states: &mut States,
         newest: impl Fn(&str) -> Option<u64>,
         seals: &mut SealVerifier,
         now: Instant,
     ) -> PushOutcome {
         let Ok(frame) = Frame::of(bytes) else { return PushOutcome::Malformed };
         let Header { node_id, generation, address, range, is_news } = frame.header;
-        let own = chitchat.self_chitchat_id();
-        if (node_id, generation, address) == (&*own.node_id, own.generation_id, own.gossip_advertise_addr) {
+        let own = states.own();
+        if (node_id, generation, address) == (own.node_id(), own.generation(), own.address()) {
             return PushOutcome::Own;
         }
         if newest(node_id).is_some_and(|newest| generation < newest) {
             return PushOutcome::Old;
         }
-        let owner = ChitchatId::new(self.seen.text(node_id), generation, address);
+        let owner = Owner::new(self.seen.text(node_id), generation, address);
         // Most frames are duplicates and are dropped here, after parsing only the header.
-        if chitchat.node_state(&owner).is_some_and(|state| range.to <= state.max_version()) {
+        let stored = states.get(&owner);
+        if stored.is_some_and(|state| range.to <= state.version()) {
             return PushOutcome::Duplicate;
         }
         if range.check().is_err() || check_owner(node_id, generation, seals.generation_max()).is_err() {
             return PushOutcome::Malformed;
         }
-        if has_too_many_generations(&owner, chitchat) {
+        if stored.is_none() && states.of_host(node_id).count() >= GENERATIONS_MAX {
             return PushOutcome::Old;
         }
-        let outcome = match take(&frame, &owner, chitchat, seals, &self.seen) {
+        let outcome = match take(&frame, &owner, states, seals, &self.seen) {
             Ok(outcome) => outcome,
             Err(MalformedDelta::Seal(error)) => return PushOutcome::Rejected(error),
             Err(error) => {
@@ -244,7 +246,7 @@ impl EagerPush {
         }
     }
 
-    fn may_pull(&mut self, owner: ChitchatId, now: Instant) -> bool {
+    fn may_pull(&mut self, owner: Owner, now: Instant) -> bool {
         self.pulled.retain(|_, at| *at + self.interval > now);
         if self.pulled.contains_key(&owner) || !self.pulls.take(1.0, now) {
             return false;
@@ -254,26 +256,19 @@ impl EagerPush {
     }
 }
 
-fn has_too_many_generations(owner: &ChitchatId, chitchat: &Chitchat) -> bool {
-    let first = ChitchatId::new(owner.node_id.clone(), 0, (Ipv4Addr::UNSPECIFIED, 0).into());
-    let states = chitchat.node_states();
-    let generations = || states.range(first..).take_while(|(id, _)| id.node_id == owner.node_id).count();
-    !states.contains_key(owner) && generations() >= GENERATIONS_MAX
-}
-
 /// A host's changes after `version`, or its whole state if newer tombstones have been garbage-collected.
-fn since<'a>(owner: &ChitchatId, state: &'a NodeState, version: u64) -> Delta<'a> {
-    Delta::cut(owner, state, if state.last_gc_version() <= version { version } else { 0 })
+fn since(state: StoredState<'_>, version: u64) -> Delta<'_> {
+    state.cut(if state.gc() <= version { version } else { 0 })
 }
 
 /// Builds a repair frame for a host whose copy of `state` is at `version`.
-pub(crate) fn repair(owner: &ChitchatId, state: &NodeState, version: u64) -> Bytes {
-    encode(&since(owner, state, version).or_announcement(), false)
+pub(crate) fn repair(state: StoredState<'_>, version: u64) -> Bytes {
+    encode(&since(state, version).or_announcement(), false)
 }
 
 /// The response to a host that requests the records after a version.
-pub(crate) fn pulled(owner: &ChitchatId, state: &NodeState, version: u64) -> Bytes {
-    encode(&since(owner, state, version), false)
+pub(crate) fn pulled(state: StoredState<'_>, version: u64) -> Bytes {
+    encode(&since(state, version), false)
 }
 
 fn bytes(key_values: &[KeyValue<'_>]) -> usize {
@@ -310,13 +305,13 @@ impl Delta<'_> {
 
 fn take(
     frame: &Frame<'_>,
-    owner: &ChitchatId,
-    chitchat: &mut Chitchat,
+    owner: &Owner,
+    states: &mut States,
     seals: &mut SealVerifier,
     seen: &Interner,
 ) -> Result<ApplyOutcome, MalformedDelta> {
     let body = frame.body(seen).map_err(|_| MalformedDelta::Body)?;
     let key_values = key_values(&body).map_err(|_| MalformedDelta::Body)?;
     let delta = Delta { owner: owner.clone(), range: frame.header.range, key_values };
-    apply(chitchat, &delta, |records| seals.verify(records))
+    apply(states, &delta, |records| seals.verify(records))
 }

@@ -1,4 +1,4 @@
-//! Builds the [`View`] from chitchat's state. Pure.
+//! Builds the [`View`] from the stored states. Pure.
 //!
 //! It scales to a thousand hosts: [`changed_states`](ViewBuilder::changed_states) compares version numbers, only
 //! the records of changed hosts are parsed, and each view shares the unchanged parts of the previous one.
@@ -12,12 +12,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chitchat::{ChitchatId, NodeState};
 use imbl::OrdMap;
 use tokio::time::Instant;
 
+use super::replica::StoredState;
 use crate::config::Config;
 use crate::id::{HostId, MemberId, NetworkId, Region};
+use crate::records::delta::Owner;
 use crate::records::interner::Interner;
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::view::{Host, HostRecords, RecordSource, View, ago};
@@ -25,12 +26,10 @@ use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
 
 /// One generation of a host, as chitchat's failure detector sees it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(crate) struct GenerationHeartbeat<'a> {
-    pub(crate) owner: &'a ChitchatId,
+    pub(crate) state: StoredState<'a>,
     pub(crate) heartbeat: u64,
-    /// The highest version that chitchat stores for this generation.
-    pub(crate) version: u64,
     /// The failure detector's timeout. Only live generations have one.
     pub(crate) timeout: Option<Duration>,
 }
@@ -218,15 +217,15 @@ impl ViewBuilder {
         self.hosts.get(node_id)?.accepted().map(|accepted| accepted.generation)
     }
 
-    /// chitchat's id of a host's current generation.
-    pub(crate) fn owner(&self, node_id: &str) -> Option<ChitchatId> {
+    /// A host's current generation.
+    pub(crate) fn owner(&self, node_id: &str) -> Option<Owner> {
         let (node_id, track) = self.hosts.get_key_value(node_id)?;
         let accepted = track.accepted()?;
-        Some(ChitchatId::new(node_id.clone(), accepted.generation, accepted.address))
+        Some(Owner::new(node_id.clone(), accepted.generation, accepted.address))
     }
 
-    /// chitchat's ids of all current generations.
-    pub(crate) fn owners(&self) -> impl Iterator<Item = ChitchatId> + '_ {
+    /// All current generations.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = Owner> + '_ {
         self.hosts.keys().filter_map(|node_id| self.owner(node_id))
     }
 
@@ -275,27 +274,27 @@ impl ViewBuilder {
         self.hosts.values_mut().for_each(|track| track.tracker.restart_detection(now));
     }
 
-    /// Returns the states that have unread versions. `owners` must be sorted.
+    /// Returns the states that have unread versions. `states` must be sorted.
     pub(crate) fn changed_states<'a>(
         &self,
-        owners: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>,
-    ) -> Vec<(&'a ChitchatId, &'a NodeState)> {
+        states: impl Iterator<Item = StoredState<'a>>,
+    ) -> Vec<StoredState<'a>> {
         let mut tracks = self.hosts.iter().peekable();
         let mut moved = Vec::new();
-        for (owner, state) in owners {
+        for state in states {
             let track = loop {
                 let Some((node_id, track)) = tracks.peek() else { break None };
-                match (**node_id).cmp(&owner.node_id) {
+                match (**node_id).cmp(state.node_id()) {
                     Ordering::Less => _ = tracks.next(),
                     // Do not advance: the next state may be another generation of the same host.
                     Ordering::Equal => break Some(*track),
                     Ordering::Greater => break None,
                 }
             };
-            if track.is_none_or(|track| track.misses(owner.generation_id, state.max_version()))
-                && !self.is_foreign_self(owner)
+            if track.is_none_or(|track| track.misses(state.generation(), state.version()))
+                && !self.is_foreign_self(state)
             {
-                moved.push((owner, state));
+                moved.push(state);
             }
         }
         moved
@@ -321,22 +320,22 @@ impl ViewBuilder {
         }
         self.duplicate = None;
         let mut tracks = self.hosts.iter_mut().peekable();
-        for GenerationHeartbeat { owner, heartbeat, version, timeout } in beats {
-            if *owner.node_id == *self.own_node_id {
+        for GenerationHeartbeat { state, heartbeat, timeout } in beats {
+            if **state.node_id() == *self.own_node_id {
                 let newer = self.published.is_some_and(|(generation, address)| {
-                    owner.generation_id > generation && owner.gossip_advertise_addr != address
+                    state.generation() > generation && state.address() != address
                 });
                 if newer && timeout.is_some() {
-                    self.duplicate = Some(owner.gossip_advertise_addr);
+                    self.duplicate = Some(state.address());
                 }
                 continue;
             }
-            while tracks.next_if(|(node_id, _)| **node_id < owner.node_id).is_some() {}
+            while tracks.next_if(|(node_id, _)| **node_id < *state.node_id()).is_some() {}
             if let Some((node_id, track)) = tracks.peek_mut()
-                && **node_id == owner.node_id
+                && **node_id == *state.node_id()
             {
-                track.sample.add(owner.generation_id, heartbeat, timeout);
-                let same = |a: &Accepted| a.generation == owner.generation_id && a.version <= version;
+                track.sample.add(state.generation(), heartbeat, timeout);
+                let same = |a: &Accepted| a.generation == state.generation() && a.version <= state.version();
                 if track.accepted().is_some_and(same) && track.confirm(RecordSource::Gossip) {
                     self.changed.insert(node_id.clone());
                 }
@@ -407,13 +406,13 @@ impl ViewBuilder {
     }
 
     /// Whether a state has this host's name but is from an older generation or another agent.
-    fn is_foreign_self(&self, owner: &ChitchatId) -> bool {
-        *owner.node_id == *self.own_node_id
-            && self.published != Some((owner.generation_id, owner.gossip_advertise_addr))
+    fn is_foreign_self(&self, state: StoredState<'_>) -> bool {
+        **state.node_id() == *self.own_node_id
+            && self.published != Some((state.generation(), state.address()))
     }
 
     fn age(&mut self, now: Instant) {
-        // Collect first and remove later: `retain` on the map took 2 % of a simulated agent's time.
+        // Collect first and remove later, because `retain` visits the map much more slowly.
         let mut forgotten = Vec::new();
         for (node_id, track) in self.hosts.iter_mut().filter(|(node_id, _)| ***node_id != *self.own_node_id) {
             let before = track.tracker.liveness();

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use chitchat::{ChitchatId, NodeState};
+use super::replica::States;
+use crate::records::delta::Owner;
 
 use crate::error::{PublishError, PublishErrors};
 use crate::records::record::{
@@ -65,7 +66,7 @@ impl OwnRecords {
     }
 
     /// The first records of a generation, with its seal.
-    pub(crate) fn initial(&self, owner: &ChitchatId) -> Vec<(String, String)> {
+    pub(crate) fn initial(&self, owner: &Owner) -> Vec<(String, String)> {
         let records = self.key_values.iter().map(|(key, value)| (key.to_string(), value.clone()));
         let mut initial: Vec<_> = records.collect();
         initial.push((CERTIFICATE_KEY.to_owned(), certificate_value(&self.identity)));
@@ -78,22 +79,22 @@ impl OwnRecords {
     }
 
     /// Publishes this host's renewed certificate.
-    pub(crate) fn publish_certificate(&self, state: &mut NodeState) {
-        state.set(CERTIFICATE_KEY, certificate_value(&self.identity));
-        self.seal(state);
+    pub(crate) fn publish_certificate(&self, states: &mut States) {
+        states.write_own(CERTIFICATE_KEY, Some(&certificate_value(&self.identity)));
+        self.seal(states);
     }
 
-    fn seal(&self, state: &mut NodeState) {
-        let version = state.max_version() + 1;
-        let seal = SealedRecords::new(state.chitchat_id(), version, state.key_values()).sign(&self.identity);
-        state.set(SEAL_KEY, seal);
+    fn seal(&self, states: &mut States) {
+        let own = states.own();
+        let seal = SealedRecords::new(&own.owner(), own.version() + 1, own.key_values()).sign(&self.identity);
+        states.write_own(SEAL_KEY, Some(&seal));
     }
 
-    /// Applies the changes to these records and, if given, to `state`. Invalid changes are skipped.
+    /// Applies the changes to these records and, if given, to `states`. Invalid changes are skipped.
     pub(crate) fn change(
         &mut self,
         changes: Vec<Change>,
-        state: Option<&mut NodeState>,
+        states: Option<&mut States>,
     ) -> Result<(), PublishErrors> {
         let (mut made, mut refused) = (Vec::new(), BTreeMap::new());
         let is_member = |key: &Key| matches!(key, Key::Member(..));
@@ -120,11 +121,11 @@ impl OwnRecords {
                 Err(error) => _ = refused.insert(key, error),
             }
         }
-        if let Some(state) = state {
-            let before = state.max_version();
-            write(&made, state);
-            if state.max_version() > before {
-                self.seal(state);
+        if let Some(states) = states {
+            let before = states.own().version();
+            made.iter().for_each(|(key, value)| states.write_own(&key.to_string(), value.as_deref()));
+            if states.own().version() > before {
+                self.seal(states);
             }
         }
         if refused.is_empty() { Ok(()) } else { Err(PublishErrors(refused)) }
@@ -148,29 +149,17 @@ impl OwnRecords {
     }
 }
 
-fn write(changes: &[(Key, Option<String>)], state: &mut NodeState) {
-    for (key, value) in changes {
-        let key = key.to_string();
-        match value {
-            Some(value) => state.set(key, value),
-            // Delete only keys that exist, because chitchat logs a warning otherwise.
-            None if state.contains_key(&key) => state.delete(&key),
-            None => {}
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{chitchat, host, identity, member, verifier};
+    use crate::fixtures::{host, identity, member, verifier};
 
     fn own() -> OwnRecords {
         OwnRecords::new(identity("a"), vec![host("a"), member(1)]).unwrap()
     }
 
-    fn owner() -> ChitchatId {
-        ChitchatId::new("a", 1, ([192, 0, 2, 1], 7946).into())
+    fn owner() -> Owner {
+        Owner::new("a", 1, ([192, 0, 2, 1], 7946).into())
     }
 
     #[test]
@@ -224,18 +213,17 @@ mod tests {
     fn every_batch_of_changes_is_sealed() {
         let mut own = own();
         let mut seals = verifier();
-        let mut verify = |state: &NodeState| {
-            let owner = state.chitchat_id().clone();
-            seals.verify(&SealedRecords::new(&owner, state.max_version(), state.key_values()))
+        let mut verify = |states: &States| {
+            let own = states.own();
+            seals.verify(&SealedRecords::new(&own.owner(), own.version(), own.key_values()))
         };
-        let mut chitchat = chitchat(&owner(), own.initial(&owner()));
-        let state = chitchat.self_node_state();
+        let state = &mut States::detached(&owner(), own.initial(&owner()));
         assert_eq!(verify(state), Ok(()));
         own.change(vec![Change::Put(member(2)), Change::Delete(member(1).key())], Some(state)).unwrap();
         assert_eq!(verify(state), Ok(()));
-        let version = state.max_version();
+        let version = state.own().version();
         own.change(vec![Change::Put(member(2))], Some(state)).unwrap();
-        assert_eq!(state.max_version(), version, "nothing has changed");
+        assert_eq!(state.own().version(), version, "nothing has changed");
         own.publish_certificate(state);
         assert_eq!(verify(state), Ok(()));
     }

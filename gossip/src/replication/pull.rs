@@ -1,16 +1,14 @@
 //! Requests for one host's missing records.
 //!
-//! A pull is much cheaper than a chitchat round, which compares digests of the whole region: with a thousand hosts,
+//! A pull is much cheaper than a gossip round, which compares digests of the whole region: with a thousand hosts,
 //! that takes tens of kilobytes and a millisecond of CPU on each side. The cost matters when many containers start at
 //! once, because every host in their networks may then be missing records.
 
-use std::net::Ipv4Addr;
-
-use chitchat::{Chitchat, ChitchatId};
 use serde::{Deserialize, Serialize};
 
 use super::eager;
 use super::merge::ViewBuilder;
+use super::replica::States;
 
 /// The body of a pull: the host whose records are wanted, and the version that the requester already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,13 +21,10 @@ pub(crate) struct Missing<'a> {
 }
 
 impl<'a> Missing<'a> {
-    /// Requests all of a host's records that are missing from chitchat's state.
-    pub(crate) fn of(node_id: &'a str, chitchat: &Chitchat) -> Self {
-        let first = ChitchatId::new(node_id, 0, (Ipv4Addr::UNSPECIFIED, 0).into());
-        let states = chitchat.node_states().range(first..).take_while(|(id, _)| *id.node_id == *node_id);
-        let newest = states.filter(|(_, state)| state.max_version() > 0).last();
-        let (generation, version) =
-            newest.map_or((0, 0), |(id, state)| (id.generation_id, state.max_version()));
+    /// Requests all of a host's records that are not stored.
+    pub(crate) fn of(node_id: &'a str, states: &States) -> Self {
+        let newest = states.of_host(node_id).filter(|state| state.version() > 0).last();
+        let (generation, version) = newest.map_or((0, 0), |state| (state.generation(), state.version()));
         Self { node_id, generation, version }
     }
 
@@ -40,13 +35,13 @@ impl<'a> Missing<'a> {
 
 /// Answers a pull with a frame, or with an empty response if the requester is up to date. Returns `None` if the request
 /// is malformed or the host is unknown; the requester then falls back on gossip.
-pub(crate) fn answer(question: &[u8], chitchat: &Chitchat, builder: &ViewBuilder) -> Option<Vec<u8>> {
+pub(crate) fn answer(question: &[u8], states: &States, builder: &ViewBuilder) -> Option<Vec<u8>> {
     let missing: Missing<'_> = postcard::from_bytes(question).ok()?;
-    let owner: ChitchatId = builder.owner(missing.node_id)?;
-    let state = chitchat.node_state(&owner)?;
-    let held = if owner.generation_id == missing.generation { missing.version } else { 0 };
-    if state.max_version() <= held {
+    let owner = builder.owner(missing.node_id)?;
+    let state = states.get(&owner)?;
+    let held = if owner.generation == missing.generation { missing.version } else { 0 };
+    if state.version() <= held {
         return Some(Vec::new());
     }
-    Some(eager::pulled(&owner, state, held).into())
+    Some(eager::pulled(state, held).into())
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chitchat::Chitchat;
+use super::replica::States;
 use futures::future::join_all;
 use tokio::time::{self, Instant};
 
@@ -57,13 +57,13 @@ pub(crate) struct SnapshotServer {
 }
 
 impl SnapshotServer {
-    /// Answers a request for a page. `builder` must be up to date with `chitchat`. If this host is busy, the response
+    /// Answers a request for a page. `builder` must be up to date with `states`. If this host is busy, the response
     /// redirects the requester to `others`.
     pub(crate) fn answer(
         &mut self,
         asker: SocketAddr,
         body: &[u8],
-        chitchat: &Chitchat,
+        states: &States,
         builder: &ViewBuilder,
         others: impl Iterator<Item = SocketAddr>,
         now: Instant,
@@ -76,7 +76,7 @@ impl SnapshotServer {
             return Answer::Busy(others.filter(|other| *other != asker).take(OTHERS_MAX).collect()).encode();
         }
         let after = std::str::from_utf8(body).ok().filter(|after| !after.is_empty());
-        let page = Page::after(after, chitchat, builder, now);
+        let page = Page::after(after, states, builder, now);
         match page.next {
             Some(_) => _ = self.askers.insert(asker, now),
             None => _ = self.askers.remove(&asker),
@@ -220,15 +220,15 @@ impl Snapshot {
         outcome
     }
 
-    /// Adds the records of live hosts to chitchat. Skips this host's own records. Also skips the records of dead hosts,
+    /// Stores the records of live hosts. Skips this host's own records. Also skips the records of dead hosts,
     /// which arrive by gossip if those hosts return.
-    pub(crate) fn apply(&self, chitchat: &mut Chitchat, seals: &mut SealVerifier, names: &Interner) {
-        let own = chitchat.self_chitchat_id().node_id.clone();
+    pub(crate) fn apply(&self, states: &mut States, seals: &mut SealVerifier, names: &Interner) {
+        let own = states.own().node_id().clone();
         for page in self.pages() {
             let held = page.deltas.into_iter();
             for host in held.filter(|host| *host.node_id != *own && host.down_ms.is_none()) {
                 let delta = host.delta(names);
-                if let Err(error) = apply(chitchat, &delta, |records| seals.verify(records)) {
+                if let Err(error) = apply(states, &delta, |records| seals.verify(records)) {
                     tracing::debug!(owner = &*delta.owner.node_id, %error, "records in the snapshot rejected");
                 }
             }

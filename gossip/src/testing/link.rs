@@ -17,8 +17,8 @@ pub struct Link {
     pub loss: f64,
     /// Extra delay of a lost message that the transport retransmits; `None` if it does not.
     pub loss_delay: Option<Duration>,
-    /// Share of duplicated messages, 0 to 1. It applies to frames and chitchat's ACKs only: other envelopes cannot be
-    /// copied, and requests use one stream.
+    /// Share of duplicated messages, 0 to 1. It applies to frames only: envelopes cannot be copied, and
+    /// requests use one stream.
     pub duplicate: f64,
     /// Share of messages whose latency is multiplied by 11 so that others overtake them, 0 to 1.
     pub reorder: f64,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::ChitchatEnvelope;
+
 use futures::future::join_all;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tokio::sync::oneshot;
@@ -23,7 +23,7 @@ use crate::replication::pull::Missing;
 use crate::transport::counters::Counters;
 use crate::transport::request::RequestKind;
 use crate::transport::spread;
-use crate::transport::wire::{ReceivedEnvelope, ReceivedFrame, Request, RequestError, Wire};
+use crate::transport::wire::{Envelope, ReceivedEnvelope, ReceivedFrame, Request, RequestError, Wire};
 use crate::trust::identity::Identity;
 
 /// How long the host waits for a response.
@@ -196,8 +196,12 @@ impl Wire for TamperingWire {
         self.wire.advertise()
     }
 
-    fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope) {
+    fn send(&self, to: SocketAddr, envelope: Envelope) {
         self.wire.send(to, envelope);
+    }
+
+    fn is_simulated(&self) -> bool {
+        self.wire.is_simulated()
     }
 
     async fn recv(&self) -> Option<ReceivedEnvelope> {

@@ -84,12 +84,6 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Removes the first item if it meets the condition.
-    pub(crate) fn pop_if(&self, condition: impl FnOnce(&T) -> bool) -> Option<T> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.waiting.pop_front_if(|item| condition(item))
-    }
-
     /// Drops all items and returns how many were dropped.
     pub(crate) fn clear(&self) -> usize {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

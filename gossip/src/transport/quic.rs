@@ -21,20 +21,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::{ChitchatEnvelope, ChitchatId};
+
 use futures::FutureExt as _;
 use quinn::{ConnectionError, Endpoint, TokioRuntime};
 use tokio::task::JoinSet;
 use tokio::time;
 
-use super::codec::Codec;
 use super::counters::Counters;
-use super::envelope::VerifiedGenerations;
+
 use super::queue::Queue;
 use super::spread;
 use super::wire::{
-    FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Rejection,
-    Request, RequestError, Wire,
+    Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame,
+    Rejection, Request, RequestError, Wire,
 };
 use crate::trust::TrustStore;
 use crate::trust::certificate::SERVER_NAME;
@@ -43,12 +42,12 @@ use admission::OpenJoins;
 use hello::{DONE, Ended, Hello, REFUSED};
 use join::{JoinListener, JoinQuestion};
 use peer::{ConnectionState, Established, HostConnection};
-use serve::{Callers, Job};
+use serve::Callers;
 use socket::Socket;
 
 /// Timeout for the handshake and the hello, which take a few round trips.
 const HANDSHAKE_BOUND: Duration = Duration::from_secs(3);
-/// Capacity of the envelope queues for the codec and for chitchat.
+/// Capacity of the queue of received envelopes.
 const ENVELOPES_WAITING_MAX: usize = 256;
 /// Capacity of the queue of received frames. 256 frames take at most 10 MB.
 const FRAMES_WAITING_MAX: usize = 256;
@@ -81,21 +80,17 @@ pub enum QuicError {
     /// rustls rejects the certificate.
     #[error("the identity cannot be used for TLS: {0}")]
     Tls(#[from] rustls::Error),
-    /// The codec's sockets on loopback cannot be opened.
-    #[error("cannot open a UDP socket on 127.0.0.1: {0}; is the loopback interface up?")]
-    Loopback(String),
 }
 
 struct Shared {
     own: Hello,
-    /// This host's id in chitchat.
-    node_id: String,
+
     endpoint: Endpoint,
     peers: Mutex<BTreeMap<SocketAddr, Arc<HostConnection>>>,
-    jobs: Queue<Job>,
+
     envelopes: Queue<ReceivedEnvelope>,
     frames: Queue<ReceivedFrame>,
-    verified: Mutex<Arc<VerifiedGenerations>>,
+
     questions: Queue<Request>,
     joins: Queue<JoinQuestion>,
     open_joins: Mutex<OpenJoins>,
@@ -119,7 +114,7 @@ impl Quic {
     ) -> Result<Self, QuicError> {
         let bind = |error| QuicError::Bind { address: listen, error };
         let (server, client) = (tls::server(identity)?, tls::client(identity)?);
-        let codec = Codec::open().await.map_err(|error| QuicError::Loopback(error.to_string()))?;
+
         let socket = Arc::new(Socket::bind(listen).map_err(bind)?);
         let (config, runtime) = (tls::endpoint(identity), Arc::new(TokioRuntime));
         let mut endpoint =
@@ -136,14 +131,13 @@ impl Quic {
             own.advertise.set_port(endpoint.local_addr().map_err(bind)?.port());
         }
         let shared = Arc::new(Shared {
-            node_id: own.host.node_id(),
             own,
             endpoint,
             peers: Mutex::default(),
-            jobs: Queue::new(ENVELOPES_WAITING_MAX),
+
             envelopes: Queue::new(ENVELOPES_WAITING_MAX),
             frames: Queue::patient(FRAMES_WAITING_MAX),
-            verified: Mutex::default(),
+
             questions: Queue::new(QUESTIONS_WAITING_MAX),
             joins: Queue::new(QUESTIONS_WAITING_MAX),
             open_joins: Mutex::default(),
@@ -151,7 +145,7 @@ impl Quic {
             counters: Arc::default(),
             tasks: Mutex::default(),
         });
-        shared.spawn(serve::run_codec(shared.clone(), codec));
+
         shared.spawn(serve::accept(shared.clone(), shared.endpoint.clone(), Callers::All));
         Ok(Self { shared })
     }
@@ -171,14 +165,17 @@ impl Wire for Quic {
         self.shared.own.advertise
     }
 
-    fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope) {
-        if self.shared.jobs.push(Job::Encode { to, envelope }).is_some() {
-            self.shared.counters.dropped("envelope");
+    fn send(&self, to: SocketAddr, envelope: Envelope) {
+        match envelope {
+            Envelope::Bytes(bytes) => {
+                self.shared.counters.message("out", "envelope", bytes.len());
+                if self.shared.peer(to).envelopes.push(bytes).is_some() {
+                    self.shared.counters.dropped("envelope");
+                }
+            }
+            #[cfg(feature = "testing")]
+            Envelope::Value(..) => unreachable!("only a simulated wire gets values"),
         }
-    }
-
-    fn set_verified(&self, verified: &mut dyn Iterator<Item = ChitchatId>) {
-        *lock(&self.shared.verified) = Arc::new(verified.collect());
     }
 
     async fn recv(&self) -> Option<ReceivedEnvelope> {
@@ -226,7 +223,6 @@ impl Wire for Quic {
         self.shared.frames.close();
         self.shared.questions.close();
         self.shared.joins.close();
-        self.shared.jobs.close();
     }
 
     fn counters(&self) -> Arc<Counters> {

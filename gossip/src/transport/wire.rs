@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::{ChitchatEnvelope, ChitchatId};
+
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -16,7 +16,7 @@ use super::counters::Counters;
 use crate::id::HostId;
 use crate::trust::statement::Revocation;
 
-/// Longest envelope or request in bytes. chitchat's own limit is 65,507.
+/// Longest envelope or request in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// Longest frame in bytes.
 pub const FRAME_BYTES_MAX: usize = 40_000;
@@ -24,26 +24,25 @@ pub const FRAME_BYTES_MAX: usize = 40_000;
 /// maximum number of records.
 pub const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// One message of a gossip round, opaque to the transport.
+#[derive(Debug)]
+pub enum Envelope {
+    /// The encoded message.
+    Bytes(Bytes),
+    /// The message itself and its encoded length, on a wire that [is simulated](Wire::is_simulated).
+    #[cfg(feature = "testing")]
+    Value(Box<dyn std::any::Any + Send>, usize),
+}
+
 /// A received envelope.
 #[derive(Debug)]
 pub struct ReceivedEnvelope {
-    /// The sender's *advertised* address, which chitchat replies to.
+    /// The sender's *advertised* address, which replies go to.
     pub from: SocketAddr,
     /// The host in the sender's certificate.
     pub host: HostId,
     /// The message.
-    pub envelope: ChitchatEnvelope,
-    /// This host's heartbeats in the message's digest. Empty if the transport does not encode messages.
-    pub heartbeats: Vec<OwnHeartbeat>,
-}
-
-/// The heartbeat that another host reports for one generation of this host. Ordered by generation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct OwnHeartbeat {
-    /// The generation.
-    pub generation: u64,
-    /// Its heartbeat.
-    pub heartbeat: u64,
+    pub envelope: Envelope,
 }
 
 /// A received frame.
@@ -137,7 +136,7 @@ pub enum RequestError {
 
 /// Sends messages to other agents and receives theirs.
 ///
-/// `send` and `push` never wait, because that would stall chitchat's task or the gossip task. `recv`, `recv_frame` and
+/// `send` and `push` never wait, because that would stall gossip. `recv`, `recv_frame` and
 /// `recv_request` are cancel-safe and have one reader each. Messages may arrive in any order.
 #[async_trait]
 pub trait Wire: Send + Sync + 'static {
@@ -146,11 +145,13 @@ pub trait Wire: Send + Sync + 'static {
 
     /// Queues an envelope. If the queue is full, drops the oldest envelope and counts the drop. An unreachable host is
     /// not an error.
-    fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope);
+    fn send(&self, to: SocketAddr, envelope: Envelope);
 
-    /// Sets which hosts may appear in the digests of received envelopes. The transport removes all others. A transport
-    /// that does not encode envelopes cannot filter them, and ignores this call.
-    fn set_verified(&self, _verified: &mut dyn Iterator<Item = ChitchatId>) {}
+    /// Whether the wire runs in virtual time. Decoding an envelope needs a real socket, so it carries values.
+    #[cfg(feature = "testing")]
+    fn is_simulated(&self) -> bool {
+        false
+    }
 
     /// The next envelope; `None` once closed.
     async fn recv(&self) -> Option<ReceivedEnvelope>;
@@ -181,12 +182,13 @@ impl<W: Wire + ?Sized> Wire for Arc<W> {
         (**self).advertise()
     }
 
-    fn send(&self, to: SocketAddr, envelope: ChitchatEnvelope) {
+    fn send(&self, to: SocketAddr, envelope: Envelope) {
         (**self).send(to, envelope);
     }
 
-    fn set_verified(&self, verified: &mut dyn Iterator<Item = ChitchatId>) {
-        (**self).set_verified(verified);
+    #[cfg(feature = "testing")]
+    fn is_simulated(&self) -> bool {
+        (**self).is_simulated()
     }
 
     async fn recv(&self) -> Option<ReceivedEnvelope> {

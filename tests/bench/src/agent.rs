@@ -63,13 +63,8 @@ fn idle_in(state: &Path, region: (Size, f64)) -> io::Result<Vec<Row>> {
     let (host, place) = (lab.host("a"), lab.host("stubs"));
     host.set("state_dir", &state.display().to_string());
     host.set("gossip.interval_ms", &size.interval.as_millis().to_string());
-    let stub_hosts = StubHosts::start(&lab, &place, &host, size)?;
+    let _stub_hosts = StubHosts::start(&lab, &place, &host, size)?;
     host.start_agent();
-    stub_hosts.admit(eventually(seconds(10), "the agent has a generation", || {
-        let status =
-            host.api("GET", "/v1/status", "application/json", b"").map_err(|e| e.to_string())?.json();
-        status["generation"].as_u64().filter(|generation| *generation > 0).ok_or(status.to_string())
-    }));
     wait_for_members(&host, size, size.hosts - 1);
     host.wait_ready();
     let alone = resident_mb(host.agent_pid() as i32)?;

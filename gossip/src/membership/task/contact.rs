@@ -1,29 +1,23 @@
 //! This host as the others know it: starts its generation, and a new one if they ignore it, contacts them, and answers
 //! their probes and snapshot requests.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, ProtocolVersion,
-};
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tokio::time::Instant;
 
 use super::GossipTask;
-use crate::config::Config;
+
 use crate::error::ADMISSION_BYTES_MAX;
 use crate::id::HostId;
 use crate::membership::probe::{self, ProbeResponse};
 use crate::records::liveness::Liveness;
 use crate::records::record::Record;
 use crate::records::view::{Host, View};
-use crate::replication::own::OwnRecords;
-use crate::replication::rounds::{Rounds, WireTransport, digest_bytes};
+use crate::replication::replica::{States, StoredState};
 use crate::replication::snapshot::{self, Snapshot};
-use crate::transport::wire::Wire;
 
 /// A seed that is not a live host of the view is contacted every Nth interval, so that parts of a region that are
 /// unaware of each other can merge.
@@ -41,17 +35,11 @@ const SNAPSHOT_SOURCES: usize = 2;
 impl GossipTask {
     pub(super) async fn answer_probe(&mut self, from: &HostId, address: SocketAddr) -> ProbeResponse {
         let generation = self.highest_seen(from).await;
-        let node_id = from.node_id();
-        let chitchat = self.chitchat.chitchat();
-        let chitchat = chitchat.lock().await;
-        let duplicate = chitchat.node_states().keys().find(|id| {
-            *id.node_id == *node_id
-                && id.gossip_advertise_addr != address
-                && chitchat.failure_detection_timeout(id).is_some()
-        });
+        let (node_id, states) = (from.node_id(), self.replica.lock().await);
+        let live = states.of_host(&node_id).filter(|state| states.timeout(*state).is_some());
+        let duplicate = live.map(StoredState::address).find(|other| *other != address);
         let duplicate = duplicate.filter(|_| self.builder.is_live(&node_id, Instant::now()));
-        let duplicate = duplicate.map(|id| id.gossip_advertise_addr);
-        let bytes = digest_bytes(chitchat.node_states().keys());
+        let bytes = states.digest_bytes();
         let region_full = (generation.is_none() && bytes > ADMISSION_BYTES_MAX).then_some(bytes);
         ProbeResponse { generation, duplicate, region_full }
     }
@@ -64,26 +52,24 @@ impl GossipTask {
             .sample(&mut rand::rng(), 2 * SNAPSHOT_SOURCES)
             .copied()
             .collect::<Vec<_>>();
-        let chitchat = self.chitchat.chitchat();
-        let chitchat = chitchat.lock().await;
-        self.read_states(&chitchat);
+        let states = self.replica.lock().await;
+        self.read_states(&states);
         self.view_pending = true;
-        self.snapshots.answer(to, body, &chitchat, &self.builder, others.into_iter(), Instant::now())
+        self.snapshots.answer(to, body, &states, &self.builder, others.into_iter(), Instant::now())
     }
 
     /// Applies a snapshot that was fetched after gossip started.
     pub(super) async fn apply_snapshot(&mut self, snapshot: Snapshot) {
         let now = Instant::now();
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
+        let mut states = self.replica.lock().await;
         if let Err(error) = snapshot.restore(&mut self.builder, &mut self.seals, now) {
             // Count the invalid seal, but do not treat the sender as a forger: it re-encoded the records, and their
             // owner may have encoded them differently.
             self.context.wire.counters().invalid_seal(snapshot.from, "snapshot", &error);
         }
-        snapshot.apply(&mut chitchat, &mut self.seals, &self.context.config.interner);
-        self.admit(&chitchat);
-        self.read_states(&chitchat);
+        snapshot.apply(&mut states, &mut self.seals, &self.context.config.interner);
+        self.admit(&states);
+        self.read_states(&states);
         self.publish_view();
     }
 
@@ -176,9 +162,6 @@ fn suspects(
 /// Minimum time between new generations caused by forged heartbeats, in multiples of the maximum detection time.
 const OUTRUN_PERIODS: u32 = 10;
 
-/// The period of chitchat's timer, in gossip intervals.
-const CLEANUP_INTERVALS: u32 = 5;
-
 /// Number of consecutive responses that must report a higher generation. A single report may be false.
 const REPORTS_MIN: usize = 3;
 
@@ -204,28 +187,11 @@ impl GossipTask {
         self.builder.begin_generation(generation, self.context.config.advertise, now);
         self.eager.begin(now);
         self.removed.clear();
-        let chitchat = self.chitchat.chitchat();
-        let chitchat = chitchat.lock().await;
-        self.admit(&chitchat);
-        drop(chitchat);
+        let states = self.replica.lock().await;
+        self.admit(&states);
+        drop(states);
         self.check().await;
         self.push_own().await;
-    }
-
-    /// Whether a newer generation of this host exists that has a `host` record but is not live. Other hosts would use
-    /// that generation and ignore the current one.
-    pub(super) fn is_superseded(&self, chitchat: &Chitchat, generation: u64) -> bool {
-        let node_id = self.context.config.identity.host.node_id();
-        let has_host_record = |state: &NodeState| {
-            state.get("host").is_some_and(|value| Record::decode(&node_id, "host", value).is_ok())
-        };
-        let first =
-            ChitchatId::new(&*node_id, generation.saturating_add(1), (Ipv4Addr::UNSPECIFIED, 0).into());
-        let newer = chitchat.node_states().range(first..).take_while(|(id, _)| *id.node_id == *node_id);
-        newer
-            .filter(|(_, state)| has_host_record(state))
-            .max_by_key(|(id, _)| id.generation_id)
-            .is_some_and(|(id, _)| chitchat.failure_detection_timeout(id).is_none())
     }
 
     /// Publishes all records again in a higher generation, unless that happened recently.
@@ -258,9 +224,9 @@ impl GossipTask {
             tracing::error!(%error, "cannot store the new generation; retrying");
             return false;
         }
-        self.chitchat.abort();
-        match start(&self.context.config, &self.context.wire, &self.rounds, generation, &self.own).await {
-            Ok(chitchat) => self.chitchat = chitchat,
+        self.replica.abort();
+        match self.context.start_replica(&self.rounds, generation, &self.own).await {
+            Ok(replica) => self.replica = replica,
             Err(error) => {
                 tracing::error!(%error, "cannot start gossip; retrying");
                 self.ended = true;
@@ -274,52 +240,22 @@ impl GossipTask {
 
     pub(super) async fn highest_seen(&mut self, host: &HostId) -> Option<u64> {
         let node_id = host.node_id();
-        let chitchat = self.chitchat.chitchat();
-        let chitchat = chitchat.lock().await;
-        let states = chitchat.node_states().keys().filter(|id| *id.node_id == *node_id);
-        states.map(|id| id.generation_id).max().max(self.builder.generation(&node_id))
+        let stored = self.replica.lock().await.of_host(&node_id).map(StoredState::generation).max();
+        stored.max(self.builder.generation(&node_id))
     }
 }
 
-pub(super) async fn start(
-    config: &Config,
-    wire: &Arc<dyn Wire>,
-    rounds: &Arc<Rounds>,
-    generation: u64,
-    own: &OwnRecords,
-) -> anyhow::Result<Arc<ChitchatHandle>> {
-    let node_id = config.interner.text(&config.identity.host.node_id());
-    let chitchat_id = ChitchatId::new(node_id, generation, config.advertise);
-    let failure_detector_config = FailureDetectorConfig {
-        phi_threshold: 8.0,
-        // A small window keeps failure detection equally fast, however long the agent has been running.
-        sampling_window_size: 100,
-        max_interval: Duration::from_secs(10),
-        initial_interval: Duration::from_secs(1).min(2 * config.interval),
-        dead_node_grace_period: config.timings.grace,
+/// Whether a newer generation of this host exists that has a `host` record but is not live. Other hosts would use that
+/// generation and ignore the current one.
+pub(super) fn is_superseded(states: &States) -> bool {
+    let own = states.own();
+    let newer = states.of_host(own.node_id()).filter(|state| state.generation() > own.generation());
+    let has_host_record = |state: &StoredState<'_>| {
+        state.get("host").is_some_and(|value| Record::decode(own.node_id(), "host", value).is_ok())
     };
-    let records = own.initial(&chitchat_id);
-    let config = ChitchatConfig {
-        chitchat_id,
-        cluster_id: config.identity.region.to_string(),
-        // This task starts the rounds. chitchat's timer removes tombstones and updates its list of dead hosts.
-        gossip_interval: CLEANUP_INTERVALS * config.interval,
-        listen_addr: config.listen,
-        // Give chitchat no seeds, because it would resolve their names before starting. This task contacts them
-        // instead.
-        seed_nodes: Vec::new(),
-        failure_detector_config,
-        marked_for_deletion_grace_period: Duration::from_secs(15 * 60),
-        catchup_callback: None,
-        // Keep chitchat's set of live nodes empty: it is unused, and each change to it would copy all states.
-        extra_liveness_predicate: Some(Box::new(|_| false)),
-        protocol_version: ProtocolVersion::V1,
-    };
-    let transport = WireTransport { wire: wire.clone(), rounds: rounds.clone(), generation };
-    let chitchat = Arc::new(chitchat::spawn_chitchat(config, records, &transport).await?);
-    rounds.connect(&chitchat);
-    Ok(chitchat)
+    newer.filter(has_host_record).last().is_some_and(|state| states.timeout(state).is_none())
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use chitchat::{Chitchat, ChitchatId, NodeState};
 use futures::FutureExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::time::{self, Instant};
@@ -18,7 +17,7 @@ use crate::records::seal::InvalidSeal;
 use crate::records::view::RecordSource;
 use crate::replication::eager::{self, Pull, PushOutcome};
 use crate::replication::pull::{self, Missing};
-use crate::replication::rounds::Repair;
+use crate::replication::replica::{Repair, States, StoredState};
 use crate::transport::request::RequestKind;
 use crate::transport::spread;
 use crate::transport::wire::{FRAME_BYTES_MAX, ReceivedFrame};
@@ -31,12 +30,7 @@ const FRAMES_AT_ONCE: usize = 64;
 impl GossipTask {
     /// Pushes the pending changes to some random hosts.
     pub(super) async fn push_own(&mut self) {
-        let frame = {
-            let chitchat = self.chitchat.chitchat();
-            let mut chitchat = chitchat.lock().await;
-            let owner = chitchat.self_chitchat_id().clone();
-            self.eager.own_frame(&owner, chitchat.self_node_state(), Instant::now())
-        };
+        let frame = self.eager.own_frame(self.replica.lock().await.own(), Instant::now());
         let Some(frame) = frame.filter(|_| self.context.config.eager_push) else { return };
         for to in self.push_targets(&[]) {
             self.eager.spend(frame.len(), Instant::now());
@@ -67,7 +61,7 @@ impl GossipTask {
             PushOutcome::Applied { owner, is_news } => {
                 self.publish_view_soon();
                 if is_news && self.context.config.eager_push {
-                    self.forward(frame, [from, owner.gossip_advertise_addr]);
+                    self.forward(frame, [from, owner.address]);
                 }
             }
             PushOutcome::Gap { owner, pull: Some(wanted) } => self.pull(&owner.node_id, wanted, from).await,
@@ -77,47 +71,49 @@ impl GossipTask {
         }
     }
 
-    /// Applies a frame to chitchat's state and to the view.
+    /// Applies a frame to the stored states and to the view.
     pub(super) async fn apply_frame(&mut self, frame: &[u8]) -> PushOutcome {
         let now = Instant::now();
-        let chitchat = self.chitchat.chitchat();
-        let mut chitchat = chitchat.lock().await;
-        let hosts = chitchat.node_states().len();
+        let mut states = self.replica.lock().await;
+        let hosts = states.iter().len();
         let newest = |node_id: &str| self.builder.accepted_generation(node_id);
-        let outcome = self.eager.receive(frame, &mut chitchat, newest, &mut self.seals, now);
+        let outcome = self.eager.receive(frame, &mut states, newest, &mut self.seals, now);
         match &outcome {
             PushOutcome::Applied { owner, .. } => {
-                if let Some(state) = chitchat.node_state(owner) {
-                    self.builder.read_state(owner, state, RecordSource::Push, now);
+                if let Some(state) = states.get(owner) {
+                    self.builder.read_state(state, RecordSource::Push, now);
                 }
-                if chitchat.node_states().len() != hosts {
+                if states.iter().len() != hosts {
                     self.removed.remove(owner);
-                    self.admit(&chitchat);
+                    self.admit(&states);
                 }
             }
-            PushOutcome::Removed(owner) if self.removed.insert(owner.clone()) => self.admit(&chitchat),
+            PushOutcome::Removed(owner) if self.removed.insert(owner.clone()) => self.admit(&states),
             _ => {}
         }
         outcome
     }
 
-    /// Sets which generations may appear in incoming digests: those in chitchat's state or in the view, and removed
+    /// Sets which generations may appear in incoming digests: those that are stored or in the view, and removed
     /// ones that are waiting for a heartbeat.
-    pub(super) fn admit(&self, chitchat: &Chitchat) {
-        let states = chitchat.node_states().keys().chain(&self.removed).cloned();
-        self.context.wire.set_verified(&mut states.chain(self.builder.owners()));
+    pub(super) fn admit(&self, states: &States) {
+        // A simulated wire's digests cannot be filtered, and the list is costly with a thousand agents in one process.
+        #[cfg(feature = "testing")]
+        if self.context.wire.is_simulated() {
+            return;
+        }
+        let stored = states.iter().map(StoredState::owner);
+        self.rounds.set_verified(stored.chain(self.removed.iter().cloned()).chain(self.builder.owners()));
     }
 
     /// Sends another host the records that it lacks.
     pub(super) async fn repair(&mut self, Repair { to, owners }: Repair) {
-        let chitchat = self.chitchat.chitchat();
-        let chitchat = chitchat.lock().await;
+        let states = self.replica.lock().await;
         for (owner, version) in owners {
-            let Some(state) = chitchat.node_state(&owner).filter(|state| state.max_version() > version)
-            else {
+            let Some(state) = states.get(&owner).filter(|state| state.version() > version) else {
                 continue;
             };
-            let frame = eager::repair(&owner, state, version);
+            let frame = eager::repair(state, version);
             self.eager.spend(frame.len(), Instant::now());
             self.context.wire.push(to, frame);
         }
@@ -177,9 +173,9 @@ impl GossipTask {
         if from == self.context.config.advertise || self.pulls.len() >= WAITING_MAX {
             return;
         }
-        let chitchat = self.chitchat.chitchat();
+
         let missing = match wanted {
-            Pull::Missing => Missing::of(owner, &*chitchat.lock().await),
+            Pull::Missing => Missing::of(owner, &self.replica.lock().await),
             Pull::Whole => Missing { node_id: owner, generation: 0, version: 0 },
         };
         let question = RequestKind::Records.wrap(missing.encode());
@@ -207,13 +203,10 @@ impl GossipTask {
 
     /// Answers another host's pull. On `None`, that host falls back on gossip.
     pub(super) async fn answer_pull(&mut self, question: &[u8]) -> Option<Vec<u8>> {
-        let chitchat = self.chitchat.chitchat();
-        let chitchat = chitchat.lock().await;
-        pull::answer(question, &chitchat, &self.builder)
+        let states = self.replica.lock().await;
+        pull::answer(question, &states, &self.builder)
     }
-}
 
-impl GossipTask {
     /// Applies the statements in a frame. [`apply_trust`](Self::apply_trust) forwards the new ones.
     pub(super) fn receive_statements(
         &mut self,
@@ -252,9 +245,9 @@ impl GossipTask {
     }
 
     /// Whether the region trusts the certificate in a state. Needed because chitchat keeps the states of revoked hosts.
-    pub(super) fn is_trusted(&mut self, owner: &ChitchatId, state: &NodeState) -> bool {
+    pub(super) fn is_trusted(&mut self, state: StoredState<'_>) -> bool {
         state
             .get(CERTIFICATE_KEY)
-            .is_none_or(|certificate| self.seals.is_trusted(&owner.node_id, certificate))
+            .is_none_or(|certificate| self.seals.is_trusted(state.node_id(), certificate))
     }
 }

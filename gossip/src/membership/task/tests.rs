@@ -12,7 +12,6 @@ use crate::replication::pull::Missing;
 use crate::replication::snapshot;
 use crate::testing::MemoryNetwork;
 use crate::transport::request::RequestKind;
-use chitchat::{ChitchatEnvelope, ChitchatId, ChitchatMessage, ProtocolVersion};
 
 fn address(number: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, number], 7946))
@@ -56,7 +55,7 @@ async fn until(what: &str, mut views: watch::Receiver<Arc<View>>, condition: imp
 async fn a_new_generation_starts_if_chitchat_ends() {
     let network = MemoryNetwork::new();
     let (mut task, persisted) = task(&network, "a", 1, &[]).await;
-    task.chitchat.abort();
+    task.replica.abort();
     let own = task.views();
     task.ended = false;
     let (commands, received) = mpsc::channel(1);
@@ -69,44 +68,6 @@ async fn a_new_generation_starts_if_chitchat_ends() {
     assert_eq!(published.await.unwrap(), Ok(()));
     assert_eq!(*persisted.lock().unwrap(), [1000, 1001]);
     task.abort();
-}
-
-/// The wire of a host that runs no gossip task.
-fn bare_wire(network: &MemoryNetwork, name: &str, number: u8) -> impl Wire + use<> {
-    network.wire(&"r".parse().unwrap(), &name.parse().unwrap(), address(number))
-}
-
-/// If chitchat answered the SYN itself, it would panic, because this digest does not fit into a datagram.
-#[tokio::test(start_paused = true)]
-async fn a_syn_is_answered_whatever_the_size_of_the_digest() {
-    let network = MemoryNetwork::new();
-    let ((task, _), b) = (task(&network, "a", 1, &[]).await, bare_wire(&network, "b", 2));
-    let add_hosts = |chitchat: &mut Chitchat| {
-        for _ in 0..5000 {
-            let id = ChitchatId::new(format!("{:x}", rand::random::<u64>()), rand::random(), address(9));
-            chitchat.reset_node_state_if_update(&id, std::iter::empty(), 1, 0);
-        }
-    };
-    task.chitchat.with_chitchat(add_hosts).await;
-    let message = ChitchatMessage::Syn { cluster_id: "r".to_owned(), digest: Default::default() };
-    b.send(address(1), ChitchatEnvelope { version: ProtocolVersion::V1, message });
-    let reply = time::timeout(Duration::from_secs(1), b.recv()).await.unwrap().unwrap();
-    assert!(matches!(reply.envelope.message, ChitchatMessage::SynAck { .. }));
-    assert_eq!(*task.rounds.compared().borrow(), 0, "only rounds that this host started are counted");
-}
-
-#[tokio::test(start_paused = true)]
-async fn only_requested_digests_are_sent() {
-    let network = MemoryNetwork::new();
-    let ((task, _), b) = (task(&network, "a", 1, &[]).await, bare_wire(&network, "b", 2));
-    // chitchat tries to gossip with this host whenever its timer fires.
-    let id = ChitchatId::new("b", 1, address(2));
-    task.chitchat.with_chitchat(|it| it.reset_node_state_if_update(&id, std::iter::empty(), 1, 0)).await;
-    task.rounds.start(address(2));
-    task.rounds.start(address(2));
-    let next = || time::timeout(Duration::from_secs(60), b.recv());
-    assert!(matches!(next().await.unwrap().unwrap().envelope.message, ChitchatMessage::Syn { .. }));
-    assert!(next().await.is_err(), "a second digest was sent");
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,14 +112,14 @@ async fn a_region_recovers_from_a_partition_longer_than_chitchats_grace_period()
 async fn no_new_host_joins_a_full_region() {
     let network = MemoryNetwork::new();
     let (mut a, _) = task(&network, "a", 1, &[]).await;
-    let chitchat = a.chitchat.chitchat();
+
     let stranger: HostId = "stranger".parse().unwrap();
     assert_eq!(a.answer_probe(&stranger, address(9)).await.region_full, None);
     {
-        let mut chitchat = chitchat.lock().await;
+        let mut states = a.replica.lock().await;
         for number in 0..3000u32 {
-            let id = ChitchatId::new(format!("{number:012}"), 1, address(3));
-            chitchat.reset_node_state_if_update(&id, std::iter::empty(), 1, 0);
+            let id = Owner::new(format!("{number:012}"), 1, address(3));
+            states.replace(&id, &[], 1, 0);
         }
     }
     assert!(
@@ -175,8 +136,7 @@ async fn no_new_host_joins_a_full_region() {
 async fn a_pull_returns_the_missing_records() {
     let network = MemoryNetwork::new();
     let (mut task, _) = task(&network, "a", 1, &[]).await;
-    let version =
-        async |task: &GossipTask| task.chitchat.with_chitchat(|c| c.self_node_state().max_version()).await;
+    let version = async |task: &GossipTask| task.replica.lock().await.own().version();
     let latest = version(&task).await;
     let nothing = |answer: Option<Vec<u8>>| answer.map(|frame| frame.is_empty());
     for (node_id, generation, held, expected) in [
@@ -222,7 +182,7 @@ async fn s35_a_host_is_not_blamed_for_records_that_it_passes_on() {
     let (mut b, _) = task(&network, "b", 2, &[]).await;
     a.builder.set_complete();
     copy(&mut a, &mut b).await;
-    let (id, identity) = (ChitchatId::new("m", 7, address(3)), identity("m"));
+    let (id, identity) = (Owner::new("m", 7, address(3)), identity("m"));
     let odd = host("m").encode().replacen('{', "{ ", 1);
     let mut records = BTreeMap::from([("host", odd), (CERTIFICATE_KEY, certificate_value(&identity))]);
     let live = |records: &BTreeMap<&'static str, String>| records.clone().into_iter().collect::<Vec<_>>();

@@ -12,8 +12,8 @@ use crate::trust::statement::{Authorities, Revocation, Signed};
 
 type Records = BTreeMap<String, String>;
 
-fn owner() -> ChitchatId {
-    ChitchatId::new("a", 7, ([192, 0, 2, 1], 7946).into())
+fn owner() -> Owner {
+    Owner::new("a", 7, ([192, 0, 2, 1], 7946).into())
 }
 
 /// The initial records of host `a`, and their version.
@@ -26,7 +26,7 @@ fn published() -> (Records, u64) {
 
 fn verify(
     seals: &mut SealVerifier,
-    owner: &ChitchatId,
+    owner: &Owner,
     version: u64,
     records: &Records,
 ) -> Result<(), InvalidSeal> {
@@ -56,9 +56,9 @@ fn a_seal_covers_every_record_and_the_owner() {
     let changed = changed(&|records| _ = records.insert(CERTIFICATE_KEY.into(), other.clone()));
     assert_eq!(changed, Err(InvalidSeal::OtherHost("b".parse().unwrap())));
 
-    let ChitchatId { node_id, generation_id, gossip_advertise_addr: address } = owner();
-    let newer = ChitchatId::new(node_id.clone(), generation_id + 1, address);
-    let moved = ChitchatId::new(node_id, generation_id, ([192, 0, 2, 9], 7946).into());
+    let Owner { node_id, generation, address } = owner();
+    let newer = Owner::new(node_id.clone(), generation + 1, address);
+    let moved = Owner::new(node_id, generation, ([192, 0, 2, 9], 7946).into());
     assert_eq!(verify(&mut seals, &newer, version, &records), forged, "another generation");
     assert_eq!(verify(&mut seals, &moved, version, &records), forged, "another address");
     assert_eq!(verify(&mut seals, &owner(), version + 1, &records), forged, "old records replayed");

@@ -1,11 +1,9 @@
 use std::collections::BTreeMap;
 
-use chitchat::ChitchatId;
 use proptest::prelude::*;
 
 use super::*;
-use crate::fixtures;
-use crate::records::delta::KeyValue;
+use crate::records::delta::Owner;
 use crate::records::record::SEAL_KEY;
 
 #[test]
@@ -46,8 +44,8 @@ type Keys = BTreeMap<String, Written>;
 
 /// One owner's history, and each holder's copy of it. The first holder is the owner.
 struct World {
-    owner: ChitchatId,
-    holders: Vec<Chitchat>,
+    owner: Owner,
+    holders: Vec<States>,
     /// The live keys after each version.
     history: Vec<BTreeMap<String, String>>,
     frames: Vec<(VersionRange, Keys)>,
@@ -82,26 +80,24 @@ enum Step {
 
 const HOLDERS: usize = 4;
 
-fn chitchat(number: u16) -> Chitchat {
-    fixtures::chitchat(&ChitchatId::new(format!("r{number}"), 1, ([192, 0, 2, 1], number).into()), Vec::new())
+fn states(number: u16) -> States {
+    States::detached(&Owner::new(format!("r{number}"), 1, ([192, 0, 2, 1], number).into()), Vec::new())
 }
 
 impl World {
     fn new() -> Self {
         Self {
-            owner: ChitchatId::new("o", 7, ([192, 0, 2, 2], 7946).into()),
-            holders: (0..HOLDERS as u16).map(chitchat).collect(),
+            owner: Owner::new("o", 7, ([192, 0, 2, 2], 7946).into()),
+            holders: (0..HOLDERS as u16).map(states).collect(),
             history: vec![BTreeMap::new()],
             frames: Vec::new(),
         }
     }
 
     fn held(&self, holder: usize) -> (StoredVersion, Keys) {
-        let Some(state) = self.holders[holder].node_state(&self.owner) else { return Default::default() };
-        let keys = state.key_values_including_deleted().map(|(key, value)| {
-            let written =
-                Written { value: value.value.clone(), version: value.version, deleted: value.is_deleted() };
-            (key.to_owned(), written)
+        let Some(state) = self.holders[holder].get(&self.owner) else { return Default::default() };
+        let keys = state.entries().map(|KeyValue { key, value, version, status }| {
+            (key.to_owned(), Written { value: value.to_owned(), version, deleted: status == Status::Deleted })
         });
         (StoredVersion::of(state), keys.collect())
     }
@@ -113,10 +109,9 @@ impl World {
 
     /// Replaces a holder's state.
     fn put(&mut self, holder: usize, held: StoredVersion, keys: &Keys) {
-        let now = Instant::now();
         let keys = delta(&self.owner, VersionRange { from: 0, to: held.version, gc: 0 }, keys);
-        let keys = keys.key_values.iter().map(|kv| (kv.key.to_owned(), kv.versioned(now)));
-        self.holders[holder].reset_node_state_if_update(&self.owner, keys, held.version, held.gc);
+
+        self.holders[holder].replace(&self.owner, &keys.key_values, held.version, held.gc);
     }
 
     fn write(&mut self, key: String, deleted: bool) {
@@ -191,7 +186,7 @@ impl World {
     }
 }
 
-fn delta<'a>(owner: &ChitchatId, range: VersionRange, keys: &'a Keys) -> Delta<'a> {
+fn delta<'a>(owner: &Owner, range: VersionRange, keys: &'a Keys) -> Delta<'a> {
     let key_values = keys.iter().map(|(key, written)| KeyValue {
         key,
         value: &written.value,
@@ -241,8 +236,8 @@ proptest! {
 /// chitchat's task panics when it sends two records with the same version (`assert!` in its `delta.rs`).
 #[tokio::test]
 async fn s18_two_records_of_one_version_are_refused() {
-    let mut held = chitchat(1);
-    let owner = ChitchatId::new("b", 1, ([192, 0, 2, 2], 7946).into());
+    let mut held = states(1);
+    let owner = Owner::new("b", 1, ([192, 0, 2, 2], 7946).into());
     let record = |key, version| KeyValue { key, value: "x", version, status: Status::Set };
     let of = |from, to, key_values| {
         let range = VersionRange { from, to, gc: 0 };
@@ -256,8 +251,8 @@ async fn s18_two_records_of_one_version_are_refused() {
     assert_eq!(apply(&mut held, &of(0, 5, vec![record("a", 5)]), valid), Ok(ApplyOutcome::Replace { gc: 0 }));
     let older = of(0, 7, vec![record("a", 3), record("b", 5)]);
     assert_eq!(apply(&mut held, &older, valid), Ok(ApplyOutcome::Replace { gc: 0 }));
-    let state = held.node_state(&owner).unwrap();
-    let versions: Vec<_> = state.key_values_including_deleted().map(|(_, value)| value.version).collect();
+    let state = held.get(&owner).unwrap();
+    let versions: Vec<_> = state.entries().map(|entry| entry.version).collect();
     assert_eq!(versions, [3, 5]);
 }
 
@@ -265,8 +260,8 @@ async fn s18_two_records_of_one_version_are_refused() {
 /// seal.
 #[tokio::test]
 async fn s34_a_host_cannot_fill_the_memory_of_others_with_records() {
-    let mut held = chitchat(1);
-    let owner = ChitchatId::new("b", 1, ([192, 0, 2, 2], 7946).into());
+    let mut held = states(1);
+    let owner = Owner::new("b", 1, ([192, 0, 2, 2], 7946).into());
     let value = "x".repeat(crate::records::record::VALUE_BYTES_MAX);
     let refused = (0..20_u64).find_map(|batch| {
         let versions = batch * 500 + 1..=batch * 500 + 500;
@@ -281,13 +276,13 @@ async fn s34_a_host_cannot_fill_the_memory_of_others_with_records() {
         let key_values = kvs.collect();
         apply(&mut held, &Delta { owner: owner.clone(), range, key_values }, |_| Ok(())).err()
     });
-    assert!(refused.is_some(), "{} records are stored", held.node_state(&owner).unwrap().num_key_values());
+    assert!(refused.is_some(), "{} records are stored", held.get(&owner).unwrap().key_values().count());
 }
 
 #[tokio::test]
 async fn a_delta_with_an_invalid_seal_changes_nothing() {
-    let mut held = chitchat(1);
-    let owner = ChitchatId::new("b", 1, ([192, 0, 2, 2], 7946).into());
+    let mut held = states(1);
+    let owner = Owner::new("b", 1, ([192, 0, 2, 2], 7946).into());
     let record = |key, version| KeyValue { key, value: "x", version, status: Status::Set };
     let of = |from, to, key_values| {
         let range = VersionRange { from, to, gc: 0 };
@@ -296,9 +291,22 @@ async fn a_delta_with_an_invalid_seal_changes_nothing() {
     let invalid = |_: &SealedRecords<'_>| Err(InvalidSeal::Signature);
     let first = of(0, 5, vec![record("a", 5)]);
     assert_eq!(apply(&mut held, &first, invalid), Err(InvalidSeal::Signature.into()));
-    assert!(held.node_state(&owner).is_none());
+    assert!(held.get(&owner).is_none());
     apply(&mut held, &first, |_| Ok(())).unwrap();
     // The stored state may come from a different history, so a seal mismatch does not prove forgery.
     assert_eq!(apply(&mut held, &of(5, 7, vec![record("c", 7)]), invalid), Ok(ApplyOutcome::Mismatch));
-    assert_eq!(held.node_state(&owner).unwrap().max_version(), 5);
+    assert_eq!(held.get(&owner).unwrap().version(), 5);
+}
+
+#[test]
+fn only_the_verified_value_of_a_repeated_key_is_stored() {
+    let (mut held, owner) = (states(1), Owner::new("b", 1, ([192, 0, 2, 2], 7946).into()));
+    let record = |value, version| KeyValue { key: "a", value, version, status: Status::Set };
+    let (range, key_values) =
+        (VersionRange { from: 0, to: 5, gc: 0 }, vec![record("forged", 5), record("x", 4)]);
+    let verify = |records: &SealedRecords<'_>| {
+        (records.key_values["a"] == "x").then_some(()).ok_or(InvalidSeal::Signature)
+    };
+    apply(&mut held, &Delta { owner: owner.clone(), range, key_values }, verify).unwrap();
+    assert_eq!(held.get(&owner).unwrap().get("a"), Some("x"));
 }

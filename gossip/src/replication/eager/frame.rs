@@ -40,8 +40,8 @@ pub(crate) struct MalformedFrame;
 pub(crate) fn encode(delta: &Delta<'_>, is_news: bool) -> Bytes {
     let header = Header {
         node_id: &delta.owner.node_id,
-        generation: delta.owner.generation_id,
-        address: delta.owner.gossip_advertise_addr,
+        generation: delta.owner.generation,
+        address: delta.owner.address,
         range: delta.range,
         is_news,
     };
@@ -75,7 +75,7 @@ pub(crate) fn key_values(body: &[u8]) -> Result<Vec<KeyValue<'_>>, MalformedFram
 
 #[cfg(test)]
 mod tests {
-    use chitchat::ChitchatId;
+    use crate::records::delta::Owner;
     use proptest::prelude::*;
 
     use super::*;
@@ -85,7 +85,7 @@ mod tests {
         let status = |version| [Status::Set, Status::Deleted][version as usize % 2];
         let kv = |(version, key)| KeyValue { key, value, version, status: status(version) };
         Delta {
-            owner: ChitchatId::new("0123456789ab", 7, "[fd00::1]:7946".parse().unwrap()),
+            owner: Owner::new("0123456789ab", 7, "[fd00::1]:7946".parse().unwrap()),
             range: VersionRange { from: 0, to: keys.len() as u64, gc: 3 },
             key_values: (1..).zip(keys.iter().map(String::as_str)).map(kv).collect(),
         }
@@ -100,7 +100,7 @@ mod tests {
             let frame = Frame::of(&bytes).unwrap();
             let Header { node_id, generation, address, range, is_news } = frame.header;
             assert!(is_news);
-            let owner = ChitchatId::new(node_id, generation, address);
+            let owner = Owner::new(node_id, generation, address);
             assert_eq!((&owner, range), (&delta.owner, delta.range));
             assert_eq!(key_values(&frame.body(&Interner::default()).unwrap()).unwrap(), delta.key_values);
         }

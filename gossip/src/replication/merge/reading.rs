@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use chitchat::{ChitchatId, NodeState};
+use crate::replication::replica::StoredState;
 use tokio::time::Instant;
 
 use super::{Accepted, KnownRecords, TrackedHost, ViewBuilder};
@@ -20,26 +20,20 @@ use crate::records::view::{HostRecords, RecordSource};
 
 impl ViewBuilder {
     /// Reads a state that [`changed_states`](Self::changed_states) returned or that was just written.
-    pub(crate) fn read_state(
-        &mut self,
-        owner: &ChitchatId,
-        state: &NodeState,
-        source: RecordSource,
-        now: Instant,
-    ) {
-        let (node_id, version) = (&*owner.node_id, state.max_version());
-        if self.is_foreign_self(owner) {
+    pub(crate) fn read_state(&mut self, state: StoredState<'_>, source: RecordSource, now: Instant) {
+        let (node_id, version) = (&**state.node_id(), state.version());
+        if self.is_foreign_self(state) {
             return;
         }
         if !self.hosts.contains_key(node_id) {
-            let track = TrackedHost::new(LivenessTracker::new(owner.generation_id, now));
-            self.hosts.insert(owner.node_id.clone(), track);
+            let track = TrackedHost::new(LivenessTracker::new(state.generation(), now));
+            self.hosts.insert(state.node_id().clone(), track);
         }
         let Some(track) = self.hosts.get(node_id) else { return };
-        if !track.misses(owner.generation_id, version) {
+        if !track.misses(state.generation(), version) {
             return;
         }
-        let same = track.accepted.as_ref().filter(|accepted| accepted.generation == owner.generation_id);
+        let same = track.accepted.as_ref().filter(|accepted| accepted.generation == state.generation());
         let last_host = same.map(|accepted| &accepted.records.host);
         let fingerprint = self.interner.fingerprint(node_id, state.key_values());
         let own = same.filter(|_| *node_id == *self.own_node_id);
@@ -48,15 +42,15 @@ impl ViewBuilder {
             self.shared(fingerprint, || self.read(node_id, state.key_values(), last_host, unchanged));
         let accepted = records.map(|records| Accepted {
             host: records.host.name.clone(),
-            generation: owner.generation_id,
+            generation: state.generation(),
             version,
-            address: owner.gossip_advertise_addr,
+            address: state.address(),
             source,
             records,
         });
         match accepted {
-            Some(accepted) => self.accept(&owner.node_id, accepted, now),
-            None => self.defer(owner, version),
+            Some(accepted) => self.accept(state.node_id(), accepted, now),
+            None => self.defer(state),
         }
     }
 
@@ -132,9 +126,9 @@ impl ViewBuilder {
     }
 
     /// Notes a generation without a valid `host` record. It is read again when its version changes.
-    fn defer(&mut self, owner: &ChitchatId, version: u64) {
-        if let Some(track) = self.hosts.get_mut(&*owner.node_id) {
-            track.pending.insert(owner.generation_id, version);
+    fn defer(&mut self, state: StoredState<'_>) {
+        if let Some(track) = self.hosts.get_mut(state.node_id()) {
+            track.pending.insert(state.generation(), state.version());
         }
     }
 
@@ -210,8 +204,8 @@ impl ViewBuilder {
 
 impl Accepted {
     /// The accepted member record with this key, if its version in `state` shows that it has not been written since.
-    fn unchanged_member(&self, key: &str, state: &NodeState) -> Option<Record> {
-        state.get_versioned(key).filter(|value| value.version <= self.version)?;
+    fn unchanged_member(&self, key: &str, state: StoredState<'_>) -> Option<Record> {
+        state.version_of(key).filter(|version| *version <= self.version)?;
         let Key::Member(network, member) = key.parse().ok()? else { return None };
         let record = self.records.members.get(&(network, member.clone()))?;
         Some(Record::Member(network, member, record.clone()))

@@ -6,6 +6,7 @@ use super::*;
 use crate::fixtures::{config, host, member};
 use crate::records::record::{HostRecord, Key, Record};
 use crate::records::view::KnownHost;
+use crate::replication::replica::LooseState;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -47,17 +48,12 @@ fn seen(node_id: &str, generation: u64, version: u64, records: &[Record]) -> See
 }
 
 impl Seen {
-    fn owner(&self) -> ChitchatId {
-        ChitchatId::new(self.node_id.as_str(), self.generation, self.address)
+    fn owner(&self) -> Owner {
+        Owner::new(self.node_id.as_str(), self.generation, self.address)
     }
 
-    fn state(&self) -> NodeState {
-        let mut state = NodeState::for_test();
-        for (key, value) in &self.key_values {
-            state.set(key, value);
-        }
-        state.set_max_version(self.version);
-        state
+    fn state(&self) -> LooseState {
+        LooseState::new(&self.owner(), &self.key_values, self.version)
     }
 }
 
@@ -80,17 +76,14 @@ impl Region {
     fn after(&mut self, pause: Duration) -> Arc<View> {
         self.now += pause;
         let heartbeat = self.now.duration_since(Instant::now()).as_millis() as u64;
-        let states: BTreeMap<ChitchatId, (NodeState, bool)> =
+        let states: BTreeMap<Owner, (LooseState, bool)> =
             self.seen.iter().map(|seen| (seen.owner(), (seen.state(), seen.live))).collect();
-        for (owner, state) in
-            self.builder.changed_states(states.iter().map(|(owner, (state, _))| (owner, state)))
-        {
-            self.builder.read_state(owner, state, RecordSource::Gossip, self.now);
+        for state in self.builder.changed_states(states.values().map(|(state, _)| state.stored())) {
+            self.builder.read_state(state, RecordSource::Gossip, self.now);
         }
-        let beats = states.iter().map(|(owner, (state, live))| GenerationHeartbeat {
-            owner,
+        let beats = states.values().map(|(state, live)| GenerationHeartbeat {
+            state: state.stored(),
             heartbeat,
-            version: state.max_version(),
             timeout: live.then_some(Duration::from_secs(3600)),
         });
         self.builder.update_liveness(beats, self.now);

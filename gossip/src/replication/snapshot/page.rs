@@ -1,13 +1,13 @@
 //! One page of a snapshot, and its wire format.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
-use chitchat::{Chitchat, ChitchatId};
+use crate::replication::replica::{States, StoredState};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::records::delta::{Delta, KeyValue, MalformedDelta, Status, VersionRange, check_owner};
+use crate::records::delta::{Delta, KeyValue, MalformedDelta, Owner, Status, VersionRange, check_owner};
 use crate::records::interner::Interner;
 use crate::records::record::{Key, SEAL_KEY};
 use crate::records::seal::SealedRecords;
@@ -122,13 +122,13 @@ impl<'a> Page<'a> {
     /// Builds a page from the hosts that follow the given node id, adding hosts until the page is full.
     pub(super) fn after(
         after: Option<&str>,
-        chitchat: &'a Chitchat,
+        states: &'a States,
         builder: &'a ViewBuilder,
         now: Instant,
     ) -> Self {
         let (mut page, mut bytes) = (Page::default(), 0);
         for (node_id, track) in builder.hosts_after(after) {
-            bytes += page.add(node_id, track, chitchat, now);
+            bytes += page.add(node_id, track, states, now);
             if bytes >= PAGE_BYTES {
                 page.next = Some(node_id.to_owned());
                 return page;
@@ -139,30 +139,26 @@ impl<'a> Page<'a> {
     }
 
     /// Adds a host's newest generation, and its current one if that is different. Returns the approximate length.
-    fn add(&mut self, node_id: &'a str, track: &TrackedHost, chitchat: &'a Chitchat, now: Instant) -> usize {
+    fn add(&mut self, node_id: &'a str, track: &TrackedHost, states: &'a States, now: Instant) -> usize {
         let accepted = track.accepted();
         let down_ms = track.silent_since().map(|since| milliseconds(since, now));
         let lowest = accepted.map_or(0, |accepted| accepted.generation);
-        // Use the lowest possible address, so that the range includes every id of this generation.
-        let first = ChitchatId::new(node_id, lowest, (Ipv4Addr::UNSPECIFIED, 0).into());
-        let states = chitchat.node_states().range(first..);
-        // chitchat may receive a host's heartbeat before its records, so skip states without a seal.
-        let newest = states
-            .take_while(|(owner, _)| *owner.node_id == *node_id)
-            .filter(|(_, state)| state.contains_key(SEAL_KEY))
-            .last();
+        // A host's heartbeat may arrive before its records, so skip states without a seal.
+        let is_wanted =
+            |state: &StoredState<'_>| state.generation() >= lowest && state.get(SEAL_KEY).is_some();
+        let newest = states.of_host(node_id).filter(is_wanted).last();
         let (mut bytes, mut counted) = (0, false);
-        if let Some((owner, state)) = newest {
-            let delta = Delta::cut(owner, state, 0);
+        if let Some(state) = newest {
+            let delta = state.cut(0);
             counted = accepted.is_some_and(|a| {
-                (a.generation, a.address) == (owner.generation_id, owner.gossip_advertise_addr)
+                (a.generation, a.address) == (state.generation(), state.address())
                     && a.version <= delta.range.to
             });
             bytes = delta.key_values.iter().map(KeyValue::bytes).sum::<usize>();
             self.deltas.push(HostDelta {
                 node_id,
-                generation: owner.generation_id,
-                address: owner.gossip_advertise_addr,
+                generation: state.generation(),
+                address: state.address(),
                 range: delta.range,
                 down_ms,
                 key_values: delta.key_values,
@@ -268,7 +264,7 @@ impl<'a> HostDelta<'a> {
 
     pub(super) fn delta(self, names: &Interner) -> Delta<'a> {
         Delta {
-            owner: ChitchatId::new(names.text(self.node_id), self.generation, self.address),
+            owner: Owner::new(names.text(self.node_id), self.generation, self.address),
             range: self.range,
             key_values: self.key_values,
         }

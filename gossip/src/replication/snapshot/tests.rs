@@ -1,10 +1,10 @@
 use std::sync::Arc;
 
-use chitchat::ChitchatId;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::fixtures::{self, config, host, identity, member, verifier};
+use crate::fixtures::{config, host, identity, member, verifier};
+use crate::records::delta::{KeyValue, Owner, Status};
 use crate::records::interner::Interner;
 use crate::records::liveness::{Liveness, Timings};
 use crate::records::record::SEAL_KEY;
@@ -26,35 +26,39 @@ fn builder() -> ViewBuilder {
     ViewBuilder::new(&config("joiner"), Arc::default(), Instant::now())
 }
 
+/// Adds records to a state, with versions from `first` on.
+fn store(states: &mut States, owner: &Owner, first: u64, records: &[(String, String)]) {
+    let records = (first..).zip(records);
+    let records: Vec<_> = records
+        .map(|(version, (key, value))| KeyValue { key, value, version, status: Status::Set })
+        .collect();
+    states.extend(owner, &records, first + records.len() as u64 - 1, 0);
+}
+
 /// The state of a host that knows the given numbers of hosts and members.
 struct Peer {
     served: SnapshotServer,
-    chitchat: Chitchat,
+    states: States,
     builder: ViewBuilder,
     others: Vec<SocketAddr>,
 }
 
 impl Peer {
     fn knowing(hosts: u32, members: u32, others: Vec<SocketAddr>) -> Self {
-        let mut chitchat = fixtures::chitchat(&ChitchatId::new("peer", 1, address(1)), Vec::new());
+        let mut states = States::detached(&Owner::new("peer", 1, address(1)), Vec::new());
         for number in 0..hosts {
             let name = format!("n{number}");
-            let id = ChitchatId::new(name.as_str(), 7, address(2));
+            let id = Owner::new(name.as_str(), 7, address(2));
             let records = (0..members).map(|n| member(number * members + n)).chain([host(&name)]);
             let sealed = OwnRecords::new(identity(&name), records.collect()).unwrap().initial(&id);
-            let version = sealed.len() as u64;
-            let status = chitchat::DeletionStatus::Set;
-            let key_values = (1..)
-                .zip(sealed)
-                .map(|(version, (key, value))| (key, chitchat::VersionedValue { value, version, status }));
-            chitchat.reset_node_state_if_update(&id, key_values, version, 0);
+            store(&mut states, &id, 1, &sealed);
         }
         let mut builder = builder();
-        for (owner, state) in builder.changed_states(chitchat.node_states().iter()) {
-            builder.read_state(owner, state, RecordSource::Gossip, Instant::now());
+        for state in builder.changed_states(states.iter()) {
+            builder.read_state(state, RecordSource::Gossip, Instant::now());
         }
         builder.set_complete();
-        Self { served: SnapshotServer::default(), chitchat, builder, others }
+        Self { served: SnapshotServer::default(), states, builder, others }
     }
 
     async fn serve(mut self, wire: MemoryWire) {
@@ -67,7 +71,7 @@ impl Peer {
 
     fn answer(&mut self, asker: SocketAddr, body: &[u8]) -> Vec<u8> {
         let others = self.others.clone().into_iter();
-        self.served.answer(asker, body, &self.chitchat, &self.builder, others, Instant::now())
+        self.served.answer(asker, body, &self.states, &self.builder, others, Instant::now())
     }
 }
 
@@ -83,12 +87,10 @@ async fn a_multi_page_snapshot_is_complete() {
     snapshot.restore(&mut joiner, &mut verifier(), Instant::now()).unwrap();
     let view = joiner.build().unwrap();
     assert!(view.complete && view.hosts.len() == 40 && view.members().count() == 4000);
-    let mut empty = Peer::knowing(0, 0, Vec::new()).chitchat;
+    let mut empty = Peer::knowing(0, 0, Vec::new()).states;
     snapshot.apply(&mut empty, &mut verifier(), &Interner::default());
-    assert_eq!(empty.node_states().values().map(|state| state.num_key_values()).sum::<usize>(), 40 * 103);
-    assert!(
-        joiner.changed_states(empty.node_states().iter()).iter().all(|(owner, _)| &*owner.node_id == "peer")
-    );
+    assert_eq!(empty.iter().map(|state| state.key_values().count()).sum::<usize>(), 40 * 103);
+    assert!(joiner.changed_states(empty.iter()).iter().all(|state| &**state.node_id() == "peer"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,9 +160,9 @@ async fn dead_and_expired_hosts_keep_their_age() {
     assert_eq!(view.retained_claims().count(), 6);
     // Records of dead hosts are not added to chitchat. Otherwise, each join would keep them there for another grace
     // period.
-    let mut empty = Peer::knowing(0, 0, Vec::new()).chitchat;
+    let mut empty = Peer::knowing(0, 0, Vec::new()).states;
     snapshot.apply(&mut empty, &mut verifier(), &Interner::default());
-    assert_eq!(empty.node_states().len(), 1);
+    assert_eq!(empty.iter().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,18 +170,9 @@ async fn s20_records_that_their_host_did_not_publish_are_left_out() {
     let network = MemoryNetwork::new();
     let mut tasks = JoinSet::new();
     let mut peer = Peer::knowing(3, 2, Vec::new());
-    let victim = ChitchatId::new("n1", 7, address(2));
-    let version = peer.chitchat.node_state(&victim).unwrap().max_version() + 1;
-    let mut key_values: Vec<_> = peer
-        .chitchat
-        .node_state(&victim)
-        .unwrap()
-        .key_values_including_deleted()
-        .map(|(key, value)| (key.to_owned(), value.clone()))
-        .collect();
-    let (_, host) = key_values.iter_mut().find(|(key, _)| key == "host").unwrap();
-    *host = chitchat::VersionedValue { value: "forged".into(), version, ..host.clone() };
-    peer.chitchat.reset_node_state_if_update(&victim, key_values.into_iter(), version, 0);
+    let victim = Owner::new("n1", 7, address(2));
+    let version = peer.states.get(&victim).unwrap().version() + 1;
+    store(&mut peer.states, &victim, version, &[("host".into(), "forged".into())]);
     tasks.spawn(peer.serve(wire(&network, 1)));
     let snapshot = fetch(&wire(&network, 2), [address(1)], u64::MAX).await.unwrap();
     let mut joiner = builder();
@@ -194,14 +187,10 @@ async fn s20_records_that_their_host_did_not_publish_are_left_out() {
 async fn s34_a_host_cannot_make_snapshots_too_long() {
     let mut peer = Peer::knowing(3, 1, Vec::new());
     for generation in 8..30 {
-        let id = ChitchatId::new("n1", generation, address(2));
-        let value = |version| {
-            let value: String = (0..1000).map(|_| rand::random_range('a'..='z')).collect();
-            chitchat::VersionedValue { value, version, status: chitchat::DeletionStatus::Set }
-        };
-        let records = (1..1000).map(|version| (format!("k{version}"), value(version)));
-        let records = records.chain([(SEAL_KEY.to_owned(), value(1000))]);
-        peer.chitchat.reset_node_state_if_update(&id, records, 1000, 0);
+        let id = Owner::new("n1", generation, address(2));
+        let value = || (0..1000).map(|_| rand::random_range('a'..='z')).collect();
+        let keys = (1..1000).map(|number| format!("k{number}")).chain([SEAL_KEY.to_owned()]);
+        store(&mut peer.states, &id, 1, &keys.map(|key| (key, value())).collect::<Vec<_>>());
     }
     let network = MemoryNetwork::new();
     let mut tasks = JoinSet::new();

@@ -1,10 +1,10 @@
 //! Turns genuine frames and snapshots into forged ones that are still well-formed.
 
 use bytes::Bytes;
-use chitchat::ChitchatId;
+
 use rand::seq::SliceRandom as _;
 
-use crate::records::delta::{Delta, KeyValue, Status};
+use crate::records::delta::{Delta, KeyValue, Owner, Status};
 use crate::records::interner::Interner;
 use crate::records::record::{CERTIFICATE_KEY, SEAL_KEY};
 use crate::records::seal::{SealedRecords, certificate_value};
@@ -41,7 +41,7 @@ pub(super) fn forge(frame: &[u8], forger: &Identity) -> Option<Bytes> {
         match rand::random_range(0..7) {
             0 => delta.key_values.retain(|kv| !kv.key.starts_with("mem/")),
             1 => delta.key_values.retain(|kv| kv.key != SEAL_KEY),
-            2 => delta.owner.generation_id += AHEAD,
+            2 => delta.owner.generation += AHEAD,
             3 => delta.owner.node_id = "invented".into(),
             4 => set(&mut delta, CERTIFICATE_KEY, &certificate),
             // Send the forgery as a partial update. The receiver cannot tell whether the update or its own copy is
@@ -96,7 +96,7 @@ pub(super) fn falsify_snapshot(response: &[u8], forges: bool) -> Option<Vec<u8>>
 fn rewrite(frame: &[u8], change: impl FnOnce(Delta<'_>) -> Bytes) -> Option<Bytes> {
     let frame = Frame::of(frame).ok()?;
     let (header, body) = (&frame.header, frame.body(&Interner::default()).ok()?);
-    let owner = ChitchatId::new(header.node_id, header.generation, header.address);
+    let owner = Owner::new(header.node_id, header.generation, header.address);
     Some(change(Delta { owner, range: header.range, key_values: frame::key_values(&body).ok()? }))
 }
 

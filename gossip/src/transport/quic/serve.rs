@@ -1,12 +1,11 @@
-//! Serves an endpoint: accepts connections, reads messages, answers requests, and runs the codec.
+//! Serves an endpoint: accepts connections, reads messages and answers requests.
 
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use chitchat::ChitchatEnvelope;
+
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -18,10 +17,10 @@ use super::admission::{AdmissionDecision, OpenHandshakes};
 use super::hello::Ended;
 use super::peer::{ConnectionState, Established, HostConnection, Kind};
 use super::{HANDSHAKE_BOUND, Shared, distrust, join, lock};
-use crate::id::HostId;
-use crate::transport::codec::Codec;
-use crate::transport::envelope::{self, Rewritten};
-use crate::transport::wire::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Request};
+
+use crate::transport::wire::{
+    Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Request,
+};
 
 /// The first byte of a bidirectional stream: a request follows.
 pub(super) const REQUEST: u8 = 1;
@@ -32,64 +31,6 @@ const READ_BOUND: Duration = Duration::from_secs(10);
 const ANSWER_BOUND: Duration = Duration::from_secs(10);
 /// Error code for resetting the stream of a request that gets no response.
 const NO_ANSWER: VarInt = VarInt::from_u32(1);
-
-/// A message for the codec.
-#[derive(Debug)]
-pub(super) enum Job {
-    Encode { to: SocketAddr, envelope: ChitchatEnvelope },
-    Decode { from: SocketAddr, host: HostId, rewritten: Rewritten },
-}
-
-/// Encodes and decodes one message at a time.
-pub(super) async fn run_codec(shared: Arc<Shared>, mut codec: Codec) {
-    while let Some(job) = shared.jobs.pop().await {
-        match job {
-            Job::Encode { to, envelope } => encode(&shared, &mut codec, to, envelope).await,
-            Job::Decode { from, host, rewritten: Rewritten { message, heartbeats } } => {
-                let dropped = match codec.decode(&message).await {
-                    Ok(envelope) => {
-                        shared.envelopes.push(ReceivedEnvelope { from, host, envelope, heartbeats }).is_some()
-                    }
-                    Err(error) => {
-                        tracing::debug!(%from, %error, "cannot decode a gossip envelope");
-                        true
-                    }
-                };
-                if dropped {
-                    shared.counters.dropped("envelope");
-                }
-            }
-        }
-    }
-}
-
-/// Encodes an envelope and queues it for sending. A gossip round sends the same digest to several hosts, so equal
-/// envelopes at the front of the codec's queue share the result.
-async fn encode(shared: &Arc<Shared>, codec: &mut Codec, to: SocketAddr, envelope: ChitchatEnvelope) {
-    let mut recipients = vec![to];
-    let is_equal = |job: &Job| matches!(job, Job::Encode { envelope: next, .. } if *next == envelope);
-    while let Some(Job::Encode { to, .. }) = shared.jobs.pop_if(is_equal) {
-        recipients.push(to);
-    }
-    let encoded = codec.encode(envelope).await.map(Bytes::from);
-    for to in recipients {
-        let dropped = match &encoded {
-            Ok(bytes) => {
-                shared.counters.message("out", "envelope", bytes.len());
-                shared.peer(to).envelopes.push(bytes.clone()).is_some()
-            }
-            Err(error) => {
-                if shared.counters.may_log(&shared.own.host, "encode") {
-                    tracing::error!(%error, "cannot send a gossip digest");
-                }
-                true
-            }
-        };
-        if dropped {
-            shared.counters.dropped("envelope");
-        }
-    }
-}
 
 /// Who may connect to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -210,16 +151,8 @@ async fn read_message(shared: &Shared, established: &Established, mut stream: Re
         Kind::Frame if bytes.len() > FRAME_BYTES_MAX => true,
         Kind::Envelope => {
             shared.counters.message("in", kind.label(), bytes.len());
-            let verified = lock(&shared.verified).clone();
-            match envelope::rewrite(&bytes, &shared.node_id, &verified) {
-                Ok(rewritten) => {
-                    let is_same =
-                        |job: &Job| matches!(job, Job::Decode { host: other, .. } if *other == host);
-                    let job = Job::Decode { from, host: host.clone(), rewritten };
-                    shared.jobs.push_fairly(job, is_same).is_some()
-                }
-                Err(error) => return shared.counters.malformed(from, kind.label(), &error),
-            }
+            let envelope = ReceivedEnvelope { from, host: host.clone(), envelope: Envelope::Bytes(bytes) };
+            shared.envelopes.push_fairly(envelope, |other| other.host == host).is_some()
         }
         Kind::Frame => {
             shared.counters.message("in", kind.label(), bytes.len());

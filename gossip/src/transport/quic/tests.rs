@@ -1,14 +1,13 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use chitchat::{ChitchatId, Serializable as _};
-
 use tokio::time::Instant;
 
 use super::join::Unanswered;
 use super::verifier::Trusted;
 use super::*;
 use crate::fixtures::patience;
+use crate::records::delta::Owner;
 use crate::transport::spread;
 use crate::trust::authority::Authority;
 use crate::trust::certificate::{CertificateHash, Validity};
@@ -207,10 +206,10 @@ async fn joined(host: Identity, seeds: &[SocketAddr]) -> (Gossip, SocketAddr) {
 /// Builds a SYN whose digest reports the given heartbeat for a host.
 fn forged_heartbeat(host: &str, generation: u64, address: SocketAddr, heartbeat: u64) -> Bytes {
     let digest = [
-        ChitchatId::new(host, generation, address).serialize_to_vec(),
+        crate::replication::replica::encoded(&Owner::new(host, generation, address)),
         [heartbeat, 0, 1].iter().flat_map(|number: &u64| number.to_le_bytes()).collect(),
     ];
-    [&[0x53, 0xb0, 0, 0, 1, 0], &*digest.concat(), &"r".to_owned().serialize_to_vec()].concat().into()
+    [&[0x53, 0xb0, 0, 0, 1, 0], &*digest.concat(), b"\x01\0r"].concat().into()
 }
 
 /// Heartbeats only grow: a host that accepts a forged one ignores all real ones after it.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
+use bytes::Bytes;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
 use chitchat::{
     ChitchatConfig, ChitchatEnvelope, ChitchatHandle, ChitchatId, ChitchatMessage, DeletionStatus,
@@ -18,6 +19,8 @@ use chitchat::{
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::quic::Quic;
+use gossip::testing::Codec;
+use gossip::wire::{Envelope, ReceivedEnvelope};
 use gossip::{Identity, Wire as _};
 use tokio::runtime::Builder;
 use tokio::sync::mpsc;
@@ -41,8 +44,7 @@ pub fn cpu_percent(size: Size, period: Duration, identities: Option<[&Identity; 
     };
     let ids: Vec<ChitchatId> = (0..size.hosts).map(id).collect();
     let others = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let socket =
-        others.block_on(PairedSocket::open(OTHERS, SUBJECT, identities.map(|both| both[1]), &ids))?;
+    let socket = others.block_on(PairedSocket::open(OTHERS, SUBJECT, identities.map(|both| both[1])))?;
     others.spawn(respond(socket, size.interval));
     let config = ChitchatConfig {
         chitchat_id: ids[0].clone(),
@@ -57,7 +59,7 @@ pub fn cpu_percent(size: Size, period: Duration, identities: Option<[&Identity; 
         protocol_version: ProtocolVersion::V1,
     };
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let socket = PairedSocket::open(SUBJECT, OTHERS, identities.map(|both| both[0]), &ids).await?;
+        let socket = PairedSocket::open(SUBJECT, OTHERS, identities.map(|both| both[0])).await?;
         let (replies, requested) = mpsc::unbounded_channel();
         let socket: Box<dyn Socket> = match identities {
             Some(_) => Box::new(ReplyingSocket { socket, replies, pending: 0 }),
@@ -128,20 +130,14 @@ async fn respond(mut socket: PairedSocket, interval: Duration) -> Result<()> {
 /// A socket that sends all messages to one address.
 enum PairedSocket {
     Udp(UdpSocket, SocketAddr),
-    Quic(Quic, SocketAddr),
+    /// Also holds the message that is being decoded, because `recv` may be cancelled.
+    Quic(Quic, SocketAddr, Box<Codec>, Option<Bytes>),
 }
 
 impl PairedSocket {
-    async fn open(
-        at: SocketAddr,
-        to: SocketAddr,
-        identity: Option<&Identity>,
-        ids: &[ChitchatId],
-    ) -> Result<Self> {
+    async fn open(at: SocketAddr, to: SocketAddr, identity: Option<&Identity>) -> Result<Self> {
         let Some(identity) = identity else { return Ok(Self::Udp(UdpSocket::open(at).await?, to)) };
-        let quic = Quic::bind(at, at, identity).await?;
-        quic.set_verified(&mut ids.iter().cloned());
-        Ok(Self::Quic(quic, to))
+        Ok(Self::Quic(Quic::bind(at, at, identity).await?, to, Box::new(Codec::open().await?), None))
     }
 }
 
@@ -150,7 +146,7 @@ impl Socket for PairedSocket {
     fn local_addr(&self) -> Result<SocketAddr> {
         match self {
             Self::Udp(socket, _) => socket.local_addr(),
-            Self::Quic(quic, _) => Ok(quic.advertise()),
+            Self::Quic(quic, ..) => Ok(quic.advertise()),
         }
     }
 
@@ -159,7 +155,9 @@ impl Socket for PairedSocket {
             // The agent sends no ACKs either.
             _ if matches!(envelope.message, ChitchatMessage::Ack { .. }) => {}
             Self::Udp(socket, to) => _ = socket.send(*to, envelope).await?,
-            Self::Quic(quic, to) => quic.send(*to, envelope),
+            Self::Quic(quic, to, codec, _) => {
+                quic.send(*to, Envelope::Bytes(codec.encode(envelope).await?.into()))
+            }
         }
         Ok(SendOutcome { num_bytes_sent: 0 })
     }
@@ -167,8 +165,14 @@ impl Socket for PairedSocket {
     async fn recv(&mut self) -> Result<RecvOutcome> {
         match self {
             Self::Udp(socket, _) => socket.recv().await,
-            Self::Quic(quic, from) => {
-                let envelope = quic.recv().await.context("the endpoint is closed")?.envelope;
+            Self::Quic(quic, from, codec, decoding) => {
+                if decoding.is_none()
+                    && let Some(ReceivedEnvelope { envelope: Envelope::Bytes(bytes), .. }) = quic.recv().await
+                {
+                    *decoding = Some(bytes);
+                }
+                let envelope = codec.decode(decoding.as_ref().context("the endpoint is closed")?).await?;
+                *decoding = None;
                 Ok(RecvOutcome { from_addr: *from, envelope, num_bytes_received: 0 })
             }
         }

@@ -5,19 +5,22 @@
 //! receives as many digests, over as many QUIC connections, as in a real region.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::transport::Socket as _;
-use chitchat::{ChitchatEnvelope, ChitchatId, ChitchatMessage, Deserializable as _, ProtocolVersion};
+
+use chitchat::{
+    ChitchatEnvelope, ChitchatId, ChitchatMessage, Deserializable as _, ProtocolVersion, Serializable as _,
+};
 use gossip::id::HostId;
 use gossip::quic::Quic;
-use gossip::wire::{ReceivedEnvelope, ReceivedFrame, Request};
+use gossip::testing::Codec;
+use gossip::wire::{Envelope, ReceivedEnvelope, ReceivedFrame, Request};
 use gossip::{Counters, RequestError, Wire};
-use tokio::net::UdpSocket;
+
 use tokio::sync::{Notify, mpsc};
 
 /// chitchat's magic number, and the protocol version that uses uncompressed digests.
@@ -41,7 +44,7 @@ pub struct StubWire {
     /// Makes the stub send its records to the agent.
     pub announce: Notify,
     /// Forwards the agent's gossip messages to the shared gossip task, together with this stub's address.
-    pub rounds: mpsc::UnboundedSender<(SocketAddr, ChitchatEnvelope)>,
+    pub rounds: mpsc::UnboundedSender<(SocketAddr, Envelope)>,
 }
 
 #[async_trait]
@@ -50,7 +53,7 @@ impl Wire for StubWire {
         self.quic.advertise()
     }
 
-    fn send(&self, _to: SocketAddr, _envelope: ChitchatEnvelope) {}
+    fn send(&self, _to: SocketAddr, _envelope: Envelope) {}
 
     async fn recv(&self) -> Option<ReceivedEnvelope> {
         loop {
@@ -61,9 +64,8 @@ impl Wire for StubWire {
         }
         // The stub answers an empty digest with all its records.
         let Subject { host, region, address } = self.subject.clone();
-        let message = ChitchatMessage::Syn { cluster_id: region, digest: Default::default() };
-        let envelope = ChitchatEnvelope { version: ProtocolVersion::V0, message };
-        Some(ReceivedEnvelope { from: address, host, envelope, heartbeats: Vec::new() })
+        let envelope = Envelope::Bytes([&HEADER[..], &[0, 0, 0], &region.serialize_to_vec()].concat().into());
+        Some(ReceivedEnvelope { from: address, host, envelope })
     }
 
     fn push(&self, to: SocketAddr, frame: Bytes) {
@@ -96,13 +98,17 @@ impl Wire for StubWire {
 /// Answers each gossip round that the agent starts. Within `interval`, a random stub then starts a round of its own.
 pub async fn gossip(
     stubs: Vec<Arc<StubWire>>,
-    mut rounds: mpsc::UnboundedReceiver<(SocketAddr, ChitchatEnvelope)>,
+    mut rounds: mpsc::UnboundedReceiver<(SocketAddr, Envelope)>,
     interval: std::time::Duration,
 ) -> Result<()> {
     let subject = stubs[0].subject.clone();
     let mut responder = Responder::open(subject.address).await?;
-    while let Some((to, envelope)) = rounds.recv().await {
+    let mut codec = Codec::open().await?;
+    while let Some((to, Envelope::Bytes(bytes))) = rounds.recv().await {
+        let envelope = codec.decode(&bytes).await?;
         let Some(StubRound { syn_ack, syn, known }) = responder.respond(envelope).await? else { continue };
+        let syn_ack = Envelope::Bytes(codec.encode(syn_ack).await?.into());
+        let syn = Envelope::Bytes(codec.encode(syn).await?.into());
         if let Some(stub) = stubs.iter().find(|stub| stub.advertise() == to) {
             stub.quic.send(subject.address, syn_ack);
         }
@@ -145,18 +151,15 @@ pub struct StubRound {
     known: BTreeSet<SocketAddr>,
 }
 
-/// Builds the stubs' messages. It needs two loopback sockets, because chitchat exposes its codec only as a UDP socket.
+/// Builds the stubs' messages.
 pub struct Responder {
     subject: SocketAddr,
-    theirs: chitchat::transport::UdpSocket,
-    ours: UdpSocket,
+    codec: Codec,
 }
 
 impl Responder {
     pub async fn open(subject: SocketAddr) -> Result<Self> {
-        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let theirs = chitchat::transport::UdpSocket::open(any).await?;
-        Ok(Self { subject, theirs, ours: UdpSocket::bind(any).await? })
+        Ok(Self { subject, codec: Codec::open().await? })
     }
 
     /// Returns `None` unless the envelope starts a round.
@@ -164,23 +167,16 @@ impl Responder {
         if !matches!(envelope.message, ChitchatMessage::Syn { .. }) {
             return Ok(None);
         }
-        let mut syn = self.encode(ChitchatEnvelope { version: ProtocolVersion::V0, ..envelope }).await?;
+        let mut syn =
+            self.codec.encode(ChitchatEnvelope { version: ProtocolVersion::V0, ..envelope }).await?;
         let (known, digest_end) = advance_heartbeats(&mut syn, self.subject)?;
         let syn_ack = self.decode(&[&HEADER, &[1][..], &syn[4..digest_end], &[0]].concat()).await?;
         advance_heartbeats(&mut syn, self.subject)?;
         Ok(Some(StubRound { syn_ack, syn: self.decode(&syn).await?, known }))
     }
 
-    async fn encode(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>> {
-        self.theirs.send(self.ours.local_addr()?, envelope).await?;
-        let mut bytes = Vec::with_capacity(1 << 16);
-        self.ours.recv_buf(&mut bytes).await?;
-        Ok(bytes)
-    }
-
     /// Decodes a message, and sets the protocol version so that it is sent compressed, like an agent's messages.
     async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope> {
-        self.ours.send_to(bytes, self.theirs.local_addr()?).await?;
-        Ok(ChitchatEnvelope { version: ProtocolVersion::V1, ..self.theirs.recv().await?.envelope })
+        Ok(ChitchatEnvelope { version: ProtocolVersion::V1, ..self.codec.decode(bytes).await? })
     }
 }

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use chitchat::ChitchatId;
 use gossip::id::{HostId, NetworkId};
 use gossip::quic::Quic;
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
-use gossip::{Config, Gossip, Identity, Interner, JoinAttempt, NodeRequest, Timings, Wire as _};
+use gossip::{Config, Gossip, Identity, Interner, JoinAttempt, NodeRequest, Timings};
 use serde_json::{Value, json};
 use tests::host::GOSSIP_PORT;
 use tests::lab::warren;
@@ -46,7 +45,7 @@ pub struct Size {
 
 /// The running stub hosts. They stop on drop.
 pub struct StubHosts {
-    instances: Vec<(Gossip, Arc<StubWire>, HostId)>,
+    _instances: Vec<(Gossip, Arc<StubWire>)>,
     _runtime: Runtime,
 }
 
@@ -76,20 +75,9 @@ impl StubHosts {
             netns.enter_permanently()?;
             let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
             let instances = runtime.block_on(start_all(identities, vtep, subject, size));
-            Ok(StubHosts { instances: instances.map_err(io::Error::other)?, _runtime: runtime })
+            Ok(StubHosts { _instances: instances.map_err(io::Error::other)?, _runtime: runtime })
         });
         starting.join().map_err(|_| io::Error::other("the stub hosts' thread panicked"))?
-    }
-
-    /// Lets the stubs' transports accept digests that name all stubs and this generation of the agent.
-    pub fn admit(&self, generation: u64) {
-        for (_, wire, _) in &self.instances {
-            let subject = ChitchatId::new(wire.subject.host.node_id(), generation, wire.subject.address);
-            let stubs = self.instances.iter().map(|(gossip, wire, host)| {
-                ChitchatId::new(host.node_id(), gossip.generation(), wire.advertise())
-            });
-            wire.quic.set_verified(&mut stubs.chain([subject]));
-        }
     }
 }
 
@@ -120,7 +108,7 @@ async fn start_all(
     vtep: SocketAddr,
     subject: Subject,
     size: Size,
-) -> anyhow::Result<Vec<(Gossip, Arc<StubWire>, HostId)>> {
+) -> anyhow::Result<Vec<(Gossip, Arc<StubWire>)>> {
     let ordinals = Arc::new(AtomicU32::new((GROUP * size.members) as u32));
     let (mut instances, (rounds, started_rounds)) = (Vec::new(), mpsc::unbounded_channel());
     for (number, identity) in (1..).zip(identities) {
@@ -144,9 +132,9 @@ async fn start_all(
         let attempt = JoinAttempt::probe(config, wire.clone()).await?;
         let (gossip, requests) = attempt.join(records(number.into(), &host, vtep, size)?, |_| Ok(())).await?;
         tokio::spawn(serve_requests(requests, ordinals.clone()));
-        instances.push((gossip, wire, host));
+        instances.push((gossip, wire));
     }
-    let wires = instances.iter().map(|(_, wire, _)| wire.clone()).collect();
+    let wires = instances.iter().map(|(_, wire)| wire.clone()).collect();
     tokio::spawn(heartbeats::gossip(wires, started_rounds, size.interval));
     tokio::spawn(answer_echoes(UdpSocket::bind(vtep).await?));
     Ok(instances)

@@ -7,19 +7,19 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::records::record::VALUE_BYTES_MAX;
-use crate::transport::codec::Codec;
+use crate::replication::replica::codec::Codec;
 
-fn id(node_id: &str, generation: u64) -> ChitchatId {
-    ChitchatId::new(node_id, generation, ([192, 0, 2, 1], 7946).into())
+fn id(node_id: &str, generation: u64) -> Owner {
+    Owner::new(node_id, generation, ([192, 0, 2, 1], 7946).into())
 }
 
 /// Rewrites a message for host `own`, which has verified the first generations of `a` and `b`.
 fn rewritten(message: &[u8]) -> Result<Rewritten, MalformedEnvelope> {
-    rewrite(message, "own", &[id("a", 1), id("b", 1)].into_iter().collect())
+    rewrite(message, &id("own", 7), &[id("a", 1), id("b", 1)].into_iter().collect())
 }
 
 fn owner(node_id: &str, generation: u64) -> Vec<u8> {
-    id(node_id, generation).serialize_to_vec()
+    encoded(&id(node_id, generation))
 }
 
 fn numbers(numbers: &[u64]) -> Vec<u8> {
@@ -80,8 +80,8 @@ async fn chitchat_reads_rewritten_messages() {
                 // The digest is empty, so chitchat responds with all records.
                 peer.send(&syn(b"")).await.unwrap();
                 let length = peer.recv(&mut buffer).await.unwrap();
-                let Rewritten { message, heartbeats } = rewritten(&buffer[..length]).unwrap();
-                assert!(matches!(heartbeats[..], [OwnHeartbeat { generation: 7, heartbeat: 1.. }]));
+                let Rewritten { message, own_heartbeat } = rewritten(&buffer[..length]).unwrap();
+                assert!(matches!(own_heartbeat, Some(1..)));
                 let kind = usize::from(buffer[3]);
                 match codec.decode(&message).await.unwrap().message {
                     ChitchatMessage::Syn { cluster_id, digest } => {
@@ -115,7 +115,7 @@ fn s19_only_verified_hosts_stay_in_a_digest() {
     assert_eq!(Reader(&disordered[4..]).stream().unwrap(), entries[3]);
     let all: Vec<u8> = (0..2000).flat_map(|n| entry(&format!("h{n:04}"), 1, [n, 0, n])).collect();
     let verified = (0..2000).map(|n| id(&format!("h{n:04}"), 1)).collect();
-    let message = rewrite(&syn(&all), "own", &verified).unwrap().message;
+    let message = rewrite(&syn(&all), &id("own", 7), &verified).unwrap().message;
     assert_eq!(Reader(&message[4..]).stream().unwrap(), all);
     assert!(
         message.len() < all.len() / 2,
@@ -140,6 +140,7 @@ async fn the_hosts_of_a_delta_are_those_whose_records_are_missing() {
         }
     };
     let owners = timeout(Duration::from_secs(10), receiving).await.unwrap();
+    let owners: Vec<_> = owners.iter().map(|(owner, from)| (ChitchatId::from(owner), *from)).collect();
     assert_eq!(owners, [(chitchat.chitchat_id().clone(), 0)]);
 }
 

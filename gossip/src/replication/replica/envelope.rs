@@ -10,9 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use chitchat::{ChitchatId, Serializable as _};
 
-use super::compression::{compressed, decompressed};
-use super::wire::OwnHeartbeat;
-use crate::records::delta::{MalformedDelta, VersionRange};
+use crate::records::delta::{MalformedDelta, Owner, VersionRange};
+use crate::transport::compression::{compressed, decompressed};
 
 /// chitchat's magic number, followed by the protocol version that supports compressed digests.
 const HEADER: [u8; 3] = [0x53, 0xb0, 1];
@@ -49,25 +48,29 @@ pub(crate) enum MalformedEnvelope {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Rewritten {
     pub(crate) message: Vec<u8>,
-    /// This host's heartbeats in the message's digest.
-    pub(crate) heartbeats: Vec<OwnHeartbeat>,
+    /// The highest heartbeat that the digest reports for this host's current generation.
+    pub(crate) own_heartbeat: Option<u64>,
 }
 
 /// The generations of hosts whose records this host has verified: their encoded ids, sorted like a digest.
 #[derive(Debug, Default)]
 pub(crate) struct VerifiedGenerations(Vec<u8>);
 
-impl FromIterator<ChitchatId> for VerifiedGenerations {
-    fn from_iter<I: IntoIterator<Item = ChitchatId>>(ids: I) -> Self {
-        Self(BTreeSet::from_iter(ids).iter().flat_map(ChitchatId::serialize_to_vec).collect())
+impl FromIterator<Owner> for VerifiedGenerations {
+    fn from_iter<I: IntoIterator<Item = Owner>>(owners: I) -> Self {
+        Self(BTreeSet::from_iter(owners).iter().flat_map(encoded).collect())
     }
 }
 
-/// Rewrites a received message. `own` is this host's node id. chitchat sorts its digests, so entries that are out of
-/// order or repeated are left out.
+/// A generation as a digest names it.
+pub(crate) fn encoded(owner: &Owner) -> Vec<u8> {
+    ChitchatId::from(owner).serialize_to_vec()
+}
+
+/// Rewrites a received message.  chitchat sorts its digests, so entries that are out of order or repeated are left out.
 pub(crate) fn rewrite(
     message: &[u8],
-    own: &str,
+    own: &Owner,
     verified: &VerifiedGenerations,
 ) -> Result<Rewritten, MalformedEnvelope> {
     let mut reader = Reader(message);
@@ -87,13 +90,13 @@ pub(crate) fn rewrite(
         }
         _ => return Err(MalformedEnvelope::Format),
     };
-    let (mut digest, mut heartbeats) = (Vec::with_capacity(entries.reader.0.len()), Vec::new());
+    let (mut digest, mut own_heartbeat) = (Vec::with_capacity(entries.reader.0.len()), None);
     let mut verified = Reader(&verified.0);
     while let Some(Entry { id, owner: owner @ (node_id, generation, _), heartbeat, bytes }) =
         entries.next()?
     {
-        if node_id == own {
-            heartbeats.push(OwnHeartbeat { generation, heartbeat });
+        if (node_id, generation) == (&own.node_id, own.generation) {
+            own_heartbeat = own_heartbeat.max(Some(heartbeat));
         }
         if verified.skip_past(id, owner) {
             digest.extend_from_slice(bytes);
@@ -115,17 +118,17 @@ pub(crate) fn rewrite(
     if message.len() > DATAGRAM_BYTES_MAX {
         return Err(MalformedEnvelope::Length);
     }
-    Ok(Rewritten { message, heartbeats })
+    Ok(Rewritten { message, own_heartbeat })
 }
 
 /// The node id, generation and address of a [`ChitchatId`].
-type Owner<'a> = (&'a str, u64, SocketAddr);
+type DecodedId<'a> = (&'a str, u64, SocketAddr);
 
 /// One host in a digest.
 struct Entry<'a> {
     /// Its encoded [`ChitchatId`].
     id: &'a [u8],
-    owner: Owner<'a>,
+    owner: DecodedId<'a>,
     heartbeat: u64,
     /// The whole entry.
     bytes: &'a [u8],
@@ -174,7 +177,7 @@ fn write_stream(bytes: &[u8], to: &mut Vec<u8>) {
 
 /// The hosts listed in a chitchat delta: those whose records the receiver lacks. Each is paired with the version that
 /// the receiver has.
-pub(crate) fn owners_in(delta: &[u8]) -> Result<Vec<(ChitchatId, u64)>, MalformedEnvelope> {
+pub(crate) fn owners_in(delta: &[u8]) -> Result<Vec<(Owner, u64)>, MalformedEnvelope> {
     let unpacked = Reader(delta).stream()?;
     let mut reader = Reader(&unpacked);
     let mut owners = Vec::new();
@@ -183,7 +186,7 @@ pub(crate) fn owners_in(delta: &[u8]) -> Result<Vec<(ChitchatId, u64)>, Malforme
             [0] => {
                 let (node_id, generation, address) = reader.owner()?;
                 let [_, from] = [reader.number()?, reader.number()?];
-                owners.push((ChitchatId::new(node_id, generation, address), from));
+                owners.push((Owner::new(node_id, generation, address), from));
             }
             [1] => {
                 // Key, value, version and deletion status.
@@ -230,7 +233,7 @@ impl<'a> Reader<'a> {
 
     /// In a sorted list of ids, skips all ids up to and including `id`, which is the encoding of `owner`. Returns whether
     /// the list contained it.
-    fn skip_past(&mut self, id: &[u8], owner: Owner<'_>) -> bool {
+    fn skip_past(&mut self, id: &[u8], owner: DecodedId<'_>) -> bool {
         while !self.0.starts_with(id) {
             let mut rest = Reader(self.0);
             if !rest.owner().is_ok_and(|next| next < owner) {
@@ -242,7 +245,7 @@ impl<'a> Reader<'a> {
         true
     }
 
-    fn owner(&mut self) -> Result<Owner<'a>, MalformedEnvelope> {
+    fn owner(&mut self) -> Result<DecodedId<'a>, MalformedEnvelope> {
         let (node_id, generation) = (self.text()?, self.number()?);
         let address: IpAddr = match self.array()? {
             [4] => Ipv4Addr::from(self.array::<4>()?).into(),

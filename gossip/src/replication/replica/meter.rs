@@ -28,12 +28,6 @@ pub(super) struct Meter {
     socket: Option<Box<dyn Socket>>,
 }
 
-impl std::fmt::Debug for Meter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Meter").field("digest_bytes", &self.digest_bytes).finish_non_exhaustive()
-    }
-}
-
 impl Meter {
     /// Returns the envelope and its encoded length.
     pub(super) fn measure(&mut self, mut envelope: ChitchatEnvelope) -> (ChitchatEnvelope, usize) {
@@ -84,20 +78,12 @@ fn beside_digest(envelope: &ChitchatEnvelope) -> usize {
     }
 }
 
-/// Copies an ACK by serializing its delta. chitchat's public API offers no way to copy other messages.
-pub(super) fn copy(envelope: &ChitchatEnvelope) -> Option<ChitchatEnvelope> {
-    let ChitchatMessage::Ack { delta } = &envelope.message else { return None };
-    let bytes = delta.serialize_to_vec();
-    let delta = chitchat::Deserializable::deserialize(&mut &bytes[..]).ok()?;
-    Some(ChitchatEnvelope { version: envelope.version, message: ChitchatMessage::Ack { delta } })
-}
-
 #[cfg(test)]
 mod tests {
     use chitchat::ProtocolVersion;
 
     use super::*;
-    use crate::transport::codec::Codec;
+    use crate::replication::replica::codec::Codec;
 
     fn envelope(message: ChitchatMessage) -> ChitchatEnvelope {
         ChitchatEnvelope { version: ProtocolVersion::V1, message }
@@ -125,11 +111,5 @@ mod tests {
                 assert_eq!(codec.encode(message).await.unwrap().len(), bytes);
             }
         }
-    }
-
-    #[test]
-    fn only_an_ack_is_copied() {
-        let copied = messages().map(|message| copy(&message).is_some_and(|copy| copy == message));
-        assert_eq!(copied, [false, false, true, false]);
     }
 }

@@ -24,7 +24,7 @@ const BOUND: Duration = Duration::from_millis(100);
 
 /// Why a message was not encoded or decoded.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CodecError {
+pub enum CodecError {
     #[error(
         "the digest exceeds {DATAGRAM_BYTES_MAX} bytes because the region has too many hosts; run `warren down` on hosts that you no longer need"
     )]
@@ -42,17 +42,19 @@ impl From<io::Error> for CodecError {
     }
 }
 
-/// chitchat's socket and the plain socket. Methods take `&mut self`, so only one message is in flight at a time.
-pub(crate) struct Codec {
+/// chitchat's socket and the plain socket. At most one message is in flight in each direction.
+pub struct Codec {
     theirs: chitchat::transport::UdpSocket,
     ours: UdpSocket,
     ours_at: SocketAddr,
     buffer: Vec<u8>,
+    /// Whether a message is on its way to chitchat's socket.
+    is_decoding: bool,
 }
 
 impl Codec {
     /// Opens both sockets on free loopback ports.
-    pub(crate) async fn open() -> Result<Self, CodecError> {
+    pub async fn open() -> Result<Self, CodecError> {
         // All of 127.0.0.0/8 is this machine. A random address avoids a collision with another socket of this process.
         let [b, c, d] = rand::random::<[u8; 3]>();
         let apart = SocketAddr::from((Ipv4Addr::new(127, b, c, d.clamp(1, 254)), 0));
@@ -62,19 +64,21 @@ impl Codec {
         ours.connect(theirs_at).await?;
         let ours_at = ours.local_addr()?;
         connect(theirs_at, ours_at)?;
-        Ok(Self { theirs, ours, ours_at, buffer: vec![0; DATAGRAM_BYTES_MAX] })
+        Ok(Self { theirs, ours, ours_at, buffer: vec![0; DATAGRAM_BYTES_MAX], is_decoding: false })
     }
 
     /// Encodes an envelope.
-    pub(crate) async fn encode(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>, CodecError> {
+    pub async fn encode(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>, CodecError> {
         let outcome = timeout(BOUND, self.encode_unbounded(envelope)).await;
         self.settle(outcome).await
     }
 
-    /// Decodes bytes that [`envelope::rewrite`](crate::transport::envelope::rewrite) has produced.
-    pub(crate) async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope, CodecError> {
+    /// Decodes bytes that `envelope::rewrite` has produced. Cancel-safe if the next call passes the same bytes.
+    pub async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope, CodecError> {
         let outcome = timeout(BOUND, self.decode_unbounded(bytes)).await;
-        self.settle(outcome).await
+        let outcome = self.settle(outcome).await;
+        self.is_decoding = false;
+        outcome
     }
 
     async fn encode_unbounded(&mut self, envelope: ChitchatEnvelope) -> Result<Vec<u8>, CodecError> {
@@ -87,7 +91,10 @@ impl Codec {
     }
 
     async fn decode_unbounded(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope, CodecError> {
-        self.ours.send(bytes).await?;
+        if !self.is_decoding {
+            self.ours.send(bytes).await?;
+            self.is_decoding = true;
+        }
         Ok(self.theirs.recv().await.map_err(CodecError::Socket)?.envelope)
     }
 
@@ -172,5 +179,16 @@ mod tests {
         assert!(matches!(codec.encode(overlong).await, Err(CodecError::TooLong)));
         let bytes = codec.encode(syn("next")).await.unwrap();
         assert_eq!(codec.decode(&bytes).await.unwrap(), syn("next"));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_decoding_neither_loses_nor_repeats_its_message() {
+        use futures::FutureExt as _;
+        let mut codec = Codec::open().await.unwrap();
+        let (first, second) = (codec.encode(syn("1")).await.unwrap(), codec.encode(syn("2")).await.unwrap());
+        assert!(codec.decode(&first).now_or_never().is_none() && codec.is_decoding);
+        assert_eq!(codec.encode(syn("2")).await.unwrap(), second);
+        assert_eq!(codec.decode(&first).await.unwrap(), syn("1"));
+        assert_eq!(codec.decode(&second).await.unwrap(), syn("2"));
     }
 }
