@@ -1,12 +1,14 @@
 //! Answers a query from a scope. Pure: no IO.
 
-mod fallback_parser;
 mod reply;
+mod unusual;
 
 use self::reply::{Reply, Section};
+use self::unusual::UnusualQuery;
 use crate::message::question::Question;
-use crate::message::{CLASS_IN, HEADER_BYTES, Transport, rcode, rtype};
+use crate::message::{HEADER_BYTES, Transport, rcode, rtype};
 use crate::scope::{Authority, Content, Lookup, Scope};
+use hickory_server::proto::op::ResponseCode;
 use rand::Rng;
 
 /// What to do with a query.
@@ -56,28 +58,27 @@ pub fn answer(
         Some(header) if header[2] & 0x80 != 0 => return Outcome::Drop(DropReason::Response),
         Some(_) => {}
     }
-    let question = match Question::parse(query).map_or_else(|| fallback_parser::parse(query), Ok) {
-        Ok(question) => question,
-        Err(error) => {
-            let question = Question::parse_first(query).filter(|_| error.has_question);
-            let head = question.map_or(&query[..HEADER_BYTES], |question| question.head);
-            return finish(Reply::new(head, error.edns, transport, out), error.rcode, None);
+    let question = match Question::parse(query) {
+        Some(question) => question,
+        None => {
+            let unusual = UnusualQuery::read(query);
+            match unusual.question() {
+                Ok(question) => question,
+                Err(code) => {
+                    unusual.reject(code, out);
+                    return Outcome::Reply { rcode: code.into(), zone: None };
+                }
+            }
         }
     };
     let reply = Reply::new(question.head, question.edns, transport, out);
-    if question.edns.is_some_and(|edns| edns.version != 0) {
-        return finish(reply, rcode::BADVERS, None);
-    }
-    if question.class != CLASS_IN || matches!(question.rtype, rtype::AXFR | rtype::IXFR) {
-        return finish(reply, rcode::REFUSED, None);
-    }
     match scope.lookup(&question.name) {
         Lookup::Outside if scope.forwards() => Outcome::Forward,
         // Do not reply with REFUSED: musl would skip the rest of its search list, and glibc would retry and report a
         // temporary failure. These replies have no SOA record, so clients do not cache them (RFC 2308 §5).
-        Lookup::Outside if scope.is_above_suffix(&question.name) => finish(reply, rcode::NOERROR, None),
-        Lookup::Outside => finish(reply, rcode::NXDOMAIN, None),
-        Lookup::NotReady => finish(reply, rcode::SERVFAIL, None),
+        Lookup::Outside if scope.is_above_suffix(&question.name) => finish(reply, rcode::NOERROR),
+        Lookup::Outside => finish(reply, rcode::NXDOMAIN),
+        Lookup::NotReady => finish(reply, rcode::SERVFAIL),
         Lookup::Inside { authority, zone, content } => {
             let rcode = answer_inside(reply, &question, scope, authority, &content, rng);
             Outcome::Reply { rcode, zone }
@@ -86,15 +87,13 @@ pub fn answer(
 }
 
 /// Writes a SERVFAIL reply to a query that could not be forwarded, or that no upstream answered.
-pub(crate) fn servfail(query: &[u8], transport: Transport, out: &mut Vec<u8>) {
-    if let Some(question) = Question::parse(query).or_else(|| fallback_parser::parse(query).ok()) {
-        Reply::new(question.head, question.edns, transport, out).finish(rcode::SERVFAIL);
-    }
+pub(crate) fn servfail(query: &[u8], out: &mut Vec<u8>) {
+    UnusualQuery::read(query).reject(ResponseCode::ServFail, out);
 }
 
-fn finish(reply: Reply<'_>, rcode: u16, zone: Option<usize>) -> Outcome {
+fn finish(reply: Reply<'_>, rcode: u16) -> Outcome {
     reply.finish(rcode);
-    Outcome::Reply { rcode, zone }
+    Outcome::Reply { rcode, zone: None }
 }
 
 /// Answers a question about a name in one of our zones. Returns the response code.

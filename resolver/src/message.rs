@@ -40,12 +40,8 @@ pub(crate) mod rtype {
 /// Response codes (IANA "DNS RCODEs").
 pub(crate) mod rcode {
     pub(crate) const NOERROR: u16 = 0;
-    pub(crate) const FORMERR: u16 = 1;
     pub(crate) const SERVFAIL: u16 = 2;
     pub(crate) const NXDOMAIN: u16 = 3;
-    pub(crate) const NOTIMP: u16 = 4;
-    pub(crate) const REFUSED: u16 = 5;
-    pub(crate) const BADVERS: u16 = 16;
 }
 
 /// Appends a record.

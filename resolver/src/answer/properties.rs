@@ -80,7 +80,7 @@ proptest! {
             Outcome::Drop(DropReason::Short) => prop_assert!(query.len() < 12),
             Outcome::Drop(reason) => prop_assert!(reason == DropReason::Response && query[2] >= 0x80),
             Outcome::Forward => {
-                servfail(&query, transport, &mut out);
+                servfail(&query, &mut out);
                 prop_assert_eq!(u16::from(parse_message(&out).metadata.response_code), rcode::SERVFAIL);
             }
             Outcome::Reply { rcode, .. } => {

@@ -1,4 +1,6 @@
-//! Writes replies. Pure.
+//! Writes replies from the zones. Pure.
+//!
+//! hickory's encoder (0.26.3) produces malformed messages when it truncates, and cannot hold a thousand records.
 
 use crate::message::question::{Edns, OPT_BYTES};
 use crate::message::{HEADER_BYTES, Transport, push_record, rtype};
@@ -19,7 +21,7 @@ const MAILBOX_LABEL: &[u8] = b"\x0ahostmaster";
 /// Largest UDP payload in IPv4. Replies only cross loopback, which does not fragment them.
 const UDP_BYTES_MAX: u16 = 65_507;
 /// The maximum query size advertised in replies. A query may be forwarded, so it has to fit every path (RFC 9715).
-const ADVERTISED_BYTES: u16 = 1232;
+pub(super) const ADVERTISED_BYTES: u16 = 1232;
 /// UDP payload without EDNS (RFC 1035 §4.2.1). Smaller EDNS sizes are treated as 512 (RFC 6891 §6.2.3).
 const UDP_BYTES_MIN: u16 = 512;
 
@@ -47,7 +49,7 @@ pub(crate) struct Reply<'o> {
 }
 
 impl<'o> Reply<'o> {
-    /// Starts a reply in `out`. `head` is the query's header and, if it could be parsed, its question.
+    /// Starts a reply in `out`. `head` is the query's header and question.
     pub(crate) fn new(
         head: &[u8],
         edns: Option<Edns>,
@@ -125,12 +127,11 @@ impl<'o> Reply<'o> {
 
     /// Writes the OPT record and completes the header.
     pub(crate) fn finish(self, rcode: u16) {
-        let echoed_question = u16::from(self.out.len() > HEADER_BYTES);
         let [answers, authorities, additional] = self.counts;
-        let counts = [echoed_question, answers, authorities, additional + u16::from(self.edns.is_some())];
+        let counts = [1, answers, authorities, additional + u16::from(self.edns.is_some())];
         if let Some(edns) = self.edns {
-            // The extended response code, version 0, and the query's DO flag (RFC 3225 §3).
-            let ttl = u32::from(rcode >> 4) << 24 | u32::from(edns.dnssec_ok) << 15;
+            // Version 0, and the query's DO flag (RFC 3225 §3).
+            let ttl = u32::from(edns.dnssec_ok) << 15;
             self.out.push(0);
             self.out.extend_from_slice(&rtype::OPT.to_be_bytes());
             self.out.extend_from_slice(&ADVERTISED_BYTES.to_be_bytes());

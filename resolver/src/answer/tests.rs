@@ -253,7 +253,7 @@ fn replies_use_edns_only_if_the_query_does() {
     for name in [&name, "example.org"] {
         let ask = TestQuery { edns: Some((4096, 1, false)), ..TestQuery::new(name, rtype::A) };
         let (_, message) = ask.reply(&scope, &mut rng());
-        assert_eq!(u16::from(message.metadata.response_code), rcode::BADVERS);
+        assert_eq!(u16::from(message.metadata.response_code), 16, "BADVERS");
         assert_eq!(message.edns.as_ref().map(|edns| edns.version()), Some(0));
         assert_eq!(message.answers.len(), 0);
     }
@@ -407,7 +407,7 @@ fn short_queries_and_responses_are_dropped() {
 fn servfail_keeps_question_and_edns() {
     let ask = TestQuery { edns: Some((4096, 0, true)), ..TestQuery::new("Example.org", rtype::A) };
     let mut out = b"left over".to_vec();
-    servfail(&ask.bytes(), Transport::Udp, &mut out);
+    servfail(&ask.bytes(), &mut out);
     let message = parse_message(&out);
     assert_eq!(summary(&message), "2 |  | ");
     assert!(message.edns.is_some_and(|edns| edns.flags().dnssec_ok));

@@ -1,7 +1,7 @@
-//! Parses ordinary queries: one question, and optionally an OPT record. `answer::fallback_parser` reads all others.
+//! Parses ordinary queries: one question, and optionally an OPT record. `answer::unusual` reads all others.
 
 use super::name::QuestionName;
-use super::{HEADER_BYTES, rtype};
+use super::{CLASS_IN, HEADER_BYTES, rtype};
 
 /// Longest accepted query. Real ones are far shorter.
 pub(crate) const QUERY_BYTES_MAX: usize = 4096;
@@ -25,12 +25,12 @@ pub(crate) struct Question<'q> {
 pub(crate) struct Edns {
     /// The client's UDP payload size in bytes.
     pub(crate) payload_bytes: u16,
-    pub(crate) version: u8,
+
     pub(crate) dnssec_ok: bool,
 }
 
 impl<'q> Question<'q> {
-    /// Parses a standard query with one question and optionally an OPT record. `None` for any other query.
+    /// Parses a standard query with one served question and optionally an OPT record. `None` for any other query.
     pub(crate) fn parse(query: &'q [u8]) -> Option<Question<'q>> {
         let opts = match query.get(..HEADER_BYTES)? {
             [_, _, flags, _, 0, 1, 0, 0, 0, 0, 0, opts @ (0 | 1)] if flags & 0xf8 == 0 => *opts,
@@ -42,7 +42,12 @@ impl<'q> Question<'q> {
             (1, opt) => question.edns = Some(parse_opt(opt)?),
             _ => return None,
         }
-        Some(question)
+        question.is_served().then_some(question)
+    }
+
+    /// Whether this server answers such questions: not those of other classes, and no zone transfers.
+    pub(crate) fn is_served(&self) -> bool {
+        self.class == CLASS_IN && !matches!(self.rtype, rtype::AXFR | rtype::IXFR)
     }
 
     /// Parses the first question and ignores the rest.
@@ -56,13 +61,13 @@ impl<'q> Question<'q> {
     }
 }
 
-/// Parses an OPT record at the end of the message. `None` for anything else.
+/// Parses an OPT record of version 0 at the end of the message. `None` for anything else.
 fn parse_opt(record: &[u8]) -> Option<Edns> {
     let (fixed, options) = record.split_first_chunk::<OPT_BYTES>()?;
     let [root, t0, t1, s0, s1, _, version, flags, _, l0, l1] = *fixed;
     let fits = options.len() == usize::from(u16::from_be_bytes([l0, l1]));
-    if root != 0 || u16::from_be_bytes([t0, t1]) != rtype::OPT || !fits {
+    if root != 0 || version != 0 || u16::from_be_bytes([t0, t1]) != rtype::OPT || !fits {
         return None;
     }
-    Some(Edns { payload_bytes: u16::from_be_bytes([s0, s1]), version, dnssec_ok: flags & 0x80 != 0 })
+    Some(Edns { payload_bytes: u16::from_be_bytes([s0, s1]), dnssec_ok: flags & 0x80 != 0 })
 }

@@ -178,7 +178,7 @@ impl QueryHandler {
     fn forward(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
         let permits = Arc::clone(&self.in_flight).try_acquire_owned().ok().zip(self.forwarder.permit());
         let Some((of_container, of_host)) = permits else {
-            servfail(query, transport, out);
+            servfail(query, out);
             self.counters.count_forwarded(ForwardOutcome::Busy);
             self.default_counters.count(transport, rcode(out));
             return Action::Send;
@@ -262,7 +262,7 @@ impl ForwardedQuery {
             }
             None => {
                 let mut reply = Vec::new();
-                servfail(&self.query, self.transport, &mut reply);
+                servfail(&self.query, &mut reply);
                 (ForwardOutcome::Failed, reply)
             }
         };
