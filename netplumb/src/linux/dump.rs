@@ -9,7 +9,7 @@ use netlink_packet_core::{
     NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkHeader, NetlinkMessage,
     NetlinkPayload, NetlinkSerializable, NlasIterator,
 };
-use netlink_sys::Socket;
+use netlink_sys::{Socket, SocketAddr};
 
 /// The length of `struct nlmsghdr`.
 pub(crate) const HEADER_BYTES: usize = 16;
@@ -17,6 +17,18 @@ pub(crate) const HEADER_BYTES: usize = 16;
 const DATAGRAM_BYTES: usize = 32 * 1024;
 /// Maximum attempts per dump.
 const DUMPS_MAX: usize = 10;
+
+/// Opens a socket to the kernel, in the calling thread's namespace. The kernel replies within the system call that sends
+/// a request, so a read would block only if the reply had been lost.
+pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    socket.set_non_blocking(true)?;
+    // Stop the kernel from including a copy of the request in each error message.
+    socket.set_cap_ack(true)?;
+    Ok(socket)
+}
 
 /// Returns the entries that `parse` finds in the payload of each reply, and whether they are complete. They are not if
 /// the dump was cut short after `bytes_max` bytes; the socket is then unusable.
@@ -26,7 +38,7 @@ pub(crate) fn dump<I: IntoIterator>(
     bytes_max: usize,
     mut parse: impl FnMut(&[u8]) -> I,
 ) -> io::Result<(Vec<I::Item>, bool)> {
-    let request = encode(request, NLM_F_DUMP);
+    let request = encode(request, NLM_F_DUMP, 0);
     until_consistent(|| {
         socket.send(&request, 0)?;
         let (mut entries, mut is_consistent, mut received) = (Vec::new(), true, 0);
@@ -53,17 +65,19 @@ pub(crate) fn until_consistent<T>(mut dump: impl FnMut() -> io::Result<Option<T>
 
 /// Sends a request that has a single reply, and returns the reply's payload.
 pub(crate) fn get(socket: &Socket, request: impl NetlinkSerializable) -> io::Result<Vec<u8>> {
-    socket.send(&encode(request, 0), 0)?;
+    socket.send(&encode(request, 0, 0), 0)?;
     let datagram = receive(socket)?;
     let reply = messages(&datagram).next().ok_or(io::ErrorKind::InvalidData)?;
     Ok(payload(reply)?.unwrap_or_default().to_vec())
 }
 
-fn encode(request: impl NetlinkSerializable, flags: u16) -> Vec<u8> {
+/// Encodes a request, padded so that another one may follow.
+pub(crate) fn encode(request: impl NetlinkSerializable, flags: u16, sequence: u32) -> Vec<u8> {
     let mut request = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
     request.header.flags = NLM_F_REQUEST | flags;
+    request.header.sequence_number = sequence;
     request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
+    let mut bytes = vec![0; request.buffer_len().next_multiple_of(4)];
     request.serialize(&mut bytes);
     bytes
 }

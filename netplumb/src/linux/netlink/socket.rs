@@ -6,14 +6,12 @@ use std::borrow::Cow;
 use std::io;
 use std::os::fd::AsRawFd;
 
-use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
-};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, NetlinkPayload, NlasIterator};
 use netlink_packet_route::RouteNetlinkMessage;
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use netlink_sys::{Socket, SocketAddr};
 
-use crate::linux::dump::{HEADER_BYTES, is_interrupted, kind, messages, until_consistent};
+use crate::linux::dump::{HEADER_BYTES, connect, encode, is_interrupted, kind, messages, until_consistent};
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
@@ -37,14 +35,7 @@ struct Answers {
 impl Rtnl {
     /// Opens a socket in the calling thread's namespace.
     pub(crate) fn open() -> io::Result<Rtnl> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        // The reply is ready as soon as the request is sent. A read would block only if the reply had been lost.
-        socket.set_non_blocking(true)?;
-        // Stop the kernel from including a copy of the request in each error message.
-        socket.set_cap_ack(true)?;
-        Ok(Rtnl { socket, sequence: 0 })
+        Ok(Rtnl { socket: connect(NETLINK_ROUTE)?, sequence: 0 })
     }
 
     /// Index of the link with this name, or ENODEV. Faster than reading the whole link.
@@ -108,13 +99,7 @@ impl Rtnl {
         let first = self.sequence;
         let mut bytes = Vec::new();
         for (message, flags) in requests {
-            let mut request = NetlinkMessage::from(message);
-            request.header.flags = flags | NLM_F_REQUEST;
-            request.header.sequence_number = self.sequence;
-            request.finalize();
-            let start = bytes.len();
-            bytes.resize(start + request.buffer_len().next_multiple_of(4), 0);
-            request.serialize(&mut bytes[start..]);
+            bytes.extend(encode(message, flags, self.sequence));
             self.sequence = self.sequence.wrapping_add(1);
         }
         self.socket.send(&bytes, 0)?;

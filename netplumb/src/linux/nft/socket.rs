@@ -4,18 +4,17 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{Socket, SocketAddr};
 
-use crate::linux::dump::{dump, is_interrupted, messages, until_consistent};
+use crate::linux::dump::{connect, dump, encode, is_interrupted, messages, until_consistent};
 
 /// The nftables subsystem id, sent in a batch's begin and end messages.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -46,13 +45,7 @@ impl AsFd for NftSocket {
 
 impl NftSocket {
     pub(super) fn open() -> io::Result<NftSocket> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        socket.set_non_blocking(true)?;
-        // Stop the kernel from including a copy of the request in each error reply.
-        socket.set_cap_ack(true)?;
-        Ok(NftSocket { socket, sequence: 0 })
+        Ok(NftSocket { socket: connect(NETLINK_NETFILTER)?, sequence: 0 })
     }
 
     /// Takes over another process's socket and discards any unread replies.
@@ -93,7 +86,7 @@ impl NftSocket {
     }
 
     fn dump_once(&mut self, request: &NfTablesMessage) -> io::Result<Option<Vec<NfTablesMessage>>> {
-        let bytes = self.message(NLM_F_REQUEST | NLM_F_DUMP, 0, request.clone().into());
+        let bytes = self.message(NLM_F_DUMP, 0, request.clone().into());
         let sequence = self.sequence;
         self.socket.send(&bytes, 0)?;
         let mut found = Vec::new();
@@ -122,7 +115,7 @@ impl NftSocket {
 
     /// Sends all `requests` as one batch and reads all replies.
     pub(super) fn batch(&mut self, requests: Vec<NfTablesMessage>, end: BatchEnd) -> io::Result<()> {
-        let mut bytes = self.message(NLM_F_REQUEST, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchBegin.into());
+        let mut bytes = self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchBegin.into());
         let first = self.sequence;
         for request in requests {
             let flags = match request {
@@ -133,11 +126,11 @@ impl NftSocket {
                 | NfTablesMessage::NewSetElement(_) => NLM_F_CREATE,
                 _ => 0,
             };
-            bytes.extend(self.message(NLM_F_REQUEST | NLM_F_ACK | flags, 0, request.into()));
+            bytes.extend(self.message(NLM_F_ACK | flags, 0, request.into()));
         }
         let last = self.sequence;
         if end == BatchEnd::Commit {
-            bytes.extend(self.message(NLM_F_REQUEST, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchEnd.into()));
+            bytes.extend(self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchEnd.into()));
         }
         self.socket.send(&bytes, 0)?;
         self.acknowledged(first, last, self.sequence)
@@ -165,20 +158,12 @@ impl NftSocket {
 
     fn message(&mut self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {
         self.sequence += 1;
-        let mut header = NetlinkHeader::default();
-        header.flags = flags;
-        header.sequence_number = self.sequence;
         // The first and last message of a batch have no address family.
         let family = match inner {
             NetfilterMessageInner::None(_) => NetfilterProtoFamily::Unspec,
             _ => NetfilterProtoFamily::Inet,
         };
-        let body = NetfilterMessage::new(NetfilterHeader::new(family, 0, resource), inner);
-        let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(body));
-        message.finalize();
-        let mut bytes = vec![0; message.buffer_len()];
-        message.serialize(&mut bytes);
-        bytes
+        encode(NetfilterMessage::new(NetfilterHeader::new(family, 0, resource), inner), flags, self.sequence)
     }
 }
 
