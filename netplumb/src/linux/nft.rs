@@ -82,7 +82,7 @@ pub fn remove(member: &str) -> Result<(), NftError> {
         if requests.is_empty() && !table.flow_tables.contains(&flows) {
             return Ok(());
         }
-        // Delete the flow table even if it was not listed: it may be installed concurrently.
+
         requests.extend(discard_table(&flows));
         socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove firewall rules", error))
     });

@@ -159,6 +159,8 @@ pub struct ObservedContainer {
     pub unreachable: BTreeSet<IpNet>,
     /// The member's firewall rules.
     pub guard: Option<GuardRules>,
+    /// The table of its flow counters exists.
+    pub counts_flows: bool,
     /// The WireGuard interface.
     pub interface: Option<ObservedInterface>,
     /// Our routes through the interface, with their source addresses.
@@ -385,7 +387,8 @@ impl ObservedContainer {
                 self.unreachable.retain(|p| !prefixes.contains(p))
             }
             ContainerChange::Guard(rules) => self.guard = Some(rules.clone()),
-            ContainerChange::RemoveGuard => self.guard = None,
+            ContainerChange::FlowCounters => self.counts_flows = true,
+            ContainerChange::RemoveGuard => (self.guard, self.counts_flows) = (None, false),
             ContainerChange::Interface { port, config } => {
                 self.interface = Some(ObservedInterface {
                     mtu: config.mtu,

@@ -127,6 +127,8 @@ pub enum ContainerChange {
     RemoveUnreachableRoutes(BTreeSet<IpNet>),
     /// Sets the member's firewall rules.
     Guard(GuardRules),
+    /// Starts counting the member's connections. The counters are removed with the guard.
+    FlowCounters,
     /// Removes the member's firewall rules.
     RemoveGuard,
     /// Creates the WireGuard interface with its key and port. The new interface is down and has no addresses or peers.
@@ -196,7 +198,14 @@ impl Op {
 
     /// Whether the member works even if this op fails.
     pub fn is_optional(&self) -> bool {
-        self.is_ipv6_only() || matches!(self, Op::Container { change: ContainerChange::StopPeerThreads, .. })
+        self.is_ipv6_only()
+            || matches!(
+                self,
+                Op::Container {
+                    change: ContainerChange::StopPeerThreads | ContainerChange::FlowCounters,
+                    ..
+                }
+            )
     }
 
     /// Name of the operation in reports and metrics.
@@ -294,6 +303,7 @@ impl ContainerChange {
             ContainerChange::UnreachableRoutes(_) => "unreachable",
             ContainerChange::RemoveUnreachableRoutes(_) => "remove-unreachable",
             ContainerChange::Guard(_) => "guard",
+            ContainerChange::FlowCounters => "flow-counters",
             ContainerChange::RemoveGuard => "remove-guard",
             ContainerChange::Interface { .. } => "interface",
             ContainerChange::RemoveInterface => "remove-interface",

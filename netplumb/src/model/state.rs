@@ -149,8 +149,8 @@ pub struct Member {
     /// The interface is prepared in the host's namespace, where the container runtime will pick it up. `netns` is the
     /// host's namespace, and nothing else exists on the container's side yet.
     pub awaiting_runtime: bool,
-    /// Firewall of the container.
-    pub guard: Guard,
+    /// None if the kernel lacks nf_tables, and the operator has set `unguarded`.
+    pub rules: Option<MemberRules>,
 }
 
 /// Another member of the same network.
@@ -168,21 +168,30 @@ pub struct Peer {
     pub initiate_handshake: bool,
 }
 
-/// How a container's private address is protected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Guard {
-    /// The nft table `inet warren`. Accepts packets for the private address, or from the private subnet, only
-    /// on the WireGuard interface and `lo`. Redirects port 53 of the DNS listener's address to the listener's
-    /// port, without conntrack.
-    Table {
-        /// Address of the DNS listener in the container's namespace.
-        listener: SocketAddrV4,
-    },
-    /// No protection: nf_tables is missing, and the operator set `unguarded`.
-    None,
+/// All nftables rules of one member, except for the leased [redirect](crate::nft::redirect) of Docker's resolver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberRules {
+    /// Its IPv6 part applies only if the container has IPv6.
+    pub guard: GuardRules,
+    /// Whether connections to the member are [counted](crate::nft::flows).
+    pub counts_flows: bool,
 }
 
-/// Firewall rules of one member in its container.
+impl GuardRules {
+    /// The rules that protect a member's addresses, and redirect its DNS queries to `listener`.
+    pub fn of(member: &Member, listener: SocketAddrV4) -> GuardRules {
+        GuardRules {
+            ifname: member.ifname.clone(),
+            address: member.address,
+            subnet: member.subnet.trunc(),
+            address6: member.address6,
+            ula: Some(member.ula.trunc()),
+            listener,
+        }
+    }
+}
+
+/// One member's part of the nft table `inet warren` in its container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuardRules {
     /// The WireGuard interface, at most 15 bytes.

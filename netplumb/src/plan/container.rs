@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use crate::model::state::{Guard, GuardRules, IPV6_MTU_MIN, Member};
+use crate::model::state::{GuardRules, IPV6_MTU_MIN, Member};
 
 /// The desired objects in the container.
 pub(super) struct DesiredContainer {
@@ -26,17 +26,11 @@ impl DesiredContainer {
             addresses.insert(IpAddr::V6(address6).into());
             routes.insert(ula.into(), address6.into());
         }
-        let guard = match member.guard {
-            Guard::None => None,
-            Guard::Table { listener } => Some(GuardRules {
-                ifname: member.ifname.clone(),
-                address: member.address,
-                subnet,
-                address6,
-                ula: ipv6.then_some(ula),
-                listener,
-            }),
-        };
+        let guard = member.rules.as_ref().map(|rules| GuardRules {
+            address6: rules.guard.address6.filter(|_| address6.is_some()),
+            ula: rules.guard.ula.filter(|_| ipv6),
+            ..rules.guard.clone()
+        });
         DesiredContainer { prefixes, guard, addresses, routes }
     }
 

@@ -302,6 +302,9 @@ impl MemberDiff<'_, '_> {
         let no_routes = BTreeMap::new();
         self.routes(kept, if kept.is_some() { &current.routes } else { &no_routes }, &target);
         self.peers(kept, binding, member, network);
+        if member.rules.as_ref().is_some_and(|rules| rules.counts_flows) && !current.counts_flows {
+            self.add_to_container(ContainerChange::FlowCounters);
+        }
         let stale: BTreeSet<IpNet> = current.unreachable.difference(&target.prefixes).copied().collect();
         if !stale.is_empty() {
             self.add_to_container(ContainerChange::RemoveUnreachableRoutes(stale));

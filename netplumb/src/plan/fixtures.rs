@@ -10,8 +10,8 @@ use super::{Plan, Prune, diff};
 use crate::model::observed::{Observed, ObservedInterface, ObservedPeer, port_name};
 use crate::model::op::Op;
 use crate::model::state::{
-    Desired, Fabric, Guard, InterfaceRef, Mac, Member, NetnsRef, Network, OwnedMember, OwnedObjects, Peer,
-    PrivateKey, PublicKey, SmallSet, Vtep,
+    Desired, Fabric, GuardRules, InterfaceRef, Mac, Member, MemberRules, NetnsRef, Network, OwnedMember,
+    OwnedObjects, Peer, PrivateKey, PublicKey, SmallSet, Vtep,
 };
 use crate::{Kernel, MemoryKernel};
 
@@ -71,7 +71,7 @@ pub(crate) fn network(index: u8, vni: u32, choice: &Choice) -> Network {
         Fabric { alias: format!("warren {index}"), vni, local: vtep(1), mtu, fdb: entries.collect() };
     let members = identities.iter().filter(|(slot, _)| *slot < MEMBERS).map(|(slot, chosen)| {
         let (address, _) = addresses(*slot, *chosen);
-        let member = Member {
+        let mut member = Member {
             netns: netns(index, *slot),
             ifname: "wg0".to_owned(),
             mtu: mtu - 60,
@@ -85,8 +85,10 @@ pub(crate) fn network(index: u8, vni: u32, choice: &Choice) -> Network {
             port: 51820,
             address_conflict: false,
             awaiting_runtime: false,
-            guard: Guard::Table { listener: "127.240.0.53:61053".parse().unwrap() },
+            rules: None,
         };
+        let guard = GuardRules::of(&member, "127.240.0.53:61053".parse().unwrap());
+        member.rules = Some(MemberRules { guard, counts_flows: true });
         (member_id(*slot), member)
     });
     let peers = identities.iter();
@@ -229,7 +231,7 @@ pub(crate) fn damage(state: &mut Observed, network: usize, slot: u8, kind: u8) {
         }
         (_, _, Some(member)) => {
             if let Some(inside) = &mut member.container {
-                inside.guard = None;
+                (inside.guard, inside.counts_flows) = (None, false);
                 inside.unreachable.clear();
                 inside.loopback = false;
             }

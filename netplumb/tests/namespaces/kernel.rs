@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::lab::{Host, Identity, NETWORK, PORT, Space, VNI, desired, network, owned_objects, run_at};
 use netplumb::op::{BindingChange, ContainerChange, FabricChange, Op};
 use netplumb::plan::{Prune, diff};
-use netplumb::state::{Desired, Guard, NetnsRef, Network, OwnedObjects, SmallSet, Vtep};
+use netplumb::state::{Desired, NetnsRef, Network, OwnedObjects, SmallSet, Vtep};
 use netplumb::{Error, Kernel, MemoryKernel, NetlinkKernel, NetnsSource, Reconciler};
 
 const LOCAL: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -203,7 +203,7 @@ async fn settings_change_in_place<T: Twin>() {
     network.fabric.mtu = 1400;
     network.fabric.local.address = Ipv4Addr::new(192, 0, 2, 7).into();
     let member = network.members.get_mut("a").unwrap();
-    (member.mtu, member.address6, member.guard) = (1340, None, Guard::None);
+    (member.mtu, member.address6, member.rules) = (1340, None, None);
     let report = reconciler.reconcile(&second, &journal, Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
     assert_eq!(pending_ops(&kernel, &second, &journal, Prune::All).await, [""; 0]);

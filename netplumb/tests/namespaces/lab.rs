@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use netplumb::engine::{EngineClient, EngineServer};
 use netplumb::state::{
-    AllowedIps, Desired, Fabric, Guard, InterfaceRef, Mac, Member, NetnsRef, Network, OwnedMember,
-    OwnedObjects, Peer, PrivateKey, PublicKey, Vtep, fabric_mtu, wg_mtu,
+    AllowedIps, Desired, Fabric, GuardRules, InterfaceRef, Mac, Member, MemberRules, NetnsRef, Network,
+    OwnedMember, OwnedObjects, Peer, PrivateKey, PublicKey, Vtep, fabric_mtu, wg_mtu,
 };
 use netplumb::{Backend, NetlinkKernel, netns};
 
@@ -220,7 +220,7 @@ pub fn network(local: Ipv4Addr, identities: &[Identity], containers: &BTreeMap<S
     };
     let ours = identities.iter().filter_map(|identity| Some((identity, containers.get(&identity.id)?)));
     let members = ours.map(|(identity, netns)| {
-        let member = Member {
+        let mut member = Member {
             netns: netns.clone(),
             ifname: "wg0".to_owned(),
             mtu: wg_mtu(mtu),
@@ -234,8 +234,10 @@ pub fn network(local: Ipv4Addr, identities: &[Identity], containers: &BTreeMap<S
             port: 51820,
             address_conflict: false,
             awaiting_runtime: false,
-            guard: Guard::Table { listener: "127.240.0.53:61053".parse().unwrap() },
+            rules: None,
         };
+        let guard = GuardRules::of(&member, "127.240.0.53:61053".parse().unwrap());
+        member.rules = Some(MemberRules { guard, counts_flows: true });
         (identity.id.clone(), member)
     });
     let peers = identities.iter().map(|identity| (identity.public(), identity.peer())).collect();

@@ -8,7 +8,7 @@ use gossip::Identity;
 use gossip::WallClock;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
-use netplumb::state::{Guard, Vtep};
+use netplumb::state::Vtep;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -193,7 +193,7 @@ fn start_dns(
 }
 
 fn local_host(config: &Config, underlay_mtu: u32) -> LocalHost {
-    let guard = if config.unguarded { Guard::None } else { Guard::Table { listener: config.dns.listener() } };
+    let guard = (!config.unguarded).then(|| config.dns.listener());
     LocalHost {
         region: config.region.clone(),
         host: config.host.clone(),

@@ -12,7 +12,7 @@ pub use self::network::{Inputs, NetworkUpdate, ProjectedNetwork, project_network
 pub use self::zone::{fingerprint, serial, zone_member};
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use blake2::Blake2b;
@@ -23,7 +23,7 @@ use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
 use gossip::view::{Host, RecordSource};
 use ipnet::{IpNet, Ipv6Net};
-use netplumb::state::{Desired, Guard, InterfaceRef, Mac, OwnedMember, OwnedObjects, Vtep};
+use netplumb::state::{Desired, InterfaceRef, Mac, OwnedMember, OwnedObjects, Vtep};
 
 use super::allocation::{Ledger, MemberKey};
 use super::model::Entry;
@@ -42,13 +42,8 @@ pub struct LocalHost {
     pub vtep: Vtep,
     /// The MTU of this host's underlay, in bytes.
     pub underlay_mtu: u32,
-    /// The firewall rules that protect private networks in this host's containers.
-    pub guard: Guard,
-}
-
-/// The MTU of every `wgN` interface in the region, in bytes. It depends on the smallest underlay MTU.
-pub fn wireguard_mtu(view: &View, here: &LocalHost) -> u32 {
-    netplumb::state::wg_mtu(fabric_mtu(view, here))
+    /// Where the guard redirects a container's DNS queries. None if containers get no rules.
+    pub guard: Option<SocketAddrV4>,
 }
 
 /// The MTU of every bridge, VXLAN device and veth in the region, in bytes.

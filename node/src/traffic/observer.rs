@@ -1,4 +1,4 @@
-//! Sets up counters and captures for this host's members, and reads the counters on demand. It has no timer.
+//! Sets up captures for this host's members, and reads their counters on demand. It has no timer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -220,8 +220,7 @@ async fn read_members(
 }
 
 fn read_flows(entry: &Entry) -> Result<Option<Flows>, String> {
-    flows::read_or_install(entry.member.as_str(), &entry.ifname)
-        .map_err(|error| format!("cannot use flow counters: {error}"))
+    flows::read(entry.member.as_str()).map_err(|error| format!("cannot use flow counters: {error}"))
 }
 
 fn read_sockets(entry: &Entry, flows: Option<&Flows>, directory: &Directory) -> SocketSummary {

@@ -13,7 +13,7 @@ use gossip::id::{AppId, HostId, NetworkId, ProcessType, Region};
 use gossip::{Counters, Identity};
 use netplumb::MemoryKernel;
 use netplumb::error::Error;
-use netplumb::state::{Guard, Vtep};
+use netplumb::state::Vtep;
 use node::agent::AgentState;
 use node::config::{Config, Thresholds};
 use node::daemon::Agent;
@@ -272,7 +272,7 @@ impl Host {
             host: self.id.clone(),
             vtep: Vtep { address: self.config.underlay.address, port: self.config.underlay.vxlan_port },
             underlay_mtu: UNDERLAY_MTU,
-            guard: Guard::Table { listener: self.config.dns.listener() },
+            guard: Some(self.config.dns.listener()),
         }
     }
 

@@ -12,7 +12,7 @@ use gossip::id::{AppId, HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey};
 use gossip::view::{Host, HostRecords, RecordSource};
-use netplumb::state::{Guard, Vtep};
+use netplumb::state::Vtep;
 use node::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use node::host::allocation::{
     Allocator, Attempt, Coordinators, DEFAULT_SUBNET, Grants, Ledger, Requirements, ViewChanges,
@@ -79,7 +79,7 @@ fn measure_projection(view: &View, ledger: &Ledger, network: NetworkId) -> [Row;
         host: host(0),
         vtep: Vtep { address: Ipv4Addr::new(192, 0, 2, 1).into(), port: 4789 },
         underlay_mtu: 1500,
-        guard: Guard::None,
+        guard: None,
     };
     let addresses: Vec<Ipv4Addr> = ledger.claims(network).addresses().map(|(address, _)| address).collect();
     let members = time(|_| {

@@ -96,6 +96,7 @@ impl ContainerSession<'_> {
     fn apply(&mut self, change: &ContainerChange) -> Result<(), Error> {
         match change {
             ContainerChange::Guard(rules) => Ok(nft::install(self.member, rules)?),
+            ContainerChange::FlowCounters => Ok(nft::flows::install(self.member, &self.interface.ifname)?),
             ContainerChange::RemoveGuard => Ok(nft::remove(self.member)?),
             change => {
                 let interface = self.interface;
@@ -221,6 +222,7 @@ pub(crate) fn observe(
             Err(nft::NftError::Unsupported(_)) => None,
             Err(error) => return Err(error.into()),
         };
+        container.counts_flows = container.guard.is_some() && nft::flows::exist(member).map_err(failed)?;
         Ok(container)
     });
     match seen {

@@ -1,7 +1,6 @@
 //! The nft table `inet warren-flows-<member>`: it counts the connections to a member, by peer and port.
 //!
-//! The table is not part of the member's desired state, so an attach neither waits for it nor fails without it. It is
-//! removed together with the guard.
+//! A member works without the table. It is removed together with the guard.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +20,8 @@ use super::rule::{
     Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, base_chain, compare, expression,
     load, load_into, meta, padded_name, verdict,
 };
-use super::socket::BatchEnd;
-use super::{FLOWS, MEMBER, Table, append, create, create_table, delete_table, discard_table, socket};
+use super::socket::{BatchEnd, NftSocket};
+use super::{FLOWS, MEMBER, NftError, Table, append, create, create_table, nft_error, open};
 use crate::linux::dump::{attributes, dump, nested};
 
 /// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
@@ -101,26 +100,35 @@ pub struct Flows {
     pub is_full: bool,
 }
 
-/// Reads a member's counters. If there are none, installs them and returns None.
+/// Reads a member's counters. None if they are not installed.
 ///
 /// # Errors
-/// The member has no guard, or the kernel lacks dynamic sets.
-pub fn read_or_install(member: &str, ifname: &str) -> io::Result<Option<Flows>> {
-    match read(&format!("{FLOWS}{member}")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => install(member, ifname).map(|()| None),
+/// The member has no guard, and so will not get counters.
+pub fn read(member: &str) -> io::Result<Option<Flows>> {
+    match read_table(&format!("{FLOWS}{member}")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            match Table::read(&mut NftSocket::open()?)?.chains.contains_key(&format!("{MEMBER}{member}")) {
+                true => Ok(None),
+                false => Err(io::Error::other("the container does not have warren's firewall rules")),
+            }
+        }
         flows => flows.map(Some),
     }
 }
 
-fn install(member: &str, ifname: &str) -> io::Result<()> {
-    let (table, guard) = (format!("{FLOWS}{member}"), format!("{MEMBER}{member}"));
-    let mut socket = socket::NftSocket::open()?;
-    let found = Table::read(&mut socket)?;
-    if !found.chains.contains_key(&guard) {
-        return Err(io::Error::other("the container does not have warren's firewall rules"));
+/// Whether the member's table exists.
+pub(crate) fn exist(member: &str) -> io::Result<bool> {
+    Ok(Table::read(&mut NftSocket::open()?)?.flow_tables.contains(&format!("{FLOWS}{member}")))
+}
+
+/// Installs a member's counters, unless they exist.
+pub(crate) fn install(member: &str, ifname: &str) -> Result<(), NftError> {
+    let failed = |error| nft_error("install flow counters", error);
+    if exist(member).map_err(failed)? {
+        return Ok(());
     }
-    let mut requests = Vec::from_iter(found.flow_tables.contains(&table).then(|| delete_table(&table)));
-    requests.push(create_table(&table));
+    let table = format!("{FLOWS}{member}");
+    let mut requests = vec![create_table(&table)];
     let sets = [ACCEPTED, REFUSED, REFUSED_PORTS, DATAGRAMS];
     let sets = sets.iter().flat_map(|set| FAMILIES.map(|family| (set, family)));
     requests.extend(sets.zip(1..).map(|((set, family), id)| set.create(&table, &family, id)));
@@ -131,12 +139,7 @@ fn install(member: &str, ifname: &str) -> io::Result<()> {
         requests.push(create(&table, chain, base_chain(hook)));
         requests.extend(rules.into_iter().map(|rule| append(&table, chain, rule)));
     }
-    socket.batch(requests, BatchEnd::Commit)?;
-    // A concurrent detach may have removed the guard, in which case nothing else would remove this table.
-    if !Table::read(&mut socket)?.chains.contains_key(&guard) {
-        socket.batch(discard_table(&table), BatchEnd::Commit)?;
-    }
-    Ok(())
+    open()?.batch(requests, BatchEnd::Commit).map_err(failed)
 }
 
 /// Rules that count the member's replies to SYNs. Segments with data leave the chain at its first rule.
@@ -260,7 +263,7 @@ impl FlowSet {
     }
 }
 
-fn read(table: &str) -> io::Result<Flows> {
+fn read_table(table: &str) -> io::Result<Flows> {
     let socket = Socket::new(NETLINK_NETFILTER)?;
     let read = |set: FlowSet| -> io::Result<FlowCounts> {
         let [four, six] = FAMILIES.map(|family| set.read(&socket, table, &family));

@@ -192,6 +192,7 @@ impl Towards<'_> {
             ContainerChange::Interface { .. } => {
                 (StepKind::Interface, "the interface is missing, or has the wrong port")
             }
+            ContainerChange::FlowCounters => return None,
             ContainerChange::InterfaceKey(_) => (StepKind::Interface, "the interface has the wrong key"),
             ContainerChange::InterfaceMtu(_) => (StepKind::Interface, "the interface has the wrong MTU"),
             ContainerChange::Address(_) | ContainerChange::RemoveAddress(_) => {

@@ -8,7 +8,9 @@ use gossip::id::NetworkId;
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
 use ipnet::Ipv4Net;
-use netplumb::state::{AllowedIps, Fabric, Mac, Member, Network, Peer, PublicKey, Vtep};
+use netplumb::state::{
+    AllowedIps, Fabric, GuardRules, Mac, Member, MemberRules, Network, Peer, PublicKey, Vtep,
+};
 
 use super::{LocalHost, WIREGUARD_PORT, address6_of, mac, same_family, ula};
 use crate::host::allocation::{Claim, Ledger, MemberKey};
@@ -197,7 +199,7 @@ fn has_conflict(inputs: &Inputs<'_>, entry: &Entry) -> bool {
 }
 
 fn own_member(entry: &Entry, subnet: Ipv4Net, here: &LocalHost, mtu: u32) -> Member {
-    Member {
+    let member = Member {
         netns: entry.netns.clone(),
         ifname: entry.ifname.clone(),
         mtu: netplumb::state::wg_mtu(mtu),
@@ -211,8 +213,13 @@ fn own_member(entry: &Entry, subnet: Ipv4Net, here: &LocalHost, mtu: u32) -> Mem
         port: WIREGUARD_PORT,
         address_conflict: false,
         awaiting_runtime: entry.is_awaiting_runtime(),
-        guard: here.guard,
-    }
+        rules: None,
+    };
+    // The counters come last, so that an attach does not wait for them.
+    let counts_flows = entry.state == MemberState::Ready;
+    let rules =
+        here.guard.map(|listener| MemberRules { guard: GuardRules::of(&member, listener), counts_flows });
+    Member { rules, ..member }
 }
 
 fn addresses(network: NetworkId, record: &MemberRecord) -> AllowedIps {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::record::{MemberRecord, PublicKey};
-use netplumb::state::{Guard, Network, PrivateKey};
+use netplumb::state::{Network, PrivateKey};
 use proptest::prelude::*;
 use resolver::ZoneMember;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ proptest! {
             host: host("h0"),
             vtep: Vtep { address: "192.0.2.9".parse().unwrap(), port: 4789 },
             underlay_mtu: 1500,
-            guard: Guard::None,
+            guard: None,
         };
         let start = Instant::now();
         let mut region = TestRegion::default();

@@ -12,7 +12,7 @@ fn here() -> LocalHost {
         host: "a".parse().unwrap(),
         vtep: Vtep { address: "192.0.2.1".parse().unwrap(), port: 4789 },
         underlay_mtu: 1500,
-        guard: Guard::None,
+        guard: None,
     }
 }
 

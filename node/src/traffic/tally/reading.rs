@@ -19,7 +19,7 @@ use crate::traffic::report::EdgeState;
 /// The kernel's counters for one member.
 pub struct MemberReading {
     pub member: MemberId,
-    /// The flow counters. None if they were missing and have just been reinstalled, so they restart from 0.
+    /// The flow counters. None if they are missing: the reconciler installs them again, and they restart from 0.
     pub flows: Result<Option<Flows>, String>,
     /// The member's TCP connections. None if the previous summary is recent enough to reuse.
     pub sockets: Option<SocketSummary>,
