@@ -2,7 +2,8 @@
 //! read-only.
 
 pub(crate) mod connections;
-pub(crate) mod findings;
+mod features;
+mod findings;
 mod input;
 mod metrics;
 mod openapi;
@@ -30,6 +31,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
+pub use features::Features;
 pub use findings::{Findings, RuntimeFindings};
 pub(crate) use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
@@ -50,7 +52,6 @@ pub use v1::traffic::{MemberTraffic, TrafficCounters};
 
 use crate::agent::AgentState;
 use crate::config::Config;
-use crate::features::Features;
 use crate::metrics::Metrics;
 use crate::store::Store;
 use connections::{Limit, limit_puts};
@@ -190,7 +191,7 @@ async fn add_deprecated_fields(response: Response) -> Response {
     let mut value = serde_json::from_slice(&bytes).unwrap_or_default();
     head.headers.remove(header::CONTENT_LENGTH);
     let body =
-        if crate::deprecated::add_fields(&mut value) { value.to_string().into() } else { bytes.into() };
+        if crate::text::deprecated::add_fields(&mut value) { value.to_string().into() } else { bytes.into() };
     Response::from_parts(head, body)
 }
 

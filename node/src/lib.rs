@@ -1,7 +1,7 @@
 //! The host agent of warren, and its command line.
 //!
 //! The journal of local members becomes this host's records, and gossip merges the records of all hosts into a view.
-//! [`host`] turns both into the desired kernel state and DNS zones, and [`agent`] applies them. The [`features`] change
+//! [`host`] turns both into the desired kernel state and DNS zones, and [`agent`] applies them. The features change
 //! the journal, on behalf of the API ([`api`]) and of container runtimes ([`runtimes`]).
 
 pub mod agent;
@@ -11,20 +11,15 @@ pub mod cli;
 pub mod client;
 pub mod config;
 pub mod daemon;
-mod deprecated;
 pub mod diagnosis;
 pub mod dns;
 pub mod error;
-pub mod features;
 pub mod host;
 pub mod members;
 pub mod metrics;
 pub mod networks;
-#[cfg(test)]
-mod reference;
 pub mod region;
 pub mod runtimes;
-mod schema;
 mod setup;
 pub mod store;
 mod text;

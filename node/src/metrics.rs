@@ -208,7 +208,7 @@ impl Metrics {
         sampled.register_collector(Box::new(samples));
         text::encode_registry(&mut out, &sampled)?;
         text::encode_registry(&mut out, &self.registry.lock().unwrap_or_else(PoisonError::into_inner))?;
-        let mut out = crate::deprecated::add_metrics(&out);
+        let mut out = crate::text::deprecated::add_metrics(&out);
         text::encode_eof(&mut out)?;
         Ok(out)
     }

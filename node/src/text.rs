@@ -1,4 +1,10 @@
-//! Text for terminals and logs.
+//! Text for terminals and logs. The submodules describe the output: its JSON schemas, its former names, and the reference
+//! pages.
+
+pub(crate) mod deprecated;
+#[cfg(test)]
+pub(crate) mod reference;
+pub(crate) mod schema;
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};

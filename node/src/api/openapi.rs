@@ -25,7 +25,7 @@ pub struct Description(#[schemars(with = "serde_json::Map<String, serde_json::Va
 impl fmt::Display for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut description = serde_json::to_value(self).map_err(|_| fmt::Error)?;
-        crate::deprecated::add_fields(&mut description);
+        crate::text::deprecated::add_fields(&mut description);
         f.write_str(&serde_json::to_string_pretty(&description).map_err(|_| fmt::Error)?)
     }
 }

@@ -186,7 +186,7 @@ pub(super) async fn page<K: Kernel, S: Store + Clone>(
 #[serde(deny_unknown_fields)]
 pub(super) struct EdgeQuery {
     /// The edge's network.
-    #[schemars(with = "crate::schema::NetworkId")]
+    #[schemars(with = "crate::text::schema::NetworkId")]
     network: NetworkId,
     /// The app that connects, as the map names it.
     from: String,

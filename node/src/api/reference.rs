@@ -6,8 +6,8 @@ use netplumb::NetlinkKernel;
 use serde_json::Value;
 
 use super::routes::describe;
-use crate::reference::{cell, sentences};
 use crate::store::DirStore;
+use crate::text::reference::{cell, sentences};
 
 const INTRODUCTION: &str = "\
 # HTTP API

@@ -169,7 +169,7 @@ fn json<T: Serialize>(value: &T) -> String {
     // A `Value` sorts its fields, so use it only if it has more of them.
     let extended = serde_json::to_value(value)
         .ok()
-        .and_then(|mut all| crate::deprecated::add_fields(&mut all).then_some(all));
+        .and_then(|mut all| crate::text::deprecated::add_fields(&mut all).then_some(all));
     let text =
         extended.as_ref().map_or_else(|| serde_json::to_string_pretty(value), serde_json::to_string_pretty);
     text.unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::file::ConfigFile;
 use super::sources::KEYS;
-use crate::reference::cell;
+use crate::text::reference::cell;
 
 const INTRODUCTION: &str = "\
 # Configuration

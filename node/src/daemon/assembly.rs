@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use super::host_facts::{read_facts, watch_host};
 use crate::agent::{Registry, RunningLoop};
+use crate::api::Features;
 use crate::certificates::{Certificates, Issuer};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::dns::{DnsService, DnsSockets};
-use crate::features::Features;
 use crate::host::model::{Entry, Journal};
 use crate::host::projection::{self, LocalHost};
 use crate::host::{EventKind, EventLog, HostState, Settings};

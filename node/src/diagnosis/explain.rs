@@ -16,7 +16,7 @@ use gossip::view::Host;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::schema;
+use crate::text::schema;
 
 pub use state::PathInputs;
 pub use steps::check_path;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
 
 use crate::error::Error;
-use crate::schema;
+use crate::text::schema;
 
 /// The end of the path of a resolv.conf that Podman has written.
 pub(crate) const PODMAN_RESOLV_CONF: &str = "userdata/resolv.conf";

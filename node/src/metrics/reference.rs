@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use super::families::FAMILIES;
-use crate::deprecated;
-use crate::reference::sentences;
+use crate::text::deprecated;
+use crate::text::reference::sentences;
 
 const INTRODUCTION: &str = "\
 # Metrics

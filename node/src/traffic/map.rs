@@ -6,8 +6,8 @@ use gossip::id::{HostId, MemberId, Name, NetworkId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::schema;
 use crate::text::printable;
+use crate::text::schema;
 
 /// The traffic in one network, on all of its hosts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -26,8 +26,8 @@ use crate::diagnosis::ping as ping_from;
 use crate::diagnosis::port_probe::PortProbe;
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);

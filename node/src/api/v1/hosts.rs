@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Path;
 use crate::error::Error;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// A host of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

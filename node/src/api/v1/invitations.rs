@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// Longest lifetime of an invitation: 30 days.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);

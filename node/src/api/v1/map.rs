@@ -22,8 +22,8 @@ use crate::agent::HostRequest;
 use crate::api::input::Query;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 use crate::traffic::ReportTraffic;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 

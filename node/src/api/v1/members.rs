@@ -24,9 +24,8 @@ use crate::host::model::Entry;
 use crate::host::projection;
 use crate::members::Propagation;
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
-use crate::schema;
 use crate::store::Store;
-use crate::text;
+use crate::text::{self, schema};
 
 /// A member of a network: an attached container.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

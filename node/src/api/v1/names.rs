@@ -12,7 +12,7 @@ use super::lookup::{self, Lookup};
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::error::Error;
-use crate::schema;
+use crate::text::schema;
 
 /// A private name with its addresses.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

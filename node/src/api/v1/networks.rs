@@ -19,8 +19,8 @@ use crate::error::Error;
 use crate::host::allocation;
 use crate::host::projection;
 use crate::networks::NetworkChange;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// A network of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -18,8 +18,7 @@ use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::certificates::statements::{HostCertificates, hosts_losing_trust};
 use crate::error::Error;
-use crate::schema;
-use crate::text::count;
+use crate::text::{count, schema};
 
 /// A region's certificates and revocations, as seen by the responding agent.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

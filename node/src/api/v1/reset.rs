@@ -10,8 +10,8 @@ use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
 use crate::host::model::Entry;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// Confirms which host to reset.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

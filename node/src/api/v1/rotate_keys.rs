@@ -11,8 +11,8 @@ use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
 use crate::host::model::Entry;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// Which members get new keys.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -18,7 +18,7 @@ use crate::error::Error;
 use crate::host::Event;
 use crate::host::allocation::Ledger;
 use crate::host::allocation::ledger::AddressCounts;
-use crate::schema;
+use crate::text::schema;
 
 /// The state of an agent and its region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

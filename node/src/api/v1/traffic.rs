@@ -15,8 +15,8 @@ use crate::api::ApiState;
 use crate::host::model::Entry;
 use crate::host::model::Journal;
 use crate::host::projection;
-use crate::schema;
 use crate::store::Store;
+use crate::text::schema;
 
 /// How long WireGuard uses a session (REJECT_AFTER_TIME).
 const SESSION: Duration = Duration::from_secs(180);
