@@ -7,7 +7,6 @@
 mod event_loop;
 mod handle;
 mod persist;
-mod publisher;
 mod reconcile;
 mod requests;
 mod snapshot;

@@ -11,7 +11,6 @@ mod event_log;
 mod facts;
 pub mod model;
 pub mod projection;
-mod resources;
 mod update;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -30,11 +29,11 @@ pub use event::{Event, EventKind};
 pub(crate) use event_log::EventLog;
 pub use facts::HostFacts;
 
+use self::allocation::Resources;
 use self::conflicts::Conflicts;
 use self::desired_kernel::DesiredKernel;
 use self::model::{Entry, Journal};
 use self::projection::LocalHost;
-use self::resources::Resources;
 use self::update::OwnRecords;
 use crate::error::Error;
 use crate::metrics::Metrics;

@@ -2,7 +2,7 @@
 //!
 //! | to read about | open |
 //! | --- | --- |
-//! | an attach | `attaching`, with its steps `add`, `build` and `confirm` |
+//! | an attach | `attaching`, with its steps `add` and `confirm` |
 //! | Docker, which asks for an address before the container exists | `endpoints`, `reservations` |
 //! | containers that have ended | `containers` |
 //! | lost addresses, lost journal entries, new keys | `reallocate`, `recover`, `keys` |
@@ -10,12 +10,10 @@
 mod add;
 pub mod attach;
 mod attaching;
-mod build;
 mod confirm;
 mod containers;
 mod endpoints;
 mod keys;
-mod pending;
 mod reallocate;
 mod recover;
 mod reservations;
@@ -34,8 +32,7 @@ pub use confirm::Propagation;
 pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
 
-use self::build::BuildQueue;
-use self::pending::PendingAttaches;
+use self::attaching::{BuildQueue, PendingAttaches};
 use crate::agent::{Handle, Registry, lost_at_restart};
 use crate::error::Error;
 use crate::host::HostState;

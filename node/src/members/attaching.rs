@@ -1,19 +1,21 @@
 //! Attaching a container: open its namespace and add a member. Once the member's kernel objects exist and other hosts
 //! have confirmed it, publish it as ready. A failure undoes every step.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::id::MemberId;
+use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::{Container, Kernel, NetnsSource};
-use tokio::time::Instant;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
 
 use super::Members;
 use super::add::{self, AddOutcome};
 use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
-use super::pending::PendingAttach;
+use crate::agent::{Handle, Registry, kernel_timeout, stopping};
 use crate::dns::DnsService;
 use crate::error::Error;
 use crate::host::HostState;
@@ -25,6 +27,9 @@ use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_roun
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval for checking whether the container of the same name has exited.
 const NAME_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of members built together. A larger group delays its first members, because all become ready
+/// together. Smaller groups cost more, because each group updates every member of the network.
+const GROUP: usize = 6;
 
 impl<K: Kernel> Members<K> {
     /// Attaches a container. The member is ready, on disk and in the kernel when this returns.
@@ -174,7 +179,6 @@ impl<K: Kernel> Members<K> {
     pub(super) async fn build_and_confirm(
         &self,
         entry: &Entry,
-
         timeout: Duration,
         deadline: Instant,
     ) -> Result<Propagation, Error> {
@@ -224,4 +228,181 @@ fn mark_ready(local: &mut HostState, dns: &mut DnsService, member: &MemberId) ->
     // address.
     dns.listen(&entry, &local.journal)?;
     Ok(entry)
+}
+
+/// A member to build, and where to send the kernel revision that contains it.
+type Waiting = (MemberId, oneshot::Sender<u64>);
+
+/// The members whose kernel objects have yet to be built. They are passed to the reconciler in small groups, so one group
+/// can become ready while the next is being built.
+pub(super) struct BuildQueue {
+    handle: Handle,
+    waiting: mpsc::UnboundedSender<Waiting>,
+    /// No new member is built while this is locked.
+    pub(super) pause: Arc<Mutex<()>>,
+}
+
+impl BuildQueue {
+    pub(super) fn start(handle: &Handle, registry: &mut Registry) -> BuildQueue {
+        let ((waiting, queue), pause) = (mpsc::unbounded_channel(), Arc::<Mutex<()>>::default());
+        registry.spawn(build_groups(handle.clone(), queue, pause.clone()));
+        BuildQueue { handle: handle.clone(), waiting, pause }
+    }
+
+    /// Queues a member whose entry is on disk, and waits until its kernel objects are built.
+    pub(super) async fn build(&self, member: &MemberId, deadline: Instant) -> Result<(), Error> {
+        let (reply, revision) = oneshot::channel();
+        self.waiting.send((member.clone(), reply)).map_err(|_| stopping())?;
+        let revision =
+            timeout_at(deadline, revision).await.map_err(|_| kernel_timeout())?.map_err(|_| stopping())?;
+        let status = self.handle.wait_for_kernel(revision, deadline).await?;
+        status.failed.get(member).map_or(Ok(()), |error| Err(error.clone()))
+    }
+}
+
+async fn build_groups(
+    handle: Handle,
+    mut queue: mpsc::UnboundedReceiver<Waiting>,
+    pause: Arc<Mutex<()>>,
+) -> Option<()> {
+    let (mut group, mut status) = (Vec::new(), handle.kernel_status.clone());
+    while queue.recv_many(&mut group, GROUP).await > 0 {
+        let _building = pause.lock().await;
+        // Skip attaches that have given up.
+        let (members, replies): (Vec<_>, Vec<_>) =
+            group.drain(..).filter(|(_, reply)| !reply.is_closed()).unzip();
+        let release = move |local: &mut HostState| {
+            members.iter().for_each(|member| local.journal_mut().mark_durable(member))
+        };
+        let ((), revision) = handle.change_kernel(release).await.ok()?;
+        replies.into_iter().for_each(|reply| _ = reply.send(revision));
+        status.wait_for(|status| status.revision >= revision).await.ok()?;
+    }
+    Some(())
+}
+
+/// Attaches in progress, by network and container name. A detach cancels the container's attaches and waits for them to
+/// finish, so that an earlier attach cannot complete after the detach. This matters because runtimes kill a plugin that
+/// takes too long, and then detach the container.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PendingAttaches(Arc<watch::Sender<Attaches>>);
+
+/// Network, container name and sequence number of an attach.
+type Key = (NetworkId, String, u64);
+
+#[derive(Debug, Default)]
+struct Attaches {
+    /// The sequence number of the latest attach.
+    last: u64,
+    /// Whether each attach is cancelled.
+    cancelled: BTreeMap<Key, bool>,
+}
+
+/// One attach in progress. It ends when dropped.
+#[derive(Debug)]
+struct PendingAttach {
+    all: PendingAttaches,
+    key: Key,
+}
+
+/// Cancels an attach when dropped, unless it has ended.
+#[derive(Debug)]
+struct CancelOnDrop {
+    all: PendingAttaches,
+    key: Key,
+}
+
+impl PendingAttaches {
+    /// Registers an attach.
+    fn begin(&self, network: NetworkId, container: &str) -> PendingAttach {
+        let mut key = (network, container.to_owned(), 0);
+        self.0.send_modify(|attaches| {
+            attaches.last += 1;
+            key.2 = attaches.last;
+            attaches.cancelled.insert(key.clone(), false);
+        });
+        PendingAttach { all: self.clone(), key }
+    }
+
+    /// Cancels the attaches of a container, and waits until each has either completed or been undone.
+    pub(super) async fn cancel(&self, network: NetworkId, container: &str) {
+        let all = (network, container.to_owned(), 0)..=(network, container.to_owned(), u64::MAX);
+        self.0.send_if_modified(|attaches| {
+            let ours = attaches.cancelled.range_mut(all.clone());
+            ours.map(|(_, cancelled)| *cancelled = true).count() > 0
+        });
+        // `self` owns the sender, so this cannot fail.
+        let _ = self.0.subscribe().wait_for(|now| now.cancelled.range(all.clone()).next().is_none()).await;
+    }
+}
+
+impl PendingAttach {
+    /// Fails once the attach is cancelled.
+    fn check(&self) -> Result<(), Error> {
+        if self.all.0.borrow().cancelled.get(&self.key) == Some(&true) { Err(self.error()) } else { Ok(()) }
+    }
+
+    /// Returns the error once the attach is cancelled.
+    async fn cancelled(&self) -> Error {
+        let is_cancelled = |attaches: &Attaches| attaches.cancelled.get(&self.key) == Some(&true);
+        // `self` owns the sender, so this cannot fail.
+        let _ = self.all.0.subscribe().wait_for(is_cancelled).await;
+        self.error()
+    }
+
+    fn error(&self) -> Error {
+        let message = format!("container {} was detached while it was being attached", self.key.1);
+        Error::unavailable(message).hint("attach it again")
+    }
+
+    /// Returns a guard that cancels this attach when dropped.
+    fn cancel_on_drop(&self) -> CancelOnDrop {
+        CancelOnDrop { all: self.all.clone(), key: self.key.clone() }
+    }
+}
+
+impl Drop for PendingAttach {
+    fn drop(&mut self) {
+        self.all.0.send_modify(|attaches| _ = attaches.cancelled.remove(&self.key));
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.all.0.send_if_modified(|attaches| {
+            attaches.cancelled.get_mut(&self.key).map(|cancelled| *cancelled = true).is_some()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::error::ErrorKind;
+
+    #[tokio::test]
+    async fn a_detach_cancels_the_attaches_of_its_container_and_waits_for_them() {
+        let (all, network) = (PendingAttaches::default(), NetworkId::random());
+        let [first, second, other] = ["c1", "c1", "c2"].map(|container| all.begin(network, container));
+        let mut detach = std::pin::pin!(all.cancel(network, "c1"));
+        assert!(detach.as_mut().now_or_never().is_none(), "two attaches are in progress");
+        assert_eq!(first.check().unwrap_err().kind, ErrorKind::Unavailable);
+        assert!(second.check().is_err() && other.check().is_ok());
+        drop(first);
+        assert!(detach.as_mut().now_or_never().is_none(), "one attach is in progress");
+        drop(second);
+        detach.await;
+        assert!(all.begin(network, "c1").check().is_ok(), "the next attach is not cancelled");
+        all.cancel(network, "c3").await;
+    }
+
+    #[test]
+    fn an_attach_is_cancelled_when_its_caller_disconnects() {
+        let (all, network) = (PendingAttaches::default(), NetworkId::random());
+        let [abandoned, other] = ["c1", "c1"].map(|container| all.begin(network, container));
+        drop(abandoned.cancel_on_drop());
+        assert!(abandoned.check().is_err() && other.check().is_ok());
+    }
 }
