@@ -27,6 +27,7 @@ use axum::middleware;
 use axum::response::Response;
 use axum::{Extension, Router};
 use gossip::Identity;
+use netplumb::NetlinkKernel;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -53,7 +54,7 @@ pub use v1::traffic::{MemberTraffic, TrafficCounters};
 use crate::agent::AgentState;
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::store::Store;
+use crate::store::DirStore;
 use connections::{Limit, limit_puts};
 use problem::{method_not_allowed, path_not_found};
 use public::{own_names, require_own_name};
@@ -69,11 +70,12 @@ const PUTS_MAX: usize = SOCKET_CONNECTIONS_MAX - 256;
 const TCP_CONNECTIONS_MAX: usize = 256;
 
 /// The state shared by the API's handlers.
-pub struct ApiState<K, S> {
+#[derive(Clone)]
+pub struct ApiState {
     /// The agent's configuration.
     pub config: Arc<Config>,
     /// What the agent can do.
-    pub agent: Arc<Features<K, S>>,
+    pub agent: Arc<Features<NetlinkKernel, DirStore>>,
     /// The agent's published state.
     pub state: watch::Receiver<AgentState>,
     /// The agent's metrics.
@@ -86,21 +88,6 @@ pub struct ApiState<K, S> {
     pub findings: RuntimeFindings,
     /// The WireGuard implementation: `kernel` or `userspace`.
     pub wireguard: &'static str,
-}
-
-impl<K, S: Clone> Clone for ApiState<K, S> {
-    fn clone(&self) -> Self {
-        ApiState {
-            config: self.config.clone(),
-            agent: self.agent.clone(),
-            state: self.state.clone(),
-            metrics: self.metrics.clone(),
-            identity: self.identity.clone(),
-            runtime_networks: self.runtime_networks.clone(),
-            findings: self.findings.clone(),
-            wireguard: self.wireguard,
-        }
-    }
 }
 
 /// An agent's API server. It stops when dropped.
@@ -122,14 +109,10 @@ impl Api {
     ///
     /// # Errors
     /// The socket or the address cannot be bound.
-    pub async fn serve<K, S>(
-        api: ApiState<K, S>,
+    pub async fn serve(
+        api: ApiState,
         socket: Option<std::os::unix::net::UnixListener>,
-    ) -> anyhow::Result<Api>
-    where
-        K: netplumb::Kernel,
-        S: Store + Clone,
-    {
+    ) -> anyhow::Result<Api> {
         let address = api.config.http;
         let tcp = TcpListener::bind(address).await.with_context(|| {
             format!("cannot serve metrics on {address}; set http.listen to a free address")
@@ -171,7 +154,7 @@ pub(crate) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
     Ok(listener)
 }
 
-fn private<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router {
+fn private(api: ApiState) -> Router {
     Router::from(routes::private())
         .fallback(path_not_found)
         .method_not_allowed_fallback(method_not_allowed)
@@ -195,7 +178,7 @@ async fn add_deprecated_fields(response: Response) -> Response {
     Response::from_parts(head, body)
 }
 
-fn public<K: netplumb::Kernel, S: Store + Clone>(api: ApiState<K, S>) -> Router {
+fn public(api: ApiState) -> Router {
     let routes = Router::from(routes::public()).fallback(path_not_found);
     // Check the Host header only on loopback: elsewhere, clients may use names that this agent does not know.
     let routes = if api.config.http.ip().is_loopback() {

@@ -34,14 +34,11 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use netplumb::NetlinkKernel;
-
 use crate::api;
 use crate::client::Client;
 use crate::config::DEFAULT_SOCKET;
 use crate::error::Error;
 use crate::runtimes::{cni, hook, netavark};
-use crate::store::DirStore;
 use crate::text::quotable;
 
 /// Private networks for containers, without a controller.
@@ -221,7 +218,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
             Ok(ExitCode::SUCCESS)
         }
         RootCommand::Openapi => {
-            let description = api::describe::<NetlinkKernel, DirStore>().to_string();
+            let description = api::describe().to_string();
             description.lines().for_each(|line| out.line(line));
             Ok(ExitCode::SUCCESS)
         }

@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde::Serialize;
 
-use super::problem;
+use super::{ApiState, problem};
 use crate::error::{ErrorKind, Problem};
 
 /// An OpenAPI document.
@@ -31,9 +31,9 @@ impl fmt::Display for Description {
 }
 
 /// Describes the routes of the Unix socket and of the TCP listener.
-pub(super) fn document<T: Clone + Send + Sync + 'static>(
-    private: fn() -> ApiRouter<T>,
-    public: fn() -> ApiRouter<T>,
+pub(super) fn document(
+    private: fn() -> ApiRouter<ApiState>,
+    public: fn() -> ApiRouter<ApiState>,
 ) -> Description {
     let mut api = described(private);
     let public = described(public);
@@ -67,7 +67,7 @@ pub(super) fn document<T: Clone + Send + Sync + 'static>(
 }
 
 /// The description of one listener's routes.
-fn described<T: Clone + Send + Sync + 'static>(routes: fn() -> ApiRouter<T>) -> OpenApi {
+fn described(routes: fn() -> ApiRouter<ApiState>) -> OpenApi {
     // aide collects schemas in a thread-local context, which `finish_api` reads.
     let json_schema = in_context(|context| {
         context.schema = settings().for_serialize().into_generator();
@@ -155,15 +155,12 @@ fn add_response(operation: &mut Operation, status: StatusCode, response: Referen
 mod tests {
     use std::collections::BTreeSet;
 
-    use netplumb::NetlinkKernel;
-
     use super::*;
     use crate::api::describe;
-    use crate::store::DirStore;
 
     #[test]
     fn every_operation_is_documented() {
-        let Description(api) = describe::<NetlinkKernel, DirStore>();
+        let Description(api) = describe();
         let mut ids = BTreeSet::new();
         for (path, method, operation) in api.operations() {
             let id = operation.operation_id.clone().unwrap_or_default();

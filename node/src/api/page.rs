@@ -21,7 +21,6 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::Html;
 use gossip::id::NetworkId;
-use netplumb::Kernel;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -33,7 +32,6 @@ use super::v1::map::network_map;
 use super::v1::status::status_of;
 use super::v1::{diagnose, find};
 use crate::error::Error;
-use crate::store::Store;
 use crate::traffic::{Edge, TrafficMap};
 use scene::Scene;
 
@@ -135,11 +133,7 @@ fn stopping(_: impl std::error::Error) -> Error {
     Error::unavailable("the agent is stopping").hint("try again when it has restarted")
 }
 
-async fn map_of<K: Kernel, S: Store + Clone>(
-    api: &ApiState<K, S>,
-    limits: &PageLimits,
-    network: NetworkId,
-) -> Result<Arc<TrafficMap>, Error> {
+async fn map_of(api: &ApiState, limits: &PageLimits, network: NetworkId) -> Result<Arc<TrafficMap>, Error> {
     let api = api.clone();
     limits.map(network, async move { network_map(&api, network).await }).await
 }
@@ -152,8 +146,8 @@ pub(super) struct PageQuery {
     app: Option<String>,
 }
 
-pub(super) async fn page<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(super) async fn page(
+    State(api): State<ApiState>,
     Extension(limits): Extension<PageLimits>,
     Query(query): Query<PageQuery>,
 ) -> Result<(StatusCode, [(HeaderName, String); 2], Html<String>), Error> {
@@ -196,8 +190,8 @@ pub(super) struct EdgeQuery {
 
 /// Checks the path of an edge. Only edges on the map are accepted, so a visitor can trigger pings only between apps
 /// that already communicate.
-pub(super) async fn explain<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(super) async fn explain(
+    State(api): State<ApiState>,
     Extension(limits): Extension<PageLimits>,
     headers: HeaderMap,
     Query(query): Query<EdgeQuery>,

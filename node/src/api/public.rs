@@ -9,6 +9,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use netplumb::Kernel as _;
 
 use super::ApiState;
 use super::problem::misdirected;
@@ -16,7 +17,6 @@ use super::v1::problems::not_ready;
 use crate::config::Config;
 use crate::error::Error;
 use crate::host::projection;
-use crate::store::Store;
 use crate::text::printable;
 
 /// The media type of OpenMetrics.
@@ -54,8 +54,8 @@ fn is_own(host: &HeaderValue, names: &[String]) -> bool {
     host.parse::<IpAddr>().is_ok() || names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
-pub(super) async fn metrics<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(super) async fn metrics(
+    State(api): State<ApiState>,
 ) -> Result<([(HeaderName, &'static str); 1], String), Error> {
     let state = api.state.borrow().clone();
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(state.journal.durable())).await;
@@ -68,9 +68,7 @@ pub(super) async fn metrics<K: netplumb::Kernel, S: Store + Clone>(
 /// How long the event loop may be busy before the agent counts as stuck.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn health<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
-) -> (StatusCode, String) {
+pub(super) async fn health(State(api): State<ApiState>) -> (StatusCode, String) {
     if api.agent.handle.is_responsive(RESPONSE_TIMEOUT).await {
         return (StatusCode::OK, "ok\n".into());
     }
@@ -78,7 +76,7 @@ pub(super) async fn health<K: netplumb::Kernel, S: Store + Clone>(
     (StatusCode::SERVICE_UNAVAILABLE, text)
 }
 
-pub(super) async fn ready<K, S: Clone>(State(api): State<ApiState<K, S>>) -> (StatusCode, String) {
+pub(super) async fn ready(State(api): State<ApiState>) -> (StatusCode, String) {
     match not_ready(&api.state.borrow(), &api.config) {
         None => (StatusCode::OK, "ready\n".into()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))),

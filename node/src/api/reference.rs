@@ -2,11 +2,9 @@
 
 use std::fmt::Write as _;
 
-use netplumb::NetlinkKernel;
 use serde_json::Value;
 
 use super::routes::describe;
-use crate::store::DirStore;
 use crate::text::reference::{cell, sentences};
 
 const INTRODUCTION: &str = "\
@@ -27,7 +25,7 @@ Errors are problem details (RFC 9457, see [`Problem`](#problem)) that say what f
 ";
 
 pub(crate) fn openapi() -> String {
-    describe::<NetlinkKernel, DirStore>().to_string()
+    describe().to_string()
 }
 
 pub(crate) fn page() -> String {

@@ -5,7 +5,6 @@ use aide::axum::routing::{delete_with, get_with, post_with};
 use aide::transform::TransformOperation;
 use axum::Json;
 use axum::http::StatusCode;
-use netplumb::Kernel;
 
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
@@ -15,44 +14,43 @@ use super::v1::{
 };
 use super::{ApiState, openapi, page};
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
-use crate::store::Store;
 
 const HTML: &str = "text/html; charset=utf-8";
 const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// The OpenAPI description of all routes.
-pub(crate) fn describe<K: Kernel, S: Store + Clone>() -> Description {
-    openapi::document(private::<K, S>, public::<K, S>)
+pub(crate) fn describe() -> Description {
+    openapi::document(private, public)
 }
 
-async fn description<K: Kernel, S: Store + Clone>() -> Json<Description> {
-    Json(describe::<K, S>())
+async fn description() -> Json<Description> {
+    Json(describe())
 }
 
 /// The routes on the Unix socket.
-pub(super) fn private<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
-    member_routes::<K, S>()
-        .merge(network_routes::<K, S>())
-        .merge(region_routes::<K, S>())
-        .merge(trust_routes::<K, S>())
-        .merge(traffic_routes::<K, S>())
-        .merge(host_routes::<K, S>())
-        .api_route("/metrics", get_with(metrics::<K, S>, metrics_operation))
+pub(super) fn private() -> ApiRouter<ApiState> {
+    member_routes()
+        .merge(network_routes())
+        .merge(region_routes())
+        .merge(trust_routes())
+        .merge(traffic_routes())
+        .merge(host_routes())
+        .api_route("/metrics", get_with(metrics, metrics_operation))
         .api_route(
             "/v1/openapi.json",
-            get_with(description::<K, S>, operation("openapi", "Returns this description of the API.", &[])),
+            get_with(description, operation("openapi", "Returns this description of the API.", &[])),
         )
 }
 
-fn member_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+fn member_routes() -> ApiRouter<ApiState> {
     ApiRouter::new().api_route(
         "/v1/networks/{network}/members/{id}",
         get_with(
-            members::inspect::<K, S>,
+            members::inspect,
             operation("inspectMember", "Returns a member of this host.", &[NotFound]),
         )
         .put_with(
-            members::attach::<K, S>,
+            members::attach,
             operation(
                 "attach",
                 "Attaches a container to a network. The response arrives when the container can reach the network's \
@@ -61,7 +59,7 @@ fn member_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
             ),
         )
         .delete_with(
-            members::detach::<K, S>,
+            members::detach,
             operation(
                 "detach",
                 "Detaches a container from a network, and cancels an attach in progress.",
@@ -71,20 +69,20 @@ fn member_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
     )
 }
 
-fn network_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+fn network_routes() -> ApiRouter<ApiState> {
     ApiRouter::new()
         .api_route(
             "/v1/networks",
-            get_with(networks::list::<K, S>, operation("listNetworks", "Lists the region's networks.", &[])),
+            get_with(networks::list, operation("listNetworks", "Lists the region's networks.", &[])),
         )
         .api_route(
             "/v1/networks/{network}",
             get_with(
-                networks::inspect::<K, S>,
+                networks::inspect,
                 operation("inspectNetwork", "Returns the details of a network.", &[NotFound]),
             )
             .put_with(
-                networks::create::<K, S>,
+                networks::create,
                 operation(
                     "createNetwork",
                     "Creates a network. Succeeds if the network exists with the same subnet.",
@@ -92,7 +90,7 @@ fn network_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
                 ),
             )
             .patch_with(
-                networks::update::<K, S>,
+                networks::update,
                 operation(
                     "updateNetwork",
                     "Updates a network that was created on this host or has members here.",
@@ -100,7 +98,7 @@ fn network_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
                 ),
             )
             .delete_with(
-                networks::remove::<K, S>,
+                networks::remove,
                 operation(
                     "removeNetwork",
                     "Removes a network that was created on this host and has no members.",
@@ -110,19 +108,19 @@ fn network_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         )
 }
 
-fn trust_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+fn trust_routes() -> ApiRouter<ApiState> {
     ApiRouter::new()
         .api_route(
             "/v1/region",
             get_with(
-                region::inspect::<K, S>,
+                region::inspect,
                 operation("inspectRegion", "Returns the region's certificates and revocations.", &[]),
             ),
         )
         .api_route(
             "/v1/region/statements",
             post_with(
-                region::add_statements::<K, S>,
+                region::add_statements,
                 operation(
                     "addStatements",
                     "Changes the region's authorities or revokes hosts. The region's CA, or a host that issues \
@@ -133,16 +131,16 @@ fn trust_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         )
 }
 
-fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+fn region_routes() -> ApiRouter<ApiState> {
     ApiRouter::new()
         .api_route(
             "/v1/hosts",
-            get_with(hosts::list::<K, S>, operation("listHosts", "Lists the region's hosts.", &[])),
+            get_with(hosts::list, operation("listHosts", "Lists the region's hosts.", &[])),
         )
         .api_route(
             "/v1/hosts/{host}",
             delete_with(
-                hosts::remove::<K, S>,
+                hosts::remove,
                 operation(
                     "removeHost",
                     "Removes a dead host from the region, and releases the addresses and ordinals of its members.",
@@ -152,33 +150,33 @@ fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         )
         .api_route(
             "/v1/invitations",
-            post_with(invitations::invite::<K, S>, |documented| {
+            post_with(invitations::invite, |documented| {
                 let about = "Creates a token that lets new hosts join the region.";
                 optional_body(operation("invite", about, &[Conflict, Unavailable, Timeout, Failed])(documented))
             }),
         )
         .api_route(
             "/v1/members",
-            get_with(members::list::<K, S>, operation("listMembers", "Lists the region's members.", &[])),
+            get_with(members::list, operation("listMembers", "Lists the region's members.", &[])),
         )
         .api_route(
             "/v1/names",
             get_with(
-                names::list::<K, S>,
+                names::list,
                 operation("listNames", "Lists the DNS names of networks with members on this host.", &[]),
             ),
         )
         .api_route(
             "/v1/lookup",
             get_with(
-                names::look_up::<K, S>,
+                names::look_up,
                 operation("lookup", "Resolves a name as a container on this host would.", &[NotFound, Failed]),
             ),
         )
         .api_route(
             "/v1/explain",
             get_with(
-                diagnose::explain::<K, S>,
+                diagnose::explain,
                 operation(
                     "explain",
                     "Checks every step of the path from one container to another, on both hosts.",
@@ -189,13 +187,13 @@ fn region_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         .api_route(
             "/v1/ping",
             get_with(
-                diagnose::ping::<K, S>,
+                diagnose::ping,
                 operation("ping", "Pings a container from a container on this host, once.", &[NotFound]),
             ),
         )
 }
 
-fn traffic_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+fn traffic_routes() -> ApiRouter<ApiState> {
     let map =
         operation("map", "Returns which apps talk to each other in each network, on all hosts.", &[NotFound]);
     let requests = operation(
@@ -204,34 +202,34 @@ fn traffic_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         &[NotFound, Conflict],
     );
     ApiRouter::new()
-        .api_route("/v1/map", get_with(map::map::<K, S>, map))
-        .api_route("/v1/requests", get_with(map::requests::<K, S>, requests))
+        .api_route("/v1/map", get_with(map::map, map))
+        .api_route("/v1/requests", get_with(map::requests, requests))
 }
 
-fn host_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+fn host_routes() -> ApiRouter<ApiState> {
     ApiRouter::new()
         .api_route(
             "/v1/status",
             get_with(
-                status::status::<K, S>,
+                status::status,
                 operation("status", "Returns the state of the agent and its region.", &[]),
             ),
         )
         .api_route(
             "/v1/events",
-            get_with(status::events::<K, S>, operation("events", "Lists recent events, the oldest first.", &[])),
+            get_with(status::events, operation("events", "Lists recent events, the oldest first.", &[])),
         )
         .api_route(
             "/v1/traffic",
             get_with(
-                traffic::traffic::<K, S>,
+                traffic::traffic,
                 operation("traffic", "Returns the traffic counters of this host's members.", &[]),
             ),
         )
         .api_route(
             "/v1/doctor",
             get_with(
-                diagnose::doctor::<K, S>,
+                diagnose::doctor,
                 operation(
                     "doctor",
                     "Checks this host's kernel state, and the clocks and tunnels of the other hosts.",
@@ -241,14 +239,14 @@ fn host_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         )
         .api_route(
             "/v1/drain",
-            post_with(drain::drain::<K, S>, |documented| {
+            post_with(drain::drain, |documented| {
                 let about = "Stops accepting containers on this host and removes its members from DNS, or undoes that.";
                 optional_body(operation("drain", about, &[Unavailable, Failed])(documented))
             }),
         )
         .api_route(
             "/v1/rotate-keys",
-            post_with(rotate_keys::rotate_keys::<K, S>, |documented| {
+            post_with(rotate_keys::rotate_keys, |documented| {
                 let about = "Gives members of this host new WireGuard keys. Their connections stay open.";
                 optional_body(operation("rotateKeys", about, &[NotFound, Failed])(documented))
             }),
@@ -256,7 +254,7 @@ fn host_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
         .api_route(
             "/v1/reset",
             post_with(
-                reset::reset::<K, S>,
+                reset::reset,
                 operation(
                     "reset",
                     "Detaches all members of this host. The agent keeps running.",
@@ -267,12 +265,12 @@ fn host_routes<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
 }
 
 /// The read-only routes on TCP.
-pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>> {
+pub(super) fn public() -> ApiRouter<ApiState> {
     ApiRouter::new()
-        .api_route("/metrics", get_with(metrics::<K, S>, metrics_operation))
+        .api_route("/metrics", get_with(metrics, metrics_operation))
         .api_route(
             "/healthz",
-            get_with(health::<K, S>, |documented| {
+            get_with(health, |documented| {
                 let documented =
                     operation("health", "Liveness probe for the agent's event loop.", &[])(documented);
                 let documented = text(documented, StatusCode::OK, PLAIN, "The event loop is responding.");
@@ -281,7 +279,7 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
         )
         .api_route(
             "/readyz",
-            get_with(ready::<K, S>, |documented| {
+            get_with(ready, |documented| {
                 let about =
                     "Readiness probe: whether the agent has joined its region and can reach other hosts.";
                 let documented = operation("ready", about, &[])(documented);
@@ -296,7 +294,7 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
         )
         .api_route(
             "/",
-            get_with(page::page::<K, S>, |documented| {
+            get_with(page::page, |documented| {
                 let documented =
                     operation("page", "Shows a live map of a network, and the state of the region.", &[])(
                         documented,
@@ -312,7 +310,7 @@ pub(super) fn public<K: Kernel, S: Store + Clone>() -> ApiRouter<ApiState<K, S>>
         )
         .api_route(
             "/explain",
-            get_with(page::explain::<K, S>, |documented| {
+            get_with(page::explain, |documented| {
                 let about =
                     "Checks the path of an edge for the status page. Requires the header `warren-page`.";
                 let documented = operation("explainEdge", about, &[NotFound, Unavailable])(documented);

@@ -178,13 +178,10 @@ async fn next_address(config: &Config, state: Receiver<AgentState>) -> Result<Ip
 
 /// Starts the Docker plugin, the container watchers, the traffic observer and the CDI file writer. They stop when the
 /// result is dropped.
-fn start_integrations(
-    api: &ApiState<NetlinkKernel, DirStore>,
-    inherited: &mut Inherited,
-) -> (Option<Plugin>, JoinSet<()>) {
+fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plugin>, JoinSet<()>) {
     let config = &api.config;
     let plugin = config.docker.plugin.as_deref().and_then(|path| {
-        let plugin = Plugin::serve(api.clone(), inherited.listener(path), path, &config.docker.socket);
+        let plugin = Plugin::serve(api.clone(), inherited.listener(path), path);
         // Only log a failure, because the rest of the agent works without the plugin.
         plugin.inspect_err(|error| tracing::error!("cannot start the Docker plugin: {error:#}")).ok()
     });

@@ -32,7 +32,6 @@ use tokio::task::JoinHandle;
 use crate::api::connections::{Limit, serve};
 use crate::api::{self, ApiState};
 use crate::error::Error;
-use crate::store::Store;
 use driver::CreatedEndpoint;
 use engine::Engine;
 use requester::Requesters;
@@ -59,55 +58,35 @@ impl Drop for Plugin {
 }
 
 /// The state shared by the plugin's handlers.
-struct Driver<K, S> {
-    api: ApiState<K, S>,
+#[derive(Clone)]
+struct Driver {
+    api: ApiState,
     engine: Engine,
     requesters: Requesters,
     /// The endpoints that have not joined yet, by id.
     created: watch::Sender<BTreeMap<String, CreatedEndpoint>>,
 }
 
-impl<K, S: Clone> Clone for Driver<K, S> {
-    fn clone(&self) -> Self {
-        let Driver { api, engine, requesters, created } = self;
-        Driver {
-            api: api.clone(),
-            engine: engine.clone(),
-            requesters: requesters.clone(),
-            created: created.clone(),
-        }
-    }
-}
-
 impl Plugin {
     /// Starts the plugin on the `inherited` listener if there is one, and otherwise binds `socket`. Docker uses the
-    /// socket's file name as the driver's name. `engine` is the path of Docker's own API socket.
+    /// socket's file name as the driver's name.
     ///
     /// # Errors
     /// The socket cannot be created, or another agent uses it.
-    pub fn serve<K, S>(
-        api: ApiState<K, S>,
-        inherited: Option<UnixListener>,
-        socket: &Path,
-        engine: &Path,
-    ) -> anyhow::Result<Plugin>
-    where
-        K: netplumb::Kernel,
-        S: Store + Clone,
-    {
+    pub fn serve(api: ApiState, inherited: Option<UnixListener>, socket: &Path) -> anyhow::Result<Plugin> {
         let file = inherited.is_none().then(|| socket.to_owned());
         let listener = match inherited {
             Some(listener) => api::adopt(listener)?,
             None => Plugin::bind(socket)?,
         };
-        let engine = Engine::new(engine);
+        let engine = Engine::new(&api.config.docker.socket);
         let driver = Driver {
             api,
             requesters: Requesters::new(engine.clone()),
             engine,
             created: watch::Sender::default(),
         };
-        let routes = Router::new().route("/{method}", post(call::<K, S>)).with_state(driver);
+        let routes = Router::new().route("/{method}", post(call)).with_state(driver);
         let serving =
             tokio::spawn(async move { _ = serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)).await });
         Ok(Plugin { serving, file })
@@ -126,11 +105,7 @@ impl Plugin {
 }
 
 /// Handles a call from Docker. Responds with 404 to methods from later protocol versions, as the protocol allows.
-async fn call<K: netplumb::Kernel, S: Store + Clone>(
-    State(driver): State<Driver<K, S>>,
-    UrlPath(method): UrlPath<String>,
-    body: Bytes,
-) -> Response {
+async fn call(State(driver): State<Driver>, UrlPath(method): UrlPath<String>, body: Bytes) -> Response {
     let nothing = || Ok(json!({}));
     let answer = match method.as_str() {
         "Plugin.Activate" => Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })),

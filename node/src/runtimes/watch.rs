@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::NetworkId;
-use netplumb::Kernel;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -24,7 +23,6 @@ use super::networks::ContainerRuntime;
 use crate::api::ApiState;
 use crate::error::{Error, ErrorKind};
 use crate::host::model::{Entry, Journal, RuntimeLabels};
-use crate::store::Store;
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
 use survey::{Survey, Surveyed};
@@ -37,7 +35,7 @@ const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_millis(200);
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
 /// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
-pub async fn follow<K: Kernel, S: Store + Clone>(api: ApiState<K, S>, socket: PathBuf) {
+pub async fn follow(api: ApiState, socket: PathBuf) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
     let mut watcher = Watcher { api, runtime, socket, survey: Survey::default(), failed: BTreeMap::new() };
     loop {
@@ -83,8 +81,8 @@ struct Failed {
     next: Option<Instant>,
 }
 
-struct Watcher<K, S> {
-    api: ApiState<K, S>,
+struct Watcher {
+    api: ApiState,
     runtime: ContainerRuntime,
     socket: PathBuf,
     survey: Survey,
@@ -92,7 +90,7 @@ struct Watcher<K, S> {
     failed: BTreeMap<String, Failed>,
 }
 
-impl<K: Kernel, S: Store + Clone> Watcher<K, S> {
+impl Watcher {
     /// Handles all containers, then those that change.
     async fn work(
         &mut self,

@@ -8,7 +8,6 @@ use axum::Json;
 use axum::extract::State;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
-use netplumb::Kernel;
 use rand::seq::IteratorRandom as _;
 use schemars::JsonSchema;
 
@@ -26,7 +25,6 @@ use crate::diagnosis::ping as ping_from;
 use crate::diagnosis::port_probe::PortProbe;
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
-use crate::store::Store;
 use crate::text::schema;
 
 /// How long a host may take to report its state.
@@ -49,8 +47,8 @@ pub(crate) struct ExplainQuery {
     to: String,
 }
 
-pub(crate) async fn explain<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn explain(
+    State(api): State<ApiState>,
     Query(query): Query<ExplainQuery>,
 ) -> Result<Json<Explanation>, Error> {
     let state = api.state.borrow().clone();
@@ -58,22 +56,14 @@ pub(crate) async fn explain<K: Kernel, S: Store + Clone>(
     Ok(Json(explain_path(&api, from, to).await))
 }
 
-pub(crate) async fn explain_path<K: Kernel, S: Store + Clone>(
-    api: &ApiState<K, S>,
-    from: PathEnd,
-    to: PathEnd,
-) -> Explanation {
+pub(crate) async fn explain_path(api: &ApiState, from: PathEnd, to: PathEnd) -> Explanation {
     let (near, far) = sides(api, &from, &to).await;
     check_path(from, to, &near, &far)
 }
 
 /// Queries both hosts for their state and has them probe the path. If the probes fail, queries the state again to count
 /// the packets that arrived.
-async fn sides<K: Kernel, S: Store + Clone>(
-    api: &ApiState<K, S>,
-    from: &PathEnd,
-    to: &PathEnd,
-) -> (HostSide, HostSide) {
+async fn sides(api: &ApiState, from: &PathEnd, to: &PathEnd) -> (HostSide, HostSide) {
     let query = |here: &PathEnd, there: &PathEnd, name: Option<&PathEnd>| PathQuery {
         network: here.network,
         member: here.member.clone(),
@@ -132,9 +122,7 @@ pub struct RemoteHost {
     pub port_probe: Option<PortProbe>,
 }
 
-pub(crate) async fn doctor<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
-) -> Json<HostDiagnosis> {
+pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
     // Update the runtimes' networks now: this is the last request of `warren up`, and `docker run` may follow
     // immediately.
     api.runtime_networks.update().await;
@@ -159,8 +147,8 @@ pub(crate) async fn doctor<K: Kernel, S: Store + Clone>(
     Json(HostDiagnosis { drift, underlay, hosts: futures::future::join_all(hosts).await })
 }
 
-async fn remote_host<K: Kernel, S: Store + Clone>(
-    api: &ApiState<K, S>,
+async fn remote_host(
+    api: &ApiState,
     host: &HostId,
     probe: Option<ProbeRequest>,
     port_probe: Option<&AgentState>,
@@ -208,8 +196,8 @@ pub struct PingReply {
     pub result: PingResult,
 }
 
-pub(crate) async fn ping<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn ping(
+    State(api): State<ApiState>,
     Query(query): Query<PingQuery>,
 ) -> Result<Json<PingReply>, Error> {
     let bytes = query.bytes.unwrap_or(84);
@@ -228,7 +216,7 @@ pub(crate) async fn ping<K: Kernel, S: Store + Clone>(
     Ok(Json(PingReply { from, to, bytes, result }))
 }
 
-fn endpoints<K, S: Clone>(api: &ApiState<K, S>, query: &PingQuery) -> Result<(PathEnd, PathEnd), Error> {
+fn endpoints(api: &ApiState, query: &PingQuery) -> Result<(PathEnd, PathEnd), Error> {
     let (state, zone) = (api.state.borrow().clone(), &api.config.dns.zone);
     if let Some(from) = &query.from {
         return find::pair(&state, zone, from, &query.to);

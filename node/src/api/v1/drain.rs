@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
-use crate::store::Store;
 
 /// Whether to drain the host. Without a body, the host is drained.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -29,8 +28,8 @@ pub struct DrainResponse {
     pub ttl_s: u32,
 }
 
-pub(crate) async fn drain<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn drain(
+    State(api): State<ApiState>,
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainResponse>, Error> {
     let draining = body.is_none_or(|Body(request)| request.draining);

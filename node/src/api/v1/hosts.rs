@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Path;
 use crate::error::Error;
-use crate::store::Store;
 use crate::text::schema;
 
 /// A host of the region.
@@ -41,7 +40,7 @@ pub struct HostRow {
     pub version: Option<String>,
 }
 
-pub(crate) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<HostRow>> {
+pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
     let state = api.state.borrow().clone();
     let row = |(id, host): (&HostId, &Host)| HostRow {
         host: id.clone(),
@@ -64,8 +63,8 @@ pub(crate) struct HostPath {
     host: HostId,
 }
 
-pub(crate) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn remove(
+    State(api): State<ApiState>,
     Path(HostPath { host }): Path<HostPath>,
 ) -> Result<NoContent, Error> {
     api.agent.region.remove_host(host).await?;

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
-use crate::store::Store;
 use crate::text::schema;
 
 /// Longest lifetime of an invitation: 30 days.
@@ -49,8 +48,8 @@ pub struct Invitation {
     pub uses: usize,
 }
 
-pub(crate) async fn invite<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn invite(
+    State(api): State<ApiState>,
     body: Option<Body<InvitationRequest>>,
 ) -> Result<Json<Invitation>, Error> {
     let InvitationRequest { ttl_s, uses } = body.map(|Body(request)| request).unwrap_or_default();

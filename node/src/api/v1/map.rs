@@ -11,7 +11,6 @@ use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, NetworkRecord};
-use netplumb::Kernel;
 use schemars::JsonSchema;
 
 use serde::{Deserialize, Serialize};
@@ -22,7 +21,6 @@ use crate::agent::HostRequest;
 use crate::api::input::Query;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
-use crate::store::Store;
 use crate::text::schema;
 use crate::traffic::ReportTraffic;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
@@ -42,8 +40,8 @@ pub(crate) struct MapQuery {
     network: Option<IdOrName<NetworkId>>,
 }
 
-pub(crate) async fn map<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn map(
+    State(api): State<ApiState>,
     Query(query): Query<MapQuery>,
 ) -> Result<Json<Vec<TrafficMap>>, Error> {
     let view = api.state.borrow().view.clone();
@@ -58,10 +56,7 @@ pub(crate) async fn map<K: Kernel, S: Store + Clone>(
 }
 
 /// Builds a network's map from the traffic reports of all its hosts.
-pub(crate) async fn network_map<K: Kernel, S: Store + Clone>(
-    api: &ApiState<K, S>,
-    network: NetworkId,
-) -> TrafficMap {
+pub(crate) async fn network_map(api: &ApiState, network: NetworkId) -> TrafficMap {
     let view = api.state.borrow().view.clone();
     let directory = Directory::new(&view, network);
     let reports = directory.hosts(None).into_iter().map(|host| ask_host(api, host, ReportTraffic(network)));
@@ -101,8 +96,8 @@ pub struct RequestLog {
     pub cursor: String,
 }
 
-pub(crate) async fn requests<K: Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn requests(
+    State(api): State<ApiState>,
     Query(query): Query<RequestsQuery>,
 ) -> Result<Json<RequestLog>, Error> {
     let view = api.state.borrow().view.clone();
@@ -142,11 +137,7 @@ fn parse_cursor(cursor: &str) -> Option<BTreeMap<HostId, LogPosition>> {
 }
 
 /// The app's network. Fails if request observation is disabled for that network.
-fn observed_network<K, S>(
-    api: &ApiState<K, S>,
-    view: &View,
-    query: &RequestsQuery,
-) -> Result<NetworkId, Error> {
+fn observed_network(api: &ApiState, view: &View, query: &RequestsQuery) -> Result<NetworkId, Error> {
     let (app, networks) = (&query.app, networks_of(view, Some(&query.app)));
     let not_found = || {
         Error::not_found(format!("app {app} not found"))
@@ -182,10 +173,7 @@ fn networks_of(view: &View, app: Option<&IdOrName<AppId>>) -> BTreeSet<NetworkId
         .collect()
 }
 
-fn find_network<K, S>(
-    api: &ApiState<K, S>,
-    written: &IdOrName<NetworkId>,
-) -> Result<(NetworkId, NetworkRecord), Error> {
+fn find_network(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<(NetworkId, NetworkRecord), Error> {
     let network = written.id(&api.config.region);
     let not_found = || {
         Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks")
@@ -194,8 +182,8 @@ fn find_network<K, S>(
 }
 
 /// Sends a request to a host. Fails immediately if the host is known to be down.
-async fn ask_host<K: Kernel, S: Store + Clone, R: HostRequest + Sync>(
-    api: &ApiState<K, S>,
+async fn ask_host<R: HostRequest + Sync>(
+    api: &ApiState,
     host: &HostId,
     request: R,
 ) -> (HostId, Result<R::Response, String>) {

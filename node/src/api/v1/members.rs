@@ -24,7 +24,6 @@ use crate::host::model::Entry;
 use crate::host::projection;
 use crate::members::Propagation;
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
-use crate::store::Store;
 use crate::text::{self, schema};
 
 /// A member of a network: an attached container.
@@ -98,7 +97,7 @@ impl MemberRow {
     }
 }
 
-pub(crate) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<MemberRow>> {
+pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<MemberRow>> {
     let state = api.state.borrow().clone();
     let ledger = state.ledger();
     let rows = state.view.members().map(|(host, standing, network, member, record)| {
@@ -157,8 +156,8 @@ impl DetachQuery {
     }
 }
 
-pub(crate) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn attach(
+    State(api): State<ApiState>,
     Path(MemberPath { network, id: container }): Path<MemberPath>,
     Body(request): Body<AttachOptions>,
 ) -> Result<Json<AttachResponse>, Error> {
@@ -170,8 +169,8 @@ pub(crate) async fn attach<K: netplumb::Kernel, S: Store + Clone>(
     Ok(Json(response(&api.config, &api.state.borrow(), &entry, applied)))
 }
 
-pub(crate) async fn detach<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn detach(
+    State(api): State<ApiState>,
     Path(MemberPath { network, id }): Path<MemberPath>,
     Query(query): Query<DetachQuery>,
 ) -> Result<NoContent, Error> {
@@ -195,8 +194,8 @@ fn not_found(network: &IdOrName<NetworkId>, id: &str) -> Error {
         .hint("`warren ps` lists this host's members")
 }
 
-pub(crate) async fn inspect<K, S: Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn inspect(
+    State(api): State<ApiState>,
     Path(MemberPath { network, id }): Path<MemberPath>,
 ) -> Result<Json<AttachResponse>, Error> {
     let state = api.state.borrow().clone();

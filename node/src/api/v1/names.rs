@@ -35,8 +35,8 @@ pub(crate) struct NamesQuery {
     app: Option<IdOrName<AppId>>,
 }
 
-pub(crate) async fn list<K, S: Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn list(
+    State(api): State<ApiState>,
     Query(query): Query<NamesQuery>,
 ) -> Result<Json<Vec<NameRow>>, Error> {
     let zones = api.state.borrow().zones.clone();
@@ -65,8 +65,8 @@ pub(crate) struct LookupQuery {
     client: Option<String>,
 }
 
-pub(crate) async fn look_up<K, S: Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn look_up(
+    State(api): State<ApiState>,
     Query(query): Query<LookupQuery>,
 ) -> Result<Json<Lookup>, Error> {
     let state = api.state.borrow().clone();

@@ -19,7 +19,6 @@ use crate::error::Error;
 use crate::host::allocation;
 use crate::host::projection;
 use crate::networks::NetworkChange;
-use crate::store::Store;
 use crate::text::schema;
 
 /// A network of the region.
@@ -126,11 +125,11 @@ pub(crate) struct NetworkPath {
     network: IdOrName<NetworkId>,
 }
 
-pub(crate) async fn list<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Vec<NetworkRow>> {
+pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<NetworkRow>> {
     Json(rows(&api))
 }
 
-fn rows<K, S: Clone>(api: &ApiState<K, S>) -> Vec<NetworkRow> {
+fn rows(api: &ApiState) -> Vec<NetworkRow> {
     let state = api.state.borrow().clone();
     let ledger = state.ledger();
     let rows = ledger.networks.iter().map(|(network, record)| {
@@ -156,15 +155,15 @@ fn rows<K, S: Clone>(api: &ApiState<K, S>) -> Vec<NetworkRow> {
     rows.collect()
 }
 
-pub(crate) async fn inspect<K, S: Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn inspect(
+    State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<Json<NetworkDetail>, Error> {
     detail(&api, &network).map(Json)
 }
 
-pub(crate) async fn create<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn create(
+    State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(request): Body<NetworkRequest>,
 ) -> Result<Json<NetworkDetail>, Error> {
@@ -184,8 +183,8 @@ pub(crate) async fn create<K: netplumb::Kernel, S: Store + Clone>(
     Ok(Json(detail(&api, &network)?))
 }
 
-pub(crate) async fn update<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn update(
+    State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
 ) -> Result<Json<NetworkDetail>, Error> {
@@ -218,8 +217,8 @@ fn domains(texts: &[String]) -> Result<BTreeSet<DomainName>, Error> {
     texts.iter().flat_map(|text| text.split(',')).map(domain).collect()
 }
 
-pub(crate) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn remove(
+    State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<NoContent, Error> {
     api.agent.networks.remove(network).await?;
@@ -227,7 +226,7 @@ pub(crate) async fn remove<K: netplumb::Kernel, S: Store + Clone>(
     Ok(NoContent)
 }
 
-fn detail<K, S: Clone>(api: &ApiState<K, S>, written: &IdOrName<NetworkId>) -> Result<NetworkDetail, Error> {
+fn detail(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<NetworkDetail, Error> {
     let network = written.id(&api.config.region);
     let row = rows(api).into_iter().find(|row| row.network == network);
     let state = api.state.borrow().clone();

@@ -25,7 +25,7 @@ use crate::text::count;
 const JOINING_MAX: Duration = Duration::from_secs(20);
 
 /// All problems, the most important first. A cause comes before the problems that it may lead to.
-pub(crate) fn all<K, S: Clone>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     // Problems that affect all containers on this host.
     let (mut problems, is_silence_explained) = trust_problems::all(api, state, gossip::unix_s());
     problems.extend(not_ready(state, &api.config).filter(|_| !is_silence_explained));

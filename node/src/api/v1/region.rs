@@ -138,7 +138,7 @@ fn authorities(trust: &Trust) -> Vec<AuthorityRow> {
     rows.collect()
 }
 
-fn host_certificates<K, S>(api: &ApiState<K, S>, state: &AgentState) -> HostCertificates {
+fn host_certificates(api: &ApiState, state: &AgentState) -> HostCertificates {
     let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
     let own = (api.identity.host.clone(), api.identity.certificate().chain[0].clone());
     published.chain([own]).collect()
@@ -177,7 +177,7 @@ fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertif
 }
 
 /// Warnings about the region's authorities: conditions that need an operator's attention but are not failures yet.
-pub(crate) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<String> {
+pub(crate) fn warnings(api: &ApiState, state: &AgentState) -> Vec<String> {
     let trust = api.identity.trust.current();
     let progress = |what: String, command: String| {
         let waiting = awaiting_renewal(state, &trust, &host_certificates(api, state)).len();
@@ -196,11 +196,11 @@ pub(crate) fn warnings<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Vec<St
     removals.chain(trust_problems::few_issuers(&state.view, &api.config.host)).collect()
 }
 
-pub(crate) async fn inspect<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<RegionDetail> {
+pub(crate) async fn inspect(State(api): State<ApiState>) -> Json<RegionDetail> {
     Json(detail(&api))
 }
 
-fn detail<K, S: Clone>(api: &ApiState<K, S>) -> RegionDetail {
+fn detail(api: &ApiState) -> RegionDetail {
     let (trust, state) = (api.identity.trust.current(), api.state.borrow().clone());
     let certificates = host_certificates(api, &state);
     let rows = certificates.iter().filter_map(|(host, certificate)| {
@@ -236,8 +236,8 @@ pub struct SignedStatements(
     pub Statements,
 );
 
-pub(crate) async fn add_statements<K, S: Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn add_statements(
+    State(api): State<ApiState>,
     Body(SignedStatements(statements)): Body<SignedStatements>,
 ) -> Result<Json<RegionDetail>, Error> {
     // The statements are written to disk before they are sent to other hosts.

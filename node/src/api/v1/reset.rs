@@ -10,7 +10,6 @@ use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
 use crate::host::model::Entry;
-use crate::store::Store;
 use crate::text::schema;
 
 /// Confirms which host to reset.
@@ -32,8 +31,8 @@ pub struct ResetResponse {
     pub members: usize,
 }
 
-pub(crate) async fn reset<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn reset(
+    State(api): State<ApiState>,
     Body(request): Body<ResetRequest>,
 ) -> Result<Json<ResetResponse>, Error> {
     let here = &api.config.host;

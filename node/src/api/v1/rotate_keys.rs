@@ -11,7 +11,6 @@ use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::error::Error;
 use crate::host::model::Entry;
-use crate::store::Store;
 use crate::text::schema;
 
 /// Which members get new keys.
@@ -43,8 +42,8 @@ pub struct KeyRow {
     pub error: Option<String>,
 }
 
-pub(crate) async fn rotate_keys<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn rotate_keys(
+    State(api): State<ApiState>,
     body: Option<Body<RotateKeysRequest>>,
 ) -> Result<Json<Vec<KeyRow>>, Error> {
     let asked = body.and_then(|Body(request)| request.member);

@@ -171,11 +171,11 @@ pub(crate) fn claims(ledger: &Ledger) -> [(&'static str, &'static str, usize); 8
     ]
 }
 
-pub(crate) async fn status<K, S: Clone>(State(api): State<ApiState<K, S>>) -> Json<Status> {
+pub(crate) async fn status(State(api): State<ApiState>) -> Json<Status> {
     Json(status_of(&api))
 }
 
-pub(crate) fn status_of<K, S: Clone>(api: &ApiState<K, S>) -> Status {
+pub(crate) fn status_of(api: &ApiState) -> Status {
     let state = api.state.borrow().clone();
     let ledger = state.ledger();
     let mut hosts = BTreeMap::new();
@@ -219,8 +219,8 @@ pub(crate) struct EventsQuery {
     after: u64,
 }
 
-pub(crate) async fn events<K, S: Clone>(
-    State(api): State<ApiState<K, S>>,
+pub(crate) async fn events(
+    State(api): State<ApiState>,
     Query(query): Query<EventsQuery>,
 ) -> Result<Json<Vec<Event>>, Error> {
     let events = api.state.borrow().events.clone();

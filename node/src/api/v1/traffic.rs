@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use gossip::id::{AppId, HostId, MemberId, Name, NetworkId, ProcessType};
+use netplumb::Kernel as _;
 use netplumb::kernel::Traffic;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,6 @@ use crate::api::ApiState;
 use crate::host::model::Entry;
 use crate::host::model::Journal;
 use crate::host::projection;
-use crate::store::Store;
 use crate::text::schema;
 
 /// How long WireGuard uses a session (REJECT_AFTER_TIME).
@@ -75,9 +75,7 @@ pub struct MemberTraffic {
     pub sent_bytes: u64,
 }
 
-pub(crate) async fn traffic<K: netplumb::Kernel, S: Store + Clone>(
-    State(api): State<ApiState<K, S>>,
-) -> Json<TrafficCounters> {
+pub(crate) async fn traffic(State(api): State<ApiState>) -> Json<TrafficCounters> {
     let journal = api.state.borrow().journal.clone();
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(journal.durable())).await;
     Json(TrafficCounters {

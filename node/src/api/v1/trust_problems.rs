@@ -11,7 +11,7 @@ use crate::api::ApiState;
 use crate::text::duration;
 
 /// These problems, and whether they explain why no other host responds.
-pub(crate) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> (Vec<String>, bool) {
+pub(crate) fn all(api: &ApiState, state: &AgentState, now: i64) -> (Vec<String>, bool) {
     let (view, refused) = (&state.view, refused_here(api, state, now));
     let (expired, outdated) = (expired_hosts(view, now), outdated_hosts(view));
     let named = expired.len() + outdated.len();
@@ -32,7 +32,7 @@ fn outdated_hosts(view: &View) -> Vec<&str> {
 }
 
 /// Why other hosts refuse this one.
-fn refused_here<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option<String> {
+fn refused_here(api: &ApiState, state: &AgentState, now: i64) -> Option<String> {
     let expired = state.host.certificate.clone().filter(|_| api.identity.certificate().validity.to < now);
     expired.or_else(|| {
         let why = api.metrics.name_refused()?;
@@ -68,7 +68,7 @@ fn expiry(view: &View, hosts: &[&HostId]) -> Option<String> {
 }
 
 /// Reports a region that has lost its last issuer.
-fn no_issuer<K, S>(api: &ApiState<K, S>, state: &AgentState, now: i64) -> Option<String> {
+fn no_issuer(api: &ApiState, state: &AgentState, now: i64) -> Option<String> {
     let expires = api.identity.certificate().validity.to;
     let is_lost = state.journal.invitations().renewable_until == Some(expires)
         && (state.view.complete || !state.view.removed_hosts.is_empty())

@@ -11,7 +11,7 @@ use crate::networks::subnets::hidden_routes;
 use crate::text::count;
 
 /// All warnings, each with a suggested fix.
-pub(crate) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     let mut warnings = members::warnings(state);
     warnings.extend(of_underlay(api, state, ledger));
     warnings.extend(api.findings.borrow().values().flat_map(|findings| findings.warnings.clone()));
@@ -30,7 +30,7 @@ pub(crate) fn all<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledge
 }
 
 /// The warnings about the hosts' networks, which `warren doctor` repeats.
-pub(crate) fn of_underlay<K, S>(api: &ApiState<K, S>, state: &AgentState, ledger: &Ledger) -> Vec<String> {
+pub(crate) fn of_underlay(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     let port = api.config.underlay.vxlan_port;
     let other = state.view.hosts_up().find(|(_, host)| host.records.host.port != port);
     let mismatch = other.map(|(host, other)| {
@@ -75,7 +75,7 @@ fn too_many_names(entry: &Entry) -> Option<String> {
 }
 
 /// Stopped services that do not fit into the host's record.
-fn too_many_stopped_services<K, S>(api: &ApiState<K, S>, state: &AgentState) -> Option<String> {
+fn too_many_stopped_services(api: &ApiState, state: &AgentState) -> Option<String> {
     let published = state.view.hosts.get(&api.config.host)?.records.host.stopped_services.iter().count();
     let all = state.journal.inventories.stopped_services(state.journal.live()).iter().count();
     (published < all).then(|| {

@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
-use netplumb::Kernel;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -13,7 +12,7 @@ use super::wire::{self, CONNECTED, InterfaceName, JoinResponse, StaticRoute};
 use super::{Driver, ipam, labels, options, value};
 use crate::error::{Error, ErrorKind};
 use crate::members::attach::{EndpointBinding, MemberSpec};
-use crate::store::{DockerNetwork, Store};
+use crate::store::{DockerNetwork, Store as _};
 
 /// How long a call waits for Docker's own API, which is not available while Docker is starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +44,7 @@ fn requested_network(asked: &wire::CreateNetwork) -> Result<DockerNetwork, Error
     })
 }
 
-impl<K: Kernel, S: Store + Clone> Driver<K, S> {
+impl Driver {
     /// Saves which private network the Docker network maps to. The driver cannot rely on looking this up later, because
     /// Docker's API is unavailable while Docker restarts its containers.
     pub(super) async fn create_network(&self, asked: wire::CreateNetwork) -> Result<Value, Error> {

@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;
-use netplumb::Kernel;
 use serde_json::{Value, json};
 
 use super::{Driver, wire};
@@ -13,7 +12,6 @@ use crate::error::Error;
 use crate::host::allocation;
 use crate::host::model::RuntimeEndpoint;
 use crate::networks::subnets::{nets_of_hosts, new_subnet};
-use crate::store::Store;
 
 /// The address space of this driver's pools.
 pub(super) const ADDRESS_SPACE: &str = "warren";
@@ -41,7 +39,7 @@ impl FromStr for PoolId {
     }
 }
 
-impl<K: Kernel, S: Store + Clone> Driver<K, S> {
+impl Driver {
     pub(super) fn request_pool(&self, asked: &wire::RequestPool) -> Result<Value, Error> {
         let network = asked.options.as_ref().and_then(|options| options.get("network")).ok_or_else(|| {
             Error::invalid("the IPAM options do not name a private network")
