@@ -96,7 +96,7 @@ impl Presence {
             tracing::info!("leaving the region when this agent stops");
             is_leaving.store(true, Ordering::Relaxed);
             let own = local.here.host.node_id();
-            local.journal_mut().remove_host(own, generation);
+            local.journal_mut().host.removed_hosts.insert(own, generation);
         };
         self.handle.change(leave).await
     }
@@ -125,10 +125,10 @@ impl Presence {
 
 /// Starts or stops draining.
 fn set_draining(local: &mut HostState, draining: bool) {
-    if draining == local.journal.draining() {
+    if draining == local.journal.host.draining {
         return;
     }
-    local.journal_mut().set_draining(draining);
+    local.journal_mut().host.draining = draining;
     let members = local.journal.live().count();
     let here = count(members, "member");
     let what = if draining {

@@ -20,7 +20,7 @@ use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 
 use crate::host::Event;
-use crate::host::model::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId};
+use crate::host::model::{Entry, HostItems, Item, ItemId};
 
 pub use directory::{
     DirStore, damaged_files, forget_region, known_hosts, lock_directory, reached_address,
@@ -41,20 +41,12 @@ pub struct StoredState {
     pub entries: Vec<Entry>,
     /// The networks that were created on this host, as last published.
     pub networks: BTreeMap<NetworkId, NetworkRecord>,
-    /// The hosts that were removed from the region through this host: the newest removed generation by node id.
-    pub removed_hosts: BTreeMap<String, u64>,
+    /// The rest of the journal.
+    pub host: HostItems,
     /// The other hosts of the region, as last seen.
     pub known: Vec<KnownHost>,
     /// This host's own records, as last saved.
     pub published: Option<KnownHost>,
-    /// Whether this host is draining.
-    pub draining: bool,
-    /// The invitations of this host.
-    pub invitations: Invitations,
-    /// The addresses that containers on this host had last.
-    pub former_addresses: FormerAddresses,
-    /// What is known about the runtimes' containers.
-    pub inventories: Inventories,
     /// The region's statements.
     pub statements: Statements,
     /// The most recent events on this host, oldest first.
@@ -68,17 +60,7 @@ impl StoredState {
     pub fn items(&self) -> BTreeMap<ItemId, Item> {
         let members = self.entries.iter().map(|entry| Item::Member(Box::new(entry.clone())));
         let networks = self.networks.iter().map(|(network, record)| Item::Network(*network, record.clone()));
-        let removed =
-            (!self.removed_hosts.is_empty()).then(|| Item::RemovedHosts(self.removed_hosts.clone()));
-        let draining = self.draining.then_some(Item::Draining);
-        let invitations =
-            (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
-        let inventories = Some(self.inventories.clone()).filter(|all| !all.is_empty());
-        let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
-        let others = removed.into_iter().chain(draining).chain(invitations);
-        let others =
-            others.chain(former.map(Item::FormerAddresses)).chain(inventories.map(Item::Inventories));
-        members.chain(networks).chain(others).map(|item| (item.id(), item)).collect()
+        members.chain(networks).chain(self.host.items()).map(|item| (item.id(), item)).collect()
     }
 }
 

@@ -31,7 +31,7 @@ fn agent(samples: &mut Samples, state: &AgentState) {
         let hosts = state.view.remaining_hosts().filter(|(_, h)| h.liveness.as_str() == liveness);
         samples.add("hosts", &[("liveness", liveness)], hosts.count() as f64);
     }
-    samples.add("draining", &[], f64::from(state.journal.draining()));
+    samples.add("draining", &[], f64::from(state.journal.host.draining));
     samples.add("records_unpublished", &[], state.unpublished.len() as f64);
 }
 

@@ -221,10 +221,10 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
         let store = move |local: &mut HostState| {
             HostNames { local, identity: &identity }.release_names();
             let expiry = Some(identity.certificate().validity.to);
-            if local.journal.invitations().renewable_until != expiry
+            if local.journal.host.invitations.renewable_until != expiry
                 && local.gossiped.issuers().next().is_some()
             {
-                local.journal_mut().invitations_mut().renewable_until = expiry;
+                local.journal_mut().host.invitations.renewable_until = expiry;
             }
         };
         handle.change(store).await?;
@@ -243,7 +243,7 @@ fn invite(
     let token = Token::new(ca, local.here.host.clone(), addresses);
     let key = token.key().verifying_key();
     let now = now_s(local);
-    local.journal_mut().invitations_mut().add(key, expires, uses, now);
+    local.journal_mut().host.invitations.add(key, expires, uses, now);
     token
 }
 
@@ -262,7 +262,7 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
         return Err(JoinRefused::AddressTaken { address, host: other });
     }
     let (here, now) = (local.here.host.clone(), now_s(local));
-    local.journal_mut().invitations_mut().redeem(request, &here, owner, now).map_err(
+    local.journal_mut().host.invitations.redeem(request, &here, owner, now).map_err(
         |refusal| match refusal {
             JoinRefused::NameTaken { host, .. } if is_issuers => JoinRefused::IssuersName { host },
             refusal => refusal,

@@ -26,13 +26,13 @@ impl HostNames<'_> {
         if self.owner(&host).is_some_and(|owner| owner != key) {
             return Err(JoinRefused::NameTaken { host, issuer: self.local.here.host.clone() });
         }
-        self.local.journal_mut().invitations_mut().set_owner(host, key);
+        self.local.journal_mut().host.invitations.set_owner(host, key);
         Ok(())
     }
 
     /// Stores which names are free, because the view forgets their hosts after a day.
     pub(super) fn release_names(&mut self) {
-        let invitations = self.local.journal.invitations();
+        let invitations = &self.local.journal.host.invitations;
         let is_gone = |host: &HostId, key: &VerifyingKey| self.last_key(host) == Some(*key);
         let owners = || invitations.owners().iter();
         let forgotten = owners()
@@ -43,15 +43,15 @@ impl HostNames<'_> {
         });
         let freed: Vec<HostId> = freed.map(|(host, _)| host.clone()).collect();
 
-        freed.into_iter().for_each(|host| self.local.journal_mut().invitations_mut().free_name(host));
-        forgotten.iter().for_each(|host| self.local.journal_mut().invitations_mut().remove_owner(host));
+        freed.into_iter().for_each(|host| self.local.journal_mut().host.invitations.free_name(host));
+        forgotten.iter().for_each(|host| self.local.journal_mut().host.invitations.remove_owner(host));
     }
 
     /// The key that a host's name belongs to. None if the name is free.
     pub(super) fn owner(&self, host: &HostId) -> Option<VerifyingKey> {
         let own = (*host == self.local.here.host).then(|| self.identity.key().verifying_key());
         let is_current = |key: &VerifyingKey| !(self.is_free(host) && self.last_key(host) == Some(*key));
-        let issued = || self.local.journal.invitations().owner(host).copied().filter(is_current);
+        let issued = || self.local.journal.host.invitations.owner(host).copied().filter(is_current);
         let owner =
             own.or_else(issued).or_else(|| self.published_key(host)).or_else(|| self.issuer_key(host));
         owner.filter(|key| !self.is_revoked(key))

@@ -167,14 +167,11 @@ fn restore_events(stored: &StoredState, clock: WallClock) -> EventLog {
 /// Released addresses are reused after `cool_down_ends`.
 fn restore_journal(stored: StoredState, config: &Config, cool_down_ends: Instant) -> Journal {
     let mut journal = Journal::restore(stored.entries, stored.networks, cool_down_ends);
-    journal.set_draining(stored.draining);
-    *journal.invitations_mut() = stored.invitations;
-    journal.former_addresses = stored.former_addresses;
-    journal.inventories = stored.inventories;
-    journal.inventories.retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
-    for (node_id, generation) in stored.removed_hosts {
-        journal.remove_host(node_id, generation);
-    }
+    journal.host = stored.host;
+    journal
+        .host
+        .inventories
+        .retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
     journal
 }
 

@@ -11,6 +11,6 @@ pub use entry::{Entry, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
 pub use inventory::{Inventories, Inventory, RuntimeLabels};
 pub use invitations::Invitations;
-pub use item::{Item, ItemId};
+pub use item::{HostItems, Item, ItemId};
 pub use journal::Journal;
 pub(crate) use journal::{overlap, shadowed};

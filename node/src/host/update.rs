@@ -242,14 +242,14 @@ impl HostState {
         let journal = &self.journal;
         HostRecord {
             counter: self.resources.ledger.counter_max,
-            draining: journal.draining(),
+            draining: journal.host.draining,
             issues: self.facts.issues,
             removed_networks: journal.removed_networks().collect(),
-            removed_hosts: journal.removed_hosts().clone(),
+            removed_hosts: journal.host.removed_hosts.clone(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }
         .with_version(env!("CARGO_PKG_VERSION"))
-        .with_stopped_services(&journal.inventories.stopped_services(journal.live()))
+        .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
     }
 }
 

@@ -161,7 +161,7 @@ pub(super) fn check_accepts_members(local: &HostState) -> Result<Option<String>,
 
 /// Fails while this host is being drained.
 fn check_not_draining(local: &HostState) -> Result<(), Error> {
-    if !local.journal.draining() {
+    if !local.journal.host.draining {
         return Ok(());
     }
     let message = format!("host {} is being drained and accepts no new members", local.here.host);

@@ -56,7 +56,7 @@ pub fn find(state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
 /// The other addresses that the agent could move to. Only a host that has never had company can move.
 pub fn alternatives(config: &Config, state: &AgentState) -> Vec<SocketAddr> {
     let is_alone = config.gossip.seeds.is_empty()
-        && state.journal.invitations().owners().is_empty()
+        && state.journal.host.invitations.owners().is_empty()
         && state.view.hosts.keys().all(|host| *host == config.host);
     if !is_alone || config.underlay.address_key.is_some() || config.underlay.public.is_some() {
         return Vec::new();

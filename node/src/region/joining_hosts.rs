@@ -80,7 +80,7 @@ type Listeners = BTreeMap<SocketAddr, Option<JoinListener>>;
 
 /// Listens at the alternative addresses for as long as an invitation is open.
 fn listen(listeners: &mut Listeners, wire: &Quic, certificates: &Certificates, state: &AgentState) {
-    let is_inviting = state.journal.invitations().is_inviting(gossip::unix_s());
+    let is_inviting = state.journal.host.invitations.is_inviting(gossip::unix_s());
     let wanted = if is_inviting { address::alternatives(&certificates.config, state) } else { Vec::new() };
     listeners.retain(|at, _| wanted.contains(at));
     for at in wanted {

@@ -27,8 +27,8 @@ pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &Hos
     let Some(known) = view.hosts.get(host) else {
         // The view forgets a host after a day, but its issuer keeps its name.
         let is_issuer = HostNames { local, identity }.issuer_key(host).is_some();
-        if local.journal.invitations().owners().contains_key(host) && !is_issuer {
-            local.journal_mut().invitations_mut().free_name(host.clone());
+        if local.journal.host.invitations.owners().contains_key(host) && !is_issuer {
+            local.journal_mut().host.invitations.free_name(host.clone());
             return Ok(());
         }
         return Err(Error::not_found(format!("the region has no host {host}"))
@@ -50,13 +50,13 @@ pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &Hos
             return conflict(format!("host {host} is alive"), "detach its members, or stop the host first");
         }
     }
-    if local.journal.removed_hosts().len() >= REMOVED_HOSTS_MAX {
+    if local.journal.host.removed_hosts.len() >= REMOVED_HOSTS_MAX {
         let message = format!("this host has reached the limit of {REMOVED_HOSTS_MAX} host removals");
         return conflict(message, "run the command on another host");
     }
     let (generation, members) = (known.generation, known.records.members.len());
     tracing::warn!(%host, members, "removing a dead host");
-    local.journal_mut().remove_host(host.node_id(), generation);
+    local.journal_mut().host.removed_hosts.insert(host.node_id(), generation);
     local.events.add(EventKind::HostRemoved, format!("host {host} removed; members released: {members}"));
     Ok(())
 }
@@ -74,10 +74,10 @@ pub(super) fn expire_removed_hosts(local: &mut HostState, is_leaving: bool) {
         let is_back = |host: &Host| host.liveness.is_up() && host.source != RecordSource::Disk;
         known.is_some_and(|(_, host)| !is_back(host) && host.generation <= newest)
     };
-    let removals = local.journal.removed_hosts().iter();
+    let removals = local.journal.host.removed_hosts.iter();
     let expired = removals.filter(|(node_id, newest)| !is_needed(node_id, **newest));
     let expired: Vec<String> = expired.map(|(node_id, _)| node_id.clone()).collect();
     for node_id in &expired {
-        local.journal_mut().drop_removed_host(node_id);
+        local.journal_mut().host.removed_hosts.remove(node_id);
     }
 }

@@ -90,7 +90,7 @@ pub fn follow(
 
 impl WantedNetworks {
     fn of(AgentState { view, journal, generation, .. }: &AgentState, config: &Config) -> WantedNetworks {
-        let is_leaving = journal.removed_hosts().get(&config.host.node_id()) == Some(generation);
+        let is_leaving = journal.host.removed_hosts.get(&config.host.node_id()) == Some(generation);
         if is_leaving || !view.complete {
             return WantedNetworks { is_leaving, ..WantedNetworks::default() };
         }

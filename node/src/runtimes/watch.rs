@@ -158,7 +158,7 @@ impl Watcher {
         }));
         self.api.findings.send_modify(|all| _ = all.insert(self.socket.clone(), findings));
         let (mut inventory, before) =
-            (self.survey.inventory(&self.api.config.region), journal.inventories.get(&self.socket));
+            (self.survey.inventory(&self.api.config.region), journal.host.inventories.get(&self.socket));
         // A container that could not be inspected may be the last one of an image that cannot be read again.
         if self.failed.keys().any(|id| !self.survey.containers.contains_key(id)) {
             inventory.image_labels.extend(before.image_labels.clone());
@@ -167,7 +167,11 @@ impl Watcher {
             return Ok(());
         }
         let socket = self.socket.clone();
-        self.api.agent.handle.change(|local| local.journal_mut().inventories.set(socket, inventory)).await
+        self.api
+            .agent
+            .handle
+            .change(|local| local.journal_mut().host.inventories.set(socket, inventory))
+            .await
     }
 
     async fn adopt(&mut self, id: &str, is_new: bool) {
@@ -221,7 +225,7 @@ impl Watcher {
             self.survey.containers.remove(id);
         }
         let container = container?;
-        let known = self.api.state.borrow().journal.inventories.image_labels(&container.image).cloned();
+        let known = self.api.state.borrow().journal.host.inventories.image_labels(&container.image).cloned();
         let of_image =
             self.runtime.engine.image_labels(&container.image, &container.config.labels, known).await?;
         let surveyed = Surveyed { container, of_image };

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::file::{Durability, create_directory, remove, replace};
 use super::{DockerNetwork, Store, StoredState};
 use crate::host::Event;
-use crate::host::model::{Item, ItemId};
+use crate::host::model::{HostItems, Item, ItemId};
 
 /// The file that stores the other hosts of the region.
 const VIEW: &str = "view.json";
@@ -253,18 +253,15 @@ impl Store for DirStore {
         // After a downgrade, some events may be of an unknown kind.
         let events =
             Arc::new(events.into_iter().filter_map(|event| serde_json::from_value(event).ok()).collect());
+        let host = HostItems { removed_hosts, draining, invitations, former_addresses, inventories };
         Ok(StoredState {
             generation,
             starts,
             entries,
             networks,
-            removed_hosts,
+            host,
             known,
             published,
-            draining,
-            invitations,
-            former_addresses,
-            inventories,
             statements,
             events,
             damaged,

@@ -123,11 +123,11 @@ impl Store for MemoryStore {
                 match item {
                     Item::Member(entry) => stored.entries.push(*entry),
                     Item::Network(network, record) => _ = stored.networks.insert(network, record),
-                    Item::RemovedHosts(hosts) => stored.removed_hosts = hosts,
-                    Item::Draining => stored.draining = true,
-                    Item::Invitations(invitations) => stored.invitations = *invitations,
-                    Item::FormerAddresses(former) => stored.former_addresses = former,
-                    Item::Inventories(inventories) => stored.inventories = inventories,
+                    Item::RemovedHosts(hosts) => stored.host.removed_hosts = hosts,
+                    Item::Draining => stored.host.draining = true,
+                    Item::Invitations(invitations) => stored.host.invitations = *invitations,
+                    Item::FormerAddresses(former) => stored.host.former_addresses = former,
+                    Item::Inventories(inventories) => stored.host.inventories = inventories,
                 }
             }
             stored

@@ -82,9 +82,9 @@ async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
     let stored = open().load().unwrap();
     assert_eq!(stored.entries, [released]);
     assert_eq!(stored.networks, BTreeMap::from([(a.network, records[1].clone())]));
-    assert_eq!(stored.removed_hosts, removed_hosts[1]);
+    assert_eq!(stored.host.removed_hosts, removed_hosts[1]);
     assert_eq!(stored.generation, 42);
-    assert!(stored.draining);
+    assert!(stored.host.draining);
     assert_eq!(stored.starts, [1, 2, 3]);
     assert!(stored.damaged.is_empty());
 }

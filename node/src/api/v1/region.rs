@@ -151,7 +151,7 @@ fn keys(
     trust: &Trust,
     certificates: &HostCertificates,
 ) -> BTreeMap<HostId, VerifyingKey> {
-    let admitted = state.journal.invitations().owners().iter().map(|(host, key)| (host, *key));
+    let admitted = state.journal.host.invitations.owners().iter().map(|(host, key)| (host, *key));
     let issuers = trust.issuers().iter().filter_map(|issuer| Some((issuer.host.as_ref()?, issuer.key)));
     let removed =
         state.view.removed_hosts.iter().filter_map(|(host, of)| Some((host, of.seal.as_ref()?.key()?)));

@@ -193,7 +193,7 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         pid: std::process::id(),
         generation: state.generation,
         ready: problems::not_ready(&state, &api.config).is_none(),
-        draining: state.journal.draining(),
+        draining: state.journal.host.draining,
         problems: problems::all(api, &state, &ledger),
         warnings: warnings::all(api, &state, &ledger),
         hosts,

@@ -70,7 +70,7 @@ fn expiry(view: &View, hosts: &[&HostId]) -> Option<String> {
 /// Reports a region that has lost its last issuer.
 fn no_issuer(api: &ApiState, state: &AgentState, now: i64) -> Option<String> {
     let expires = api.identity.certificate().validity.to;
-    let is_lost = state.journal.invitations().renewable_until == Some(expires)
+    let is_lost = state.journal.host.invitations.renewable_until == Some(expires)
         && (state.view.complete || !state.view.removed_hosts.is_empty())
         && !state.host.issues
         && state.view.issuers().next().is_none();

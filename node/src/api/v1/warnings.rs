@@ -77,7 +77,7 @@ fn too_many_names(entry: &Entry) -> Option<String> {
 /// Stopped services that do not fit into the host's record.
 fn too_many_stopped_services(api: &ApiState, state: &AgentState) -> Option<String> {
     let published = state.view.hosts.get(&api.config.host)?.records.host.stopped_services.iter().count();
-    let all = state.journal.inventories.stopped_services(state.journal.live()).iter().count();
+    let all = state.journal.host.inventories.stopped_services(state.journal.live()).iter().count();
     (published < all).then(|| {
         format!(
             "only {published} of this host's {all} stopped Compose services are published, so the names of the others may \

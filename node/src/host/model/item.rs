@@ -27,6 +27,37 @@ pub enum Item {
     Inventories(Inventories),
 }
 
+/// The parts of the journal that belong to the host as a whole, not to a member or a network.
+#[derive(Debug, Default, Clone)]
+pub struct HostItems {
+    /// The hosts that were removed from the region through this host: the newest removed generation by node id. A
+    /// removal applies to all earlier generations too.
+    pub removed_hosts: BTreeMap<String, u64>,
+    /// Whether this host is draining.
+    pub draining: bool,
+    /// The invitations of this host.
+    pub invitations: Invitations,
+    /// The last addresses of members whose cool-down has ended.
+    pub former_addresses: FormerAddresses,
+    /// What is known about the runtimes' containers.
+    pub inventories: Inventories,
+}
+
+impl HostItems {
+    /// The items to store. An empty part has none.
+    pub fn items(&self) -> Vec<Item> {
+        let HostItems { removed_hosts, draining, invitations, former_addresses, inventories } = self;
+        let items = [
+            (!removed_hosts.is_empty()).then(|| Item::RemovedHosts(removed_hosts.clone())),
+            draining.then_some(Item::Draining),
+            (!invitations.is_empty()).then(|| Item::Invitations(Box::new(invitations.clone()))),
+            (!former_addresses.is_empty()).then(|| Item::FormerAddresses(former_addresses.clone())),
+            (!inventories.is_empty()).then(|| Item::Inventories(inventories.clone())),
+        ];
+        items.into_iter().flatten().collect()
+    }
+}
+
 /// Identifies an [`Item`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ItemId {

@@ -9,7 +9,7 @@ use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVE
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
-use super::{Entry, FormerAddresses, Inventories, Invitations, Item, ItemId, RuntimeEndpoint};
+use super::{Entry, HostItems, Item, ItemId, RuntimeEndpoint};
 
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
@@ -24,13 +24,8 @@ pub struct Journal {
     created: BTreeMap<NetworkId, NetworkRecord>,
     /// Networks that were removed through this host, the latest first. This list is not saved to disk.
     removed_networks: Vec<NetworkId>,
-    draining: bool,
-    /// The hosts that were removed from the region through this host: the newest removed generation by node id.
-    removed_hosts: BTreeMap<String, u64>,
-    invitations: Invitations,
-    /// The addresses of members whose cool-down has ended.
-    pub(crate) former_addresses: FormerAddresses,
-    pub(crate) inventories: Inventories,
+    /// What the journal holds besides members and networks.
+    pub host: HostItems,
     /// Networks with an entry that changed since [`take_changed`](Self::take_changed).
     changed: BTreeSet<NetworkId>,
 }
@@ -120,7 +115,7 @@ impl Journal {
         let named = released.filter(|e| e.network == network && e.stable_name() == Some(name));
         match named.max_by_key(|e| e.counter) {
             Some(entry) => Some((entry.address, Some(entry.member.clone()))),
-            None => Some((self.former_addresses.get(network, name)?, None)),
+            None => Some((self.host.former_addresses.get(network, name)?, None)),
         }
     }
 
@@ -221,7 +216,7 @@ impl Journal {
         expired.sort_by_key(|entry| entry.counter);
         for entry in &expired {
             if let Some(name) = entry.stable_name() {
-                self.former_addresses.insert(entry.network, name, entry.address);
+                self.host.former_addresses.insert(entry.network, name, entry.address);
             }
         }
         expired
@@ -259,47 +254,12 @@ impl Journal {
         self.removed_networks
             .iter()
             .copied()
-            .take(REMOVED_NETWORKS_MAX.saturating_sub(self.removed_hosts.len()))
+            .take(REMOVED_NETWORKS_MAX.saturating_sub(self.host.removed_hosts.len()))
     }
 
     /// Stops publishing that a network was removed.
     pub fn drop_removed_network(&mut self, network: NetworkId) {
         self.removed_networks.retain(|removed| *removed != network);
-    }
-
-    /// Whether this host is draining.
-    pub fn draining(&self) -> bool {
-        self.draining
-    }
-
-    /// Starts or stops draining.
-    pub fn set_draining(&mut self, draining: bool) {
-        self.draining = draining;
-    }
-
-    /// The hosts that were removed from the region through this host: the newest removed generation by node id.
-    pub fn removed_hosts(&self) -> &BTreeMap<String, u64> {
-        &self.removed_hosts
-    }
-
-    /// Removes a host from the region. The removal applies to `generation` and all earlier generations.
-    pub fn remove_host(&mut self, node_id: String, generation: u64) {
-        self.removed_hosts.insert(node_id, generation);
-    }
-
-    /// Stops publishing that a host was removed.
-    pub fn drop_removed_host(&mut self, node_id: &str) {
-        self.removed_hosts.remove(node_id);
-    }
-
-    /// The invitations of this host.
-    pub fn invitations(&self) -> &Invitations {
-        &self.invitations
-    }
-
-    /// Returns the invitations for modification.
-    pub fn invitations_mut(&mut self) -> &mut Invitations {
-        &mut self.invitations
     }
 
     /// The records of this host's members.
@@ -332,25 +292,13 @@ impl Journal {
         let members = self.entries.values().filter(|e| e.endpoint != Some(RuntimeEndpoint::Reserved));
         let members = members.filter(|e| !is_stored(e)).map(|e| Item::Member(Box::new(e.clone())));
         let networks = self.created.iter().map(|(network, record)| Item::Network(*network, record.clone()));
-        let removed =
-            (!self.removed_hosts.is_empty()).then(|| Item::RemovedHosts(self.removed_hosts.clone()));
-        let invitations =
-            (!self.invitations.is_empty()).then(|| Item::Invitations(Box::new(self.invitations.clone())));
-        let inventories = Some(self.inventories.clone()).filter(|all| !all.is_empty());
-        let former = Some(self.former_addresses.clone()).filter(|former| !former.is_empty());
-        let others =
-            networks.chain(removed).chain(self.draining.then_some(Item::Draining)).chain(invitations);
-        let others =
-            others.chain(former.map(Item::FormerAddresses)).chain(inventories.map(Item::Inventories));
-        let others = others.filter(|item| stored.get(&item.id()) != Some(item));
+        let of_host = self.host.items();
+        let host_ids: Vec<ItemId> = of_host.iter().map(Item::id).collect();
+        let others = networks.chain(of_host).filter(|item| stored.get(&item.id()) != Some(item));
         let exists = |id: &&ItemId| match id {
             ItemId::Member(member) => self.entries.contains_key(member),
             ItemId::Network(network) => self.created.contains_key(network),
-            ItemId::RemovedHosts => !self.removed_hosts.is_empty(),
-            ItemId::Draining => self.draining,
-            ItemId::Invitations => !self.invitations.is_empty(),
-            ItemId::FormerAddresses => !self.former_addresses.is_empty(),
-            ItemId::Inventories => !self.inventories.is_empty(),
+            id => host_ids.contains(id),
         };
         (members.chain(others).collect(), stored.keys().filter(|id| !exists(id)).cloned().collect())
     }
@@ -472,13 +420,13 @@ mod tests {
     #[test]
     fn removed_hosts_are_stored_until_the_last_one_is_dropped() {
         let mut journal = Journal::default();
-        journal.remove_host("dead".into(), 7);
+        journal.host.removed_hosts.insert("dead".into(), 7);
         let (changed, removed) = journal.diff(&BTreeMap::new());
         let item = Item::RemovedHosts(BTreeMap::from([("dead".to_owned(), 7)]));
         assert_eq!((changed, removed), (vec![item.clone()], vec![]));
         let stored = BTreeMap::from([(item.id(), item)]);
         assert_eq!(journal.diff(&stored), (vec![], vec![]));
-        journal.drop_removed_host("dead");
+        journal.host.removed_hosts.remove("dead");
         assert_eq!(journal.diff(&stored), (vec![], vec![ItemId::RemovedHosts]));
     }
 }

@@ -166,7 +166,7 @@ impl Driver {
             .address()
             .ok_or_else(|| Error::invalid(format!("container {} has no address", endpoint.name)))?;
         let listed = self.engine.listed(&endpoint.name).await?;
-        let known = self.api.state.borrow().journal.inventories.image_labels(&listed.image).cloned();
+        let known = self.api.state.borrow().journal.host.inventories.image_labels(&listed.image).cloned();
         let of_image = self.engine.image_labels(&listed.image, &listed.labels, known).await?;
         let labels = labels::own(&listed.labels, of_image.as_ref());
         Ok((id, address, labels::naming(&endpoint.name, &labels)?))
