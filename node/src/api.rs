@@ -54,7 +54,7 @@ pub use v1::traffic::{MemberTraffic, TrafficCounters};
 use crate::agent::AgentState;
 use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::store::DirStore;
+use crate::store::{DirStore, gone};
 use connections::{Limit, limit_puts};
 use problem::{method_not_allowed, path_not_found};
 use public::{own_names, require_own_name};
@@ -140,12 +140,7 @@ pub(crate) fn adopt(socket: std::os::unix::net::UnixListener) -> anyhow::Result<
 /// A listener at `path` that only root can connect to. Replaces the socket of an agent that was killed.
 pub(crate) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
     // Removing the socket is safe: the run directory is locked, so no other agent is using it.
-    match std::fs::remove_file(path) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            return Err(e).with_context(|| format!("cannot replace {}", path.display()));
-        }
-        _ => {}
-    }
+    gone(std::fs::remove_file(path)).with_context(|| format!("cannot replace {}", path.display()))?;
     let listener =
         UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o600);

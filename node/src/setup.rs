@@ -15,17 +15,7 @@ pub(crate) mod routes;
 pub(crate) mod runtimes;
 pub(crate) mod systemd;
 
-use std::io;
-
 #[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]
 pub(crate) fn pause(duration: std::time::Duration) {
     std::thread::sleep(duration);
-}
-
-/// Treats a missing file as removed.
-pub(crate) fn gone(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
 }

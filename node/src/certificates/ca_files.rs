@@ -1,8 +1,6 @@
 //! Reads and writes CA certificates, host certificates and their keys as PEM files.
 
-use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,7 +12,7 @@ use gossip::trust::key::SigningKey;
 
 use crate::certificates;
 use crate::error::Error;
-use crate::store::write_whole;
+use crate::store::{self, write_whole};
 
 /// How long the CA certificate of a region is valid: ten years.
 pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -44,8 +42,8 @@ pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
 /// # Errors
 /// It cannot be created.
 pub fn create_directory(dir: &Path) -> Result<(), Error> {
-    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.map_err(|error| Error::failed(format!("cannot create {}: {error}", dir.display())))
+    store::create_directory(dir)
+        .map_err(|error| Error::failed(format!("cannot create {}: {error}", dir.display())))
 }
 
 /// Reads the region's name from the CA certificate at the path `ca`.
@@ -130,6 +128,7 @@ fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result<(), Error>
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
+    use std::fs;
     use std::io::Read as _;
     use std::os::unix::fs::PermissionsExt as _;
 

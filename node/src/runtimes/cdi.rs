@@ -73,10 +73,7 @@ fn networks(view: &View) -> BTreeSet<Device> {
 /// Writes the CDI file. Removes it if there are no networks, because a CDI file must list at least one device.
 fn write(file: &Path, hook: &Hook, networks: &BTreeSet<Device>) -> io::Result<()> {
     if networks.is_empty() {
-        return match std::fs::remove_file(file) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        };
+        return store::gone(std::fs::remove_file(file));
     }
     store::write_public(file, spec(hook, networks).to_string().as_bytes())
 }

@@ -1,14 +1,13 @@
 //! Changes to the configuration file. An operator's own edits are preserved.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use toml_edit::{DocumentMut, Item, Value, table};
 
 use crate::config::{Config, FindAddress, not_toml};
 use crate::error::{Error, ErrorKind};
-use crate::store::write_whole;
+use crate::store::{if_found, write_whole};
 
 /// The comment after each value that `warren up` has set, so that `warren down` removes only those values.
 const MARK: &str = " # set by `warren up`";
@@ -27,11 +26,8 @@ impl ConfigDocument {
     /// # Errors
     /// It cannot be read, or is not TOML.
     pub fn read(path: &Path) -> Result<ConfigDocument, Error> {
-        let saved = match gossip::text_file::open(path) {
-            Ok(text) => Some(text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(Error::failed(format!("cannot read {}: {error}", path.display()))),
-        };
+        let saved = if_found(gossip::text_file::open(path))
+            .map_err(|error| Error::failed(format!("cannot read {}: {error}", path.display())))?;
         let text = saved.as_deref().unwrap_or_default();
         let document =
             text.parse::<DocumentMut>().map_err(|e| not_toml(path, text, e.message(), e.span()))?;

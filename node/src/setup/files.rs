@@ -2,11 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::gone;
-use crate::store::write_whole;
+use crate::store::{create_directory, gone, write_whole};
 
 /// A list of paths, one per line.
 pub struct InstalledFiles {
@@ -62,9 +61,7 @@ impl InstalledFiles {
     fn claim(&self, path: &Path) -> io::Result<()> {
         if !self.is_own(path) {
             // A host with an operator's certificates has no state directory before the agent's first start.
-            if let Some(state_dir) = self.list.parent() {
-                fs::DirBuilder::new().recursive(true).mode(0o700).create(state_dir)?;
-            }
+            self.list.parent().map_or(Ok(()), create_directory)?;
             let mut list = File::options().append(true).create(true).open(&self.list)?;
             writeln!(list, "{}", path.display())?;
             list.sync_all()?;

@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use super::choices::{Choices, has_operators_certificate};
 use super::config_document::ConfigDocument;
-use super::gone;
 use super::membership::Membership;
 use super::progress::Progress;
 use super::routes;
@@ -20,7 +19,7 @@ use crate::certificates::ca_files;
 use crate::client::block_on;
 use crate::config::{Config, DEFAULT_VXLAN_PORT};
 use crate::error::Error;
-use crate::store::forget_region;
+use crate::store::{forget_region, gone};
 
 /// Reads a token, from standard input if the text is `-`.
 ///

@@ -9,14 +9,13 @@ use netplumb::plan::Prune;
 use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 
-use super::gone;
 use crate::certificates::{CA_KEY, NEXT_CA_KEY};
 use crate::config::{Config, DEFAULT_STATE_DIR, Tls};
 use crate::daemon::engine;
 use crate::daemon::log::LogArgs;
 use crate::error::Error;
 use crate::host::projection;
-use crate::store::{self, DirStore, Store as _};
+use crate::store::{self, DirStore, Store as _, gone};
 
 /// Removes everything the agent created on this host.
 ///

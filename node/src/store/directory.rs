@@ -15,7 +15,7 @@ use gossip::{KnownHost, View};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::file::{Durability, create_directory, remove, replace};
+use super::file::{Durability, create_directory, if_found, remove, replace};
 use super::{DockerNetwork, Store, StoredState};
 use crate::host::Event;
 use crate::host::model::{HostItems, Item, ItemId};
@@ -103,12 +103,12 @@ impl DirStore {
 
     fn read_numbers(&self, name: &str, damaged: &mut Vec<PathBuf>) -> io::Result<Vec<u64>> {
         let path = self.dir.join(name);
-        let text = match fs::read(&path) {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(e),
-        };
-        match text.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>() {
+        let Some(bytes) = if_found(fs::read(&path))? else { return Ok(Vec::new()) };
+        match String::from_utf8_lossy(&bytes)
+            .split_whitespace()
+            .map(str::parse)
+            .collect::<Result<Vec<u64>, _>>()
+        {
             Ok(numbers) => Ok(numbers),
             Err(_) => set_aside(&path, damaged).map(|()| Vec::new()),
         }
@@ -135,12 +135,8 @@ pub fn lock_directory(dir: &Path, setting: &str) -> io::Result<File> {
 /// # Errors
 /// The file cannot be read. `InvalidData` if it is damaged.
 pub fn known_hosts(dir: &Path) -> io::Result<Vec<KnownHost>> {
-    match fs::read(dir.join(VIEW)) {
-        Ok(bytes) => serde_json::from_slice(&bytes)
-            .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.to_string())),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(e) => Err(e),
-    }
+    let Some(bytes) = if_found(fs::read(dir.join(VIEW)))? else { return Ok(Vec::new()) };
+    serde_json::from_slice(&bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.to_string()))
 }
 
 /// The address that the region's first host has moved to, if it has.
@@ -184,11 +180,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
 
 /// Reads a JSON file. None if it is missing or damaged.
 fn read_json<T: DeserializeOwned>(path: &Path, damaged: &mut Vec<PathBuf>) -> io::Result<Option<T>> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e),
-    };
+    let Some(bytes) = if_found(fs::read(path))? else { return Ok(None) };
     match serde_json::from_slice(&bytes) {
         Ok(value) => Ok(Some(value)),
         Err(_) => set_aside(path, damaged).map(|()| None),
@@ -211,10 +203,7 @@ fn set_aside(path: &Path, damaged: &mut Vec<PathBuf>) -> io::Result<()> {
 
 /// The files in a directory, sorted. Empty if it is missing.
 fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(directory) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let Some(entries) = if_found(fs::read_dir(directory))? else { return Ok(Vec::new()) };
     let mut files: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
     files.sort();
     Ok(files)
@@ -300,17 +289,9 @@ impl Store for DirStore {
     }
 
     fn docker_network(&self, id: &str) -> io::Result<Option<DockerNetwork>> {
-        match fs::read_to_string(self.docker_path(id)?) {
-            Ok(text) => {
-                let (network, prefix) = text.trim().split_once('\n').unwrap_or((text.trim(), ""));
-                Ok(network
-                    .parse()
-                    .ok()
-                    .map(|network| DockerNetwork { network, ifname_prefix: prefix.parse().ok() }))
-            }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(e),
-        }
+        let Some(text) = if_found(fs::read_to_string(self.docker_path(id)?))? else { return Ok(None) };
+        let (network, prefix) = text.trim().split_once('\n').unwrap_or((text.trim(), ""));
+        Ok(network.parse().ok().map(|network| DockerNetwork { network, ifname_prefix: prefix.parse().ok() }))
     }
 
     async fn remove_docker_network(&self, id: &str) -> io::Result<()> {

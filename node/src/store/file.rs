@@ -55,7 +55,7 @@ pub(super) enum Durability {
 const IN_PLACE_BYTES_MAX: usize = 4096;
 
 /// Creates a directory that only its owner can read, unless it exists.
-pub(super) fn create_directory(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
@@ -108,10 +108,19 @@ fn write_in_place(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Removes a file. A missing file is not an error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            Err(io::Error::new(e.kind(), format!("cannot remove {}: {e}", path.display())))
-        }
-        _ => Ok(()),
+    gone(fs::remove_file(path))
+        .map_err(|e| io::Error::new(e.kind(), format!("cannot remove {}: {e}", path.display())))
+}
+
+/// Treats a missing file as removed.
+pub(crate) fn gone(removed: io::Result<()>) -> io::Result<()> {
+    if_found(removed).map(drop)
+}
+
+/// Turns the error for a missing file into `None`.
+pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }

@@ -13,7 +13,7 @@ use super::HOST_DAYS;
 use crate::certificates::ca_files;
 use crate::cli::output::Output;
 use crate::error::Error;
-use crate::setup::gone;
+use crate::store::gone;
 
 /// The subdirectory that keeps the old files.
 const OLD: &str = "0.1.0";
