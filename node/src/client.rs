@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
     use crate::host::projection::fixtures;
-    use crate::members::attach::{Netns, web};
+    use crate::members::attach::Netns;
 
     #[tokio::test]
     async fn an_attach_leaves_out_the_fields_that_an_older_agent_rejects() {
@@ -196,7 +196,8 @@ mod tests {
             stable_name: Some("db".into()),
             aliases: vec!["db".parse().unwrap()],
             warnings: vec!["ignored".into()],
-            ..AttachOptions::new(gossip::id::AppId::random(), web(), Netns::Path("/run/netns/db".into()))
+            app: Some(gossip::id::AppId::random().into()),
+            ..AttachOptions::new(Netns::Path("/run/netns/db".into()))
         };
         let attach = move || Client::new(socket).attach(&fixtures::pn().into(), "db", &options);
         assert_eq!(tokio::task::spawn_blocking(attach).await.unwrap().unwrap_err().message, "understood");

@@ -10,7 +10,7 @@ use netplumb::MemoryKernel;
 use super::{Agent, Environment, start};
 use crate::config::Config;
 use crate::dns::NoDnsSockets;
-use crate::members::attach::{AttachOptions, AttachRequest, Netns, web};
+use crate::members::attach::{AttachOptions, AttachRequest, Netns};
 use crate::store::Store;
 
 /// The gossip address of the agent with this number. All agents use agent 1 as their seed.
@@ -58,7 +58,8 @@ pub(crate) async fn agent_with<S: Store + Clone>(
 /// Starts a container and returns a request to attach it.
 pub(crate) fn call(kernel: &MemoryKernel, network: NetworkId, container: &str) -> AttachRequest {
     let netns = kernel.start_container(format!("/run/netns/{container}"), None);
-    let options = AttachOptions::new(AppId::random(), web(), Netns::Path(netns.path));
+    let options =
+        AttachOptions { app: Some(AppId::random().into()), ..AttachOptions::new(Netns::Path(netns.path)) };
     AttachRequest { network: network.into(), container: container.into(), options }
 }
 

@@ -94,10 +94,10 @@ pub struct AttachOptions {
 
 impl AttachOptions {
     /// Options for a container in this network namespace, with defaults for everything else.
-    pub fn new(app: AppId, process: ProcessType, netns: Netns) -> AttachOptions {
+    pub fn new(netns: Netns) -> AttachOptions {
         AttachOptions {
-            app: Some(app.into()),
-            process,
+            app: None,
+            process: web(),
             ordinal: None,
             ifname: None,
             address: None,

@@ -213,16 +213,9 @@ impl Invocation {
             process: options.process,
             ordinal: options.ordinal.or(options.index),
             ifname: alone.or_else(|| self.config.ifname.clone()),
-            address: None,
-            ports: Vec::new(),
-            forward: None,
-            netns: Netns::Path(self.variable("CNI_NETNS")?.into()),
-            resolv_conf: None,
-            wait_ms: None,
-            container_id: None,
             stable_name: names::stable(&self.arguments()),
-            aliases: Vec::new(),
             warnings: self.ignored(),
+            ..AttachOptions::new(Netns::Path(self.variable("CNI_NETNS")?.into()))
         };
         let (client, network, name) = (self.client(), self.network()?, self.attachment()?);
         let attached = match client.attach(&network, &name, &request) {

@@ -105,17 +105,12 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         app: Some(own.app(name.as_deref())?),
         process: own.get("type")?.unwrap_or_else(crate::members::attach::web),
         ordinal: own.get("ordinal")?,
-        ifname: None,
-        address: None,
-        ports: Vec::new(),
-        forward: None,
-        netns: Netns::Pid { id: state.pid, inode: None },
         resolv_conf: state.resolv_conf(),
         container_id: Some(state.id.clone()),
         aliases: name.iter().filter_map(|name| name.to_ascii_lowercase().parse().ok()).collect(),
         warnings: own.ignored(name.as_deref().unwrap_or(&state.id)),
         stable_name: name,
-        wait_ms: None,
+        ..AttachOptions::new(Netns::Pid { id: state.pid, inode: None })
     };
     client.attach(&network, &state.unique_name(), &request)?;
     Ok(ExitCode::SUCCESS)

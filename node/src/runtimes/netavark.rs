@@ -114,15 +114,11 @@ fn setup(client: &Client, netns: &str, mut exec: SetupRequest) -> Result<Value, 
         ordinal,
         ifname: Some(exec.network_options.interface_name.clone()),
         address: exec.address(),
-        ports: Vec::new(),
-        forward: None,
-        netns: Netns::Path(netns.into()),
         resolv_conf: podman::resolv_conf(&exec.container_id),
-        wait_ms: None,
         container_id: Some(exec.container_id.clone()).filter(|id| !id.is_empty()),
-        stable_name: None,
         aliases: dns_aliases(&exec),
         warnings: exec.ignored().into_iter().chain(ignored_dns(&exec)).collect(),
+        ..AttachOptions::new(Netns::Path(netns.into()))
     };
     let attached = client.attach(&network, &exec.container_name, &request)?;
     let is_relevant = |text: &&String| !(text.ends_with(NEEDS_BRIDGE) && has_default_route(netns));

@@ -354,7 +354,8 @@ impl Host {
             Choice::Ordinal(ordinal) => (Some(ordinal), None),
             Choice::Address(last) => (None, Some(Ipv4Addr::new(10, 240, 0, last))),
         };
-        let options = AttachOptions { ordinal, address, ..AttachOptions::new(app, process, netns) };
+        let options =
+            AttachOptions { app: Some(app.into()), process, ordinal, address, ..AttachOptions::new(netns) };
         (AttachRequest { network: network.into(), container, options }, path)
     }
 }

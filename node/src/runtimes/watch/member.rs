@@ -74,17 +74,10 @@ pub(super) fn request(
         app: Some(spec.app),
         process: spec.process,
         ordinal: spec.ordinal.filter(|_| spec.ordinal_required),
-        ifname: None,
-        address: None,
         ports: spec.ports,
-        forward: None,
-        netns: Netns::Pid { id: container.state.pid, inode: None },
         resolv_conf: container.resolv_conf_path.clone(),
-        wait_ms: None,
         container_id: Some(container.id.clone()),
-        stable_name: None,
-        aliases: Vec::new(),
-        warnings: Vec::new(),
+        ..AttachOptions::new(Netns::Pid { id: container.state.pid, inode: None })
     };
     Ok(Some(AttachRequest { network, container: name.to_owned(), options: request }))
 }

@@ -227,7 +227,7 @@ fn join(hosts: &Hosts) -> (Members, String) {
 fn attach(hosts: &Hosts, host: &SimulatedHost, container: &str, network: &str, process: &str) -> Member {
     let netns = host.kernel.start_container(format!("/run/netns/{container}"), None);
     let (app, process) = (AP.parse().expect("an app id"), process.parse().expect("a process type"));
-    let options = AttachOptions::new(app, process, Netns::Path(netns.path));
+    let options = AttachOptions { app: Some(app), process, ..AttachOptions::new(Netns::Path(netns.path)) };
     let call = AttachRequest {
         network: network.parse().expect("a network id"),
         container: container.into(),
