@@ -55,8 +55,7 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
     }
     let worst = findings.iter().map(|finding| finding.state).max().unwrap_or(Health::Ok);
     out.rows(&findings, &["CHECK", "STATE", "DETAIL"], |finding| {
-        let state = finding.state.as_str().to_owned();
-        vec![finding.check.clone(), state, finding.detail.clone()]
+        vec![finding.check.clone(), finding.state.to_string(), finding.detail.clone()]
     });
     if out.is_for_people() {
         hints(&findings).into_iter().for_each(|line| out.line(&line));

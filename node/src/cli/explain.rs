@@ -23,8 +23,8 @@ pub struct ExplainArgs {
 pub fn run(client: &Client, args: &ExplainArgs, out: &Output) -> Result<ExitCode, Error> {
     let (from, to) = (segment(&args.from), segment(&args.to));
     let explanation: Explanation = client.get(&format!("/v1/explain?from={from}&to={to}"))?;
-    let name = explanation.failed_step.map_or("ok", |kind| kind.as_str());
-    out.one(&explanation, name, || text(&explanation));
+    let name = explanation.failed_step.map_or("ok".to_owned(), |kind| kind.to_string());
+    out.one(&explanation, &name, || text(&explanation));
     Ok(if explanation.ok { ExitCode::SUCCESS } else { ExitCode::from(7) })
 }
 
@@ -37,9 +37,9 @@ fn text(explanation: &Explanation) -> Vec<Line> {
     let mut lines: Vec<Line> = ends.into_iter().chain([String::new()]).map(Line::from).collect();
     let mut last = None;
     for (i, step) in steps.iter().enumerate() {
-        let name = if last == Some(step.step) { "" } else { step.step.as_str() };
+        let name = if last == Some(step.step) { String::new() } else { step.step.to_string() };
         last = Some(step.step);
-        lines.push(line(name, step, width));
+        lines.push(line(&name, step, width));
         if let (Some(hint), true) = (&step.hint, first == Some(i)) {
             lines.push(format!("{:>19}{hint}", "→ ").into());
         }
@@ -47,7 +47,7 @@ fn text(explanation: &Explanation) -> Vec<Line> {
     lines.push(String::new().into());
     let sum = match failed_step {
         None => "all steps are ok".to_owned(),
-        Some(kind) => format!("failed at {}: fix this first; it may explain later failures", kind.as_str()),
+        Some(kind) => format!("failed at {kind}: fix this first; it may explain later failures"),
     };
     lines.push(sum.into());
     lines

@@ -7,6 +7,7 @@ mod steps;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use gossip::View;
@@ -227,24 +228,10 @@ pub enum StepKind {
     Ping,
 }
 
-impl StepKind {
-    /// Its name, as in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            StepKind::Dns => "dns",
-            StepKind::Record => "record",
-            StepKind::Claim => "claim",
-            StepKind::Agent => "agent",
-            StepKind::Interface => "interface",
-            StepKind::Peer => "peer",
-            StepKind::Fabric => "fabric",
-            StepKind::Fdb => "fdb",
-            StepKind::Neighbour => "neighbour",
-            StepKind::Underlay => "underlay",
-            StepKind::Mtu => "mtu",
-            StepKind::Handshake => "handshake",
-            StepKind::Ping => "ping",
-        }
+/// The name in JSON.
+impl fmt::Display for StepKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 

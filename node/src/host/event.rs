@@ -1,5 +1,7 @@
 //! Events: changes on this host that matter to an operator.
 
+use std::fmt;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use time::format_description::well_known::Rfc3339;
@@ -80,38 +82,10 @@ pub enum EventKind {
     TunnelUp,
 }
 
-impl EventKind {
-    /// The kind as it is written in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            EventKind::Joined => "joined",
-            EventKind::AddressChanged => "address-changed",
-            EventKind::OrdinalChanged => "ordinal-changed",
-            EventKind::VniChanged => "vni-changed",
-            EventKind::SubnetChanged => "subnet-changed",
-            EventKind::ForwardingChanged => "forwarding-changed",
-            EventKind::RequestsChanged => "requests-changed",
-            EventKind::Draining => "draining",
-            EventKind::HostRemoved => "host-removed",
-            EventKind::HostAdmitted => "host-admitted",
-            EventKind::HostRevoked => "host-revoked",
-            EventKind::OrdinalLost => "ordinal-lost",
-            EventKind::OrdinalRestored => "ordinal-restored",
-            EventKind::AddressLost => "address-lost",
-            EventKind::MemberRecovered => "member-recovered",
-            EventKind::StateDamaged => "state-damaged",
-            EventKind::KeyRotated => "key-rotated",
-            EventKind::CutOff => "cut-off",
-            EventKind::Reconnected => "reconnected",
-            EventKind::DuplicateHost => "duplicate-host",
-            EventKind::ForgedRecords => "forged-records",
-            EventKind::ClaimRejected => "claim-rejected",
-            EventKind::HostChanged => "host-changed",
-            EventKind::HostDead => "host-dead",
-            EventKind::HostAlive => "host-alive",
-            EventKind::TunnelDown => "tunnel-down",
-            EventKind::TunnelUp => "tunnel-up",
-        }
+/// The name in JSON.
+impl fmt::Display for EventKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 
@@ -127,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_str_is_the_name_in_json() {
+    fn a_kind_is_shown_by_its_name_in_json() {
         for kind in [
             EventKind::Joined,
             EventKind::AddressChanged,
@@ -155,7 +129,7 @@ mod tests {
             EventKind::TunnelDown,
             EventKind::TunnelUp,
         ] {
-            assert_eq!(serde_json::to_value(kind).unwrap(), kind.as_str());
+            assert_eq!(serde_json::to_value(kind).unwrap(), kind.to_string());
         }
     }
 }

@@ -9,7 +9,7 @@ pub(super) fn render(edge: &Edge, Explanation { from, to, steps, .. }: &Explanat
     let first = |state| steps.iter().find(|step| step.state == state);
     let (tone, verdict, next) = match (first(StepState::Failed), first(StepState::Unknown), fault(edge)) {
         (Some(Step { step, detail, hint, .. }), ..) => {
-            (Tone::Bad, format!("The path fails at {}: {detail}.", step.as_str()), hint.clone())
+            (Tone::Bad, format!("The path fails at {step}: {detail}."), hint.clone())
         }
         (_, Some(_), fault) => {
             (Tone::Warn, "Some steps could not be checked.".to_owned(), fault.map(|(_, next)| next))
@@ -35,5 +35,5 @@ fn row(step: &Step) -> String {
         StepState::Unknown => Tone::Warn.badge("unknown"),
     };
     let host = step.host.as_ref().map(escape).unwrap_or_default();
-    format!("<tr><th scope=row>{}<td>{state}<td>{host}<td>{}", step.step.as_str(), prose(&step.detail))
+    format!("<tr><th scope=row>{}<td>{state}<td>{host}<td>{}", step.step, prose(&step.detail))
 }

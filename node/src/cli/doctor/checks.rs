@@ -1,5 +1,6 @@
 //! Turns facts about a host into findings. Pure.
 
+use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -52,15 +53,10 @@ pub enum Health {
     Failed,
 }
 
-impl Health {
-    /// Its name, as in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Health::Ok => "ok",
-            Health::Unknown => "unknown",
-            Health::Warning => "warning",
-            Health::Failed => "failed",
-        }
+/// The name in JSON.
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 
