@@ -23,7 +23,6 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -157,11 +156,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
         let detail = "Docker sent an empty request, as it does after the agent was unavailable";
         return Err(Error::invalid(detail).hint("try again"));
     }
-    let malformed = |error| {
-        let detail = format!("invalid plugin request: {error}");
-        Error::invalid(detail)
-    };
-    serde_json::from_slice(body).map_err(malformed)
+    serde_json::from_slice(body).map_err(|error| Error::invalid(format!("invalid plugin request: {error}")))
 }
 
 async fn with<T: DeserializeOwned, A: Future<Output = Result<Value, Error>>>(
@@ -169,10 +164,6 @@ async fn with<T: DeserializeOwned, A: Future<Output = Result<Value, Error>>>(
     work: impl FnOnce(T) -> A,
 ) -> Result<Value, Error> {
     work(read(body)?).await
-}
-
-fn value(answer: impl Serialize) -> Result<Value, Error> {
-    serde_json::to_value(answer).map_err(|e| Error::failed(e.to_string()))
 }
 
 /// Runs `work` in its own task, so that it finishes even if Docker disconnects.

@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::engine::{self, Network};
-use super::wire::{self, CONNECTED, InterfaceName, JoinResponse, StaticRoute};
-use super::{Driver, ipam, labels, options, value};
+use super::{Driver, ipam, labels, options, wire};
 use crate::error::{Error, ErrorKind};
 use crate::members::attach::{EndpointBinding, MemberSpec};
 use crate::store::{DockerNetwork, Store as _};
@@ -89,10 +88,10 @@ impl Driver {
         let started = Instant::now();
         let joined = self.bound(asked).await;
         self.api.metrics.attached("docker", started.elapsed(), joined.is_ok());
-        value(joined?)
+        joined
     }
 
-    async fn bound(&self, asked: wire::JoinRequest) -> Result<JoinResponse, Error> {
+    async fn bound(&self, asked: wire::JoinRequest) -> Result<Value, Error> {
         let created = self.created.borrow().get(&asked.endpoint).cloned();
         self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
         let written = self.api.agent.store.docker_network(&asked.network).ok().flatten();
@@ -100,24 +99,18 @@ impl Driver {
         let binding =
             self.binding(&asked, written.as_ref().map(|written| written.network.clone()), address).await?;
         let prefix = created.and_then(|created| created.ifname_prefix).or_else(|| written?.ifname_prefix);
-        let context = self.api.agent.members.clone();
-        let bind = {
-            let context = context.clone();
-            async move { context.bind_endpoint(binding).await }
-        };
-        let (entry, _) = super::detached(bind).await?;
-        let prefix = prefix.as_ref().map_or(entry.claim.ifname_prefix(), IfnamePrefix::as_str).to_owned();
-        let joined = JoinResponse {
-            interface: InterfaceName { source: entry.ifname.clone(), prefix },
-            routes: vec![StaticRoute {
-                destination: entry.claim.subnet.to_string(),
-                kind: CONNECTED,
-                next_hop: "",
-            }],
-            no_gateway: false,
-        };
+        let members = self.api.agent.members.clone();
+        let (entry, _) = super::detached(async move { members.bind_endpoint(binding).await }).await?;
+        let prefix = prefix.as_ref().map_or(entry.claim.ifname_prefix(), IfnamePrefix::as_str);
+        let joined = json!({
+            // The interface's name on the host, and the prefix of its name in the container.
+            "InterfaceName": { "SrcName": entry.ifname, "DstPrefix": prefix },
+            "StaticRoutes": [{ "Destination": entry.claim.subnet, "RouteType": wire::CONNECTED, "NextHop": "" }],
+            // True would tell Docker not to connect the container to `docker_gwbridge`.
+            "DisableGatewayService": false,
+        });
         // Docker moves the interface after this response, and before the container's first process starts.
-        tokio::spawn(context.follow_sandbox(entry));
+        tokio::spawn(self.api.agent.members.clone().follow_sandbox(entry));
         Ok(joined)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
 /// NetworkDriver.CreateNetwork.
@@ -76,38 +76,6 @@ pub(super) struct JoinRequest {
 pub(super) struct Leave {
     #[serde(rename = "EndpointID")]
     pub(super) endpoint: String,
-}
-
-/// The response to `NetworkDriver.Join`.
-#[derive(Debug, Serialize)]
-pub(super) struct JoinResponse {
-    #[serde(rename = "InterfaceName")]
-    pub(super) interface: InterfaceName,
-    #[serde(rename = "StaticRoutes")]
-    pub(super) routes: Vec<StaticRoute>,
-    /// Tells Docker not to connect the container to `docker_gwbridge`.
-    #[serde(rename = "DisableGatewayService")]
-    pub(super) no_gateway: bool,
-}
-
-/// The interface's name on the host, and the prefix of its name in the container.
-#[derive(Debug, Serialize)]
-pub(super) struct InterfaceName {
-    #[serde(rename = "SrcName")]
-    pub(super) source: String,
-    #[serde(rename = "DstPrefix")]
-    pub(super) prefix: String,
-}
-
-/// A route in the container.
-#[derive(Debug, Serialize)]
-pub(super) struct StaticRoute {
-    #[serde(rename = "Destination")]
-    pub(super) destination: String,
-    #[serde(rename = "RouteType")]
-    pub(super) kind: u8,
-    #[serde(rename = "NextHop")]
-    pub(super) next_hop: &'static str,
 }
 
 /// A directly connected route, without a next hop (libnetwork's types.CONNECTED).
