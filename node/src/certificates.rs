@@ -246,12 +246,9 @@ impl Certificates {
     /// Reads the files again, and switches to the new certificate if there is one. If there is a problem, returns a
     /// message that describes it and says how to fix it.
     pub fn check(&self) -> Option<String> {
-        let (text, hint) = match self.read_again() {
-            Ok(()) => return None,
-            Err(Error { message, hint, .. }) => (message, hint),
-        };
+        let Error { message, hint, .. } = self.read_again().err()?;
         let hint = hint.map(|hint| format!(": {hint}")).unwrap_or_default();
-        Some(text + &hint)
+        Some(message + &hint)
     }
 
     fn read_again(&self) -> Result<(), Error> {

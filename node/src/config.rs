@@ -165,6 +165,15 @@ impl Underlay {
         SocketAddr::new(self.public.unwrap_or(self.address), self.vxlan_port)
     }
 
+    /// The MTU to use with the interface that has `address`.
+    ///
+    /// # Errors
+    /// No interface has it.
+    pub fn mtu_at(&self, address: IpAddr) -> Result<u32, Error> {
+        let mtu = netplumb::netlink::underlay_mtu(address).map_err(|error| self.explain(&error))?;
+        Ok(self.mtu.map_or(mtu, |limit| limit.min(mtu)))
+    }
+
     /// Adds a hint to an error about the address.
     pub fn explain(&self, error: &netplumb::Error) -> Error {
         let key = self.address_key.unwrap_or("underlay.address");

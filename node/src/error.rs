@@ -150,6 +150,11 @@ impl Error {
         Error::new(ErrorKind::Failed, message)
     }
 
+    /// The message and the hint, for callers that can show only one text.
+    pub fn one_line(&self) -> String {
+        self.hint.as_ref().map_or_else(|| self.message.clone(), |hint| format!("{}; {hint}", self.message))
+    }
+
     /// Adds a hint that says what to do next.
     pub fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(printable(&quotable(&hint.into())).into_owned());

@@ -52,7 +52,7 @@ pub struct Members<K> {
     unguarded: bool,
     pending: PendingAttaches,
     builds: BuildQueue,
-    recovery: Arc<Recovery<K>>,
+    pub(crate) recovery: Arc<Recovery<K>>,
 }
 
 impl<K: Kernel> Members<K> {
@@ -79,10 +79,6 @@ impl<K: Kernel> Members<K> {
         members
     }
 
-    pub(crate) fn recovery(&self) -> Arc<Recovery<K>> {
-        self.recovery.clone()
-    }
-
     /// Cancels the attaches of a container that are in progress, and waits until they have ended.
     pub async fn cancel_attaches(&self, network: NetworkId, container: &str) {
         self.pending.cancel(network, container).await;
@@ -106,11 +102,6 @@ impl<K: Kernel> Members<K> {
         let Some(last) = revisions.into_iter().max() else { return Ok(()) };
         let status = self.handle.wait_for_kernel(last, Instant::now() + DETACH_ALL_TIMEOUT).await?;
         members.iter().find_map(|member| status.failed.get(member)).map_or(Ok(()), |error| Err(error.clone()))
-    }
-
-    /// Removes a member without waiting for the disk.
-    pub async fn remove_member(self: Arc<Self>, member: MemberId) -> Result<(), Error> {
-        self.release(member).await.map(|_| ())
     }
 
     /// Detaches a member that is missing from the journal. If the journal was lost, and the region has not yet reported
@@ -146,9 +137,9 @@ impl<K: Kernel> Members<K> {
         Ok(revision)
     }
 
-    /// Publishes a member's release. Its address then cools down before it is reused. Returns the revision of the desired
-    /// kernel state that omits the member.
-    async fn release(&self, member: MemberId) -> Result<u64, Error> {
+    /// Publishes a member's release, without waiting for the disk. Its address then cools down before it is reused. Returns
+    /// the revision of the desired kernel state that omits the member.
+    pub(crate) async fn release(&self, member: MemberId) -> Result<u64, Error> {
         let recovery = self.recovery.clone();
         let release = move |local: &mut HostState| {
             recovery.exclude(local, &member);

@@ -7,7 +7,7 @@ pub(crate) mod reference;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use gossip::Identity;
@@ -27,7 +27,7 @@ type Labels = Vec<(String, String)>;
 
 /// Records metrics.
 pub struct Metrics {
-    registry: Mutex<Registry>,
+    registry: Registry,
     reconcile_ops: Family<Labels, Counter>,
     reconcile_duration: Histogram,
     audit_duration: Histogram,
@@ -50,8 +50,7 @@ impl Default for Metrics {
         fn seconds() -> Histogram {
             Histogram::new(exponential_buckets(0.001, 2.0, 15))
         }
-        let mut registry = Registry::with_prefix("warren");
-        let metrics = Metrics {
+        let mut metrics = Metrics {
             reconcile_ops: Family::default(),
             reconcile_duration: seconds(),
             audit_duration: seconds(),
@@ -66,9 +65,9 @@ impl Default for Metrics {
             gossip: OnceLock::new(),
             resolver: OnceLock::new(),
             engine: OnceLock::new(),
-            registry: Mutex::new(Registry::default()),
+            registry: Registry::with_prefix("warren"),
         };
-        let r = &mut registry;
+        let r = &mut metrics.registry;
         register(r, "reconcile_ops_total", metrics.reconcile_ops.clone());
         register(r, "reconcile_duration_seconds", metrics.reconcile_duration.clone());
         register(r, "audit_duration_seconds", metrics.audit_duration.clone());
@@ -79,7 +78,6 @@ impl Default for Metrics {
         register(r, "key_rotations_total", metrics.key_rotations.clone());
         register(r, "journal_unsaved_changes", metrics.unsaved_changes.clone());
         register(r, "convergence_duration_seconds", metrics.convergence.clone());
-        *metrics.registry.lock().unwrap_or_else(PoisonError::into_inner) = registry;
         metrics
     }
 }
@@ -207,7 +205,7 @@ impl Metrics {
         let mut sampled = Registry::with_prefix("warren");
         sampled.register_collector(Box::new(samples));
         text::encode_registry(&mut out, &sampled)?;
-        text::encode_registry(&mut out, &self.registry.lock().unwrap_or_else(PoisonError::into_inner))?;
+        text::encode_registry(&mut out, &self.registry)?;
         let mut out = crate::text::deprecated::add_metrics(&out);
         text::encode_eof(&mut out)?;
         Ok(out)

@@ -109,7 +109,7 @@ impl Drop for RunningLoop {
     fn drop(&mut self) {
         self.task.abort();
         self.events.abort();
-        self.gossip.replace(None);
+        self.gossip.send_replace(None);
     }
 }
 
@@ -155,7 +155,7 @@ impl EventLoop {
 
     async fn update(&mut self) {
         let changed = self.local.update();
-        let (local, gossip) = (&self.local, self.gossip.get());
+        let (local, gossip) = (&self.local, self.gossip.borrow().clone());
         self.journal.write(&local.journal);
         if let Some(gossip) = &gossip {
             self.publisher.publish(gossip, local).await;

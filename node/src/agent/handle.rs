@@ -1,7 +1,7 @@
 //! What a feature can do: read snapshots, submit changes, wait until they reach the kernel and the disk, and ask other
 //! hosts.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::Gossip;
@@ -32,18 +32,7 @@ pub(super) struct Revisions {
 }
 
 /// This host's membership of the region, while it has one.
-#[derive(Clone, Default)]
-pub(super) struct GossipSlot(Arc<Mutex<Option<Gossip>>>);
-
-impl GossipSlot {
-    pub(super) fn get(&self) -> Option<Gossip> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(super) fn replace(&self, gossip: Option<Gossip>) -> Option<Gossip> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), gossip)
-    }
-}
+pub(super) type GossipSlot = watch::Sender<Option<Gossip>>;
 
 /// A connection to the agent's event loop. Clones refer to the same agent.
 #[derive(Clone)]
@@ -165,12 +154,12 @@ impl Handle {
 
     /// None unless this host has joined the region.
     pub(crate) fn gossip(&self) -> Option<Gossip> {
-        self.gossip.get()
+        self.gossip.borrow().clone()
     }
 
     /// Sets where this host's records and requests go, and returns where they went before.
     pub(crate) fn replace_gossip(&self, gossip: Option<Gossip>) -> Option<Gossip> {
-        self.gossip.replace(gossip)
+        self.gossip.send_replace(gossip)
     }
 }
 

@@ -19,7 +19,7 @@ use super::config::ConfigArgs;
 use super::output::Output;
 use crate::api::{HostDiagnosis, Status};
 use crate::certificates;
-use crate::client::Client;
+use crate::client::{Client, block_on};
 use crate::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
 use crate::error::Error;
 use crate::region::address;
@@ -102,8 +102,7 @@ fn underlay(config: &Config) -> Result<(IpAddr, u32), Error> {
         Some(_) => config.underlay.address,
         None => address::find(&config.state_dir, &config.gossip.seeds)?,
     };
-    let mtu = netplumb::netlink::underlay_mtu(address).map_err(|error| config.underlay.explain(&error))?;
-    Ok((address, config.underlay.mtu.map_or(mtu, |limit| limit.min(mtu))))
+    Ok((address, config.underlay.mtu_at(address)?))
 }
 
 fn features(config: &Config) -> impl Iterator<Item = Finding> + use<> {
@@ -150,13 +149,11 @@ fn resolver(config: &Config) -> Result<Finding, Error> {
         Some(upstreams) => upstreams.clone(),
         None => system_upstreams("/etc/resolv.conf".as_ref()).unwrap_or_default(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
     let count = upstreams.len();
     let forwarder = Forwarder::new(watch::channel(upstreams).1);
-    let answers = runtime.block_on(async {
+    let answers = block_on(async {
         let started = Instant::now();
         forwarder.probe().await.then(|| started.elapsed())
-    });
+    })?;
     Ok(checks::resolver(count, answers))
 }

@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::docker::FoundContainer;
 use super::members::{What, call};
 use super::output;
-use crate::client::{Client, member_path};
+use crate::client::{Client, block_on, member_path};
 use crate::error::Error;
 use crate::members::attach::{Netns, ResolvConf};
 
@@ -86,11 +86,7 @@ fn use_resolver(dns: &ResolvConf) -> Result<(), Error> {
 /// Runs the command and returns its exit code, as a shell would: 128 + N after signal N, 127 if it does not exist, 126
 /// if it cannot be run.
 fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
-    runtime.block_on(async {
+    block_on(async {
         let signals = |e: std::io::Error| Error::failed(format!("cannot handle signals: {e}"));
         let mut terminate = signal(SignalKind::terminate()).map_err(signals)?;
         // The terminal sends SIGINT to the command too. This process ignores it, so that it can detach afterwards.
@@ -118,5 +114,5 @@ fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, 
                 }
             }
         }
-    })
+    })?
 }

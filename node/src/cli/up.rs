@@ -82,8 +82,7 @@ fn install_plugins(files: &InstalledFiles) {
         return;
     }
     if let Err(error) = program::install(files).and_then(|(program, _)| runtimes::install(files, &program)) {
-        let hint = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
-        output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {error}{hint}"));
+        output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {}", error.one_line()));
     }
 }
 

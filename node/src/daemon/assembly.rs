@@ -114,7 +114,7 @@ where
     let mut registry = Registry::new();
     registry.spawn(watch_host(kernel.clone(), clock, certificates.clone(), handle.clone()));
     let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);
-    let (seeds, recovery) = (config.other_seeds(), members.recovery());
+    let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
     let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
     let features = Features {
         members,

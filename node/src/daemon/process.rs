@@ -76,13 +76,13 @@ pub fn start(
 /// This host does not have the underlay address, or most of the region uses another address family.
 pub fn check_underlay(config: &Config) -> Result<u32, Error> {
     let address = config.underlay.address;
-    let mtu = netplumb::netlink::underlay_mtu(address).map_err(|e| config.underlay.explain(&e))?;
+    let mtu = config.underlay.mtu_at(address)?;
     let known = crate::store::known_hosts(&config.state_dir);
     let known = known.map_err(|e| Error::failed(format!("state_dir {}: {e}", config.state_dir.display())))?;
     let known: Vec<_> = known.iter().filter_map(|known| Some((&known.host, known.vtep()?))).collect();
     match crate::host::projection::check_address_family(known.into_iter(), address) {
         Some(why) => Err(Error::failed(why).hint("to move the whole region, stop all of its agents first")),
-        None => Ok(config.underlay.mtu.map_or(mtu, |limit| limit.min(mtu))),
+        None => Ok(mtu),
     }
 }
 

@@ -136,15 +136,13 @@ async fn call(State(driver): State<Driver>, UrlPath(method): UrlPath<String>, bo
         "IpamDriver.ReleaseAddress" => with(&body, |request| driver.release_address(request)).await,
         _ => return (StatusCode::NOT_FOUND, Json(json!({}))).into_response(),
     };
-    let answer = answer.unwrap_or_else(|error| error_response(&method, &error));
+    let answer = answer.unwrap_or_else(|error| error_response(&method, error));
     ([(header::CONTENT_TYPE, MEDIA_TYPE)], Json(answer)).into_response()
 }
 
 /// An error in the protocol's format. Docker shows the text to its user.
-fn error_response(method: &str, error: &Error) -> Value {
-    let error = super::hints::Caller::Docker.reword(error.clone());
-    let hint = error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
-    let text = format!("{error}{hint}");
+fn error_response(method: &str, error: Error) -> Value {
+    let text = super::hints::Caller::Docker.reword(error).one_line();
     tracing::warn!(method, "Docker plugin call failed: {text}");
     // The IPAM and network driver protocols use different names for the error field.
     if method.starts_with("IpamDriver.") { json!({ "Error": text }) } else { json!({ "Err": text }) }

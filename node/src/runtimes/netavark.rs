@@ -63,9 +63,8 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
             print(&answer.to_string());
             ExitCode::SUCCESS
         }
-        Err(Error { message, hint, .. }) => {
-            let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-            print(&json!({ "error": format!("{message}{hint}") }).to_string());
+        Err(error) => {
+            print(&json!({ "error": error.one_line() }).to_string());
             ExitCode::FAILURE
         }
     }

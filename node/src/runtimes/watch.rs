@@ -191,8 +191,7 @@ impl Watcher {
             return;
         }
         let error = Caller::Docker.reword(error);
-        let why =
-            format!("{error}{}", error.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default());
+        let why = error.one_line();
         if before.as_ref().is_none_or(|failed| failed.why != why) {
             tracing::warn!(container = id, "cannot attach or update a container: {why}");
         }

@@ -60,8 +60,7 @@ pub fn join(
         return Err(Error::conflict(message).hint("leave it with `warren down`, and run this again"));
     }
     if config.underlay.address_key.is_some() {
-        let underlay = &config.underlay;
-        netplumb::netlink::underlay_mtu(underlay.address).map_err(|error| underlay.explain(&error))?;
+        config.underlay.mtu_at(config.underlay.address)?;
     }
     let admission = ask(token, config, settings.has("gossip.advertise"), progress)?;
     adopt(&admission, args, config, settings)?;

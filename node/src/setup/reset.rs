@@ -10,6 +10,7 @@ use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 
 use crate::certificates::{CA_KEY, NEXT_CA_KEY};
+use crate::client::block_on;
 use crate::config::{Config, DEFAULT_STATE_DIR, Tls};
 use crate::daemon::engine;
 use crate::daemon::log::LogArgs;
@@ -27,9 +28,7 @@ pub fn reset_host(config: &Config, log: &LogArgs) -> Result<(), Error> {
     let _held =
         store::lock_directory(&config.run_dir, "run_dir").map_err(|e| unusable(&config.run_dir, &e))?;
     let store = DirStore::open(&config.state_dir).map_err(|e| unusable(&config.state_dir, &e))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
-    Ok(runtime.block_on(reset(config, &store, log))?)
+    Ok(block_on(reset(config, &store, log))??)
 }
 
 fn unusable(dir: &Path, error: &io::Error) -> Error {

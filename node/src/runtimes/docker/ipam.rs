@@ -135,7 +135,8 @@ impl Driver {
             here.find(|e| e.endpoint == Some(RuntimeEndpoint::Reserved)).map(|e| e.member.clone())
         };
         if let Some(member) = reserved {
-            super::detached(self.api.agent.members.clone().remove_member(member)).await?;
+            let members = self.api.agent.members.clone();
+            super::detached(async move { members.release(member).await }).await?;
         }
         Ok(json!({}))
     }
