@@ -248,6 +248,7 @@ impl Config {
     }
 
     /// A configuration for tests with an in-memory environment. It names no existing file and enables no integration.
+    #[cfg(any(test, feature = "testing"))]
     pub fn in_memory(region: Region, host: HostId, address: SocketAddr, seeds: Vec<String>) -> Config {
         let none = || PathBuf::from("/nonexistent");
         Config {

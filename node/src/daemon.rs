@@ -14,4 +14,5 @@ pub(crate) mod service;
 #[cfg(test)]
 mod tests;
 
+pub use crate::api::Features;
 pub use assembly::{Agent, Environment, start};

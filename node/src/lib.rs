@@ -2,24 +2,24 @@
 //!
 //! The journal of local members becomes this host's records, and gossip merges the records of all hosts into a view.
 //! [`host`] turns both into the desired kernel state and DNS zones, and [`agent`] applies them. The features change
-//! the journal, on behalf of the API ([`api`]) and of container runtimes ([`runtimes`]).
+//! the journal, on behalf of the API (`api`) and of container runtimes (`runtimes`).
 
 pub mod agent;
-pub mod api;
+mod api;
 pub mod certificates;
 pub mod cli;
-pub mod client;
+mod client;
 pub mod config;
 pub mod daemon;
-pub mod diagnosis;
+mod diagnosis;
 pub mod dns;
 pub mod error;
 pub mod host;
 pub mod members;
-pub mod metrics;
-pub mod networks;
-pub mod region;
-pub mod runtimes;
+mod metrics;
+mod networks;
+mod region;
+mod runtimes;
 mod setup;
 pub mod store;
 mod text;
