@@ -72,13 +72,11 @@ const TCP_CONNECTIONS_MAX: usize = 256;
 /// The state shared by the API's handlers.
 #[derive(Clone)]
 pub struct ApiState {
-    /// The agent's configuration.
     pub config: Arc<Config>,
     /// What the agent can do.
     pub agent: Arc<Features<NetlinkKernel, DirStore>>,
     /// The agent's published state.
     pub state: watch::Receiver<AgentState>,
-    /// The agent's metrics.
     pub metrics: Arc<Metrics>,
     /// This host's certificate and the region's trust store.
     pub identity: Arc<Identity>,

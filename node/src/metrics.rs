@@ -87,12 +87,10 @@ fn register(registry: &mut Registry, name: &str, metric: impl Metric) {
 }
 
 impl Metrics {
-    /// Records an audit.
     pub fn audited(&self, duration: Duration) {
         self.audit_duration.observe(duration.as_secs_f64());
     }
 
-    /// Records a reconciliation.
     pub fn reconciled(&self, report: &Report, duration: Duration) {
         for step in &report.results {
             let outcome = match step.outcome {
@@ -161,7 +159,6 @@ impl Metrics {
         self.gossip.get()?.name_refused()
     }
 
-    /// Adds the resolver's counters.
     pub fn set_resolver(&self, counters: Arc<resolver::Counters>) {
         let _ = self.resolver.set(counters);
     }

@@ -31,7 +31,6 @@ fn describe(kind: ErrorKind) -> (StatusCode, &'static str) {
     }
 }
 
-/// The HTTP status of a kind of error.
 pub(super) fn status(kind: ErrorKind) -> StatusCode {
     describe(kind).0
 }

@@ -38,9 +38,6 @@ pub fn create_ca(dir: &Path, region: &Region) -> Result<i64, Error> {
 }
 
 /// Creates a directory for keys, with permissions that prevent other users from reading it.
-///
-/// # Errors
-/// It cannot be created.
 pub fn create_directory(dir: &Path) -> Result<(), Error> {
     store::create_directory(dir)
         .map_err(|error| Error::failed(format!("cannot create {}: {error}", dir.display())))

@@ -32,7 +32,6 @@ pub enum Colour {
 }
 
 impl Colour {
-    /// `word` in this colour.
     fn paint(self, word: &str) -> String {
         let code = match self {
             Colour::Red => 31,
@@ -78,7 +77,6 @@ pub struct Output {
 }
 
 impl Output {
-    /// Prints in `format`.
     pub fn new(format: Format) -> Output {
         Output { format }
     }

@@ -25,9 +25,6 @@ pub enum RequestError {
 }
 
 /// Sends a request with a JSON body and reads the whole response. There is no timeout.
-///
-/// # Errors
-/// See [`RequestError`].
 pub async fn request(
     socket: &Path,
     method: Method,
@@ -44,9 +41,6 @@ pub struct HttpConnection(SendRequest<Full<Bytes>>);
 
 impl HttpConnection {
     /// Connects to a socket.
-    ///
-    /// # Errors
-    /// See [`RequestError`].
     pub async fn open(socket: &Path) -> Result<HttpConnection, RequestError> {
         let stream = UnixStream::connect(socket).await.map_err(RequestError::Connect)?;
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -60,9 +54,6 @@ impl HttpConnection {
     }
 
     /// Sends a request with a JSON body and returns the response without waiting for its body. There is no timeout.
-    ///
-    /// # Errors
-    /// See [`RequestError`].
     pub async fn send(
         &mut self,
         method: Method,

@@ -41,9 +41,6 @@ const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it is stopped; `beside` runs in another thread. If the agent moves to another address, the
 /// program starts again with the arguments `again`.
-///
-/// # Errors
-/// The agent cannot start.
 pub fn start(
     config: Config,
     log: &LogArgs,

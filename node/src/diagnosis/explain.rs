@@ -49,9 +49,7 @@ pub struct PathQuery {
     pub network: NetworkId,
     /// The host's own member.
     pub member: MemberId,
-    /// The other member's host.
     pub other_host: HostId,
-    /// The other member.
     pub other: MemberId,
     /// A name of the other member to resolve.
     pub name: Option<String>,
@@ -79,9 +77,7 @@ pub struct LocalMember {
     pub container: String,
     /// Its interface in the container.
     pub ifname: String,
-    /// Its state.
     pub state: MemberState,
-    /// Its address.
     pub address: Ipv4Addr,
     /// Whether the member holds the address, as far as this host knows.
     pub owns_address: bool,
@@ -96,9 +92,7 @@ pub struct LocalMember {
 /// A member of another host, as its record describes it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RemoteMember {
-    /// Its state.
     pub state: MemberState,
-    /// Its address.
     pub address: Ipv4Addr,
     /// Whether the member holds the address, as far as this host knows.
     pub owns_address: bool,

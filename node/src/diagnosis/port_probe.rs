@@ -41,7 +41,6 @@ pub struct ProbeOrder {
     pub to: SocketAddr,
     /// Identifies the probes.
     pub nonce: u32,
-    /// Their sizes.
     pub sizes: Vec<u16>,
     /// Whether they may be fragmented, as VXLAN packets may.
     pub may_fragment: bool,

@@ -101,9 +101,6 @@ impl ConfigDocument {
     }
 
     /// Writes the file if it has changed, or removes it if nothing is left in it. Returns whether it has changed.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn save(&mut self) -> Result<bool, Error> {
         let text = self.document.to_string();
         if text == self.saved.as_deref().unwrap_or_default() {

@@ -32,9 +32,6 @@ impl InstalledFiles {
     }
 
     /// Writes a file that is missing or belongs to `warren up`. Returns whether it has changed.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn write(&self, path: &Path, bytes: &[u8], mode: u32) -> io::Result<bool> {
         if self.is_own(path) && fs::read(path).is_ok_and(|there| there == bytes) {
             return Ok(false);
@@ -45,9 +42,6 @@ impl InstalledFiles {
     }
 
     /// Creates a symbolic link, unless a foreign file is in its place.
-    ///
-    /// # Errors
-    /// The link cannot be created.
     pub fn link(&self, target: &Path, path: &Path) -> io::Result<()> {
         if self.is_foreign(path) || fs::read_link(path).is_ok_and(|there| there == target) {
             return Ok(());
@@ -70,9 +64,6 @@ impl InstalledFiles {
     }
 
     /// Removes all listed files, and then the list itself.
-    ///
-    /// # Errors
-    /// A file cannot be removed.
     pub fn remove_all(&self) -> io::Result<()> {
         for path in self.paths().iter().chain([&self.list]) {
             let removed = gone(fs::remove_file(path));

@@ -75,9 +75,6 @@ impl Membership {
     }
 
     /// Detaches all containers, makes the other hosts forget this one, and stops the agent.
-    ///
-    /// # Errors
-    /// The agent or systemd refuses.
     pub fn end(&self, config: &Config, progress: &mut Progress) -> Result<(), Error> {
         if let Some(agent) = &self.agent {
             let request = ResetRequest { host: agent.host.clone(), leave: true };
@@ -87,9 +84,6 @@ impl Membership {
     }
 
     /// Stops the agent.
-    ///
-    /// # Errors
-    /// The agent or systemd refuses.
     pub fn stop(&self, config: &Config, progress: &mut Progress) -> Result<(), Error> {
         if systemd::is_running() && systemd::is_installed() {
             systemd::stop(progress)?;

@@ -3,16 +3,12 @@
 use std::collections::BTreeSet;
 use std::{fmt, fs};
 
-/// The owner of a socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortOwner {
     /// The kernel, for example for VXLAN.
     Kernel,
-    /// A process.
     Process {
-        /// Its process ID.
         pid: u32,
-        /// Its command name.
         name: String,
     },
     /// A process that is not visible here, or the kernel.

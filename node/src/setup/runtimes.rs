@@ -28,9 +28,6 @@ pub fn is_any_present() -> bool {
 }
 
 /// Installs links and hooks for the runtimes on this machine.
-///
-/// # Errors
-/// A file cannot be written.
 pub fn install(files: &InstalledFiles, program: &Path) -> Result<(), Error> {
     write(files, program)
         .map_err(|error| Error::failed(format!("cannot install plugins for container runtimes: {error}")))

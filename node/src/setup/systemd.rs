@@ -83,9 +83,6 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
 }
 
 /// Stops the agent's service unless it is active. This ends a restart loop, in which the agent cannot answer requests.
-///
-/// # Errors
-/// systemd fails to stop the agent.
 pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
     let is_active =
         || systemctl(&["is-active", "warren.service"], &mut Progress::new(|_| ()), STOPPING).is_ok();
@@ -93,9 +90,6 @@ pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
 }
 
 /// Stops the agent. The engine and its socket stay active.
-///
-/// # Errors
-/// systemd fails to stop the agent.
 pub fn stop(progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["stop", "warren.service", "warren.socket"], progress, STOPPING)
 }

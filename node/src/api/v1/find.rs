@@ -130,9 +130,6 @@ fn check_resolves(
 }
 
 /// Like [`find`], but fails if no member matches.
-///
-/// # Errors
-/// No member matches.
 pub fn find_any(state: &AgentState, zone: &str, text: &str) -> Result<Vec<PathEnd>, Error> {
     let ends = find(state, zone, text);
     if ends.is_empty() {

@@ -117,7 +117,6 @@ impl RegionDetail {
         })
     }
 
-    /// The hosts' certificates.
     pub fn certificates(&self) -> HostCertificates {
         let certificates = self.certificates.iter();
         certificates.filter_map(|row| Some((row.host.clone(), from_pem(&row.certificate).ok()?))).collect()

@@ -30,7 +30,6 @@ const UNDERLAY_MTU_IPV6: u32 = 1390;
 pub struct Finding {
     /// What was checked.
     pub check: String,
-    /// Its state.
     pub state: Health,
     /// What was found.
     pub detail: String,

@@ -29,7 +29,6 @@ pub struct PathInputs {
     pub network: Option<Arc<Network>>,
     /// The kernel objects of the host's member.
     pub owned: OwnedObjects,
-    /// The query.
     pub query: PathQuery,
 }
 

@@ -50,7 +50,6 @@ fn not_reported(step: StepKind, host: &HostId) -> Step {
     unknown(step, Some(host), "the agent did not report this")
 }
 
-/// The path to check.
 struct PathCheck<'a> {
     from: &'a PathEnd,
     to: &'a PathEnd,

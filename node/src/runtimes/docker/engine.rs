@@ -24,7 +24,7 @@ pub const NETWORK: &str = "network";
 /// plugin call.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A Docker engine. Clones share their connections.
+/// A Docker engine. Clones share their connections. Every request fails if the runtime does not respond.
 #[derive(Debug, Clone)]
 pub struct Engine(Arc<Connections>);
 
@@ -53,9 +53,6 @@ impl Engine {
     }
 
     /// All networks, without their endpoints.
-    ///
-    /// # Errors
-    /// The runtime does not respond.
     pub async fn networks(&self) -> Result<Vec<Network>, Error> {
         self.get("/networks", "its networks").await
     }
@@ -102,9 +99,6 @@ impl Engine {
 
     /// The labels that warren reads of the image of a container with these labels. `known` are those from an earlier
     /// call. None if the image is missing, or if the container has no labels that could come from it.
-    ///
-    /// # Errors
-    /// The runtime does not respond.
     pub async fn image_labels(
         &self,
         image: &str,
@@ -134,9 +128,6 @@ impl Engine {
     }
 
     /// Whether any container, running or stopped, uses a network.
-    ///
-    /// # Errors
-    /// The runtime does not respond.
     pub async fn has_containers(&self, network: &str) -> Result<bool, Error> {
         let filters = json!({ "network": [network] }).to_string();
         let path = format!("/containers/json?all=1&filters={}", segment(&filters));
@@ -144,17 +135,11 @@ impl Engine {
     }
 
     /// All containers, running or not. Listing works while Docker holds a container's lock.
-    ///
-    /// # Errors
-    /// The runtime does not respond.
     pub async fn containers(&self) -> Result<Vec<Listed>, Error> {
         self.get("/containers/json?all=1", "its containers").await
     }
 
     /// Subscribes to the events about containers and networks after `since`, in seconds since 1970.
-    ///
-    /// # Errors
-    /// The runtime does not respond.
     pub async fn changes(&self, since: u64) -> Result<RuntimeEvents, Error> {
         // Podman says `died` and `remove` where Docker says `die` and `destroy`.
         let events = "create start rename health_status connect disconnect die died destroy remove";

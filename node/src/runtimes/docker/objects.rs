@@ -18,16 +18,12 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D)
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Network {
-    /// Its id.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// Its driver.
     pub driver: String,
     /// The options set with `--opt`.
     #[serde(deserialize_with = "or_default")]
     pub options: BTreeMap<String, String>,
-    /// Its labels.
     #[serde(deserialize_with = "or_default")]
     pub labels: RuntimeLabels,
     /// How its addresses are allocated.
@@ -70,7 +66,6 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Its address.
     pub fn address(&self) -> Option<Ipv4Addr> {
         self.address.split('/').next()?.parse().ok()
     }
@@ -80,7 +75,6 @@ impl Endpoint {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Listed {
-    /// Its id.
     pub id: String,
     #[serde(deserialize_with = "or_default")]
     names: Vec<String>,
@@ -107,7 +101,6 @@ pub struct Container {
     /// The file that is mounted as its resolv.conf.
     #[serde(default)]
     pub resolv_conf_path: Option<PathBuf>,
-    /// Its id.
     pub id: String,
     /// Its name, with a leading slash.
     pub name: String,
@@ -119,7 +112,6 @@ pub struct Container {
     /// How it was started.
     #[serde(default)]
     pub host_config: HostConfig,
-    /// Its configuration.
     #[serde(default)]
     pub config: ContainerConfig,
     #[serde(default)]
