@@ -3,7 +3,9 @@
 pub(crate) mod delta;
 pub(crate) mod interner;
 pub mod liveness;
+pub(crate) mod owner;
 pub mod port;
 pub mod record;
 pub(crate) mod seal;
+pub mod stand_in;
 pub mod view;

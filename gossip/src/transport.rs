@@ -3,6 +3,7 @@
 pub(crate) mod compression;
 pub mod counters;
 
+pub mod datagram;
 pub(crate) mod queue;
 pub mod quic;
 pub(crate) mod request;

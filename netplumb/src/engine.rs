@@ -27,7 +27,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 mod thread;
-mod tun;
+pub(crate) mod tun;
 mod uapi;
 mod udp;
 pub(crate) mod wireguard;

@@ -4,4 +4,5 @@ pub(crate) mod dump;
 pub mod netlink;
 pub mod netns;
 pub mod nft;
+pub mod tap;
 pub mod traffic;

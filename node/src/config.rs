@@ -4,6 +4,7 @@ mod file;
 mod lists;
 #[cfg(test)]
 pub(crate) mod reference;
+mod relay;
 mod sources;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -14,6 +15,8 @@ use gossip::id::{HostId, Region};
 use gossip::text_file;
 
 use self::file::ConfigFile;
+pub(crate) use self::lists::seed;
+pub use self::relay::Relay;
 use crate::error::Error;
 
 /// The default configuration file.
@@ -25,7 +28,7 @@ pub const DEFAULT_SOCKET: &str = "/run/warren/warren.sock";
 /// The default UDP port for VXLAN (RFC 7348).
 pub const DEFAULT_VXLAN_PORT: u16 = 4789;
 /// The default UDP port for gossip.
-const GOSSIP_PORT: u16 = 7946;
+pub(crate) const GOSSIP_PORT: u16 = 7946;
 /// The default path of the engine's socket.
 pub const DEFAULT_ENGINE_SOCKET: &str = "/run/warren/engine.sock";
 
@@ -59,6 +62,8 @@ pub struct Config {
     pub tls: Tls,
     /// The network between the hosts.
     pub underlay: Underlay,
+    /// What this host does for remote hosts.
+    pub relay: Relay,
     /// DNS.
     pub dns: Dns,
     /// The Docker plugin and the Docker engine.
@@ -110,7 +115,7 @@ impl Default for Thresholds {
 pub struct Gossip {
     /// The address and UDP port to listen on.
     pub listen: SocketAddr,
-    /// The address and UDP port at which other agents reach this one.
+    /// The address and UDP port at which other agents reach this one. A stand-in address on a remote host.
     pub advertise: SocketAddr,
     /// The agents to join through: `address:port` or `name:port`.
     pub seeds: Vec<String>,
@@ -157,6 +162,8 @@ pub struct Underlay {
     pub vxlan_port: u16,
     /// An upper limit for the MTU, for paths that carry less than the interface.
     pub mtu: Option<u32>,
+    /// Whether links may carry what VXLAN cannot.
+    pub links: bool,
 }
 
 impl Underlay {
@@ -236,6 +243,11 @@ impl Config {
         self.run_dir.join("warren.sock")
     }
 
+    /// Whether other hosts reach this one only over links.
+    pub fn is_remote(&self) -> bool {
+        gossip::stand_in::is_stand_in(self.gossip.advertise)
+    }
+
     /// The seeds without this host's own address.
     pub fn other_seeds(&self) -> Vec<String> {
         let own = self.gossip.advertise.to_string();
@@ -264,7 +276,9 @@ impl Config {
                 public: None,
                 vxlan_port: DEFAULT_VXLAN_PORT,
                 mtu: None,
+                links: true,
             },
+            relay: Relay::default(),
             dns: Dns { forward: false, ..Dns::default() },
             docker: Docker { plugin: None, socket: none() },
             watch: Vec::new(),

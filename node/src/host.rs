@@ -35,6 +35,7 @@ use self::desired_kernel::DesiredKernel;
 use self::model::{Entry, Journal};
 use self::projection::LocalHost;
 use self::update::OwnRecords;
+use crate::config::Relay;
 use crate::error::Error;
 use crate::metrics::Metrics;
 
@@ -75,6 +76,7 @@ pub(crate) struct Settings {
     pub(crate) advertise: SocketAddr,
     /// The tunnel endpoint that other hosts send to.
     pub(crate) vtep: SocketAddr,
+    pub(crate) relay: Relay,
 }
 
 /// Whether this host is in its region.
@@ -145,7 +147,7 @@ impl HostState {
             tracing::warn!("{change}");
             self.events.add(EventKind::HostChanged, change);
         }
-        let mtu = facts.mtu.unwrap_or(self.here.underlay_mtu);
+        let mtu = facts.mtu.filter(|_| !self.here.links.is_remote).unwrap_or(self.here.underlay_mtu);
         if (mtu, facts.issues) != (self.here.underlay_mtu, self.facts.issues) {
             self.here.underlay_mtu = mtu;
             // The MTU and the issuer flag are part of this host's record, so invalidate the cached records.

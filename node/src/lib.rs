@@ -18,6 +18,7 @@ pub mod host;
 pub mod members;
 mod metrics;
 mod networks;
+pub mod paths;
 mod region;
 mod runtimes;
 mod setup;

@@ -1,6 +1,7 @@
 //! This host in its region: joining, draining and leaving it, and removing other hosts.
 
 pub mod address;
+mod door;
 mod join;
 mod joining_hosts;
 mod removal;

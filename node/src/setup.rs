@@ -14,6 +14,7 @@ pub(crate) mod reset;
 pub(crate) mod routes;
 pub(crate) mod runtimes;
 pub(crate) mod systemd;
+pub(crate) mod via;
 
 #[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]
 pub(crate) fn pause(duration: std::time::Duration) {

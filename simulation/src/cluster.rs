@@ -5,6 +5,7 @@ mod host;
 mod network_conditions;
 mod observer;
 mod reference_model;
+mod remote_hosts;
 mod revoked_host;
 
 use std::collections::BTreeMap;
@@ -147,6 +148,7 @@ impl Cluster {
         let wire = Arc::new(wire);
         let counters = wire.counters();
         let environment = Environment {
+            links: None,
             transport: wire,
             identity: identity.clone(),
             kernel: host.kernel.clone(),

@@ -84,6 +84,7 @@ pub fn check_quiet(cluster: &mut Cluster) -> anyhow::Result<()> {
     kernels::check_plans(cluster).context(Invariant::KernelFollowsView)?;
     kernels::check_entries(cluster).context(Invariant::KernelFollowsView)?;
     kernels::check_leftovers(cluster).context(Invariant::NothingLeft)?;
+    packets::check_relays(cluster).context(Invariant::AllMembersReachable)?;
     packets::check_all_reachable(cluster).context(Invariant::AllMembersReachable)
 }
 

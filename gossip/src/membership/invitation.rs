@@ -5,7 +5,7 @@ mod refused;
 mod request;
 mod token;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -15,6 +15,7 @@ use tokio::time;
 
 use crate::clock::unix_s;
 use crate::id::{HostId, Region};
+use crate::records::stand_in::LinkId;
 use crate::transport::quic::join::{Unanswered, ask};
 use crate::trust::key::SigningKey;
 use crate::trust::{Statements, Trust, Untrusted};
@@ -38,18 +39,38 @@ pub struct JoinRoute {
     /// The address in the token.
     pub to: SocketAddr,
     /// The local address to send from.
-    pub from: IpAddr,
+    pub from: SocketAddr,
     /// Where other hosts will reach the joining host.
     pub advertise: SocketAddr,
     /// Whether to refuse the join if the region sees another address than `from` or `advertise`.
     pub refuses_nat: bool,
+    /// Whether the host joins as a remote host.
+    pub remoteness: Remoteness,
+}
+
+/// When a host joins as a remote host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remoteness {
+    /// If the region's side of the path has NAT, or another address family.
+    IfOutside,
+    /// Also if its own side has NAT.
+    IfTranslated,
+    /// Always.
+    Always,
+    /// Always, and the inviting host has called it: that host cannot be dialled later.
+    Called,
 }
 
 impl JoinRoute {
     /// The routes to all addresses in a token, for a host that has the address it advertises.
     pub fn direct(token: &Token, advertise: SocketAddr) -> Vec<JoinRoute> {
-        let route =
-            |to: &SocketAddr| JoinRoute { to: *to, from: advertise.ip(), advertise, refuses_nat: true };
+        let route = |to: &SocketAddr| JoinRoute {
+            to: *to,
+            from: (advertise.ip(), 0).into(),
+            advertise,
+            refuses_nat: true,
+            remoteness: Remoteness::IfOutside,
+        };
         token.addresses().iter().map(route).collect()
     }
 }
@@ -69,6 +90,8 @@ pub struct Admission {
     pub seeds: Vec<SocketAddr>,
     /// The issuer's VXLAN port, if it has told it.
     pub vxlan_port: Option<u16>,
+    /// The route that has worked, if the host is remote.
+    pub remote: Option<JoinRoute>,
 }
 
 /// Asks the hosts in a token for a certificate with this host's name and key.
@@ -83,6 +106,23 @@ pub async fn request_certificate(
     routes: &[JoinRoute],
     key: &SigningKey,
 ) -> Result<Admission, JoinRefused> {
+    match request_from_any(token, host, routes, key).await {
+        Err((_, Some(route))) => {
+            let route = JoinRoute { remoteness: Remoteness::Always, ..route };
+            request_from_any(token, host, &[route], key).await
+        }
+        answer => answer,
+    }
+    .map_err(|(refused, _)| refused)
+}
+
+/// The error includes a route on which this host may join as a remote host, if there is one.
+async fn request_from_any(
+    token: &Token,
+    host: &HostId,
+    routes: &[JoinRoute],
+    key: &SigningKey,
+) -> Result<Admission, (JoinRefused, Option<JoinRoute>)> {
     let attempt = async |route: JoinRoute, delay: Duration| {
         time::sleep(delay).await;
         (route, request_from(route, token, host, key).await)
@@ -91,23 +131,28 @@ pub async fn request_certificate(
     let mut attempts: FuturesUnordered<_> =
         routes.iter().zip(delays).map(|(route, delay)| attempt(*route, delay)).collect();
     let mut refused = JoinRefused::Unreachable { addresses: routes.iter().map(|route| route.to).collect() };
-    let mut deadline = time::Instant::now() + ASKING_BOUND;
+    let (mut deadline, mut outside) = (time::Instant::now() + ASKING_BOUND, None);
     while let Ok(Some((route, outcome))) = time::timeout_at(deadline, attempts.next()).await {
         match outcome {
             Ok(admission) => return Ok(admission),
-            Err(Some(refusal)) if refusal.is_final() => return Err(refusal),
+            Err(Some(refusal)) if refusal.is_final() => return Err((refusal, None)),
             Err(None) => attempts.push(attempt(route, PAUSE)),
             Err(Some(refusal)) => {
                 match refusal {
                     JoinRefused::IssuerUnreachable { .. } => attempts.push(attempt(route, PAUSE)),
-                    JoinRefused::Nat { .. } => deadline = deadline.min(time::Instant::now() + AFTER_NAT),
+                    JoinRefused::Nat { .. } | JoinRefused::Outside { .. } => {
+                        deadline = deadline.min(time::Instant::now() + AFTER_NAT);
+                        let is_nat = matches!(refusal, JoinRefused::Nat { .. });
+                        outside = outside
+                            .or((!is_nat || route.remoteness == Remoteness::IfTranslated).then_some(route));
+                    }
                     _ => {}
                 }
                 refused = refusal;
             }
         }
     }
-    Err(refused)
+    Err((refused, outside))
 }
 
 /// Requests the certificate from one host. Returns `Err(None)` if that host does not respond.
@@ -117,8 +162,14 @@ async fn request_from(
     host: &HostId,
     key: &SigningKey,
 ) -> Result<Admission, Option<JoinRefused>> {
-    let (at, source) = (route.to, route.refuses_nat.then_some(route.from));
-    let wanted = &WantedCertificate { host: host.clone(), address: route.advertise, at: unix_s(), source };
+    let (at, is_remote) = (route.to, matches!(route.remoteness, Remoteness::Always | Remoteness::Called));
+    let wanted = &WantedCertificate {
+        host: host.clone(),
+        address: if is_remote { LinkId::of(host).address() } else { route.advertise },
+        at: unix_s(),
+        source: (route.refuses_nat && !is_remote).then_some(route.from.ip()),
+        via: (route.remoteness != Remoteness::Called).then_some(at),
+    };
     let request = JoinRequest::sign(token, key, wanted);
     let request = serde_json::to_vec(&request).expect("a request is serializable");
     let (presented, answer) =
@@ -131,7 +182,11 @@ async fn request_from(
         })?;
     let altered = || Some(JoinRefused::Altered);
     let answer: Result<IssuedCertificate, _> = serde_json::from_slice(&answer).map_err(|_| altered())?;
-    let IssuedCertificate { chain, statements, mut seeds, vxlan_port } = answer.map_err(Some)?;
+    let issued = answer.map_err(Some)?;
+    if issued.is_remote != is_remote {
+        return Err(Some(JoinRefused::NoLinks { hosts: vec![token.issuer().clone()] }));
+    }
+    let IssuedCertificate { chain, statements, mut seeds, vxlan_port, .. } = issued;
     seeds.sort_by_key(|seed| *seed != at);
     let trust = Trust::in_presented(&presented, token.ca()).ok_or_else(altered)?;
     let trust = trust.merged(&statements).map_err(|_| altered())?.unwrap_or(trust);
@@ -144,5 +199,13 @@ async fn request_from(
         return Err(altered());
     }
     let cas = trust.authorities().cas.clone();
-    Ok(Admission { region: certified.region, cas, chain, statements, seeds, vxlan_port })
+    Ok(Admission {
+        region: certified.region,
+        cas,
+        chain,
+        statements,
+        seeds,
+        vxlan_port,
+        remote: is_remote.then_some(route),
+    })
 }

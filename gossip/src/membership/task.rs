@@ -20,7 +20,7 @@ use super::seeds::Seeds;
 use crate::config::Config;
 use crate::error::{JoinError, PublishErrors};
 use crate::id::HostId;
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 use crate::records::record::{HostRecord, Record};
 use crate::records::seal::SealVerifier;
 use crate::records::view::{RecordSource, View};

@@ -1,11 +1,10 @@
 //! Deltas: the changes to one host's records between two versions. Frames and snapshots carry them.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::owner::Owner;
 use super::record::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use super::seal::InvalidSeal;
 
@@ -15,21 +14,6 @@ const VERSION_MAX: u64 = 1 << 48;
 pub(crate) const STATE_BYTES_MAX: usize = 1024 * 1024;
 /// Longest gossip node id; see [`HostId::node_id`](crate::id::HostId::node_id).
 const NODE_ID_BYTES_MAX: usize = 16;
-
-/// One generation of a host.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Owner {
-    pub(crate) node_id: Arc<str>,
-    pub(crate) generation: u64,
-    /// Its gossip address.
-    pub(crate) address: SocketAddr,
-}
-
-impl Owner {
-    pub(crate) fn new(node_id: impl Into<Arc<str>>, generation: u64, address: SocketAddr) -> Self {
-        Self { node_id: node_id.into(), generation, address }
-    }
-}
 
 /// The records that a host wrote after version `range.from`, as of version `range.to`.
 ///

@@ -39,6 +39,8 @@ pub const VALUE_BYTES_MAX: usize = 1024;
 pub const REMOVED_HOSTS_MAX: usize = 16;
 /// Maximum number of removed networks in one host's record. Each removed host lowers this limit by one.
 pub const REMOVED_NETWORKS_MAX: usize = 14;
+/// Maximum number of addresses that a relay publishes.
+pub const RELAY_ADDRESSES_MAX: usize = 2;
 /// Maximum number of members that one host may publish.
 pub const MEMBERS_MAX: usize = 512;
 /// Upper bound on counters. Higher values are rejected, because they could exhaust the region's Lamport clock.
@@ -118,6 +120,9 @@ pub struct HostRecord {
     /// Whether the host can issue certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub issues: bool,
+    /// Set if the host supports links. A relay lists the addresses at which hosts from outside reach it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub links: Option<Vec<SocketAddr>>,
     /// Dead hosts that an operator removed through this host. Maps each node id to the newest generation to remove.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_hosts: BTreeMap<String, u64>,
@@ -199,6 +204,7 @@ impl HostRecord {
             restart_window_s: None,
             draining: false,
             issues: false,
+            links: None,
             removed_hosts: BTreeMap::new(),
             removed_networks: Vec::new(),
             stopped_services: Services::default(),

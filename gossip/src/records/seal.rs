@@ -8,13 +8,13 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::delta::Owner;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::digest::{Context, SHA256};
 use rustls::pki_types::CertificateDer;
 
 use super::interner::{Interner, VerifiedCertificate};
+use super::owner::Owner;
 use super::record::{CERTIFICATE_KEY, SEAL_KEY, Seal};
 use crate::clock::{WallClock, generation_max};
 use crate::id::{HostId, Region};

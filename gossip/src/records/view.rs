@@ -99,6 +99,17 @@ impl Host {
         self.records.seal.as_ref()?.certificate()
     }
 
+    /// Whether other hosts reach it only over links.
+    pub fn is_remote(&self) -> bool {
+        super::stand_in::is_stand_in(self.address)
+    }
+
+    /// The addresses at which it is a relay.
+    pub fn relay_addresses(&self) -> &[SocketAddr] {
+        let addresses = self.records.host.links.as_deref().unwrap_or_default();
+        &addresses[..addresses.len().min(super::record::RELAY_ADDRESSES_MAX)]
+    }
+
     /// The version of its agent. The first two releases published none, but only the second sealed its records.
     pub fn release(&self) -> Option<&str> {
         let HostRecords { host, seal, .. } = &*self.records;

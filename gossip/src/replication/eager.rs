@@ -19,8 +19,9 @@ use tokio::time::Instant;
 
 use super::apply::{ApplyOutcome, apply};
 use super::replica::{States, StoredState};
-use crate::records::delta::{Delta, KeyValue, MalformedDelta, Owner, check_owner};
+use crate::records::delta::{Delta, KeyValue, MalformedDelta, check_owner};
 use crate::records::interner::Interner;
+use crate::records::owner::Owner;
 use crate::records::seal::{InvalidSeal, SealVerifier};
 use frame::{Frame, Header, encode, key_values};
 

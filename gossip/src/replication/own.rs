@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::replica::States;
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 
 use crate::error::{PublishError, PublishErrors};
 use crate::records::record::{

@@ -15,7 +15,7 @@ use std::time::Duration;
 use chitchat::{ChitchatConfig, ChitchatHandle, FailureDetectorConfig, ProtocolVersion};
 
 use crate::config::Config;
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 use crate::transport::wire::Wire;
 pub(crate) use rounds::{Repair, Rounds};
 use socket::WireTransport;

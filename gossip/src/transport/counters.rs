@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::datagram::Dropped;
 use crate::records::record::MalformedRecord;
 
 /// Minimum time between log lines about the same fault of the same host.
@@ -33,6 +35,34 @@ pub struct Counters {
     logged: Mutex<BTreeMap<(String, &'static str), Instant>>,
     /// When and why another host last refused this host's name.
     name_refused: Mutex<Option<(Instant, String)>>,
+    /// Containers' packets on links.
+    pub link_bytes: LinkBytes,
+}
+
+/// The bytes of containers' packets on links.
+#[derive(Debug, Default)]
+pub struct LinkBytes {
+    /// From this host's containers.
+    pub sent: ByteCount,
+    /// For this host's containers.
+    pub received: ByteCount,
+    /// Passed on for other hosts.
+    pub relayed: ByteCount,
+}
+
+/// A counter that is cheap enough for every packet.
+#[derive(Debug, Default)]
+pub struct ByteCount(AtomicU64);
+
+impl ByteCount {
+    /// The sum so far.
+    pub fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+
+    pub(crate) fn add(&self, bytes: usize) {
+        self.0.fetch_add(bytes as u64, Relaxed);
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -133,6 +163,11 @@ impl Counters {
         *frames.entry(outcome).or_default() += 1;
     }
 
+    /// Counts a packet or message that a link has dropped.
+    pub(crate) fn link_dropped(&self, why: Dropped) {
+        self.add("link_drops_total", vec![("reason", why.reason())], 1);
+    }
+
     /// Counts a snapshot.
     pub(crate) fn snapshot(&self, outcome: &'static str) {
         self.add("gossip_snapshots_total", vec![("outcome", outcome)], 1);
@@ -152,6 +187,11 @@ impl Counters {
         }
         for (&outcome, frames) in &*self.frames.lock().unwrap_or_else(PoisonError::into_inner) {
             all.insert(("gossip_pushes_total", vec![("outcome", outcome)]), *frames);
+        }
+        let LinkBytes { sent, received, relayed } = &self.link_bytes;
+        let counts = [("out", sent.get()), ("in", received.get()), ("relayed", relayed.get())];
+        for (direction, bytes) in counts.into_iter().filter(|(_, bytes)| *bytes > 0) {
+            all.insert(("link_bytes_total", vec![("direction", direction)]), bytes);
         }
         all
     }

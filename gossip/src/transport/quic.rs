@@ -4,10 +4,13 @@
 //! After that, each message has a unidirectional stream whose first byte is its kind, and each request has a
 //! bidirectional stream.
 
+mod accept;
 mod admission;
+mod connect;
 mod distrust;
 mod hello;
 pub mod join;
+mod link;
 mod peer;
 mod serve;
 mod socket;
@@ -15,7 +18,7 @@ mod tls;
 mod verifier;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,26 +26,29 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use futures::FutureExt as _;
-use quinn::{ConnectionError, Endpoint, TokioRuntime};
+use quinn::{AsyncUdpSocket, ConnectionError, Endpoint, TokioRuntime};
 use tokio::task::JoinSet;
 use tokio::time;
 
 use super::counters::Counters;
 
 use super::queue::Queue;
-use super::spread;
+
 use super::wire::{
     Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame,
-    Rejection, Request, RequestError, Wire,
+    Request, RequestError, Wire,
 };
 use crate::trust::TrustStore;
-use crate::trust::certificate::SERVER_NAME;
+
 use crate::trust::identity::Identity;
+use accept::{Callers, accept};
 use admission::OpenJoins;
-use hello::{DONE, Ended, Hello, REFUSED};
+use hello::{DONE, Ended, Hello};
 use join::{JoinListener, JoinQuestion};
-use peer::{ConnectionState, Established, HostConnection};
-use serve::Callers;
+use link::LinkState;
+pub use link::{LINKS_MAX, LinkPlan, LinkRoute, Links, PacketSink};
+use peer::{Established, HostConnection};
+
 use socket::Socket;
 
 /// Timeout for the handshake and the hello, which take a few round trips.
@@ -52,8 +58,6 @@ const ENVELOPES_WAITING_MAX: usize = 256;
 /// Capacity of the queue of received frames. 256 frames take at most 10 MB.
 const FRAMES_WAITING_MAX: usize = 256;
 const QUESTIONS_WAITING_MAX: usize = 256;
-/// Delay before a second connection to the same address is closed. It lets messages in flight arrive.
-const DUPLICATE_PAUSE: Duration = Duration::from_secs(2);
 /// Time for the last messages to arrive before the endpoint closes.
 const FLUSH_PAUSE: Duration = Duration::from_millis(100);
 
@@ -86,6 +90,9 @@ struct Shared {
     own: Hello,
 
     endpoint: Endpoint,
+    /// The endpoint for gossip over links.
+    inner: Endpoint,
+    links: LinkState,
     peers: Mutex<BTreeMap<SocketAddr, Arc<HostConnection>>>,
 
     envelopes: Queue<ReceivedEnvelope>,
@@ -112,20 +119,36 @@ impl Quic {
         advertise: SocketAddr,
         identity: &Identity,
     ) -> Result<Self, QuicError> {
+        Self::bind_from(listen, advertise, listen.ip(), identity).await
+    }
+
+    /// Like [`bind`](Self::bind). `source` is the address that this host sends from if `listen` is a wildcard.
+    pub async fn bind_from(
+        listen: SocketAddr,
+        advertise: SocketAddr,
+        source: IpAddr,
+        identity: &Identity,
+    ) -> Result<Self, QuicError> {
         let bind = |error| QuicError::Bind { address: listen, error };
         let (server, client) = (tls::server(identity)?, tls::client(identity)?);
 
         let socket = Arc::new(Socket::bind(listen).map_err(bind)?);
-        let (config, runtime) = (tls::endpoint(identity), Arc::new(TokioRuntime));
-        let mut endpoint =
-            Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime).map_err(bind)?;
-        endpoint.set_default_client_config(client);
+        let local = socket.local_addr().map_err(bind)?;
+        let local = if local.ip().is_unspecified() { SocketAddr::new(source, local.port()) } else { local };
+        let (links, inner) = LinkState::new(&identity.host, local, socket.clone(), tls::links(identity)?);
+        let open = |socket: Arc<dyn AsyncUdpSocket>| {
+            let mut endpoint = open_endpoint(socket, server.clone(), identity).map_err(bind)?;
+            endpoint.set_default_client_config(client.clone());
+            Ok::<_, QuicError>(endpoint)
+        };
+        let (endpoint, inner) = (open(socket)?, open(Arc::new(inner))?);
         let mut own = Hello {
             region: identity.region.clone(),
             host: identity.host.clone(),
             advertise,
             incarnation: rand::random(),
             trust: identity.trust.current().fingerprint(),
+            link: None,
         };
         if advertise.port() == 0 {
             own.advertise.set_port(endpoint.local_addr().map_err(bind)?.port());
@@ -133,6 +156,8 @@ impl Quic {
         let shared = Arc::new(Shared {
             own,
             endpoint,
+            inner,
+            links,
             peers: Mutex::default(),
 
             envelopes: Queue::new(ENVELOPES_WAITING_MAX),
@@ -146,13 +171,16 @@ impl Quic {
             tasks: Mutex::default(),
         });
 
-        shared.spawn(serve::accept(shared.clone(), shared.endpoint.clone(), Callers::All));
+        shared.spawn(accept(shared.clone(), shared.endpoint.clone(), Callers::All));
+        shared.spawn(accept(shared.clone(), shared.inner.clone(), Callers::OverLinks));
+        shared.spawn(link::keep(shared.clone()));
         Ok(Self { shared })
     }
 }
 
 impl Drop for Quic {
     fn drop(&mut self) {
+        self.shared.inner.close(DONE, b"dropped");
         self.shared.endpoint.close(DONE, b"dropped");
         // The tasks keep the shared state alive, so they must be aborted explicitly.
         lock(&self.shared.tasks).abort_all();
@@ -217,6 +245,10 @@ impl Wire for Quic {
 
     async fn close(&self) {
         time::sleep(FLUSH_PAUSE).await;
+        self.shared.inner.close(DONE, b"left");
+        if self.shared.links.any() {
+            time::sleep(FLUSH_PAUSE / 4).await;
+        }
         self.shared.endpoint.close(DONE, b"left");
         self.shared.endpoint.wait_idle().await;
         self.shared.envelopes.close();
@@ -231,12 +263,17 @@ impl Wire for Quic {
 }
 
 impl Quic {
+    /// The links of this host.
+    pub fn links(&self) -> Links {
+        Links(self.shared.clone())
+    }
+
     /// The next request from a host without a certificate; `None` once closed.
     pub async fn recv_join(&self) -> Option<JoinQuestion> {
         self.shared.joins.pop().await
     }
 
-    /// Receives such requests at a further address too.
+    /// Receives such requests, and links, at a further address too.
     ///
     /// # Errors
     /// The address cannot be bound.
@@ -245,8 +282,11 @@ impl Quic {
         address: SocketAddr,
         identity: &Identity,
     ) -> std::io::Result<JoinListener> {
-        let listener = JoinListener::bind(address, identity)?;
-        self.shared.spawn(serve::accept(self.shared.clone(), listener.0.clone(), Callers::JoiningHosts));
+        let (socket, server) =
+            (Socket::bind(address)?, tls::server(identity).map_err(std::io::Error::other)?);
+        socket.set_bulk(true);
+        let listener = JoinListener(open_endpoint(Arc::new(socket), server, identity)?);
+        self.shared.spawn(accept(self.shared.clone(), listener.0.clone(), Callers::Outsiders));
         Ok(listener)
     }
 
@@ -294,172 +334,14 @@ impl Shared {
         }
         unused
     }
+}
 
-    /// Opens a connection and serves it.
-    async fn dial(self: &Arc<Self>, peer: &Arc<HostConnection>) -> Result<(), Ended> {
-        let dialling = async {
-            let connecting = self.endpoint.connect(peer.address, SERVER_NAME).map_err(|error| {
-                tracing::debug!(address = %peer.address, %error, "cannot connect");
-                Ended::Silent
-            })?;
-            let connection = connecting.await.map_err(Ended::from_connection)?;
-            let established = self.establish(connection, true).await?;
-            // The dialled address, such as a seed's, may differ from the one that the other agent advertises.
-            if peer.address != established.hello.advertise {
-                peer.set(ConnectionState::Up(established.clone()));
-            }
-            Ok(established)
-        };
-        let outcome = time::timeout(HANDSHAKE_BOUND, dialling).await.unwrap_or(Err(Ended::Silent));
-        match outcome {
-            Ok(established) => self.spawn(serve::connection(self.clone(), established, Some(peer.clone()))),
-            Err(ended) => {
-                self.report_rejection(peer.address, &ended);
-                self.note_refusal(&ended);
-                return Err(ended);
-            }
-        }
-        Ok(())
-    }
-
-    /// Exchanges hellos. If this host rejects the other one, it sends the reason.
-    async fn establish(
-        self: &Arc<Self>,
-        connection: quinn::Connection,
-        dialled: bool,
-    ) -> Result<Established, Ended> {
-        let outcome = match self.identify(&connection).await {
-            Ok(hello) => self
-                .register(Established {
-                    connection: connection.clone(),
-                    hello,
-                    dialled,
-                    opened_at: time::Instant::now(),
-                })
-                .await
-                .map_err(Ended::ByUs),
-            Err(ended) => Err(ended),
-        };
-        match &outcome {
-            Ok(established) => self.share_statements(&established.hello),
-            Err(Ended::ByUs(refusal)) => self.refuse(&connection, refusal).await,
-            Err(_) => {}
-        }
-        outcome
-    }
-
-    /// Sends this host's statements to a host whose statements differ. That host sends its own in return.
-    fn share_statements(self: &Arc<Self>, with: &Hello) {
-        let trust = self.trust.current();
-        if with.trust != trust.fingerprint() {
-            let frame = spread::frame(&trust.statements());
-            // Statements that do not fit into a frame are exchanged on request.
-            if frame.len() <= FRAME_BYTES_MAX && self.peer(with.advertise).frames.push(frame).is_some() {
-                self.counters.dropped("frame");
-            }
-        }
-    }
-
-    /// Exchanges hellos and checks the certificate of the other host.
-    async fn identify(&self, connection: &quinn::Connection) -> Result<Hello, Ended> {
-        let own = Hello { trust: self.trust.current().fingerprint(), ..self.own.clone() };
-        let hello = hello::exchange(connection, &own).await?;
-        let certificate = distrust::verify(connection, &self.trust).map_err(Ended::ByUs)?;
-        hello::check(&self.own, &hello, (certificate.region, certificate.host)).map_err(Ended::ByUs)?;
-        Ok(hello)
-    }
-
-    /// Closes a connection and sends the reason.
-    async fn refuse(&self, connection: &quinn::Connection, refusal: &Rejection) {
-        if let Rejection::Revoked(revocation) = refusal {
-            distrust::send_proof(connection, &self.trust.current().proof(revocation)).await;
-        }
-        connection.close(REFUSED, &self.rejection_for_other(refusal));
-    }
-
-    /// Encodes a rejection for the other host. If that host is a duplicate of this one, the rejection carries this
-    /// host's address.
-    fn rejection_for_other(&self, refusal: &Rejection) -> Vec<u8> {
-        let refusal = match refusal {
-            Rejection::DuplicateHost { host, .. } if *host == self.own.host => {
-                Rejection::DuplicateHost { host: host.clone(), address: self.own.advertise }
-            }
-            refusal => refusal.clone(),
-        };
-        serde_json::to_vec(&refusal).expect("a rejection is serializable")
-    }
-
-    /// Registers a connection for sending to its host, unless an existing connection is preferred. The connection must
-    /// come from the address that the host advertises. Otherwise, a host could receive messages meant for another host.
-    async fn register(self: &Arc<Self>, new: Established) -> Result<Established, Rejection> {
-        let address = new.hello.advertise;
-        if let Some(duplicate) = self.duplicate_of(&new.hello).await {
-            return Err(Rejection::DuplicateHost { host: duplicate.host, address: duplicate.advertise });
-        }
-        let remote = new.connection.remote_address();
-        if (remote.ip().to_canonical(), remote.port()) != (address.ip().to_canonical(), address.port()) {
-            return Ok(new);
-        }
-        let peer = self.peer(address);
-        let (kept, spare) = match peer.established() {
-            Some(old) if self.prefers(&old, &new) => (old, Some(new.clone())),
-            old => (new.clone(), old),
-        };
-        peer.set(ConnectionState::Up(kept));
-        // Keep a spare connection that the other agent opened, unless that agent has restarted. It may be using a
-        // second address of this host, such as a seed address.
-        let is_unused =
-            |spare: &Established| spare.dialled || spare.hello.incarnation != new.hello.incarnation;
-        if let Some(spare) = spare.filter(is_unused) {
-            self.spawn(async move {
-                time::sleep(DUPLICATE_PAUSE).await;
-                spare.connection.close(DONE, b"duplicate");
-            });
-        }
-        Ok(new)
-    }
-
-    /// Finds another live agent with the same name at a different address. Each candidate is probed first, because it
-    /// may have crashed and restarted at the new address.
-    async fn duplicate_of(&self, new: &Hello) -> Option<Hello> {
-        let elsewhere =
-            |other: &Established| other.hello.host == new.host && other.hello.advertise != new.advertise;
-        let others: Vec<Established> =
-            lock(&self.peers).values().filter_map(|peer| peer.established()).filter(elsewhere).collect();
-        for other in others {
-            if other.answers().await {
-                return Some(other.hello);
-            }
-            other.connection.close(DONE, b"silent");
-        }
-        None
-    }
-
-    /// Whether to keep `old` rather than `new`. If two agents connect to each other at once, both keep the connection
-    /// opened by the agent with the lower address. Otherwise, `new` replaces a connection that the other agent has lost.
-    fn prefers(&self, old: &Established, new: &Established) -> bool {
-        let own_is_lower = self.own.advertise < new.hello.advertise;
-        let is_simultaneous = old.hello.incarnation == new.hello.incarnation
-            && new.opened_at < old.opened_at + 2 * HANDSHAKE_BOUND;
-        is_simultaneous && old.dialled != new.dialled && old.dialled == own_is_lower
-    }
-
-    /// Remembers that an authenticated host has refused this host's name.
-    fn note_refusal(&self, ended: &Ended) {
-        if let Ended::ByPeer(Rejection::Name(why)) = ended {
-            self.counters.set_name_refused(why);
-        }
-    }
-
-    /// Counts a rejection, and logs it unless it was logged recently.
-    fn report_rejection(&self, address: SocketAddr, ended: &Ended) {
-        let Some(refusal) = ended.refusal() else { return };
-        let reason = refusal.reason();
-        self.counters.rejected(reason);
-        if self.counters.may_log(&address, reason) {
-            tracing::warn!(own_host = %self.own.host, %address, reason, "gossip connection {ended}");
-        }
-    }
+fn open_endpoint(
+    socket: Arc<dyn AsyncUdpSocket>,
+    server: quinn::ServerConfig,
+    identity: &Identity,
+) -> std::io::Result<Endpoint> {
+    Endpoint::new_with_abstract_socket(tls::endpoint(identity), Some(server), socket, Arc::new(TokioRuntime))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

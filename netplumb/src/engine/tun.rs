@@ -31,11 +31,14 @@ pub enum Framing {
 /// The descriptor keeps that namespace alive, even after the device has moved to another one.
 pub fn open_tun(name: &str, framing: Framing) -> io::Result<OwnedFd> {
     let header = if framing == Framing::VnetHeader { libc::IFF_VNET_HDR } else { 0 };
+    open_device(name, (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL | header) as c_short)
+}
+
+/// Opens a TUN or TAP device, and creates it if it is missing.
+pub(crate) fn open_device(name: &str, ifru_flags: c_short) -> io::Result<OwnedFd> {
     let mut request = libc::ifreq {
         ifr_name: interface_name(name)?,
-        ifr_ifru: libc::__c_anonymous_ifr_ifru {
-            ifru_flags: (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL | header) as c_short,
-        },
+        ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags },
     };
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let tun = rustix::fs::open("/dev/net/tun", flags, Mode::empty())?;

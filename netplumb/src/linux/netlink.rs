@@ -35,13 +35,14 @@ use self::watch::NamespaceWatch;
 use self::wireguard::Wireguard;
 use super::netns::{self, Namespaces};
 use super::nft;
+use super::tap::TapDevice;
 use crate::engine::EngineClient;
 use crate::error::Error;
 use crate::kernel::{
     Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
     Traffic,
 };
-use crate::model::observed::{Observed, ObservedMember};
+use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
 use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 
@@ -114,6 +115,20 @@ impl NetlinkKernel {
     /// Whether WireGuard runs in the kernel rather than in the engine.
     pub fn uses_kernel_wireguard(&self) -> bool {
         matches!(self.0.wireguard, Wireguard::Kernel)
+    }
+
+    /// Opens a network's TAP device.
+    ///
+    /// Errors: the reconciler has not created the device, or it is open already.
+    pub async fn open_tap(&self, network: &str) -> Result<TapDevice, Error> {
+        let name = fabric_name(network);
+        self.blocking(move |host| {
+            // Opening a missing device would create one.
+            host.with_socket(&name, "find the TAP device", |rtnl| rtnl.index(TAP))?;
+            let opened = netns::enter(host.open_namespace(&name)?.as_fd(), TapDevice::open).flatten();
+            opened.map_err(|error| Error::kernel("open the TAP device", error))
+        })
+        .await
     }
 
     /// Runs `work` on a blocking thread, because netlink calls may wait for the machine-wide RTNL lock.

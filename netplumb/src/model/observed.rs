@@ -43,11 +43,11 @@ pub struct ObservedFabric {
     pub bridge: Option<Bridge>,
     /// The VXLAN device `vxlan0`.
     pub vxlan: Option<Vxlan>,
-    /// Members' ports by interface name.
+    /// Members' ports and the TAP device, by interface name.
     pub ports: BTreeMap<String, BridgePort>,
     /// FDB entries of `vxlan0`. Frames to a MAC with two endpoints are duplicated.
     pub fdb: BTreeMap<Mac, SmallSet<Vtep>>,
-    /// Static FDB entries of `br0`: the port of each local member.
+    /// Static FDB entries of `br0`: the port of each local member, and [`TAP`] for those that links reach.
     pub local_fdb: BTreeMap<Mac, String>,
 }
 
@@ -201,6 +201,9 @@ impl From<&Peer> for ObservedPeer {
     }
 }
 
+/// Name of a network's TAP device.
+pub const TAP: &str = "link0";
+
 /// Name of a member's bridge port: 15 bytes, derived from the member id.
 pub fn port_name(member: &str) -> String {
     let hash = Blake2s256::digest(member);
@@ -305,6 +308,16 @@ impl ObservedFabric {
                     endpoints.retain(|vtep| !entries.contains(&(*mac, *vtep)));
                     !endpoints.is_empty()
                 });
+            }
+            FabricChange::Tap { mtu } => {
+                self.apply_veth(TAP, *mtu);
+                self.apply_port(TAP, &BindingChange::Port);
+            }
+            FabricChange::TapEntries(macs) => {
+                macs.iter().for_each(|mac| self.apply_port(TAP, &BindingChange::LocalFdbEntry { mac: *mac }));
+            }
+            FabricChange::RemoveTapEntries(macs) => {
+                self.local_fdb.retain(|mac, port| port != TAP || !macs.contains(mac))
             }
             FabricChange::FdbEntries(_) | FabricChange::Namespace { .. } | FabricChange::RemoveNamespace => {}
         }

@@ -73,6 +73,15 @@ pub enum FabricChange {
     FdbEntries(BTreeMap<Mac, Vtep>),
     /// Removes tunnel endpoints from FDB entries of `vxlan0`.
     RemoveFdbEntries(BTreeSet<(Mac, Vtep)>),
+    /// Creates the TAP device `link0`, adds it to the bridge, and brings it up.
+    Tap {
+        /// MTU in bytes.
+        mtu: u32,
+    },
+    /// Sets static FDB entries of the bridge that lead to `link0`.
+    TapEntries(BTreeSet<Mac>),
+    /// Removes such entries.
+    RemoveTapEntries(BTreeSet<Mac>),
 }
 
 /// A change in a member's binding namespace `bind-<member>`, or of its port in `br0`.
@@ -220,6 +229,9 @@ impl Op {
                 FabricChange::VxlanPort => "vxlan-port",
                 FabricChange::FdbEntries(_) => "fdb",
                 FabricChange::RemoveFdbEntries(_) => "remove-fdb",
+                FabricChange::Tap { .. } => "tap",
+                FabricChange::TapEntries(_) => "tap-fdb",
+                FabricChange::RemoveTapEntries(_) => "remove-tap-fdb",
             },
             Op::Binding { change, .. } => match change {
                 BindingChange::Namespace { .. } => "binding-namespace",
@@ -249,6 +261,9 @@ impl Op {
                 change,
                 FabricChange::FdbEntries(_)
                     | FabricChange::RemoveFdbEntries(_)
+                    | FabricChange::Tap { .. }
+                    | FabricChange::TapEntries(_)
+                    | FabricChange::RemoveTapEntries(_)
                     | FabricChange::RemoveNamespace
             ),
             Op::Binding { change, .. } => !matches!(

@@ -103,8 +103,10 @@ pub struct Fabric {
     pub local: Vtep,
     /// MTU of bridge, VXLAN device and veths, in bytes.
     pub mtu: u32,
-    /// Tunnel endpoint of each remote member.
+    /// Tunnel endpoint of each member on another host.
     pub fdb: BTreeMap<Mac, Vtep>,
+    /// The members that VXLAN cannot reach, each with a number for its host. Their frames go to the [TAP device](crate::tap).
+    pub linked: BTreeMap<Mac, u64>,
 }
 
 /// A VXLAN tunnel endpoint: where a host receives VXLAN packets on the underlay.

@@ -16,7 +16,7 @@ use crate::model::state::{
 };
 use crate::plan::container::DesiredContainer;
 use crate::plan::peers::{self, PeerChanges};
-use crate::plan::{Plan, Prune};
+use crate::plan::{Plan, Prune, tap};
 
 /// Maximum number of entries or peers in one op. Keeps each op short.
 const CHUNK: usize = 256;
@@ -105,6 +105,7 @@ impl NetworkDiff<'_> {
         }
         let kept = self.vxlan(current.and_then(|current| current.vxlan), fabric);
         self.fdb(current.filter(|_| kept), fabric);
+        tap::changes(current, fabric, self.prune).into_iter().for_each(|change| self.add_fabric(change));
     }
 
     /// Plans the VXLAN device. Returns whether the existing device and its FDB entries are kept.

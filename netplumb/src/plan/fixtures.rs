@@ -66,9 +66,11 @@ pub(crate) fn network(index: u8, vni: u32, choice: &Choice) -> Network {
         .filter_map(|(slot, c)| Some((slot, (*c)?)))
         .collect();
     let remotes = identities.iter().filter(|(slot, _)| *slot >= MEMBERS);
-    let entries = remotes.map(|(slot, chosen)| (mac(index, *slot), vtep(10 + chosen.1)));
-    let fabric =
-        Fabric { alias: format!("warren {index}"), vni, local: vtep(1), mtu, fdb: entries.collect() };
+    let (linked, tunnelled): (Vec<_>, Vec<_>) =
+        remotes.partition(|(_, chosen)| chosen.0 == 1 && chosen.1 == 1);
+    let fdb = tunnelled.iter().map(|(slot, chosen)| (mac(index, *slot), vtep(10 + chosen.1))).collect();
+    let linked = linked.iter().map(|(slot, _)| (mac(index, *slot), u64::from(*slot))).collect();
+    let fabric = Fabric { alias: format!("warren {index}"), vni, local: vtep(1), mtu, fdb, linked };
     let members = identities.iter().filter(|(slot, _)| *slot < MEMBERS).map(|(slot, chosen)| {
         let (address, _) = addresses(*slot, *chosen);
         let mut member = Member {

@@ -217,6 +217,7 @@ pub fn network(local: Ipv4Addr, identities: &[Identity], containers: &BTreeMap<S
         local: vtep(local),
         mtu,
         fdb: remote.map(|identity| (identity.mac(), vtep(identity.host))).collect(),
+        linked: BTreeMap::new(),
     };
     let ours = identities.iter().filter_map(|identity| Some((identity, containers.get(&identity.id)?)));
     let members = ours.map(|(identity, netns)| {

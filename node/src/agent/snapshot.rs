@@ -6,10 +6,12 @@ use std::sync::Arc;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::Key;
+use netplumb::state::Desired;
 use resolver::Zone;
 
 use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
+use crate::host::projection::LocalHost;
 use crate::host::{Event, HostFacts, HostState};
 
 /// The state of a running agent at one moment.
@@ -41,6 +43,10 @@ pub struct AgentState {
     pub mtu: u32,
     /// Underlay, clock and certificate of this host.
     pub host: HostFacts,
+    /// This host as the projection sees it.
+    pub here: LocalHost,
+    /// The desired state of the kernel.
+    pub(crate) desired: Arc<Desired>,
 }
 
 impl AgentState {
@@ -60,6 +66,8 @@ impl AgentState {
             kernel_revision: local.desired.target.revision,
             mtu: netplumb::state::wg_mtu(local.desired.mtu),
             host: local.facts.clone(),
+            here: local.here.clone(),
+            desired: local.desired.target.desired.clone(),
         }
     }
 

@@ -7,6 +7,7 @@ use crate::certificates::Issuer;
 use crate::diagnosis::Diagnosis;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
+use crate::paths::Paths;
 use crate::region::Presence;
 use crate::traffic::Observer;
 
@@ -30,6 +31,8 @@ pub struct Features<K, S> {
     pub issuer: Issuer,
     /// Probes the paths to other hosts.
     pub diagnosis: Diagnosis,
+    /// Keeps links to the hosts that VXLAN cannot reach.
+    pub paths: Paths,
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
 }

@@ -170,8 +170,13 @@ pub(super) async fn page(
         let _turn = turn;
         let state = api.state.borrow().clone();
         let scene = map.as_deref().map(|map| Scene::new(&state.view, map, query.app.as_deref()));
-        let broken_tunnels = Vec::from_iter(api.agent.diagnosis.broken_tunnels().into_keys());
-        document::render(&status_of(&api), &state, &broken_tunnels, scene.as_ref(), &nonce)
+        let broken = Vec::from_iter(api.agent.diagnosis.broken_tunnels().into_keys());
+        let paths = document::HostPaths {
+            all: api.agent.paths.all(&state),
+            broken,
+            relayed_bytes: api.agent.paths.relayed_bytes(),
+        };
+        document::render(&status_of(&api), &state, &paths, scene.as_ref(), &nonce)
     });
     Ok((status, headers, Html(html.await.map_err(stopping)?)))
 }

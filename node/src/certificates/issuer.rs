@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, Token};
+use gossip::stand_in::is_stand_in;
 use gossip::trust::Untrusted;
 use gossip::trust::certificate::{CertificateDer, HostCertificate};
 use gossip::trust::statement::{self, Signed};
@@ -19,6 +20,7 @@ use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 use crate::error::Error;
 use crate::host::model::ItemId;
 use crate::host::{EventKind, HostState};
+use crate::paths::plan::relays;
 
 /// How long another host may take to issue a certificate.
 pub(crate) const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -159,7 +161,7 @@ impl Issuer {
         }
         let seeds = self.handle.change(|local| seeds(local)).await.map_err(failed)?;
         let vxlan_port = Some(certificates.config.underlay.vxlan_port);
-        Ok(IssuedCertificate { chain, statements: trust.statements(), seeds, vxlan_port })
+        Ok(IssuedCertificate { chain, statements: trust.statements(), seeds, vxlan_port, is_remote: false })
     }
 }
 
@@ -239,7 +241,15 @@ fn invite(
     uses: usize,
     alternatives: Vec<SocketAddr>,
 ) -> Token {
-    let addresses = seeds(local).into_iter().take(TOKEN_HOSTS_MAX).chain(alternatives).collect();
+    let mut addresses: Vec<_> = seeds(local).into_iter().take(TOKEN_HOSTS_MAX).collect();
+    let relays = relays(&local.view).into_iter().filter(|(_, host)| host.liveness.is_up());
+    for address in
+        relays.flat_map(|(_, host)| host.relay_addresses()).take(TOKEN_HOSTS_MAX).chain(&alternatives)
+    {
+        if !addresses.contains(address) {
+            addresses.push(*address);
+        }
+    }
     let token = Token::new(ca, local.here.host.clone(), addresses);
     let key = token.key().verifying_key();
     let now = now_s(local);
@@ -268,7 +278,8 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
             refusal => refusal,
         },
     )?;
-    let what = format!("{host} at {address} got a certificate by invitation");
+    let place = if is_stand_in(address) { "a remote site".to_owned() } else { address.to_string() };
+    let what = format!("{host} at {place} got a certificate by invitation");
     tracing::info!("{what}");
     local.events.add(EventKind::HostAdmitted, what);
     Ok(())
@@ -284,8 +295,13 @@ fn issuers(local: &HostState) -> Vec<HostId> {
     issuers.map(|(host, _)| host.clone()).collect()
 }
 
-/// The seeds for a new host: this host and some others.
+/// The seeds for a new host that is not remote: this host and some others.
 fn seeds(local: &HostState) -> Vec<SocketAddr> {
     let others = local.live_hosts().map(|(_, host)| host.address);
-    [local.settings.advertise].into_iter().chain(others).take(SEEDS_MAX).collect()
+    [local.settings.advertise]
+        .into_iter()
+        .chain(others)
+        .filter(|at| !is_stand_in(*at))
+        .take(SEEDS_MAX)
+        .collect()
 }

@@ -4,12 +4,14 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use gossip::id::HostId;
+use gossip::stand_in::is_stand_in;
 
 use super::output::Output;
 use crate::api::HostRow;
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::error::Error;
+use crate::text::milliseconds;
 
 #[derive(Debug, clap::Args)]
 pub struct HostsArgs {
@@ -51,15 +53,22 @@ pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, 
 }
 
 fn table(hosts: &[HostRow], out: &Output) {
-    out.wide_rows(hosts, &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS"], &["VERSION"], |h| {
-        vec![
-            h.host.to_string(),
-            if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
-            h.address.to_string(),
-            h.vtep.to_string(),
-            h.mtu.to_string(),
-            h.members.to_string(),
-            h.version.clone().unwrap_or_else(|| "-".to_owned()),
-        ]
-    });
+    out.wide_rows(
+        hosts,
+        &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS", "PATH", "RTT"],
+        &["VERSION"],
+        |h| {
+            vec![
+                h.host.to_string(),
+                if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
+                if is_stand_in(h.address) { "remote".to_owned() } else { h.address.to_string() },
+                h.vtep.to_string(),
+                h.mtu.to_string(),
+                h.members.to_string(),
+                h.path.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+                h.path.as_ref().and_then(|path| path.rtt_us).map_or_else(|| "-".to_owned(), milliseconds),
+                h.version.clone().unwrap_or_else(|| "-".to_owned()),
+            ]
+        },
+    );
 }

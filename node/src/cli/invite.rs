@@ -16,24 +16,29 @@ pub struct InviteArgs {
     /// How many hosts may join with the token
     #[arg(long, default_value_t = 1)]
     uses: usize,
+    /// Public address or name of a new host that cannot dial this one; this host calls it instead
+    #[arg(long, value_name = "ADDRESS")]
+    to: Option<String>,
 }
 
 pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode, Error> {
-    let request = InvitationRequest { ttl_s: args.ttl, uses: args.uses };
+    let request = InvitationRequest { ttl_s: args.ttl, uses: args.uses, to: args.to.clone() };
     let invitation: Invitation = client.post("/v1/invitations", &request)?;
-    out.one(&invitation, &invitation.token, || text(&invitation, args.ttl));
+    out.one(&invitation, &invitation.token, || {
+        text(&invitation, args.ttl, if args.to.is_some() { " --wait" } else { "" })
+    });
     Ok(ExitCode::SUCCESS)
 }
 
-/// Instructions for using an invitation with this lifetime.
-pub fn text(invitation: &Invitation, ttl_s: u64) -> Vec<String> {
+/// Instructions for using an invitation with this lifetime. `flags` end the command.
+pub fn text(invitation: &Invitation, ttl_s: u64, flags: &str) -> Vec<String> {
     let hosts = match invitation.uses {
         1 => "a host".to_owned(),
         uses => count(uses, "host"),
     };
     let time = if ttl_s == 3600 { "hour".to_owned() } else { duration(ttl_s) };
     let head = format!("Add {hosts} with this command, within the next {time}:");
-    vec![head, format!("  warren up {}", invitation.token)]
+    vec![head, format!("  warren up {}{flags}", invitation.token)]
 }
 
 /// Reads a duration such as `90m`.

@@ -12,7 +12,7 @@ use crate::daemon::process;
 use crate::error::Error;
 use crate::region::address;
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::{join, program, runtimes, systemd};
+use crate::setup::{join, program, runtimes, systemd, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
@@ -52,8 +52,11 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let mut has_joined = false;
     if let Some(token) = &token {
         has_joined = join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
-        config = settings.check(&address::find)?;
     }
+    if !has_joined && !args.joined && (token.is_none() || config.is_remote()) {
+        via::change_seed(&args.choices, &config, &mut settings)?;
+    }
+    config = settings.check(&address::find)?;
     process::check_underlay(&config)?;
     check_vxlan_port(&config)?;
     let is_certified = has_joined || (token.is_none() && ensure_certificate(&config, &settings)?);

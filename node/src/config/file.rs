@@ -7,12 +7,14 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use gossip::id::{HostId, Region};
 use gossip::record::UNDERLAY_MTUS;
+use gossip::stand_in::LinkId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Config, DEFAULT_CDI, DEFAULT_DOCKER_SOCKET, DEFAULT_PLUGIN, DEFAULT_PODMAN_SOCKET, DEFAULT_STATE_DIR,
-    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Thresholds, Tls, Underlay, lists,
+    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Relay, Thresholds, Tls, Underlay,
+    lists,
 };
 
 /// The maximum for `wireguard.threads`: more than any host needs.
@@ -46,6 +48,9 @@ pub(super) struct ConfigFile {
     /// The network between the hosts.
     #[serde(default)]
     underlay: UnderlaySection,
+    /// Passing on packets for remote hosts.
+    #[serde(default)]
+    relay: Relay,
     /// The name server in every container.
     #[serde(default)]
     dns: DnsSection,
@@ -86,6 +91,9 @@ struct GossipSection {
     /// Time between gossip rounds in milliseconds, 20 to 60000. Default: 500, or 1000 in a region of more than 500
     /// hosts.
     interval_ms: Option<u64>,
+    /// Whether this is a remote host: one that the others cannot dial, as behind NAT. Its seeds are relays. `warren up`
+    /// finds that out.
+    remote: bool,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -121,7 +129,7 @@ impl TlsSection {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct UnderlaySection {
-    /// Address of this host's tunnel endpoint. All hosts of a region use one address family. Default: the address of
+    /// Address of this host's tunnel endpoint. All hosts but remote ones use one address family. Default: the address of
     /// `gossip.advertise` or `gossip.listen`. If neither is set, the source address of the route to the seeds, or of the
     /// default route, which the agent follows when it changes.
     address: Option<IpAddr>,
@@ -131,17 +139,25 @@ struct UnderlaySection {
     vxlan_port: u16,
     /// Largest packet between the hosts in bytes, 1280 to 65536. Default: the MTU of the interface.
     mtu: Option<u32>,
+    /// Whether the agent carries packets to hosts that VXLAN cannot reach. Remote hosts need that on all hosts.
+    links: bool,
 }
 
 impl Default for UnderlaySection {
     fn default() -> UnderlaySection {
-        UnderlaySection { address: None, public: None, vxlan_port: DEFAULT_VXLAN_PORT, mtu: None }
+        UnderlaySection {
+            address: None,
+            public: None,
+            vxlan_port: DEFAULT_VXLAN_PORT,
+            mtu: None,
+            links: true,
+        }
     }
 }
 
 impl UnderlaySection {
     fn check(self, address: IpAddr, address_key: Option<&'static str>) -> anyhow::Result<Underlay> {
-        let UnderlaySection { public, vxlan_port, mtu, .. } = self;
+        let UnderlaySection { public, vxlan_port, mtu, links, .. } = self;
         let is_unusable = |address: IpAddr| {
             address.to_canonical() != address
                 || address.is_multicast()
@@ -165,7 +181,7 @@ impl UnderlaySection {
         if let Some(mtu) = mtu.filter(|mtu| !UNDERLAY_MTUS.contains(mtu)) {
             bail!("underlay.mtu is {mtu}: expected {} to {}", UNDERLAY_MTUS.start(), UNDERLAY_MTUS.end());
         }
-        Ok(Underlay { address, address_key, public, vxlan_port, mtu })
+        Ok(Underlay { address, address_key, public, vxlan_port, mtu, links })
     }
 }
 
@@ -290,7 +306,9 @@ impl ConfigFile {
             None => hostname()?,
         };
         let underlay = self.underlay.check(address, address_key)?;
-        let gossip = self.gossip.check(&underlay)?;
+        let gossip = self.gossip.check(&host, &underlay)?;
+        let relay =
+            self.relay.check(underlay.public.map(|public| SocketAddr::new(public, gossip.listen.port())))?;
         let dns = self.dns.check(self.unguarded)?;
         let threads = self.wireguard.threads;
         if !(1..=THREADS_MAX).contains(&threads) {
@@ -312,6 +330,7 @@ impl ConfigFile {
             run_dir: self.run_dir,
             gossip,
             underlay,
+            relay,
             dns,
             docker,
             watch,
@@ -346,7 +365,7 @@ impl ConfigFile {
 }
 
 impl GossipSection {
-    fn check(self, underlay: &Underlay) -> anyhow::Result<Gossip> {
+    fn check(self, host: &HostId, underlay: &Underlay) -> anyhow::Result<Gossip> {
         let listen = self.listen.unwrap_or(SocketAddr::new(underlay.address, GOSSIP_PORT));
         if listen.port() == underlay.vxlan_port {
             bail!(
@@ -363,7 +382,9 @@ impl GossipSection {
             );
         }
         check_family("gossip.listen", listen.ip(), advertise.ip())?;
-        for seed in self.seeds.iter().filter_map(|seed| seed.parse::<SocketAddr>().ok()) {
+        for seed in
+            self.seeds.iter().filter(|_| !self.remote).filter_map(|seed| seed.parse::<SocketAddr>().ok())
+        {
             check_family("gossip.seeds", seed.ip(), advertise.ip())?;
         }
         let interval = match self.interval_ms {
@@ -372,6 +393,10 @@ impl GossipSection {
             }
             ms => ms.map(Duration::from_millis),
         };
+        if self.remote && (self.advertise.is_some() || !underlay.links) {
+            bail!("gossip.remote is true: expected no gossip.advertise, and underlay.links left on");
+        }
+        let advertise = if self.remote { LinkId::of(host).address() } else { advertise };
         Ok(Gossip { listen, advertise, seeds: self.seeds, interval })
     }
 }

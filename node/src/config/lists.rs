@@ -11,20 +11,31 @@ use super::GOSSIP_PORT;
 
 /// Seeds as `address:port` or `name:port`.
 pub(super) fn seeds<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<String>, D::Error> {
-    let seed = |text: &str| {
-        if let Some(address) = socket_address(text, GOSSIP_PORT) {
-            return Some(address.to_string());
-        }
-        let (name, port) = match text.split_once(':') {
-            Some((name, port)) => (name, port.parse::<NonZeroU16>().ok()?.get()),
-            None => (text, GOSSIP_PORT),
-        };
-        let is_name = name.to_ascii_lowercase().trim_end_matches('.').parse::<DomainName>().is_ok();
-        (is_name && name.contains(char::is_alphabetic)).then(|| format!("{name}:{port}"))
-    };
     let malformed = |text| format!("{text:?} is not an address or a name, with an optional `:port`");
     let entries = list.deserialize_any(Entries)?.into_iter();
-    entries.map(|text| seed(&text).ok_or_else(|| Error::custom(malformed(text)))).collect()
+    entries.map(|text| seed(&text, GOSSIP_PORT).ok_or_else(|| Error::custom(malformed(text)))).collect()
+}
+
+/// One seed.
+pub(crate) fn seed(text: &str, default_port: u16) -> Option<String> {
+    if let Some(address) = socket_address(text, default_port) {
+        return Some(address.to_string());
+    }
+    let (name, port) = match text.split_once(':') {
+        Some((name, port)) => (name, port.parse::<NonZeroU16>().ok()?.get()),
+        None => (text, default_port),
+    };
+    let is_name = name.to_ascii_lowercase().trim_end_matches('.').parse::<DomainName>().is_ok();
+    (is_name && name.contains(char::is_alphabetic)).then(|| format!("{name}:{port}"))
+}
+
+/// Addresses of agents.
+pub(super) fn agents<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<SocketAddr>, D::Error> {
+    let malformed = |text| format!("{text:?} is not an IP address, with an optional `:port`");
+    let entries = list.deserialize_any(Entries)?.into_iter();
+    entries
+        .map(|text| socket_address(&text, GOSSIP_PORT).ok_or_else(|| Error::custom(malformed(text))))
+        .collect()
 }
 
 /// Name servers.

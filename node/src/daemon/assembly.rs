@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gossip::Identity;
 use gossip::WallClock;
+use gossip::quic::Links;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::state::Vtep;
@@ -20,11 +21,12 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::dns::{DnsService, DnsSockets};
 use crate::host::model::{Entry, Journal};
-use crate::host::projection::{self, LocalHost};
+use crate::host::projection::{self, LinkUse, LocalHost};
 use crate::host::{EventKind, EventLog, HostState, Settings};
 use crate::members::{KeyRotation, Members, Search, release_dead_entries};
 use crate::metrics::Metrics;
 use crate::networks::NetworkAdmin;
+use crate::paths::Paths;
 use crate::region::{self, Joiner, Presence};
 use crate::store::{Store, StoredState};
 use crate::traffic;
@@ -47,6 +49,8 @@ pub struct Environment<K, S, W> {
     pub dns_listener: Arc<dyn DnsSockets>,
     /// This host's certificate. None in a simulation, which has no files.
     pub certificates: Option<Certificates>,
+    /// The links of the transport. None in a simulation, which models them in its network.
+    pub links: Option<Links>,
 }
 
 /// A running agent. Dropping it acts like a crash: its tasks end at once, and the region is not notified.
@@ -87,7 +91,7 @@ where
     S: Store + Clone,
     W: gossip::Wire + Clone,
 {
-    let Environment { transport, identity, kernel, store, clock, boot_id, dns_listener, certificates } =
+    let Environment { transport, identity, kernel, store, clock, boot_id, dns_listener, certificates, links } =
         environment;
     let (kernel, metrics) = (Arc::new(kernel), Arc::new(Metrics::default()));
     let mut stored = store.load()?;
@@ -99,7 +103,14 @@ where
     let gossip = gossip_config(&config, &identity, &mut stored, clock.clone());
     let (cool_down, advertise, vtep) =
         (config.cool_down(), config.gossip.advertise, config.underlay.published());
-    let settings = Settings { timings: gossip.timings, cool_down, boot_id, advertise, vtep };
+    let settings = Settings {
+        timings: gossip.timings,
+        cool_down,
+        boot_id,
+        advertise,
+        vtep,
+        relay: config.relay.clone(),
+    };
     metrics.set_gossip(transport.counters());
     certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));
     let dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
@@ -116,13 +127,15 @@ where
     let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);
     let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
     let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
+    let diagnosis = Diagnosis::start(&handle, &mut registry, &kernel);
     let features = Features {
         members,
         keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
         networks: NetworkAdmin::start(&handle, &mut registry),
         region: Presence::start(&handle, &mut registry, joiner),
         issuer: Issuer::start(&handle, &mut registry, certificates),
-        diagnosis: Diagnosis::start(&handle, &mut registry, &kernel),
+        paths: Paths::start(&handle, &mut registry, &config, links, &diagnosis),
+        diagnosis,
         traffic: traffic::start(&handle, &mut registry, &kernel),
         handle,
         kernel,
@@ -195,8 +208,9 @@ fn local_host(config: &Config, underlay_mtu: u32) -> LocalHost {
         region: config.region.clone(),
         host: config.host.clone(),
         vtep: Vtep { address: config.underlay.address, port: config.underlay.vxlan_port },
-        underlay_mtu,
+        underlay_mtu: if config.is_remote() { projection::REMOTE_MTU } else { underlay_mtu },
         guard,
+        links: LinkUse { is_on: config.underlay.links, is_remote: config.is_remote(), vxlan: Arc::default() },
     }
 }
 

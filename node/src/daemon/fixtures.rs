@@ -43,6 +43,7 @@ pub(crate) async fn agent_with<S: Store + Clone>(
     clock: impl Fn() -> u64 + Send + Sync + 'static,
 ) -> Agent<MemoryKernel, S> {
     let seams = Environment {
+        links: None,
         identity: gossip::testing::identity(&config.region, &config.host),
         transport: Arc::new(network.wire(&config.region, &config.host, config.gossip.advertise)),
         kernel: kernel.clone(),

@@ -85,6 +85,7 @@ impl Host {
         (config.gossip.listen, config.gossip.advertise) = (wire.advertise(), wire.advertise());
         let certificates = Certificates::new(identity, Arc::new(config.clone()));
         let environment = Environment {
+            links: None,
             transport: wire.clone(),
             identity: certificates.identity.clone(),
             kernel: MemoryKernel::new(config.underlay.address, 1500),
@@ -207,7 +208,7 @@ async fn tokens_expire_and_clocks_must_agree() {
 
     let token = first.invite(1).await;
     let address = "127.0.9.250:7946".parse().unwrap();
-    let wanted = WantedCertificate { host: id("b"), address, at: unix_s() - 86_400, source: None };
+    let wanted = WantedCertificate { via: None, host: id("b"), address, at: unix_s() - 86_400, source: None };
     let request = JoinRequest::sign(&token, &SigningKey::generate(), &wanted);
     let asked = first.agent.handle.ask(&id("a"), &CertificateRequest::Join(request), HOUR).await;
     let refusal = asked.unwrap().unwrap_err().to_string();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use gossip::quic::Quic;
+use gossip::stand_in::is_stand_in;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,9 +25,10 @@ use crate::agent::AgentState;
 use crate::agent::Handle;
 use crate::api::{Api, ApiState};
 use crate::certificates::{self, Certificates};
-use crate::config::Config;
+use crate::config::{Config, Gossip};
 use crate::dns::FdStore;
 use crate::error::Error;
+use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::answer_joining_hosts;
 use crate::runtimes::docker::Plugin;
@@ -76,7 +78,8 @@ pub fn check_underlay(config: &Config) -> Result<u32, Error> {
     let mtu = config.underlay.mtu_at(address)?;
     let known = crate::store::known_hosts(&config.state_dir);
     let known = known.map_err(|e| Error::failed(format!("state_dir {}: {e}", config.state_dir.display())))?;
-    let known: Vec<_> = known.iter().filter_map(|known| Some((&known.host, known.vtep()?))).collect();
+    let known = known.iter().filter(|known| !config.is_remote() && !is_stand_in(known.address));
+    let known: Vec<_> = known.filter_map(|known| Some((&known.host, known.vtep()?))).collect();
     match crate::host::projection::check_address_family(known.into_iter(), address) {
         Some(why) => Err(Error::failed(why).hint("to move the whole region, stop all of its agents first")),
         None => Ok(mtu),
@@ -103,11 +106,7 @@ async fn serve(
     preflight(&kernel, &config).await?;
     let store = DirStore::open(&config.state_dir)
         .with_context(|| format!("cannot use state_dir {}", config.state_dir.display()))?;
-    let listen = config.gossip.listen;
-    let wire = Quic::bind(listen, config.gossip.advertise, &certificates.identity).await;
-    let wire = Arc::new(
-        wire.with_context(|| format!("cannot gossip on {listen}; set gossip.listen to a free address"))?,
-    );
+    let wire = Arc::new(open_transport(&config, &certificates).await?);
     let seams = Environment {
         transport: wire.clone(),
         identity: certificates.identity.clone(),
@@ -117,6 +116,7 @@ async fn serve(
         boot_id: boot_id()?,
         dns_listener: Arc::new(FdStore::new(engine.clone())),
         certificates: Some(certificates.clone()),
+        links: Some(wire.links()),
     };
     let mut stop = signal(SignalKind::terminate()).context("cannot handle signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
@@ -133,8 +133,9 @@ async fn serve(
         identity: certificates.identity.clone(),
         wireguard,
     };
-    let mut integrations = start_integrations(&api, &mut inherited);
-    integrations.1.spawn(follow_networks);
+    let (plugin, mut tasks) = start_integrations(&api, &mut inherited);
+    tasks.spawn(follow_networks);
+    tasks.spawn(carry_packets(agent.handle.clone(), agent.kernel.clone(), wire.links()));
     let mut joins = JoinSet::new();
     joins.spawn(answer_joining_hosts(wire, agent.handle.clone(), certificates));
     let socket = inherited.listener(&config.socket());
@@ -151,12 +152,18 @@ async fn serve(
     };
     tracing::info!("stopping");
     service::stopping();
-    drop((api, integrations, joins));
+    drop((api, plugin, tasks, joins));
     agent.stop().await;
     if !is_inherited {
         let _ = std::fs::remove_file(config.socket());
     }
     Ok(moved)
+}
+
+async fn open_transport(config: &Config, certificates: &Certificates) -> anyhow::Result<Quic> {
+    let Gossip { listen, advertise, .. } = config.gossip;
+    let wire = Quic::bind_from(listen, advertise, config.underlay.address, &certificates.identity).await;
+    wire.with_context(|| format!("cannot gossip on {listen}; set gossip.listen to a free address"))
 }
 
 /// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes

@@ -190,6 +190,9 @@ pub struct HostSide {
     pub echoes_received: Option<u64>,
 }
 
+/// The link that replaces VXLAN between the hosts: its description, or why it is down and what to do.
+pub type LinkState = Result<String, (String, String)>;
+
 /// A step of the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -212,6 +215,8 @@ pub enum StepKind {
     Fdb,
     /// The neighbour table maps the other member's address to its MAC address.
     Neighbour,
+    /// A link reaches the other host. This step is left out for hosts that use VXLAN.
+    Path,
     /// VXLAN packets pass between the hosts.
     Underlay,
     /// VXLAN packets of full length pass between the hosts.

@@ -1,5 +1,5 @@
 //! Runs [port probes](crate::diagnosis::port_probe). A host measures what it receives: it listens, and asks the other host to send.
-//! Both hosts remember a fault, and probe again until it is gone.
+//! Both hosts choose between VXLAN and a link by the result. They remember a fault, and probe again until it is gone.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::port_probe::{Passage, PortProbe, ProbeOrder, SIZES_MAX, SMALL, sizes_between};
 use crate::agent::{AgentState, Handle, HostRequest, Registry};
+use crate::host::{EventKind, HostState};
 
 /// How often each probe is sent, so that loss is not mistaken for a firewall.
 const COPIES: usize = 4;
@@ -65,14 +66,14 @@ impl PortProbes {
         let inbound = self.measure(host, mtu, state).await?;
         let probe =
             PortProbe { outbound: self.handle.ask(host, &inbound, MEASURE_TIMEOUT).await.ok()?, inbound };
-        self.record(host, probe);
+        self.record(host, probe).await;
         Some(probe)
     }
 
     /// The other half of [`probe`](Self::probe): `host` has measured `outbound`.
     async fn measure_for(self, host: HostId, outbound: Passage) -> Option<Passage> {
         let inbound = self.measure(&host, outbound.mtu, &self.handle.snapshot()).await?;
-        self.record(&host, PortProbe { outbound, inbound });
+        self.record(&host, PortProbe { outbound, inbound }).await;
         Some(inbound)
     }
 
@@ -135,16 +136,37 @@ impl PortProbes {
         probes.clone()
     }
 
-    fn record(&self, host: &HostId, probe: PortProbe) {
-        match probe.fault(host) {
-            Some(_) => self.lock().insert(host.clone(), probe),
-            None => self.lock().remove(host),
+    async fn record(&self, host: &HostId, probe: PortProbe) {
+        let (passes, other) = (probe.fault(host).is_none(), host.clone());
+        // Nobody expects VXLAN to reach a remote host.
+        match self.handle.change(move |local| choose_carrier(local, other, passes)).await {
+            Ok(Some(false)) if !passes => self.lock().insert(host.clone(), probe),
+            _ => self.lock().remove(host),
         };
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, PortProbe>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, PortProbe>> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Stores whether VXLAN reaches a host. Returns whether the pair has a remote host.
+fn choose_carrier(local: &mut HostState, id: HostId, passes: bool) -> Option<bool> {
+    let (view, links) = (local.view.clone(), local.here.links.clone());
+    let host = view.hosts.get(&id)?;
+    let is_remote_pair = links.is_remote_pair(host);
+    if links.is_possible(host) && links.carries(&id, host) == passes {
+        let what = match passes {
+            true => format!("VXLAN reaches {id}, and replaces the link"),
+            false => format!("VXLAN does not reach {id}; using a link"),
+        };
+        tracing::info!("{what}");
+        local.events.add(EventKind::PathChanged, what);
+        let vxlan = &mut local.journal_mut().host.paths.vxlan;
+        vxlan.retain(|other, _| *other != id && view.hosts.contains_key(other));
+        vxlan.extend((passes == is_remote_pair).then_some((id, passes)));
+    }
+    Some(is_remote_pair)
 }
 
 fn vtep(view: &View, host: &HostId) -> Option<SocketAddr> {

@@ -24,14 +24,14 @@ const PROBED_MAX: usize = 8;
 const SILENT_PROBED_MAX: usize = 32;
 
 /// The results of the latest tunnel probes.
-#[derive(Debug, Default)]
-struct Tunnels {
+#[derive(Debug, Clone, Default)]
+pub(super) struct Tunnels {
     /// Hosts that do not respond to probes.
-    silent: BTreeMap<HostId, Silence>,
+    pub(super) silent: BTreeMap<HostId, Silence>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Silence {
+pub(super) struct Silence {
     since: Instant,
     is_reported: bool,
 }
@@ -45,7 +45,7 @@ enum TunnelChange {
 
 impl Tunnels {
     /// The hosts whose tunnel was reported as down, each with the time of the first failed probe.
-    fn broken(&self) -> BTreeMap<HostId, Instant> {
+    pub(super) fn broken(&self) -> BTreeMap<HostId, Instant> {
         let broken = self.silent.iter().filter(|(_, silence)| silence.is_reported);
         broken.map(|(host, silence)| (host.clone(), silence.since)).collect()
     }
@@ -80,7 +80,7 @@ impl Tunnels {
 pub(super) async fn probe_tunnels<K: Kernel>(
     handle: Handle,
     kernel: Arc<K>,
-    broken: watch::Sender<BTreeMap<HostId, Instant>>,
+    report: watch::Sender<Tunnels>,
 ) -> Result<(), Error> {
     let detection = handle.change(|local| local.settings.timings.detection).await?;
     let (mut tick, mut tunnels) = (interval(2 * detection), Tunnels::default());
@@ -106,7 +106,7 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         };
         let probed = futures::future::join_all(probes.into_iter().map(probe)).await;
         let changes = tunnels.record(probed, Instant::now(), 5 * detection);
-        broken.send_replace(tunnels.broken());
+        report.send_replace(tunnels.clone());
         for change in changes {
             let (kind, what) = match change {
                 TunnelChange::Down(host) => (

@@ -80,6 +80,8 @@ pub enum EventKind {
     TunnelDown,
     /// A tunnel that was down is carrying packets again.
     TunnelUp,
+    /// The packets to a host moved from VXLAN to a link, or back.
+    PathChanged,
 }
 
 /// The name in JSON.

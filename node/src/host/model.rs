@@ -6,6 +6,7 @@ mod inventory;
 mod invitations;
 mod item;
 mod journal;
+mod paths;
 
 pub use entry::{Entry, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
@@ -14,3 +15,4 @@ pub use invitations::Invitations;
 pub use item::{HostItems, Item, ItemId};
 pub use journal::Journal;
 pub(crate) use journal::{overlap, shadowed};
+pub use paths::LearnedPaths;

@@ -1,11 +1,13 @@
 //! Turns the view into the desired state of the kernel and of DNS. Pure. Only this module converts gossip's records
 //! into the types of netplumb and resolver.
 
+mod carrier;
 mod display_names;
 mod hidden_names;
 mod network;
 mod zone;
 
+pub use self::carrier::{Carrier, LinkUse, REMOTE_MTU};
 pub use self::display_names::DisplayNames;
 pub use self::hidden_names::HiddenNames;
 pub use self::network::{Inputs, NetworkUpdate, ProjectedNetwork, project_network, update_network};
@@ -44,18 +46,30 @@ pub struct LocalHost {
     pub underlay_mtu: u32,
     /// Where the guard redirects a container's DNS queries. None if containers get no rules.
     pub guard: Option<SocketAddrV4>,
+    /// How this host uses links.
+    pub links: LinkUse,
 }
 
 /// The MTU of every bridge, VXLAN device and veth in the region, in bytes.
 pub fn fabric_mtu(view: &View, here: &LocalHost) -> u32 {
     let others = view.hosts.iter().filter(|(host, h)| **host != here.host && h.liveness != Liveness::Expired);
-    let others = others.filter(|(_, h)| same_family(h, here.vtep.address));
+    let is_ipv6 = is_ipv6(view, here);
+    let others = others.filter(|(_, h)| h.is_remote() || h.records.host.vtep.is_ipv6() == is_ipv6);
     let smallest = others.map(|(_, h)| h.records.host.mtu).chain([here.underlay_mtu]).min();
-    netplumb::state::fabric_mtu(smallest.unwrap_or(here.underlay_mtu), here.vtep.address.is_ipv6())
+    netplumb::state::fabric_mtu(smallest.unwrap_or(here.underlay_mtu), is_ipv6)
 }
 
-/// Whether a host's tunnel endpoint has the same address family as `from`. All hosts of a region must use the same
-/// family.
+/// Whether the region's MTU leaves room for VXLAN over IPv6. Remote hosts follow the others.
+pub fn is_ipv6(view: &View, here: &LocalHost) -> bool {
+    let mut others = view.hosts.values().filter(|h| !h.is_remote() && h.liveness != Liveness::Expired);
+    match here.links.is_remote {
+        true => others.any(|h| h.records.host.vtep.is_ipv6()),
+        false => here.vtep.address.is_ipv6(),
+    }
+}
+
+/// Whether a host's tunnel endpoint has the same address family as `from`. All hosts but remote ones must use
+/// the same family.
 pub fn same_family(host: &Host, from: IpAddr) -> bool {
     host.records.host.vtep.is_ipv6() == from.is_ipv6()
 }
@@ -71,10 +85,12 @@ pub fn check_address_family<'a>(
     Some(address_family_error(from, host, *vtep))
 }
 
-/// The other live hosts with their tunnel endpoints. Leaves out hosts that are known only from disk: the whole region
-/// may have changed its address family since.
+/// The other live hosts with their tunnel endpoints. Leaves out remote hosts, and those that are known only from disk:
+/// the whole region may have changed its address family since.
 pub fn live_tunnel_endpoints<'a>(view: &'a View, own: &HostId) -> impl Iterator<Item = (&'a HostId, IpAddr)> {
-    let others = view.hosts_up().filter(move |(host, h)| *host != own && h.source != RecordSource::Disk);
+    let others = view
+        .hosts_up()
+        .filter(move |(host, h)| *host != own && !h.is_remote() && h.source != RecordSource::Disk);
     others.map(|(host, h)| (host, h.records.host.vtep))
 }
 

@@ -67,6 +67,10 @@ impl HostState {
     /// others are skipped.
     pub(crate) fn update(&mut self) -> ChangedNetworks {
         let mut changed = ChangedNetworks::default();
+        if *self.here.links.vxlan != self.journal.host.paths.vxlan {
+            self.here.links.vxlan = Arc::new(self.journal.host.paths.vxlan.clone());
+            changed = ChangedNetworks::all();
+        }
         self.update_view(&mut changed);
         if self.defend_claims() | self.apply_network_changes() | self.update_ipv6_addresses() {
             self.update_view(&mut changed);
@@ -244,6 +248,11 @@ impl HostState {
             counter: self.resources.ledger.counter_max,
             draining: journal.host.draining,
             issues: self.facts.issues,
+            links: self
+                .here
+                .links
+                .is_on
+                .then(|| self.settings.relay.with_learned(&journal.host.paths.reached_at)),
             removed_networks: journal.removed_networks().collect(),
             removed_hosts: journal.host.removed_hosts.clone(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
@@ -261,5 +270,6 @@ fn is_published(published: &Host, own: &HostRecords) -> bool {
         && published.members == own.members
         && published.host.removed_networks == own.host.removed_networks
         && published.host.stopped_services == own.host.stopped_services
+        && published.host.links == own.host.links
         && of_host(&published.host) == of_host(&own.host)
 }

@@ -154,8 +154,16 @@ pub(crate) const FAMILIES: &[Family] = &[
     family("hosts", Gauge, &["liveness"], "Hosts in the region by liveness"),
     family("journal_unsaved_changes", Gauge, &[], "Journal changes that are not saved to disk"),
     family("key_rotations_total", Counter, &[], "Rotations of members' WireGuard keys"),
+    family(
+        "link_bytes_total",
+        Counter,
+        &["direction"],
+        "Bytes of containers' packets on links: `in`, `out`, or `relayed` for other hosts",
+    ),
+    family("link_drops_total", Counter, &["reason"], "Packets that links have dropped, by reason"),
     family("members", Gauge, &["network"], "Ready members on this host"),
     family("networks", Gauge, &[], "Networks in the region"),
+    family("paths", Gauge, &["kind"], "Other live hosts by their path: `vxlan`, `direct`, `relay` or `none`"),
     family(
         "reconcile_duration_seconds",
         Histogram,

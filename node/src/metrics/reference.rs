@@ -15,7 +15,7 @@ The agent serves metrics in OpenMetrics format, for Prometheus and compatible sy
 curl http://127.0.0.1:9479/metrics
 ```
 
-`warren metrics` prints them too. [Operations](../operations.md#monitoring) says which ones to alert on.
+`warren metrics` prints them too. The [autoscaling guide](../guides/autoscaling.md) has alert rules.
 
 | metric | type | |
 |---|---|---|

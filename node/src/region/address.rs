@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gossip::liveness::Liveness;
+use gossip::stand_in::{is_private, is_stand_in};
 use netplumb::netlink::{default_address, host_addresses, is_reachable, source_address};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -41,7 +42,8 @@ pub fn find(state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
     }
     // The agent reports an unreadable list of known hosts when it opens the store.
     let known = known_hosts(state_dir).unwrap_or_default();
-    let known = || known.iter().filter_map(gossip::KnownHost::vtep);
+    let known =
+        || known.iter().filter(|known| !is_stand_in(known.address)).filter_map(gossip::KnownHost::vtep);
     let by_default =
         choose(seeds.iter().copied().chain(known()), default_address(false), default_address(true));
     let address = match by_default {
@@ -69,12 +71,13 @@ pub fn alternatives(config: &Config, state: &AgentState) -> Vec<SocketAddr> {
     usable.map(|address| SocketAddr::new(address, listen.port())).collect()
 }
 
-/// Whether an address is from a range that the Internet does not route.
-pub fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => gossip::record::SUBNET_RANGES.iter().any(|range| range.contains(&address)),
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
+/// A public address of this host in the other address family. Hosts that have only that family join there.
+pub fn of_other_family(config: &Config) -> Vec<SocketAddr> {
+    let is_wanted =
+        |address: &IpAddr| address.is_ipv6() != config.underlay.address.is_ipv6() && !is_private(*address);
+    let address = host_addresses().unwrap_or_default().into_iter().find(is_wanted);
+    let address = address.filter(|_| config.underlay.links && config.relay.enabled);
+    address.map(|address| SocketAddr::new(address, config.gossip.listen.port())).into_iter().collect()
 }
 
 fn not_found(why: &str) -> Error {
@@ -129,7 +132,8 @@ pub async fn changed(config: &Config, mut state: watch::Receiver<AgentState>) ->
 
 /// The seeds that are addresses, not names.
 fn addresses(seeds: &[String]) -> Vec<IpAddr> {
-    seeds.iter().filter_map(|seed| Some(seed.parse::<SocketAddr>().ok()?.ip())).collect()
+    let addresses = seeds.iter().filter_map(|seed| seed.parse::<SocketAddr>().ok());
+    addresses.filter(|at| !is_stand_in(*at)).map(|at| at.ip()).collect()
 }
 
 /// Chooses between the default addresses of both families. Uses the family of the region's other hosts, if any are

@@ -126,7 +126,9 @@ impl<K: Kernel, S: Store + Clone, W: Wire + Clone> Joiner<K, S, W> {
 fn adopt(local: &mut HostState, view: Arc<View>) -> Result<(), Error> {
     local.set_gossiped(view);
     let others = projection::live_tunnel_endpoints(&local.gossiped, &local.here.host);
-    if let Some(error) = projection::check_address_family(others, local.here.vtep.address) {
+    if let Some(error) = projection::check_address_family(others, local.here.vtep.address)
+        .filter(|_| !local.here.links.is_remote)
+    {
         return Err(Error::failed(error));
     }
     // Restore the host removals that this host published earlier, in case its journal was lost.

@@ -6,18 +6,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest};
+use gossip::invitation::IssuedCertificate;
 use gossip::quic::Quic;
 use gossip::quic::join::{JoinListener, JoinQuestion};
-use gossip::trust::statement::Signed;
 
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
 use super::address;
+use super::door::Door;
 use crate::agent::AgentState;
 use crate::agent::{Handle, Responder};
-use crate::certificates::{CertificateRequest, Certificates, ISSUE_TIMEOUT};
+use crate::certificates::Certificates;
 use crate::store::save_reached_address;
 
 /// How often the alternative addresses are opened and closed.
@@ -33,6 +33,7 @@ pub async fn answer_joining_hosts(
     certificates: Certificates,
 ) -> Option<IpAddr> {
     let state = agent.state.clone();
+    let door = Door { agent, links: wire.links(), config: certificates.config.clone() };
     let (mut answering, mut listeners, mut ticks) =
         (JoinSet::new(), Listeners::new(), interval(LISTEN_INTERVAL));
     loop {
@@ -47,17 +48,16 @@ pub async fn answer_joining_hosts(
         let reply = Responder::new(reply);
         while answering.try_join_next().is_some() {}
         let Some(at) = listeners.keys().copied().find(|at| Some(at.ip()) == to) else {
-            let answer = answer(agent.clone(), from, body);
+            let answer = door.clone().answer(from, None, body);
             answering.spawn(async move { answer.await.map(|outcome| reply.send(&outcome)) });
             continue;
         };
         // Another host may be joining at the current address, which then has to stay.
         while answering.join_next().await.is_some() {}
-        if address::alternatives(&certificates.config, &state.borrow()).is_empty() {
-            continue;
-        }
-        match answer(agent.clone(), from, body).await {
-            Some(Ok(issued)) => {
+        let alternative =
+            Some(at).filter(|at| address::alternatives(&door.config, &state.borrow()).contains(at));
+        match door.clone().answer(from, alternative, body).await {
+            Some(Ok(issued)) if !issued.is_remote && alternative.is_some() => {
                 if let Err(error) = save_reached_address(&certificates.config.state_dir, at.ip()) {
                     tracing::error!(
                         "cannot store the address {}, at which a host has joined: {error}",
@@ -69,47 +69,29 @@ pub async fn answer_joining_hosts(
                 sleep(DELIVERY_PAUSE).await;
                 return Some(at.ip());
             }
-            Some(refused) => _ = reply.send(&refused),
+            Some(outcome) => _ = reply.send(&outcome),
             None => {}
         }
     }
 }
 
-/// The alternative addresses. One has no listener if it cannot be bound, as when gossip listens on all addresses.
+/// The further addresses. One has no listener if it cannot be bound, as when gossip listens on all addresses.
 type Listeners = BTreeMap<SocketAddr, Option<JoinListener>>;
 
-/// Listens at the alternative addresses for as long as an invitation is open.
+/// Listens at this host's addresses as a relay, and at those in a token for as long as an invitation is open.
 fn listen(listeners: &mut Listeners, wire: &Quic, certificates: &Certificates, state: &AgentState) {
     let is_inviting = state.journal.host.invitations.is_inviting(gossip::unix_s());
-    let wanted = if is_inviting { address::alternatives(&certificates.config, state) } else { Vec::new() };
+    let (config, own) = (&certificates.config, state.view.hosts.get(&state.here.host));
+    let mut wanted = own.map(|own| own.relay_addresses().to_vec()).unwrap_or_default();
+    if is_inviting {
+        wanted
+            .extend(address::alternatives(config, state).into_iter().chain(address::of_other_family(config)));
+    }
+    wanted.retain(|at| *at != config.gossip.listen);
     listeners.retain(|at, _| wanted.contains(at));
     for at in wanted {
         if let missing @ None = listeners.entry(at).or_default() {
             *missing = wire.listen_for_joins(at, &certificates.identity).ok();
         }
     }
-}
-
-/// The answer to a request. The request is untrusted: it gets none unless its signatures are valid.
-async fn answer(
-    agent: Handle,
-    from: SocketAddr,
-    body: Vec<u8>,
-) -> Option<Result<IssuedCertificate, JoinRefused>> {
-    let signed = serde_json::from_slice::<Signed>(&body).ok();
-    let request = signed.and_then(|signed| Some((JoinRequest::verify(&signed)?, signed)));
-    let Some((JoinRequest { issuer, wanted, .. }, signed)) = request else {
-        tracing::debug!(%from, "invalid join request");
-        return None;
-    };
-    let outcome = if wanted.is_behind_nat(from.ip()) {
-        Err(JoinRefused::Nat { address: wanted.address.ip(), seen: from.ip().to_canonical() })
-    } else {
-        let outcome = agent.ask(&issuer, &CertificateRequest::Join(signed), ISSUE_TIMEOUT).await;
-        outcome.unwrap_or_else(|error| Err(JoinRefused::IssuerUnreachable { issuer, error }))
-    };
-    if let Err(refusal) = &outcome {
-        tracing::warn!(%from, host = %wanted.host, "a host cannot join: {refusal}");
-    }
-    Some(outcome)
 }

@@ -9,7 +9,7 @@ use super::config_document::ConfigDocument;
 use super::ports::{PortOwner, port_owners};
 use super::region_name;
 use crate::certificates::{self, ca_files};
-use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls};
+use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls, seed};
 use crate::error::Error;
 use crate::region::address;
 
@@ -30,6 +30,19 @@ pub struct Choices {
     /// Address at which other hosts reach this one, if 1:1 NAT maps it to this host
     #[arg(long, value_name = "ADDRESS")]
     public: Option<IpAddr>,
+    /// Address or name at which this host reaches the region, if the token does not have it. On a remote host, without a
+    /// token: the new address of its relay
+    #[arg(long, value_name = "ADDRESS")]
+    pub(super) via: Option<String>,
+    /// Join as a remote host, which others need not dial [default: if there is NAT on the way]
+    #[arg(long, requires = "token")]
+    pub(super) remote: bool,
+    /// Wait for the call of `warren invite --to`, because this host cannot dial the region
+    #[arg(long, requires = "token", conflicts_with = "via")]
+    pub(super) wait: bool,
+    /// Address at which remote hosts reach this one; makes it a relay
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    relay: Vec<String>,
     /// UDP port of the agent [default: 7946]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -98,7 +111,32 @@ pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, E
         settings.set("gossip.listen", SocketAddr::new(address, port).to_string())?;
         config = settings.check(find_address)?;
     }
+    if !args.relay.is_empty() {
+        config = set_relay(&args.relay, port, settings, find_address)?;
+    }
     Ok(config)
+}
+
+fn set_relay(
+    addresses: &[String],
+    port: u16,
+    settings: &mut ConfigDocument,
+    find_address: FindAddress<'_>,
+) -> Result<Config, Error> {
+    let read = |text: &String| {
+        let address = seed(text.trim(), port).filter(|address| address.parse::<SocketAddr>().is_ok());
+        address.ok_or_else(|| {
+            Error::invalid(format!("--relay is {text:?}"))
+                .hint("give an IP address of this host or of its router")
+        })
+    };
+    settings.set("relay.addresses", addresses.iter().map(read).collect::<Result<toml_edit::Array, _>>()?)?;
+    let config = settings.check(find_address)?;
+    match config.relay.enabled && config.underlay.links {
+        true => Ok(config),
+        false => Err(Error::conflict("this host refuses to be a relay")
+            .hint(format!("turn on `relay.enabled` and `underlay.links` in {DEFAULT_PATH}"))),
+    }
 }
 
 fn port_in_use(port: u16, owner: &PortOwner, flag: &str) -> Error {

@@ -1,11 +1,12 @@
 //! Joins a region by invitation.
 
 use std::fs;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
-use gossip::invitation::{Admission, JoinRefused, JoinRoute, Token, request_certificate};
+use gossip::invitation::{Admission, JoinRefused, JoinRoute, Remoteness, Token, request_certificate};
+use gossip::quic::join::wait_for_caller;
 use gossip::trust::certificate::all_from_pem_file;
 use tokio::time::timeout;
 
@@ -13,13 +14,17 @@ use super::choices::{Choices, has_operators_certificate};
 use super::config_document::ConfigDocument;
 use super::membership::Membership;
 use super::progress::Progress;
-use super::routes;
+use super::routes::{self, Obstacle};
+use super::via::Via;
 use crate::certificates;
 use crate::certificates::ca_files;
 use crate::client::block_on;
 use crate::config::{Config, DEFAULT_VXLAN_PORT};
 use crate::error::Error;
 use crate::store::{forget_region, gone};
+
+/// How long `--wait` waits.
+const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Reads a token, from standard input if the text is `-`.
 ///
@@ -62,8 +67,17 @@ pub fn join(
     if config.underlay.address_key.is_some() {
         config.underlay.mtu_at(config.underlay.address)?;
     }
-    let admission = ask(token, config, settings.has("gossip.advertise"), progress)?;
-    adopt(&admission, args, config, settings)?;
+    let via = args.via.as_deref().map(|via| Via::read(via, token.addresses().first())).transpose()?;
+    let route = |to| {
+        let route = routes::route(to, config, settings.has("gossip.advertise"))?;
+        Ok(if args.remote { JoinRoute { remoteness: Remoteness::Always, ..route } } else { route })
+    };
+    let addresses = via.as_ref().map_or(token.addresses(), |via| &via.addresses);
+    let admission = match args.wait {
+        true => wait_for_call(token, config, progress)?,
+        false => ask(token, config, addresses.iter().map(|to| (*to, route(*to))).collect(), progress)?,
+    };
+    adopt(&admission, via.as_ref(), args, config, settings)?;
     if is_moving {
         old.end(config, progress)?;
         let failed = |error| Error::failed(format!("{}: {error}", config.state_dir.display()));
@@ -82,14 +96,20 @@ pub fn join(
 /// Takes over the region's settings, except those that the operator has chosen.
 fn adopt(
     admission: &Admission,
+    via: Option<&Via>,
     args: &Choices,
     config: &Config,
     settings: &mut ConfigDocument,
 ) -> Result<(), Error> {
     settings.set("region", admission.region.as_str())?;
     if !settings.is_operators("gossip.seeds") {
-        let seeds: toml_edit::Array = admission.seeds.iter().map(ToString::to_string).collect();
+        // A name outlasts a change of the address.
+        let name = via.map(|via| via.seed.clone()).filter(|seed| seed.parse::<SocketAddr>().is_err());
+        let seeds: toml_edit::Array = admission.seeds.iter().map(ToString::to_string).chain(name).collect();
         settings.set("gossip.seeds", seeds)?;
+    }
+    if admission.remote.is_some() {
+        settings.set("gossip.remote", true)?;
     }
     let is_chosen = args.vxlan_port.is_some() || settings.is_operators("underlay.vxlan_port");
     let port = admission.vxlan_port.unwrap_or(DEFAULT_VXLAN_PORT);
@@ -98,24 +118,69 @@ fn adopt(
     }
     // `--port` has chosen a wildcard before the region's address family was known.
     let listen = config.gossip.listen;
-    if listen.ip().is_unspecified() && admission.seeds.first().is_some_and(SocketAddr::is_ipv6) {
+    if listen.ip().is_unspecified()
+        && admission
+            .remote
+            .map(|route| route.to)
+            .or(admission.seeds.first().copied())
+            .is_some_and(|to| to.is_ipv6())
+    {
         settings
             .set("gossip.listen", SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port())).to_string())?;
     }
     Ok(())
 }
 
+/// Waits for the inviting host's packets, and answers through the NAT that they have opened.
+fn wait_for_call(token: &Token, config: &Config, progress: &mut Progress) -> Result<Admission, Error> {
+    let (listen, issuer) = (config.gossip.listen, token.issuer());
+    let any = SocketAddr::new(
+        if listen.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() },
+        listen.port(),
+    );
+    let (port, hint) = (
+        listen.port(),
+        format!(
+            "run `warren invite --to ADDRESS` on {issuer}, with this host's address, and allow UDP {} here",
+            listen.port()
+        ),
+    );
+    let caller = block_on(async {
+        let mut caller = pin!(wait_for_caller(any));
+        while progress.elapsed() < CALL_TIMEOUT {
+            match timeout(Duration::from_millis(100), &mut caller).await {
+                Ok(caller) => {
+                    return caller.map_err(|error| {
+                        Error::failed(format!("cannot listen on UDP {port}: {error}"))
+                            .hint("run `warren down` first")
+                    });
+                }
+                Err(_) => progress.waits_for(&format!("waiting for a call: {hint}")),
+            }
+        }
+        Err(Error::unavailable(format!("{issuer} has not called")).hint(hint.clone()))
+    })??;
+    let route = JoinRoute {
+        to: caller,
+        from: any,
+        advertise: config.gossip.advertise,
+        refuses_nat: false,
+        remoteness: Remoteness::Called,
+    };
+    ask(token, config, vec![(caller, Ok(route))], progress)
+}
+
 fn ask(
     token: &Token,
     config: &Config,
-    is_advertise_set: bool,
+    routes: Vec<(SocketAddr, Result<JoinRoute, Obstacle>)>,
     progress: &mut Progress,
 ) -> Result<Admission, Error> {
     let (mut open, mut obstacles) = (Vec::new(), Vec::new());
-    for to in token.addresses() {
-        match routes::route(*to, config, is_advertise_set) {
+    for (to, route) in routes {
+        match route {
             Ok(route) => open.push(route),
-            Err(obstacle) => obstacles.push((*to, obstacle)),
+            Err(obstacle) => obstacles.push((to, obstacle)),
         }
     }
     if open.is_empty() {
@@ -128,7 +193,8 @@ fn ask(
         let route = *route;
         std::thread::spawn(move || (route.to, routes::obstacle(&route)))
     };
-    let tests: Vec<_> = open.iter().map(test).collect();
+    // A test would take the port of a host that was called.
+    let tests: Vec<_> = open.iter().filter(|route| route.from.port() == 0).map(test).collect();
     let answer = block_on(async {
         let mut answer = pin!(request_certificate(token, &config.host, &open, &key));
         loop {
@@ -139,14 +205,14 @@ fn ask(
         }
     })?;
     answer.map_err(|refused| match refused {
-        JoinRefused::Unreachable { .. } => {
+        JoinRefused::Unreachable { .. } if open[0].remoteness == Remoteness::Called => Error::unavailable(refused.to_string()).hint("run this again"),
+JoinRefused::Unreachable { .. } => {
             let tested = tests.into_iter().filter_map(|test| test.join().ok());
             routes::unreachable(token, &tested.chain(obstacles).collect::<Vec<_>>())
         }
         JoinRefused::IssuerUnreachable { .. } => Error::unavailable(refused.to_string()),
         JoinRefused::Nat { seen, .. } => Error::unavailable(refused.to_string()).hint(format!(
-            "if {seen} is mapped to this host alone (1:1 NAT), add `--public {seen}`; the token is still valid. Hosts \
-             behind a masquerading router cannot join"
+            "if {seen} is mapped to this host alone (1:1 NAT), use `--public {seen}`; otherwise leave out --public. The token is still valid"
         )),
         JoinRefused::NameTaken { .. } | JoinRefused::IssuersName { .. } => {
             Error::conflict(refused.to_string()).hint("or choose another name with --host")

@@ -9,9 +9,10 @@ use crate::api::{HostDiagnosis, HostRow, RemoteHost};
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::Error;
+use crate::paths::report::{PathDetail, PathKind};
 
 /// The state of the paths to the live hosts.
-pub enum Paths {
+pub enum PathCheckResult {
     /// They work. `nearest` is the host that responds fastest, with its response time in microseconds.
     Open { nearest: Option<(HostId, u64)> },
     /// They would work with a lower MTU.
@@ -19,21 +20,29 @@ pub enum Paths {
 }
 
 /// # Errors
-/// A live host's gossip port or VXLAN port is blocked, or this host's.
+/// A live host's gossip port is blocked, or this host's; or neither VXLAN nor a link reaches it.
 pub fn check(
     client: &Client,
     config: &Config,
     has_joined: bool,
     progress: &mut Progress,
-) -> Result<Paths, Error> {
+) -> Result<PathCheckResult, Error> {
     progress.waits_for("testing the paths to the other hosts");
     let mut hosts = live_hosts(client)?;
-    if hosts.iter().any(|(other, _)| other.port_probe.is_none()) {
+    let is_linked = |other: &RemoteHost| other.path.as_ref().is_some_and(PathDetail::is_link);
+    if hosts
+        .iter()
+        .any(|(other, _)| other.response_us.is_none() || (other.port_probe.is_none() && !is_linked(other)))
+    {
         // The other host may have been restarting.
         hosts = live_hosts(client)?;
     }
     let mut narrow = Vec::new();
-    for (RemoteHost { host, response_us, port_probe, .. }, row) in &hosts {
+    for (other @ RemoteHost { host, response_us, port_probe, path, .. }, row) in &hosts {
+        let broken = path.as_ref().filter(|path| path.kind == PathKind::None && port_probe.is_none());
+        if let Some(PathDetail { reason: Some(what), hint: Some(fix), .. }) = broken {
+            return Err(cut_off(config, what, fix));
+        }
         if response_us.is_none() {
             let port = row.address.port();
             let fix = format!("allow UDP {port} between this host and {host}");
@@ -47,15 +56,17 @@ pub fn check(
         match (probe.narrowed_to().filter(lower), probe.fault(host)) {
             // Fragments work, but slowly. Only a join changes the MTU of a working region.
             (Some(mtu), fault) if has_joined || fault.is_some() => narrow.push((mtu, host.clone())),
+            // The status has a warning for that.
+            (_, Some(_)) if is_linked(other) => {}
             (_, Some((what, fix))) => return Err(cut_off(config, &what, &(fix + &nat_advice(config)))),
             (_, None) => {}
         }
     }
     if let Some((mtu, host)) = narrow.into_iter().min() {
-        return Ok(Paths::Narrow { host, mtu });
+        return Ok(PathCheckResult::Narrow { host, mtu });
     }
     let responses = hosts.into_iter().filter_map(|(other, _)| Some((other.host, other.response_us?)));
-    Ok(Paths::Open { nearest: responses.min_by_key(|(_, us)| *us) })
+    Ok(PathCheckResult::Open { nearest: responses.min_by_key(|(_, us)| *us) })
 }
 
 /// Probes the other hosts, and returns those that are still alive afterwards.

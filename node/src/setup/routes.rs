@@ -4,12 +4,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use gossip::invitation::{JoinRoute, Token};
+use gossip::invitation::{JoinRoute, Remoteness, Token};
+use gossip::stand_in::is_private;
 use netplumb::netlink::{delivery_error, host_addresses, host_routes, is_reachable, source_address};
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::region::address::is_private;
 
 /// How long to wait for an ICMP error. The kernel gives up on a silent neighbour after 3 s.
 const ICMP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -49,8 +49,14 @@ pub fn route(to: SocketAddr, config: &Config, is_advertise_set: bool) -> Result<
         None => routed,
     };
     let advertise = if fixed.is_some() { advertise } else { SocketAddr::new(from, advertise.port()) };
+    let remoteness = match config.underlay.public {
+        _ if config.is_remote() => Remoteness::Always,
+        // NAT that contradicts `--public` is a mistake.
+        Some(_) => Remoteness::IfOutside,
+        None => Remoteness::IfTranslated,
+    };
     // Whoever sets `gossip.advertise` has arranged for NAT by hand.
-    Ok(JoinRoute { to, from, advertise, refuses_nat: !is_advertise_set })
+    Ok(JoinRoute { to, from: (from, 0).into(), advertise, refuses_nat: !is_advertise_set, remoteness })
 }
 
 /// Tests a route, in case it does not answer. Blocks.
@@ -59,7 +65,7 @@ pub fn obstacle(route: &JoinRoute) -> Obstacle {
         IpAddr::V4(to) => host_routes().is_ok_and(|routes| routes.iter().any(|net| net.contains(&to))),
         IpAddr::V6(_) => true,
     };
-    match delivery_error(route.from, route.to, ICMP_TIMEOUT).map(|error| error.kind()) {
+    match delivery_error(route.from.ip(), route.to, ICMP_TIMEOUT).map(|error| error.kind()) {
         Some(io::ErrorKind::ConnectionRefused) => Obstacle::PortClosed,
         Some(io::ErrorKind::PermissionDenied) => Obstacle::OwnFirewall,
         _ if is_private(route.to.ip()) && !is_routed(route.to.ip()) => Obstacle::ForeignNetwork,
@@ -74,13 +80,15 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
     let describe = |(to, obstacle): &(SocketAddr, Obstacle)| {
         let (port, family) = (to.port(), if to.is_ipv6() { "IPv6" } else { "IPv4" });
         let public = format!(
-            "if {issuer} is behind 1:1 NAT, run `warren up --public ADDRESS` there, and use the new token"
+            "add `--via ADDRESS`, with a public address that leads to {issuer}; if it has none, run `warren invite --to ADDRESS` there, with this host's"
         );
         let (why, fix) = match obstacle {
             Obstacle::OwnAddress => ("that is this host's own address".to_owned(), public),
             Obstacle::OtherFamily => (
                 format!("this host has no {family} address to use"),
-                format!("all hosts of a region use one address family: give this host an {family} address"),
+                format!(
+                    "give this host an {family} address, or give {issuer} one of both families and use a new token"
+                ),
             ),
             Obstacle::NoRoute => {
                 ("this host has no route to it".to_owned(), format!("add a route to {}", to.ip()))
@@ -105,12 +113,19 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
             ),
             Obstacle::PortClosed => (
                 "the port is closed".to_owned(),
-                format!("start the agent with `warren up` on {issuer}, or allow UDP {port} in its firewall"),
+                format!(
+                    "start the agent with `warren up` on {issuer}, or allow UDP {port} in its firewall; if the agent uses another of its addresses, add `--relay {}` there",
+                    to.ip()
+                ),
             ),
         };
         (format!("{to} ({why})"), fix)
     };
     let places: Vec<String> = obstacles.iter().map(|each| describe(each).0).collect();
+    if places.is_empty() {
+        return Error::unavailable("the token has no address")
+            .hint("add `--via ADDRESS`, with the address of a relay");
+    }
     let error = Error::unavailable(format!("no host answers at {}", places.join(" or ")));
     match obstacles.iter().rev().max_by_key(|(_, obstacle)| *obstacle) {
         Some(likely) => error.hint(describe(likely).1),

@@ -36,6 +36,8 @@ const INVITATIONS: &str = "invitations.json";
 const FORMER_ADDRESSES: &str = "former-addresses.json";
 /// The file that stores what is known about the runtimes' containers.
 const INVENTORY: &str = "inventory.json";
+/// The file that stores what this host has found out about its paths.
+const PATHS: &str = "paths.json";
 /// The file that stores the address at which the region's second host reached this one.
 const REACHED_ADDRESS: &str = "reached-address";
 /// The file that stores the most recent events on this host.
@@ -73,6 +75,7 @@ impl DirStore {
             ItemId::RemovedHosts => self.dir.join(REMOVED_HOSTS),
             ItemId::Draining => self.dir.join(DRAINING),
             ItemId::Invitations => self.dir.join(INVITATIONS),
+            ItemId::Paths => self.dir.join(PATHS),
             ItemId::FormerAddresses => self.dir.join(FORMER_ADDRESSES),
             ItemId::Inventories => self.dir.join(INVENTORY),
         }
@@ -172,6 +175,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
         EVENTS,
         FORMER_ADDRESSES,
         INVENTORY,
+        PATHS,
         REACHED_ADDRESS,
     ]
     .iter()
@@ -235,6 +239,7 @@ impl Store for DirStore {
         // Do not report damage to the following files: that would start a search for lost members.
         let former_addresses =
             read_json(&self.dir.join(FORMER_ADDRESSES), &mut Vec::new())?.unwrap_or_default();
+        let paths = read_json(&self.dir.join(PATHS), &mut Vec::new())?.unwrap_or_default();
         let published = read_json(&self.dir.join(PUBLISHED), &mut Vec::new())?;
         let inventories = read_json(&self.dir.join(INVENTORY), &mut Vec::new())?.unwrap_or_default();
         let events: Vec<serde_json::Value> =
@@ -242,7 +247,7 @@ impl Store for DirStore {
         // After a downgrade, some events may be of an unknown kind.
         let events =
             Arc::new(events.into_iter().filter_map(|event| serde_json::from_value(event).ok()).collect());
-        let host = HostItems { removed_hosts, draining, invitations, former_addresses, inventories };
+        let host = HostItems { removed_hosts, draining, invitations, former_addresses, inventories, paths };
         Ok(StoredState {
             generation,
             starts,
@@ -264,6 +269,7 @@ impl Store for DirStore {
             Item::RemovedHosts(hosts) => serde_json::to_vec(hosts)?,
             Item::Draining => Vec::new(),
             Item::Invitations(invitations) => serde_json::to_vec(invitations)?,
+            Item::Paths(paths) => serde_json::to_vec(paths)?,
             Item::FormerAddresses(former) => serde_json::to_vec(former)?,
             Item::Inventories(inventories) => serde_json::to_vec(inventories)?,
         };

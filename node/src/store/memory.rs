@@ -126,6 +126,7 @@ impl Store for MemoryStore {
                     Item::RemovedHosts(hosts) => stored.host.removed_hosts = hosts,
                     Item::Draining => stored.host.draining = true,
                     Item::Invitations(invitations) => stored.host.invitations = *invitations,
+                    Item::Paths(paths) => stored.host.paths = paths,
                     Item::FormerAddresses(former) => stored.host.former_addresses = former,
                     Item::Inventories(inventories) => stored.host.inventories = inventories,
                 }

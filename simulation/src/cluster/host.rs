@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use gossip::WallClock;
 use gossip::id::{AppId, HostId, NetworkId, ProcessType, Region};
+use gossip::quic::LinkPlan;
 use gossip::{Counters, Identity};
 use netplumb::MemoryKernel;
 use netplumb::error::Error;
@@ -17,8 +18,9 @@ use netplumb::state::Vtep;
 use node::agent::AgentState;
 use node::config::{Config, Thresholds};
 use node::daemon::Agent;
-use node::host::projection::LocalHost;
+use node::host::projection::{LinkUse, LocalHost};
 use node::members::attach::{AttachOptions, AttachRequest, Netns};
+use node::paths::plan::{PlanSettings, plan};
 use node::store::MemoryStore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -36,7 +38,7 @@ pub const SEEDS: u16 = 2;
 pub struct Host {
     /// The host's name. Two machines may have the same one.
     pub id: HostId,
-    /// The gossip address. The VTEP has the same IP address.
+    /// The gossip address, which is a stand-in address on a remote host.
     pub address: SocketAddr,
     /// The kernel.
     pub kernel: MemoryKernel,
@@ -200,7 +202,7 @@ impl Host {
         Host {
             id: config.host.clone(),
             address,
-            kernel: MemoryKernel::new(address.ip(), UNDERLAY_MTU),
+            kernel: MemoryKernel::new(config.underlay.address, UNDERLAY_MTU),
             store: MemoryStore::default(),
             clock: Clock { began: Instant::now(), epoch_ns, ahead_s: Arc::default() },
             state: HostState::New,
@@ -224,6 +226,26 @@ impl Host {
             number,
             containers: 0,
         }
+    }
+
+    /// The address of its tunnel endpoint.
+    pub fn vtep(&self) -> IpAddr {
+        self.config.underlay.address
+    }
+
+    /// Whether no other host can dial it.
+    pub fn is_remote(&self) -> bool {
+        self.config.is_remote()
+    }
+
+    /// Whether it passes on the messages of remote hosts.
+    pub fn is_relay(&self) -> bool {
+        !self.config.relay.addresses.is_empty()
+    }
+
+    /// The links that its agent wants.
+    pub fn link_plan(&self, state: &AgentState) -> LinkPlan {
+        plan(&state.view, &state.here, &PlanSettings::of(&self.config))
     }
 
     /// Identifies the current boot of the machine.
@@ -273,6 +295,7 @@ impl Host {
             vtep: Vtep { address: self.config.underlay.address, port: self.config.underlay.vxlan_port },
             underlay_mtu: UNDERLAY_MTU,
             guard: Some(self.config.dns.listener()),
+            links: LinkUse { is_on: true, is_remote: self.config.is_remote(), ..LinkUse::default() },
         }
     }
 
@@ -335,7 +358,7 @@ impl Host {
 
     pub(super) fn reboot(&mut self) {
         self.boots += 1;
-        self.kernel = MemoryKernel::new(self.address.ip(), UNDERLAY_MTU);
+        self.kernel = MemoryKernel::new(self.vtep(), UNDERLAY_MTU);
     }
 
     pub(super) fn start_container(

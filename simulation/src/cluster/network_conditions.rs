@@ -10,6 +10,9 @@ use tokio::time::Instant;
 /// The loss rate above which a live host may be declared dead.
 const LOSS_MAX: f64 = 0.11;
 
+/// Directed pairs of machines, with their addresses.
+type Pairs = BTreeMap<(usize, usize), (SocketAddr, SocketAddr)>;
+
 /// The network with its current faults, and the fault history that the invariant checks need.
 pub struct NetworkConditions {
     /// The network itself.
@@ -18,6 +21,10 @@ pub struct NetworkConditions {
     links: Link,
     /// Directed links that drop all messages.
     cuts: BTreeSet<(usize, usize)>,
+    /// Those of them that are injected faults.
+    faults: BTreeSet<(usize, usize)>,
+    /// Those of them that need a relay and have none.
+    unrelayed: Pairs,
     /// When the last cut ended. `None` while a link is cut.
     connected_since: Option<Instant>,
     /// When the link between two machines last changed, keyed by their numbers in ascending order.
@@ -39,6 +46,8 @@ impl NetworkConditions {
             network,
             links: Link::default(),
             cuts: BTreeSet::new(),
+            faults: BTreeSet::new(),
+            unrelayed: Pairs::new(),
             connected_since: Some(Instant::now()),
             link_changes: BTreeMap::new(),
             delayed: BTreeMap::new(),
@@ -81,6 +90,33 @@ impl NetworkConditions {
 
     /// Drops all messages from one machine to another.
     pub fn cut(&mut self, (from, source): (usize, SocketAddr), (to, destination): (usize, SocketAddr)) {
+        self.faults.insert((from, to));
+        self.drop_messages((from, to), (source, destination));
+    }
+
+    /// Whether a fault drops the messages between two machines in some direction.
+    pub(super) fn has_fault(&self, a: usize, b: usize) -> bool {
+        self.faults.contains(&(a, b)) || self.faults.contains(&(b, a))
+    }
+
+    /// Sets the pairs that lack a relay.
+    pub(super) fn set_unrelayed(&mut self, pairs: Pairs) {
+        for (pair, (source, destination)) in std::mem::take(&mut self.unrelayed) {
+            if !pairs.contains_key(&pair) && !self.faults.contains(&pair) {
+                self.network.mend(source, destination);
+                self.cuts.remove(&pair);
+                self.link_changed(pair.0, pair.1);
+                self.last_late_delivery = Some(Instant::now());
+            }
+        }
+        pairs.iter().for_each(|(pair, addresses)| self.drop_messages(*pair, *addresses));
+        if self.cuts.is_empty() {
+            self.connected_since.get_or_insert_with(Instant::now);
+        }
+        self.unrelayed = pairs;
+    }
+
+    fn drop_messages(&mut self, (from, to): (usize, usize), (source, destination): (SocketAddr, SocketAddr)) {
         self.network.cut(source, destination);
         let was_connected = self.is_connected(from, to);
         self.cuts.insert((from, to));
@@ -93,6 +129,8 @@ impl NetworkConditions {
     /// Ends all cuts. Loss and delays stay.
     pub fn reconnect(&mut self) {
         self.network.heal();
+        self.faults.clear();
+        self.unrelayed.clear();
         self.connected_since.get_or_insert_with(Instant::now);
         for (from, to) in std::mem::take(&mut self.cuts) {
             self.link_changed(from, to);

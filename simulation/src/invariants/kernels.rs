@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use gossip::View;
 use gossip::id::NetworkId;
 use netplumb::kernel::Kernel as _;
-use netplumb::observed::{ObservedNetwork, ObservedPeer};
+use netplumb::observed::{ObservedNetwork, ObservedPeer, TAP};
 use netplumb::plan::{Prune, diff};
 use netplumb::state::{PublicKey, SmallSet, Vtep};
 use node::host::allocation::Ledger;
@@ -52,11 +52,14 @@ pub fn check_entries(cluster: &Cluster) -> anyhow::Result<()> {
         let kernel = host.kernel.state();
         let networks: BTreeSet<NetworkId> =
             kernel.networks.keys().filter_map(|name| name.parse().ok()).collect();
-        let mut members: BTreeMap<NetworkId, Vec<(LiveMember<'_>, Vtep)>> = BTreeMap::new();
+        let mut members: BTreeMap<NetworkId, Vec<(LiveMember<'_>, Option<Vtep>)>> = BTreeMap::new();
         for member in address_holders(&state.view, |network| networks.contains(network)).into_values() {
             let Some(owner) = state.view.hosts.get(member.host) else { continue };
             let vtep = Vtep { address: owner.records.host.vtep, port: owner.records.host.port };
-            members.entry(member.network).or_default().push((member, vtep));
+            members
+                .entry(member.network)
+                .or_default()
+                .push((member, Some(vtep).filter(|_| !host.is_remote() && !owner.is_remote())));
         }
         kernel.networks.iter().try_for_each(|(name, network)| {
             let members = name.parse().ok().and_then(|network: NetworkId| members.get(&network));
@@ -68,14 +71,20 @@ pub fn check_entries(cluster: &Cluster) -> anyhow::Result<()> {
 fn check_network(
     host: &Host,
     network: &ObservedNetwork,
-    members: &[(LiveMember<'_>, Vtep)],
+    members: &[(LiveMember<'_>, Option<Vtep>)],
 ) -> anyhow::Result<()> {
     let key = |member: &LiveMember<'_>| PublicKey(member.record.key.0);
     let mac = |member: &LiveMember<'_>| projection::mac(member.host, member.id);
     let remote = members.iter().filter(|(member, _)| *member.host != host.id);
-    let fdb: BTreeMap<_, _> = remote.map(|(member, vtep)| (mac(member), SmallSet::from([*vtep]))).collect();
+    let fdb: BTreeMap<_, _> =
+        remote.clone().filter_map(|(member, vtep)| Some((mac(member), SmallSet::from([(*vtep)?])))).collect();
+    let linked: BTreeSet<_> =
+        remote.filter(|(_, vtep)| vtep.is_none()).map(|(member, _)| mac(member)).collect();
     if let Some(fabric) = &network.fabric {
         ensure!(fabric.fdb == fdb, "the FDB has {:?}, expected {fdb:?}", fabric.fdb);
+        let found: BTreeSet<_> =
+            fabric.local_fdb.iter().filter(|(_, port)| *port == TAP).map(|(mac, _)| *mac).collect();
+        ensure!(found == linked, "the TAP device gets the frames for {found:?}, expected {linked:?}");
     }
     for (id, observed) in &network.members {
         let others = || members.iter().map(|(member, _)| member).filter(|member| member.id.as_str() != id);

@@ -146,6 +146,26 @@ fn may_have_expired(cluster: &Cluster, host: usize, other: usize) -> bool {
     is_cloned || host != other && contact.is_none_or(|at| at.elapsed() >= EXPIRY)
 }
 
+/// Every host wants links to all relays if the region has a remote host, and no link otherwise.
+pub fn check_relays(cluster: &Cluster) -> anyhow::Result<()> {
+    for (_, host, state) in cluster.agents() {
+        let (plan, has_remote) =
+            (host.link_plan(&state), state.view.hosts.values().any(gossip::view::Host::is_remote));
+        ensure!(plan.is_relay == host.is_relay(), "{} is wrong about being a relay", host.label());
+        for relay in
+            cluster.hosts.iter().filter(|relay| relay.is_relay() && relay.is_running() && relay.id != host.id)
+        {
+            ensure!(
+                plan.relays.contains_key(&relay.id) == has_remote,
+                "{} is wrong about its link to {}: {plan:?}",
+                host.label(),
+                relay.label()
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Every member reaches every other member of its network.
 pub fn check_all_reachable(cluster: &Cluster) -> anyhow::Result<()> {
     let underlay = Underlay::of(cluster);

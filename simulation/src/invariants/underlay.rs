@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use netplumb::MemoryKernel;
-use netplumb::observed::{Observed, ObservedFabric, ObservedMember, port_name};
+use netplumb::observed::{Observed, ObservedFabric, ObservedMember, TAP, port_name};
 use netplumb::state::{Mac, PublicKey};
 
 use crate::cluster::{Cluster, HostState};
@@ -61,7 +61,7 @@ impl Underlay {
             |host: &crate::cluster::Host| exists(host.state).then(|| Machine::of(host.kernel.clone()));
         Underlay {
             machines: hosts.clone().map(machine).collect(),
-            by_address: hosts.enumerate().map(|(number, host)| (host.address.ip(), number)).collect(),
+            by_address: hosts.enumerate().map(|(number, host)| (host.vtep(), number)).collect(),
         }
     }
 
@@ -105,6 +105,18 @@ impl<'u> Sender<'u> {
         let mac = self.neighbours?.get(&endpoint)?;
         let frame = Frame { mac: *mac, key, endpoint, address };
         let fabric = self.fabric?;
+        if fabric.local_fdb.get(mac).is_some_and(|port| port == TAP) {
+            // The agents carry the frame to the TAP device with the same VNI, on the host that has the MAC address.
+            let vni = tap_vni(fabric)?;
+            let has_tap = |machine: &&Machine| machine.fabric(self.network).and_then(tap_vni) == Some(vni);
+            return self
+                .underlay
+                .machines
+                .iter()
+                .flatten()
+                .filter(has_tap)
+                .find_map(|machine| machine.receive(self.network, &frame));
+        }
         if fabric.local_fdb.contains_key(mac) {
             return self.machine.receive(self.network, &frame);
         }
@@ -115,6 +127,12 @@ impl<'u> Sender<'u> {
             remote.receive(network, &frame)
         })
     }
+}
+
+/// The VNI of a network whose TAP device works.
+fn tap_vni(fabric: &ObservedFabric) -> Option<u32> {
+    fabric.ports.get(TAP).filter(|port| port.up && port.in_bridge)?;
+    Some(fabric.vxlan?.vni)
 }
 
 impl Machine {

@@ -13,7 +13,7 @@ impl Runner {
     pub(super) fn change_kernel(&mut self, host: usize, fault: KernelFault) -> anyhow::Result<()> {
         let mut others = self.cluster.hosts.iter().enumerate().filter(|(number, _)| *number != host);
         let (_, other) = others.next().context("there is only one host")?;
-        let other = Vtep { address: other.address.ip(), port: 4789 };
+        let other = Vtep { address: other.vtep(), port: 4789 };
         let host = &mut self.cluster.hosts[host];
         host.kernel_fault_at = Some(Instant::now());
         host.kernel.edit(|kernel| {

@@ -119,6 +119,10 @@ async fn cause_conflicts(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Res
 async fn start(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
     let mut hosts: Vec<usize> = (0..runner.cluster.hosts.len()).collect();
     hosts.shuffle(rng);
+    if rng.random_bool(0.4) {
+        let remote = hosts.iter().filter(|host| **host >= SEEDS.into() && rng.random_bool(0.4));
+        remote.for_each(|host| runner.cluster.make_remote(*host));
+    }
     // The seeds start first, because others need them to join.
     let late = rng.random_range(0..=LATE_HOSTS_MAX);
     let late: Vec<usize> = hosts.iter().copied().filter(|host| *host >= SEEDS.into()).take(late).collect();
@@ -170,6 +174,7 @@ const RULES: &[Rule] = &[
     (2, |_, rng| Some(Operation::Redeploy(rng.random_range(0..NETWORKS)))),
     (8, |runner, rng| Some(Operation::RotateKeys(with_member(runner, rng)?))),
     (8, |runner, rng| Some(Operation::Crash(up(runner, rng)?))),
+    (4, |runner, rng| Some(Operation::Crash(relay(runner, rng)?))),
     (12, |runner, rng| Some(Operation::Start(down(runner, rng)?))),
     (6, |runner, rng| Some(Operation::Restart(up(runner, rng)?))),
     (3, |runner, rng| Some(Operation::RestartIsolated(up(runner, rng)?))),
@@ -226,6 +231,12 @@ fn up(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| runner.cluster.hosts[host].is_running())
 }
 
+fn relay(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
+    choose(runner, rng, |host| {
+        runner.cluster.hosts[host].is_running() && runner.cluster.hosts[host].is_relay()
+    })
+}
+
 fn down(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| {
         matches!(runner.cluster.hosts[host].state, HostState::Crashed(_) | HostState::Stopped(_))
@@ -261,7 +272,9 @@ fn recoverable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
 }
 
 fn replaceable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
-    down(runner, rng).filter(|host| !runner.cluster.hosts[*host].is_clone)
+    // A new machine would not have the address at which remote hosts know their relay.
+    down(runner, rng)
+        .filter(|host| !runner.cluster.hosts[*host].is_clone && !runner.cluster.hosts[*host].is_relay())
 }
 
 fn cloneable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {

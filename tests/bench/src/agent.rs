@@ -63,7 +63,7 @@ fn idle_in(state: &Path, region: (Size, f64)) -> io::Result<Vec<Row>> {
     let (host, place) = (lab.host("a"), lab.host("stubs"));
     host.set("state_dir", &state.display().to_string());
     host.set("gossip.interval_ms", &size.interval.as_millis().to_string());
-    let _stub_hosts = StubHosts::start(&lab, &place, &host, size)?;
+    let stub_hosts = StubHosts::start(&lab, &place, &host, size)?;
     host.start_agent();
     wait_for_members(&host, size, size.hosts - 1);
     host.wait_ready();

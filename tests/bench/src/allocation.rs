@@ -75,6 +75,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
 
 fn measure_projection(view: &View, ledger: &Ledger, network: NetworkId) -> [Row; 2] {
     let here = LocalHost {
+        links: Default::default(),
         region: "r".parse().expect("a region name"),
         host: host(0),
         vtep: Vtep { address: Ipv4Addr::new(192, 0, 2, 1).into(), port: 4789 },

@@ -52,6 +52,34 @@ pub enum JoinRefused {
         /// The source address of its request.
         seen: IpAddr,
     },
+    /// The joining host has reached the region at another address than its hosts use among each other.
+    #[error("{host} answers at an address that only remote hosts use")]
+    Outside {
+        /// The host that has answered.
+        host: HostId,
+    },
+    /// A remote host needs links to all others.
+    #[error("this host needs a relay, but {} cannot use one; upgrade warren there, and do not turn off `underlay.links`", names(.hosts))]
+    NoLinks {
+        /// The hosts without links.
+        hosts: Vec<HostId>,
+    },
+    /// The host that has answered refuses to be a relay, and there is no other.
+    #[error(
+        "this host needs a relay, but the region has none; set `relay.enabled` on {host}, and run `warren up` there"
+    )]
+    NoRelay {
+        /// The host that has answered.
+        host: HostId,
+    },
+    /// A relay could not take the links of all hosts.
+    #[error(
+        "this host needs a relay, but the region has more than {hosts_max} hosts; connect it to their network instead"
+    )]
+    TooManyLinks {
+        /// The most hosts that a relay takes.
+        hosts_max: usize,
+    },
     /// A host answers, but cannot reach the issuer.
     #[error(
         "{issuer}, which printed the token, is not responding ({error}); start its agent, or run `warren invite` on another host"
@@ -125,6 +153,7 @@ impl JoinRefused {
             JoinRefused::Unreachable { .. }
                 | JoinRefused::IssuerUnreachable { .. }
                 | JoinRefused::Nat { .. }
+                | JoinRefused::Outside { .. }
                 | JoinRefused::OtherRegion { .. }
                 | JoinRefused::Altered
         )

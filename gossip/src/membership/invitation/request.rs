@@ -36,6 +36,9 @@ pub struct WantedCertificate {
     /// The address that the request is sent from. None skips the check for NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<IpAddr>,
+    /// The address that the request is sent to. Missing before 0.3.0, and if the inviting host has called first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<SocketAddr>,
 }
 
 impl WantedCertificate {
@@ -90,6 +93,9 @@ pub struct IssuedCertificate {
     /// The issuer's VXLAN port. Release 3d01b4c sends none.
     #[serde(default)]
     pub vxlan_port: Option<u16>,
+    /// Whether the host has joined as a remote host. `seeds` then lists relays.
+    #[serde(default)]
+    pub is_remote: bool,
 }
 
 #[cfg(test)]
@@ -102,7 +108,8 @@ mod tests {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), addresses);
         let (key, thief) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();
-        let wanted = WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None };
+        let wanted =
+            WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None, via: None };
         let signed = JoinRequest::sign(&token, &key, &wanted);
         let request = JoinRequest::verify(&signed).unwrap();
         assert_eq!((request.key, &request.wanted), (key.verifying_key(), &wanted));
@@ -123,7 +130,8 @@ mod tests {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), Vec::new());
         let (key, theirs) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();
-        let wanted = WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None };
+        let wanted =
+            WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None, via: None };
         let request = serde_json::to_string(&Signed::new(&wanted, &key)).unwrap();
         let request = request.replace(&key.verifying_key().to_string(), &theirs.verifying_key().to_string());
         let request = serde_json::from_str(&request).unwrap();

@@ -71,6 +71,8 @@ fn the_maximum_number_of_removed_hosts_fits_into_a_record() {
         counter: COUNTER_MAX,
         restart_window_s: Some(u32::MAX),
         draining: true,
+        issues: true,
+        links: Some(vec![vtep; RELAY_ADDRESSES_MAX]),
         removed_hosts: forgotten,
         ..HostRecord::new(name, vtep, u32::MAX)
     };

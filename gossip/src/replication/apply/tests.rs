@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 use crate::records::record::SEAL_KEY;
 
 #[test]

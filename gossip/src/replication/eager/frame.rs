@@ -75,7 +75,7 @@ pub(crate) fn key_values(body: &[u8]) -> Result<Vec<KeyValue<'_>>, MalformedFram
 
 #[cfg(test)]
 mod tests {
-    use crate::records::delta::Owner;
+    use crate::records::owner::Owner;
     use proptest::prelude::*;
 
     use super::*;

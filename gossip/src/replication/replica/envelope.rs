@@ -10,7 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use chitchat::{ChitchatId, Serializable as _};
 
-use crate::records::delta::{MalformedDelta, Owner, VersionRange};
+use crate::records::delta::{MalformedDelta, VersionRange};
+use crate::records::owner::Owner;
 use crate::transport::compression::{compressed, decompressed};
 
 /// chitchat's magic number, followed by the protocol version that supports compressed digests.

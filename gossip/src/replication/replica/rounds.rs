@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::envelope::{self, VerifiedGenerations};
 use crate::id::HostId;
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 
 /// Starts and answers gossip rounds, and collects their results. Shared by the transport and the gossip task.
 #[derive(Debug)]

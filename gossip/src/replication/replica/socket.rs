@@ -14,7 +14,7 @@ use super::envelope;
 #[cfg(feature = "testing")]
 use super::meter::Meter;
 use super::rounds::{RoundMessage, Rounds};
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 use crate::transport::wire::{Envelope, ReceivedEnvelope, Wire};
 
 /// chitchat's task, which handles the messages of other hosts.

@@ -8,7 +8,8 @@ use chitchat::{Chitchat, ChitchatId, DeletionStatus, NodeState, VersionedValue};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::records::delta::{Delta, KeyValue, Owner, Status, VersionRange};
+use crate::records::delta::{Delta, KeyValue, Status, VersionRange};
+use crate::records::owner::Owner;
 
 /// The stored records of all hosts, one state per generation, sorted by owner.
 pub(crate) struct States(pub(super) OwnedMutexGuard<Chitchat>);

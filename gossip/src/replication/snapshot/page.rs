@@ -7,8 +7,9 @@ use crate::replication::replica::{States, StoredState};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::records::delta::{Delta, KeyValue, MalformedDelta, Owner, Status, VersionRange, check_owner};
+use crate::records::delta::{Delta, KeyValue, MalformedDelta, Status, VersionRange, check_owner};
 use crate::records::interner::Interner;
+use crate::records::owner::Owner;
 use crate::records::record::{Key, SEAL_KEY};
 use crate::records::seal::SealedRecords;
 use crate::records::view::{RecordSource, ago, milliseconds};

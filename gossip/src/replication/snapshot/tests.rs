@@ -4,9 +4,10 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::fixtures::{config, host, identity, member, verifier};
-use crate::records::delta::{KeyValue, Owner, Status};
+use crate::records::delta::{KeyValue, Status};
 use crate::records::interner::Interner;
 use crate::records::liveness::{Liveness, Timings};
+use crate::records::owner::Owner;
 use crate::records::record::SEAL_KEY;
 use crate::records::view::RecordSource;
 use crate::replication::own::OwnRecords;

@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 use rand::seq::SliceRandom as _;
 
-use crate::records::delta::{Delta, KeyValue, Owner, Status};
+use crate::records::delta::{Delta, KeyValue, Status};
 use crate::records::interner::Interner;
+use crate::records::owner::Owner;
 use crate::records::record::{CERTIFICATE_KEY, SEAL_KEY};
 use crate::records::seal::{SealedRecords, certificate_value};
 use crate::replication::eager::frame::{self, Frame};

@@ -7,6 +7,7 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{HostId, Region};
+use crate::records::stand_in::LinkId;
 use crate::transport::wire::Rejection;
 use crate::trust::TrustFingerprint;
 
@@ -30,6 +31,20 @@ pub(super) struct Hello {
     pub(super) incarnation: u64,
     /// Fingerprint of the sender's statements, used to detect whether the two sides need to exchange them.
     pub(super) trust: TrustFingerprint,
+    /// Set on a link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) link: Option<LinkHello>,
+}
+
+/// What the hello of a link adds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LinkHello {
+    /// The address of the sender's packets before any NAT.
+    pub(super) local: SocketAddr,
+    /// Where the sender sees the receiver.
+    pub(super) sees: SocketAddr,
+    /// Whether the sender was told to use the receiver as its relay.
+    pub(super) is_seed: bool,
 }
 
 /// Why a connection failed or ended.
@@ -133,6 +148,9 @@ pub(super) fn check(own: &Hello, peer: &Hello, (region, host): (Region, HostId))
             peer.host
         )));
     }
+    if LinkId::in_address(peer.advertise).is_some_and(|id| id != LinkId::of(&host)) {
+        return Err(Rejection::Protocol(format!("{host} advertises the stand-in address of another host")));
+    }
     if peer.host == own.host {
         return Err(Rejection::DuplicateHost { host, address: peer.advertise });
     }
@@ -151,6 +169,7 @@ mod tests {
             advertise: "192.0.2.1:7946".parse().unwrap(),
             incarnation: 1,
             trust: [0; 16],
+            link: None,
         };
         let own = hello("r", "a");
         let cases = [
@@ -159,6 +178,12 @@ mod tests {
             ("other region claimed", hello("s", "b"), ("r", "b"), Some("region")),
             ("other host claimed", hello("r", "c"), ("r", "b"), Some("name")),
             ("our name claimed", hello("r", "a"), ("r", "b"), Some("name")),
+            (
+                "stand-in of another host",
+                Hello { advertise: LinkId(1).address(), ..hello("r", "b") },
+                ("r", "b"),
+                Some("protocol"),
+            ),
             ("our own certificate", hello("r", "a"), ("r", "a"), Some("duplicate")),
         ];
         for (case, peer, (region, host), expected) in cases {

@@ -16,7 +16,6 @@ use super::verifier::JOIN_ALPN;
 use super::{HANDSHAKE_BOUND, Shared, lock, tls};
 use crate::transport::wire::{RESPONSE_BYTES_MAX, Rejection};
 use crate::trust::certificate::{CertificateHash, SERVER_NAME};
-use crate::trust::identity::Identity;
 
 /// Longest request in bytes.
 const QUESTION_BYTES_MAX: usize = 4096;
@@ -40,15 +39,9 @@ pub struct JoinQuestion {
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
-/// A further address at which this host receives join requests, until the value is dropped.
+/// A further address at which this host receives join requests and links, until the value is dropped.
 #[derive(Debug)]
 pub struct JoinListener(pub(super) Endpoint);
-
-impl JoinListener {
-    pub(super) fn bind(address: SocketAddr, identity: &Identity) -> io::Result<JoinListener> {
-        Endpoint::server(tls::server(identity).map_err(io::Error::other)?, address).map(JoinListener)
-    }
-}
 
 impl Drop for JoinListener {
     fn drop(&mut self) {
@@ -107,16 +100,31 @@ async fn deliver(send: &mut SendStream, answer: &[u8]) -> Option<()> {
     send.stopped().await.ok().map(|_| ())
 }
 
+/// Waits until a host dials a link to `listen`, and returns the source of its packets. Nothing proves who has sent them.
+///
+/// # Errors
+/// The address cannot be bound.
+pub async fn wait_for_caller(listen: SocketAddr) -> io::Result<SocketAddr> {
+    let (socket, mut packet) = (tokio::net::UdpSocket::bind(listen).await?, [0; 64]);
+    loop {
+        let (_, from) = socket.recv_from(&mut packet).await?;
+        // The connection id follows the flags, the version and its own length (RFC 9000, section 17.2).
+        if packet[6..].starts_with(tls::LINK_MARK) {
+            return Ok(SocketAddr::new(from.ip().to_canonical(), from.port()));
+        }
+    }
+}
+
 /// Sends a join request to the host at `at`, provided that its certificate chains to `ca`. Returns the certificates
 /// that the host presented, including the CA's, and its response.
 pub(crate) async fn ask(
-    from: IpAddr,
+    from: SocketAddr,
     at: SocketAddr,
     ca: CertificateHash,
     question: &[u8],
 ) -> Result<(Vec<CertificateDer<'static>>, Vec<u8>), Unanswered> {
     let silent = |error: &dyn std::fmt::Display| Unanswered::Silent(error.to_string());
-    let endpoint = Endpoint::client((from, 0).into()).map_err(|error| silent(&error))?;
+    let endpoint = Endpoint::client(from).map_err(|error| silent(&error))?;
     let config = tls::joining(ca).map_err(|error| silent(&error))?;
     let connecting = endpoint.connect_with(config, at, SERVER_NAME).map_err(|error| silent(&error))?;
     let connected = time::timeout(HANDSHAKE_BOUND, connecting).await.map_err(|error| silent(&error))?;

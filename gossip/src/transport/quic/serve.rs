@@ -1,7 +1,7 @@
-//! Serves an endpoint: accepts connections, reads messages and answers requests.
+//! Serves a connection: reads messages and answers requests.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,14 +9,13 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream, VarInt};
+use quinn::{RecvStream, SendStream, VarInt};
 use tokio::sync::oneshot;
-use tokio::time::{self, Instant};
+use tokio::time::{self};
 
-use super::admission::{AdmissionDecision, OpenHandshakes};
 use super::hello::Ended;
 use super::peer::{ConnectionState, Established, HostConnection, Kind};
-use super::{HANDSHAKE_BOUND, Shared, distrust, join, lock};
+use super::{Shared, distrust};
 
 use crate::transport::wire::{
     Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Request,
@@ -31,75 +30,6 @@ const READ_BOUND: Duration = Duration::from_secs(10);
 const ANSWER_BOUND: Duration = Duration::from_secs(10);
 /// Error code for resetting the stream of a request that gets no response.
 const NO_ANSWER: VarInt = VarInt::from_u32(1);
-
-/// Who may connect to an endpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Callers {
-    All,
-    JoiningHosts,
-}
-
-/// Accepts connections for as long as the endpoint is open.
-pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint, callers: Callers) {
-    let admission = Arc::new(Mutex::new(OpenHandshakes::default()));
-    while let Some(incoming) = endpoint.accept().await {
-        let (from, proved) = (incoming.remote_address(), incoming.remote_address_validated());
-        let known = lock(&shared.peers).contains_key(&from);
-        let decision = lock(&admission).decide(from, proved, known, Instant::now());
-        match decision {
-            AdmissionDecision::Accept(ticket) => {
-                shared.counters.handshake("begun");
-                let (serving, admission) = (shared.clone(), admission.clone());
-                let succeeded = move || lock(&admission).succeeded(ticket);
-                shared.spawn(admit(serving, incoming, callers, succeeded));
-            }
-            AdmissionDecision::Retry => {
-                shared.counters.handshake("retried");
-                // `retry` fails only if the client's address has already been validated.
-                _ = incoming.retry();
-            }
-            AdmissionDecision::Ignore => {
-                shared.counters.handshake("ignored");
-                if shared.counters.may_log(&from.ip(), "flood") {
-                    tracing::warn!(from = %from.ip(), "too many failing gossip connections; ignoring some");
-                }
-                incoming.ignore();
-            }
-        }
-    }
-}
-
-/// The other side of a new connection.
-enum Admitted {
-    Host(Established),
-    /// A host that has no certificate yet.
-    Joining(Connection),
-}
-
-async fn admit(shared: Arc<Shared>, incoming: Incoming, callers: Callers, succeeded: impl FnOnce()) {
-    let address = incoming.remote_address();
-    let admitting = async {
-        let connection =
-            incoming.accept().map_err(Ended::from_connection)?.await.map_err(Ended::from_connection)?;
-        if join::is_wanted(&connection) {
-            return Ok(Admitted::Joining(connection));
-        }
-        if callers == Callers::JoiningHosts {
-            return Err(Ended::Silent);
-        }
-        shared.establish(connection, false).await.map(Admitted::Host)
-    };
-    match time::timeout(HANDSHAKE_BOUND, admitting).await.unwrap_or(Err(Ended::Silent)) {
-        Ok(Admitted::Host(established)) => {
-            succeeded();
-            connection(shared, established, None).await;
-        }
-        // Do not call `succeeded`: the client is not authenticated, so its handshake keeps its admission slot, just as
-        // a failed handshake does.
-        Ok(Admitted::Joining(connection)) => join::serve(&shared, connection).await,
-        Err(ended) => shared.report_rejection(address, &ended),
-    }
-}
 
 /// Serves a connection until it ends. `alias` is the address that was dialled.
 pub(super) async fn connection(
@@ -135,7 +65,7 @@ pub(super) async fn connection(
     }
 }
 
-async fn read_message(shared: &Shared, established: &Established, mut stream: RecvStream) {
+pub(super) async fn read_message(shared: &Shared, established: &Established, mut stream: RecvStream) {
     let read = time::timeout(READ_BOUND, stream.read_to_end(MESSAGE_BYTES_MAX + 1)).await;
     let Ok(Ok(message)) = read else { return shared.counters.dropped("unknown") };
     if message.is_empty() {

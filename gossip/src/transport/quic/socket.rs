@@ -1,17 +1,24 @@
 //! The QUIC endpoint's UDP socket. A fatal receive error terminates the process.
 
-use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg, setsockopt, sockopt};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
 
 /// Maximum number of packets per system call. Each connection keeps a buffer for that many, and there is a connection to
 /// nearly every host.
 const TRANSMIT_SEGMENTS_MAX: usize = 4;
+/// Size of the kernel's buffers once the socket carries containers' packets: a few milliseconds at full speed.
+const BULK_BUFFER_BYTES: usize = 4 << 20;
+/// The TTL of a packet that passes two routers, as behind a carrier's NAT, but does not cross the Internet.
+const NAT_TTL: libc::c_int = 3;
 
 /// A wrapper around tokio's UDP socket that panics on a receive error.
 ///
@@ -21,13 +28,42 @@ const TRANSMIT_SEGMENTS_MAX: usize = 4;
 pub(super) struct Socket {
     socket: Arc<dyn AsyncUdpSocket>,
     address: SocketAddr,
+    /// The same socket, for options and for packets that are not QUIC's.
+    raw: UdpSocket,
+    /// Whether it carries links.
+    is_bulk: AtomicBool,
 }
 
 impl Socket {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Self> {
-        let socket = std::net::UdpSocket::bind(address)?;
-        let address = socket.local_addr()?;
-        Ok(Self { socket: TokioRuntime.wrap_udp_socket(socket)?, address })
+        let raw = UdpSocket::bind(address)?;
+        let (socket, address) = (TokioRuntime.wrap_udp_socket(raw.try_clone()?)?, raw.local_addr()?);
+        Ok(Self { socket, address, raw, is_bulk: AtomicBool::new(false) })
+    }
+
+    /// Trades memory for speed while the socket carries links.
+    pub(super) fn set_bulk(&self, is_bulk: bool) {
+        if is_bulk && !self.is_bulk.load(Relaxed) {
+            // Without the privilege, the default size has to do.
+            _ = setsockopt(&self.raw, sockopt::RcvBufForce, &BULK_BUFFER_BYTES);
+            _ = setsockopt(&self.raw, sockopt::SndBufForce, &BULK_BUFFER_BYTES);
+        }
+        self.is_bulk.store(is_bulk, Relaxed);
+    }
+
+    pub(super) fn can_send_to(&self, to: SocketAddr) -> bool {
+        to.is_ipv6() == self.address.is_ipv6() || self.address.ip() == Ipv6Addr::UNSPECIFIED
+    }
+
+    /// Makes this host's routers expect packets from an address. Errors do not matter: the relay stays in use.
+    pub(super) fn open_nat(&self, to: SocketAddr) {
+        let ttl = if to.is_ipv6() {
+            ControlMessage::Ipv6HopLimit(&NAT_TTL)
+        } else {
+            ControlMessage::Ipv4Ttl(&NAT_TTL)
+        };
+        let to = SockaddrStorage::from(to);
+        _ = sendmsg(self.raw.as_raw_fd(), &[IoSlice::new(&[0])], &[ttl], MsgFlags::MSG_DONTWAIT, Some(&to));
     }
 }
 
@@ -61,7 +97,11 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.socket.max_transmit_segments().min(TRANSMIT_SEGMENTS_MAX)
+        self.socket.max_transmit_segments().min(if self.is_bulk.load(Relaxed) {
+            usize::MAX
+        } else {
+            TRANSMIT_SEGMENTS_MAX
+        })
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -108,7 +148,8 @@ mod tests {
 
     #[test]
     fn a_socket_that_fails_panics_with_the_reason() {
-        let socket = Socket { socket: Arc::new(Unplugged), address: "192.0.2.1:7946".parse().unwrap() };
+        let (address, raw) = ("192.0.2.1:7946".parse().unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let socket = Socket { socket: Arc::new(Unplugged), address, raw, is_bulk: AtomicBool::new(false) };
         let receive = || socket.poll_recv(&mut Context::from_waker(Waker::noop()), &mut [], &mut []);
         let panic = catch_unwind(AssertUnwindSafe(receive)).unwrap_err();
         let reason = "gossip cannot receive on 192.0.2.1:7946/UDP: network down";

@@ -3,18 +3,22 @@ use std::net::Ipv4Addr;
 
 use tokio::time::Instant;
 
+use super::connect::DUPLICATE_PAUSE;
 use super::join::Unanswered;
 use super::verifier::Trusted;
 use super::*;
 use crate::fixtures::patience;
-use crate::records::delta::Owner;
+use crate::records::owner::Owner;
 use crate::transport::spread;
+use crate::transport::wire::Rejection;
 use crate::trust::authority::Authority;
-use crate::trust::certificate::{CertificateHash, Validity};
+use crate::trust::certificate::{CertificateHash, SERVER_NAME, Validity};
 use crate::trust::key::SigningKey;
 use crate::trust::statement::{Revocation, Signed};
 use crate::trust::{Statements, Trust, TrustStore};
 use crate::{Config, Gossip, JoinAttempt, Timings, fixtures, unix_ns};
+
+mod links;
 
 fn authority() -> Authority {
     Authority::create(&"r".parse().unwrap(), SigningKey::generate(), validity())
@@ -294,7 +298,8 @@ async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     let host = bind(&Identity::new(vec![certificate], key, trust).unwrap()).await;
     let answering = async { host.recv_join().await.unwrap().reply.send(b"late".to_vec()).unwrap() };
     let hash = CertificateHash::of(ca.certificate());
-    let ((), answer) = tokio::join!(answering, join::ask([127, 0, 0, 1].into(), host.advertise(), hash, b""));
+    let ((), answer) =
+        tokio::join!(answering, join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), hash, b""));
     assert_eq!(answer.unwrap().1, b"late");
 }
 
@@ -311,17 +316,17 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
     };
     let asking = async {
         let (presented, answer) =
-            join::ask([127, 0, 0, 1].into(), host.advertise(), hash, b"hello").await.unwrap();
+            join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), hash, b"hello").await.unwrap();
         assert!(presented.contains(ca.certificate()));
         assert_eq!(answer, b"reply to hello");
         let long = vec![0; 5000];
         assert!(matches!(
-            join::ask([127, 0, 0, 1].into(), host.advertise(), hash, &long).await,
+            join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), hash, &long).await,
             Err(Unanswered::Silent(_))
         ));
         let other = CertificateHash::of(authority().certificate());
         assert!(matches!(
-            join::ask([127, 0, 0, 1].into(), host.advertise(), other, b"").await,
+            join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), other, b"").await,
             Err(Unanswered::OtherCa)
         ));
 
@@ -393,7 +398,7 @@ async fn an_agent_may_connect_at_two_addresses() {
     let first = a.shared.peer(b.advertise()).connected().await.unwrap();
     // To `b`, this looks like a connection to another one of its addresses.
     let second = a.shared.endpoint.connect(b.advertise(), SERVER_NAME).unwrap().await.unwrap();
-    a.shared.identify(&second).await.unwrap();
+    a.shared.identify(&second, None).await.unwrap();
     time::sleep(DUPLICATE_PAUSE * 3 / 2).await;
     assert!(first.is_alive() && second.close_reason().is_none());
 }

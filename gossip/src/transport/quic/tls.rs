@@ -1,10 +1,10 @@
 //! The endpoint's configuration: mutual TLS 1.3 between the hosts of a region, and QUIC's parameters.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blake2::{Blake2b512, Digest as _};
-use quinn::congestion::CubicConfig;
+use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, TransportConfig, VarInt};
@@ -30,13 +30,48 @@ const STREAMS_MAX: u32 = 48;
 const RECEIVE_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_ID_BYTES: usize = 8;
 
+const LINK_ALPN: &[u8] = b"warren-link/1";
+/// The start of a link's first connection id. quinn needs a connection's parameters before it knows the ALPN.
+pub(super) const LINK_MARK: &[u8] = b"wr-link";
+/// Keep-alives hold NAT mappings open, and show the other side a new one.
+const LINK_KEEP_ALIVE: Duration = Duration::from_secs(1);
+const LINK_IDLE_TIMEOUT_MS: u32 = 3000;
+const LINK_QUEUE_BYTES: usize = 2 << 20;
+
 /// TLS configuration for incoming connections.
 pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicError> {
+    accepting(identity, &[ALPN, JOIN_ALPN])
+}
+
+/// Both sides' configuration for links.
+pub(super) fn links(identity: &Identity) -> Result<(quinn::ClientConfig, quinn::ServerConfig), QuicError> {
+    let mut transport = transport();
+    transport
+        .max_idle_timeout(Some(VarInt::from_u32(LINK_IDLE_TIMEOUT_MS).into()))
+        .keep_alive_interval(Some(LINK_KEEP_ALIVE))
+        .max_concurrent_uni_streams(VarInt::from_u32(4))
+        .max_concurrent_bidi_streams(VarInt::from_u32(1))
+        .stream_receive_window(VarInt::from_u32(RECEIVE_WINDOW_BYTES))
+        .mtu_discovery_config(None)
+        .datagram_receive_buffer_size(Some(LINK_QUEUE_BYTES))
+        .datagram_send_buffer_size(LINK_QUEUE_BYTES)
+        .congestion_controller_factory(Arc::new(FixedWindow));
+    let (transport, presenter) = (Arc::new(transport), Presenter::new(identity)?);
+    let trusted = Trusted::Region(identity.trust.clone());
+    let mut client = connecting(trusted, LINK_ALPN, |tls| tls.with_client_cert_resolver(presenter))?;
+    let first_id = || ConnectionId::new(&[LINK_MARK, &rand::random::<[u8; 13]>()].concat());
+    client.transport_config(transport.clone()).initial_dst_cid_provider(Arc::new(first_id));
+    let mut server = accepting(identity, &[LINK_ALPN])?;
+    server.transport_config(transport).migration(true);
+    Ok((client, server))
+}
+
+fn accepting(identity: &Identity, protocols: &[&[u8]]) -> Result<quinn::ServerConfig, QuicError> {
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(RegionVerifier::new(Trusted::Region(identity.trust.clone())))
         .with_cert_resolver(Presenter::new(identity)?);
-    tls.alpn_protocols = vec![ALPN.to_vec(), JOIN_ALPN.to_vec()];
+    tls.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     // Disable session resumption, because a resumed session skips certificate verification.
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
@@ -105,6 +140,38 @@ fn transport() -> TransportConfig {
         .initial_rtt(Duration::from_millis(50))
         .congestion_controller_factory(Arc::new(congestion));
     transport
+}
+
+/// No congestion control, as in any UDP tunnel: the traffic inside has its own. Two layers of it fight each other.
+#[derive(Clone)]
+struct FixedWindow;
+
+impl Controller for FixedWindow {
+    fn on_congestion_event(&mut self, _: Instant, _: Instant, _: bool, _: u64) {}
+
+    fn on_mtu_update(&mut self, _: u16) {}
+
+    fn window(&self) -> u64 {
+        32 << 20
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(FixedWindow)
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.window()
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn std::any::Any> {
+        self
+    }
+}
+
+impl ControllerFactory for FixedWindow {
+    fn build(self: Arc<Self>, _: Instant, _: u16) -> Box<dyn Controller> {
+        Box::new(FixedWindow)
+    }
 }
 
 struct ResetKey([u8; 64]);

@@ -12,8 +12,8 @@ use super::socket::Rtnl;
 use super::wireguard::PeerUpdate;
 use super::{Host, binding_name, container, fabric_name, lock};
 use crate::error::Error;
-use crate::linux::netns;
-use crate::model::observed::{PortFlags, port_name};
+use crate::linux::{netns, tap};
+use crate::model::observed::{PortFlags, TAP, port_name};
 use crate::model::op::{BindingChange, ContainerChange, FabricChange, Op};
 use crate::model::state::{InterfaceRef, Mac, OwnedObjects, Vtep};
 
@@ -81,6 +81,19 @@ impl Host {
                 let vxlan = rtnl.index(VXLAN)?;
                 rtnl.delete_fdb(vxlan, entries)
             }),
+            FabricChange::Tap { mtu } => self.tap(name, *mtu),
+            FabricChange::TapEntries(macs) => {
+                self.with_socket(name, "set FDB entries of the TAP device", |rtnl| {
+                    let tap = rtnl.index(TAP)?;
+                    macs.iter().try_for_each(|mac| rtnl.set_local_fdb(tap, *mac))
+                })
+            }
+            FabricChange::RemoveTapEntries(macs) => {
+                self.with_socket(name, "remove FDB entries of the TAP device", |rtnl| {
+                    let tap = rtnl.index(TAP)?;
+                    macs.iter().try_for_each(|mac| rtnl.delete_local_fdb(tap, *mac))
+                })
+            }
         }
     }
 
@@ -202,6 +215,18 @@ impl Host {
                 Error::PortInUse { port }
             }
             error => error,
+        })
+    }
+
+    fn tap(&self, name: &str, mtu: u32) -> Result<(), Error> {
+        if self.with_socket(name, "find the TAP device", |rtnl| rtnl.link(TAP))?.is_none() {
+            let created = netns::enter(self.open_namespace(name)?.as_fd(), tap::create).flatten();
+            created.map_err(|error| Error::kernel("create a TAP device with /dev/net/tun", error))?;
+        }
+        self.with_socket(name, "set up the TAP device", |rtnl| {
+            let index = rtnl.index(TAP)?;
+            rtnl.set_link(index, vec![LinkAttribute::Mtu(mtu)], false)?;
+            rtnl.port(TAP, PortFlags::MEMBER)
         })
     }
 

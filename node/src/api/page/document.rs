@@ -6,12 +6,13 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
 
-use super::markup::{Tone, escape, prose, section};
+use super::markup::{Tone, escape, number, prose, section};
 use super::network;
 use super::scene::{Scene, members, network_name};
 use crate::agent::AgentState;
 use crate::api::v1::status::Status;
 use crate::client::http::segment;
+use crate::paths::report::PathDetail;
 use crate::text::count;
 
 const STYLE: &str = include_str!("page.css");
@@ -19,11 +20,19 @@ const SCRIPT: &str = include_str!("page.js");
 /// How many events are shown.
 const EVENTS_MAX: usize = 8;
 
+/// This host's paths to the others.
+pub(super) struct HostPaths {
+    pub(super) all: BTreeMap<HostId, PathDetail>,
+    /// The hosts whose tunnels are down.
+    pub(super) broken: Vec<HostId>,
+    pub(super) relayed_bytes: u64,
+}
+
 /// Renders the page. `nonce` must match the script nonce in the content security policy.
 pub(super) fn render(
     status: &Status,
     state: &AgentState,
-    broken_tunnels: &[HostId],
+    paths: &HostPaths,
     scene: Option<&Scene>,
     nonce: &str,
 ) -> String {
@@ -37,7 +46,7 @@ pub(super) fn render(
         to_do("problems", "To do, most important first", &status.problems),
         networks(status, &state.view, scene),
         scene.map_or_else(|| section("map", "No network found", "", missing), network::render),
-        hosts(state, broken_tunnels),
+        hosts(state, paths),
         to_do("warnings", "Warnings", &status.warnings),
         events(state),
     ];
@@ -90,30 +99,42 @@ fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
 }
 
 /// All hosts, the unhealthy ones first.
-fn hosts(state: &AgentState, broken_tunnels: &[HostId]) -> String {
+fn hosts(state: &AgentState, paths: &HostPaths) -> String {
     let tiles = state.view.remaining_hosts().map(|(id, host)| {
         let (tone, health) = match host.liveness {
             liveness if !liveness.is_up() => (Tone::Bad, liveness.as_str()),
-            _ if broken_tunnels.contains(id) => (Tone::Bad, "tunnel down"),
+            _ if paths.broken.contains(id) => (Tone::Bad, "tunnel down"),
             _ if host.records.host.draining => (Tone::Warn, "draining"),
             Liveness::Alive => (Tone::Ok, "alive"),
             liveness => (Tone::Warn, liveness.as_str()),
         };
         let members = host.records.members.values().filter(|m| m.state != MemberState::Released).count();
+        let address = if host.is_remote() { "remote".to_owned() } else { host.address.ip().to_string() };
+        let place = match paths.all.get(id).filter(|path| path.is_link()) {
+            Some(path) => format!("{address} · {}", escape(path)),
+            None => address,
+        };
         let tile = format!(
             "<li class={}><div><b>{}</b><small>{}</small><small>{}</small><small>{}</small></div>",
             tone.class(),
             escape(id),
             tone.mark(health),
             count(members, "member"),
-            host.address.ip(),
+            place,
         );
         (tone, tile)
     });
     let mut tiles: Vec<_> = tiles.collect();
     tiles.sort_by_key(|(tone, _)| *tone);
     let tiles: String = tiles.into_iter().map(|(_, tile)| tile).collect();
-    section("hosts", "Hosts", "", &format!("<ul class=tiles>{tiles}</ul>"))
+    let relayed =
+        format!("<small>This host has relayed {} MB</small>", number(paths.relayed_bytes as f64 / 1e6));
+    section(
+        "hosts",
+        "Hosts",
+        if paths.relayed_bytes > 0 { &relayed } else { "" },
+        &format!("<ul class=tiles>{tiles}</ul>"),
+    )
 }
 
 fn events(state: &AgentState) -> String {

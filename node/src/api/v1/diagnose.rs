@@ -19,12 +19,15 @@ use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::diagnosis::explain::{
-    Explanation, HostSide, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, check_path, probe_targets,
+    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, check_path,
+    probe_targets,
 };
 use crate::diagnosis::ping as ping_from;
 use crate::diagnosis::port_probe::PortProbe;
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
+use crate::paths::DescribePath;
+use crate::paths::report::{PathDetail, PathKind};
 use crate::text::schema;
 
 /// How long a host may take to report its state.
@@ -57,8 +60,19 @@ pub(crate) async fn explain(
 }
 
 pub(crate) async fn explain_path(api: &ApiState, from: PathEnd, to: PathEnd) -> Explanation {
-    let (near, far) = sides(api, &from, &to).await;
-    check_path(from, to, &near, &far)
+    let path = async {
+        let request = DescribePath(Some(to.host.clone()).filter(|host| *host != from.host)?);
+        api.agent.handle.ask(&from.host, &request, STATE_TIMEOUT).await.ok()
+    };
+    let ((near, far), path) = tokio::join!(sides(api, &from, &to), path);
+    check_path(from, to, &near, &far, path.and_then(link_state).as_ref())
+}
+
+/// None for VXLAN, which the other steps cover.
+fn link_state(path: PathDetail) -> Option<LinkState> {
+    let detail = format!("{path}, because {}", path.advice());
+    let broken = (!path.is_link()).then(|| (path.reason.unwrap_or_default(), path.hint.unwrap_or_default()));
+    (path.kind != PathKind::Vxlan).then(|| broken.map_or(Ok(detail), Err))
 }
 
 /// Queries both hosts for their state and has them probe the path. If the probes fail, queries the state again to count
@@ -115,11 +129,14 @@ pub struct RemoteHost {
     pub clock_ahead_ms: Option<i64>,
     /// How long its agent took to respond, in microseconds; null if it did not.
     pub response_us: Option<u64>,
-    /// The result of a ping through VXLAN; null if the hosts share no network.
+    /// The result of a ping through VXLAN or a link; null if the hosts share no network.
     pub vxlan: Option<PingResult>,
-    /// The result of probes between the VXLAN ports; null if the host did not respond, runs an older version, or was
-    /// not among the 32 hosts that one call probes.
+    /// The result of probes between the VXLAN ports; null if the host did not respond, runs an older version, is a
+    /// remote host without VXLAN, or was not among the 32 hosts that one call probes.
     pub port_probe: Option<PortProbe>,
+    /// The path to the host.
+    #[serde(default)]
+    pub path: Option<PathDetail>,
 }
 
 pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
@@ -138,7 +155,10 @@ pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
     let probed: Vec<&HostId> = others
         .iter()
         .copied()
-        .filter(|host| state.view.hosts[*host].liveness.is_up())
+        .filter(|id| {
+            let (host, links) = (&state.view.hosts[*id], &state.here.links);
+            host.liveness.is_up() && (!links.is_remote_pair(host) || links.vxlan.contains_key(*id))
+        })
         .sample(&mut rand::rng(), PORTS_PROBED_MAX);
     let hosts = others
         .iter()
@@ -164,9 +184,11 @@ async fn remote_host(
         api.agent.handle.ask(&api.config.host, &probe?, PROBE_TIMEOUT).await.ok().map(|probes| probes.fabric)
     };
     let port_probe = async { api.agent.diagnosis.probe_ports(host, port_probe?).await };
-    let (clock, vxlan, port_probe) = tokio::join!(clock, vxlan, port_probe);
+    // The probe may change the path, so it comes before the ping.
+    let paths = async { (port_probe.await, api.agent.paths.settled(host).await, vxlan.await) };
+    let (clock, (port_probe, path, vxlan)) = tokio::join!(clock, paths);
     let (clock_ahead_ms, response_us) = clock.unzip();
-    RemoteHost { host: host.clone(), clock_ahead_ms, response_us, vxlan, port_probe }
+    RemoteHost { host: host.clone(), clock_ahead_ms, response_us, vxlan, port_probe, path }
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

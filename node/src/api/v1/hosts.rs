@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Path;
 use crate::error::Error;
+use crate::paths::report::PathDetail;
 use crate::text::schema;
 
 /// A host of the region.
@@ -26,7 +27,7 @@ pub struct HostRow {
     pub liveness: String,
     /// Whether the host is drained: it accepts no containers, and its members are not in DNS.
     pub draining: bool,
-    /// The address and port of its agent for gossip.
+    /// The address and port of its agent for gossip. A remote host has a stand-in address in `100::/64`.
     pub address: SocketAddr,
     /// The address and port of its VXLAN tunnel endpoint.
     pub vtep: SocketAddr,
@@ -38,6 +39,12 @@ pub struct HostRow {
     pub generation: u64,
     /// The version of its agent; null if that is unknown.
     pub version: Option<String>,
+    /// The path from the agent that responds; null for its own host.
+    #[serde(default)]
+    pub path: Option<PathDetail>,
+    /// Where remote hosts reach it, if it is a relay.
+    #[serde(default)]
+    pub relay_addresses: Vec<SocketAddr>,
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
@@ -52,6 +59,8 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
         members: host.records.members.values().filter(|m| m.state != MemberState::Released).count(),
         generation: host.generation,
         version: host.release().map(str::to_owned),
+        path: api.agent.paths.to(id, &state),
+        relay_addresses: host.relay_addresses().to_vec(),
     };
     Json(state.view.remaining_hosts().map(row).collect())
 }

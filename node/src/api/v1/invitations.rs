@@ -10,11 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
+use crate::config::{GOSSIP_PORT, seed};
 use crate::error::Error;
+use crate::region::address;
 use crate::text::schema;
 
 /// Longest lifetime of an invitation: 30 days.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
+/// How long a new host is called at most.
+const CALL_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of hosts per invitation.
 pub const USES_MAX: usize = 1000;
 
@@ -26,11 +30,15 @@ pub struct InvitationRequest {
     pub ttl_s: u64,
     /// How many hosts may join: 1 to 1000.
     pub uses: usize,
+    /// The address or name of a new host that cannot dial the region, but can be dialled. This host calls it for as long as
+    /// the invitation is valid, and for an hour at most.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
 }
 
 impl Default for InvitationRequest {
     fn default() -> InvitationRequest {
-        InvitationRequest { ttl_s: 3600, uses: 1 }
+        InvitationRequest { ttl_s: 3600, uses: 1, to: None }
     }
 }
 
@@ -52,7 +60,7 @@ pub(crate) async fn invite(
     State(api): State<ApiState>,
     body: Option<Body<InvitationRequest>>,
 ) -> Result<Json<Invitation>, Error> {
-    let InvitationRequest { ttl_s, uses } = body.map(|Body(request)| request).unwrap_or_default();
+    let InvitationRequest { ttl_s, uses, to } = body.map(|Body(request)| request).unwrap_or_default();
     let lifetime = Duration::from_secs(ttl_s);
     if lifetime.is_zero() || lifetime > LIFETIME_MAX {
         let message = format!("an invitation cannot last for {ttl_s} s");
@@ -62,12 +70,29 @@ pub(crate) async fn invite(
         let message = format!("an invitation cannot admit {uses} hosts");
         return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
     }
-    let alternatives = crate::region::address::alternatives(&api.config, &api.state.borrow());
+    let to = to.map(|to| callable(&api, &to)).transpose()?;
+    let mut alternatives = address::alternatives(&api.config, &api.state.borrow());
+    alternatives.extend(address::of_other_family(&api.config));
     let invited = api.agent.issuer.invite(lifetime, uses, alternatives).await?;
+    if to.is_some_and(|to| !api.agent.paths.call(to, lifetime.min(CALL_MAX))) {
+        return Err(Error::unavailable("this host is calling too many new hosts")
+            .hint("try again when their invitations have expired"));
+    }
     Ok(Json(Invitation {
         token: invited.token.to_string(),
         issuer: invited.token.issuer().clone(),
         expires: invited.expires,
         uses,
     }))
+}
+
+/// Checks the address of a host to call.
+fn callable(api: &ApiState, to: &str) -> Result<String, Error> {
+    if !api.config.underlay.links {
+        return Err(Error::conflict("this host cannot call another one").hint("turn on `underlay.links`"));
+    }
+    seed(to.trim(), GOSSIP_PORT).ok_or_else(|| {
+        Error::invalid(format!("{to:?} is not an address or a name"))
+            .hint("give the new host's public address, with `:port` unless that is 7946")
+    })
 }

@@ -19,6 +19,7 @@ use crate::host::KernelStatus;
 use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
 use crate::host::projection;
+use crate::paths::report::{PathDetail, PathKind};
 use crate::text::count;
 
 /// How long a member may take to become ready before that is a problem.
@@ -40,14 +41,20 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<St
 
     // Problems that make some containers unreachable.
     problems.extend(other_address_family(state, &api.config));
+    problems.extend(api.agent.paths.problems(state));
     problems.extend(kernel_errors(&api.agent.handle.kernel_status.borrow()));
-    let broken_tunnels = api.agent.diagnosis.broken_tunnels();
+    let mut broken_tunnels = api.agent.diagnosis.broken_tunnels();
+    let path = |host: &HostId| api.agent.paths.to(host, state).filter(|path| path.kind != PathKind::Vxlan);
+    broken_tunnels
+        .retain(|host, _| path(host).map(|path| problems.extend(broken_link(host, &path))).is_none());
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
     if !is_silence_explained {
         problems.extend(unreachable_hosts(&state.view, &networks, &broken_tunnels, port, Instant::now()));
     }
     let ports = api.agent.diagnosis.port_faults(&state.view).into_iter();
-    let ports = ports.filter(|(host, _)| !broken_tunnels.contains_key(host));
+    let ports = ports.filter(|(host, _)| {
+        !broken_tunnels.contains_key(host) && !path(host).is_some_and(|path| path.is_link())
+    });
     problems.extend(
         ports.filter_map(|(host, probe)| probe.fault(&host)).map(|(what, fix)| format!("{what}: {fix}")),
     );
@@ -127,6 +134,7 @@ pub(crate) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
 pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<String> {
     let seeds = config.other_seeds().join(", ");
     state.view.seeds_unreachable.then(|| {
+if config.is_remote() { return format!("no relay has responded since this agent started, so containers here can reach only each other (seeds: {seeds}). Start its agent, and allow that UDP port; if its address has changed, run `warren up --via ADDRESS` here"); }
         format!(
             "no other host has responded since this agent started, so containers here can reach only each other (seeds: \
              {seeds}). Start the agents on the seeds, allow UDP {} in both directions, and check this agent's log for \
@@ -173,6 +181,11 @@ fn unreachable_hosts(
     });
     // List broken tunnels first: the members behind them are still in DNS, so clients keep trying to connect.
     broken.chain(dead).collect()
+}
+
+/// The problem if pings are lost although a link is open.
+fn broken_link(host: &HostId, path: &PathDetail) -> Option<String> {
+    path.is_link().then(|| format!("no packets pass between this host and {host}, although their path ({path}) is open: run `warren explain`"))
 }
 
 fn duration(duration: Duration) -> String {
@@ -261,7 +274,7 @@ fn full_disk(state_dir: &Path) -> Option<String> {
 /// Hosts whose tunnel endpoint uses a different address family, so no tunnel to them is possible.
 fn other_address_family(state: &AgentState, config: &Config) -> impl Iterator<Item = String> {
     let own = config.underlay.address;
-    let hosts = state.view.hosts.iter();
+    let hosts = state.view.hosts.iter().filter(|(_, h)| !state.here.links.is_remote_pair(h));
     let others =
         hosts.filter(move |(_, h)| h.liveness != Liveness::Expired && !projection::same_family(h, own));
     others.map(move |(host, h)| projection::address_family_error(own, host, h.records.host.vtep))

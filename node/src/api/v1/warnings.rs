@@ -14,6 +14,7 @@ use crate::text::count;
 pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<String> {
     let mut warnings = members::warnings(state);
     warnings.extend(of_underlay(api, state, ledger));
+    warnings.extend(api.agent.paths.warnings(state));
     warnings.extend(api.findings.borrow().values().flat_map(|findings| findings.warnings.clone()));
     warnings.extend(
         state.journal.live().flat_map(|entry| [unlisted_domains(entry), too_many_names(entry)]).flatten(),

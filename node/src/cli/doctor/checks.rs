@@ -12,6 +12,7 @@ use crate::certificates;
 use crate::diagnosis::explain::PingResult;
 use crate::diagnosis::port_probe::PortProbe;
 use crate::error::Error;
+use crate::paths::report::PathKind;
 use crate::setup::ports::PortOwner;
 use crate::text::duration;
 
@@ -243,7 +244,10 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
             "the agent repairs drift within 30 s; if it recurs, another program is changing these objects",
         ),
     };
-    let others = diagnosis.hosts.iter().flat_map(|host| [clock(host), vxlan(host, vxlan_port)]);
+    let others = diagnosis
+        .hosts
+        .iter()
+        .flat_map(|host| [clock(host), link(host).unwrap_or_else(|| vxlan(host, vxlan_port))]);
     let underlay = diagnosis.underlay.iter().map(|text| {
         let (what, fix) = text.rsplit_once(": ").unwrap_or((text, "see `warren status`"));
         finding("underlay", Health::Warning, what).hint(fix)
@@ -264,6 +268,22 @@ fn clock(other: &RemoteHost) -> Finding {
         .hint("synchronize the clocks of both hosts with NTP: certificates depend on them"),
         Some(ms) => finding("clock", Health::Ok, format!("{host} differs by {} ms", ms.abs())),
     }
+}
+
+/// The finding for a host that VXLAN does not reach.
+fn link(other: &RemoteHost) -> Option<Finding> {
+    let (host, path) = (&other.host, other.path.as_ref().filter(|path| path.kind != PathKind::Vxlan)?);
+    let (reason, hint) = (path.reason.clone().unwrap_or_default(), path.hint.clone().unwrap_or_default());
+    Some(if !path.is_link() {
+        finding("path", Health::Failed, reason).hint(hint)
+    } else if other.vxlan.as_ref().is_some_and(|ping| !ping.arrived()) {
+        finding("path", Health::Failed, format!("to {host}: {path}, but a ping gets no reply"))
+            .hint("see `warren explain`")
+    } else if other.port_probe.is_some() {
+        finding("vxlan", Health::Warning, format!("{reason}; a slower link is used")).hint(hint)
+    } else {
+        finding("path", Health::Ok, format!("to {host}: {path}, because {}", path.advice()))
+    })
 }
 
 fn vxlan(other: &RemoteHost, port: u16) -> Finding {

@@ -53,6 +53,7 @@ fn ports_must_belong_to_the_agent_and_the_kernel() {
 #[test]
 fn clocks_tunnels_and_drift_are_checked() {
     let host = |ahead, vxlan| RemoteHost {
+        path: None,
         host: "b".parse().unwrap(),
         clock_ahead_ms: ahead,
         response_us: None,

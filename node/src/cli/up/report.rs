@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gossip::id::HostId;
+use gossip::stand_in::is_private;
 use serde::Serialize;
 
 use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
@@ -15,9 +16,9 @@ use crate::client::Client;
 use crate::config::{Config, DEFAULT_PATH};
 use crate::daemon::service;
 use crate::error::{Error, ErrorKind};
-use crate::region::address;
+
 use crate::setup::config_document::ConfigDocument;
-use crate::setup::paths::{self, Paths};
+use crate::setup::paths::{self, PathCheckResult};
 use crate::setup::pause;
 use crate::setup::progress::Progress;
 use crate::text::count;
@@ -39,6 +40,8 @@ struct HostUp {
     region: String,
     host: HostId,
     address: SocketAddr,
+    /// Whether other hosts reach this one only over links.
+    remote: bool,
     /// Number of hosts in the region.
     hosts: usize,
     /// An invitation for the next host. Only a host that can issue certificates invites others.
@@ -53,28 +56,35 @@ impl Report {
     /// The agent does not become ready, or containers on this host could not reach those on another.
     pub fn print(&self, progress: &mut Progress) -> Result<(), Error> {
         let client = Client::new(self.config.socket());
-        wait_until_ready(&client, self.config.gossip.advertise, progress)?;
+        wait_until_ready(&client, &self.config, progress)?;
         if self.is_new_region {
             client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
         }
         let nearest = match paths::check(&client, &self.config, self.has_joined, progress)? {
-            Paths::Open { nearest } => nearest.filter(|_| self.has_joined),
-            Paths::Narrow { host, mtu } => return self.start_over_with_mtu(&host, mtu),
+            PathCheckResult::Open { nearest } => nearest.filter(|_| self.has_joined),
+            PathCheckResult::Narrow { host, mtu } => return self.start_over_with_mtu(&host, mtu),
         };
         let status: Status = client.get("/v1/status")?;
-        let (hosts, address) = (status.hosts.values().sum(), self.config.gossip.advertise);
+        let local = SocketAddr::new(self.config.underlay.address, self.config.gossip.listen.port());
+        let (hosts, remote) = (status.hosts.values().sum(), self.config.is_remote());
+        let address = if remote { local } else { self.config.gossip.advertise };
         let invitation = if self.has_joined { None } else { invite(&client)? };
-        let up = HostUp { region: status.region.to_string(), host: status.host, address, hosts, invitation };
+        let up = HostUp {
+            region: status.region.to_string(),
+            host: status.host,
+            address,
+            remote,
+            hosts,
+            invitation,
+        };
         self.out.one(&up, &up.region, || {
             let next =
-                up.invitation.iter().flat_map(|of| invite::text(of, InvitationRequest::default().ttl_s));
+                up.invitation.iter().flat_map(|of| invite::text(of, InvitationRequest::default().ttl_s, ""));
             std::iter::once(up.text(nearest)).chain(next).collect()
         });
-        if self.is_new_region
-            && self.config.underlay.address_key.is_none()
-            && address::is_private(address.ip())
-        {
-            let fix = "if other hosts reach this one through 1:1 NAT, run `warren up --public ADDRESS` first";
+        if self.is_new_region && self.config.underlay.address_key.is_none() && is_private(address.ip()) {
+            let fix =
+                "from another network, add `--via ADDRESS` to that command, with this host's public address";
             output::note(&format!("{} is a private address: {fix}", address.ip()));
         }
         status.problems.iter().chain(&status.warnings).for_each(|text| output::note(text));
@@ -102,7 +112,9 @@ impl HostUp {
         match nearest {
             Some((host, us)) => {
                 let (ms, tenths) = (us / 1000, us % 1000 / 100);
-                format!("Joined {}: {hosts}, {host} answers in {ms}.{tenths} ms.", self.region)
+                let remote =
+                    if self.remote { " This is a remote host: links carry its packets." } else { "" };
+                format!("Joined {}: {hosts}, {host} answers in {ms}.{tenths} ms.{remote}", self.region)
             }
             None if self.hosts > 1 => {
                 format!("{} is up in region {} ({}): {hosts}.", self.host, self.region, self.address.ip())
@@ -120,7 +132,7 @@ fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
     }
 }
 
-fn wait_until_ready(client: &Client, address: SocketAddr, progress: &mut Progress) -> Result<(), Error> {
+fn wait_until_ready(client: &Client, config: &Config, progress: &mut Progress) -> Result<(), Error> {
     loop {
         let why = match client.get::<Status>("/v1/status") {
             Ok(status) if status.ready => return Ok(()),
@@ -130,10 +142,13 @@ fn wait_until_ready(client: &Client, address: SocketAddr, progress: &mut Progres
         };
         if progress.elapsed() > READY_TIMEOUT {
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
-            return Err(Error::unavailable(message).hint(format!(
-                "the agent will keep trying; see `warren status`. If other hosts cannot reach {address}, choose another \
-                 address with --address"
-            )));
+            let other = format!(
+                ". If other hosts cannot reach {}, choose another address with --address",
+                config.gossip.advertise
+            );
+            let other = if config.is_remote() { "" } else { &other };
+            return Err(Error::unavailable(message)
+                .hint(format!("the agent will keep trying; see `warren status`{other}")));
         }
         // Show the reason only after a few seconds, because every agent briefly reports problems while it joins.
         let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };

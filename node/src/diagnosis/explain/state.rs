@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use netplumb::Traffic;
-use netplumb::observed::{Observed, ObservedPeer, port_name};
+use netplumb::observed::{Observed, ObservedPeer, TAP, port_name};
 use netplumb::op::{BindingChange, ContainerChange, FabricChange, Op};
 use netplumb::plan::{Prune, diff};
 use netplumb::state::{Desired, Mac, Network, OwnedObjects, Peer, PublicKey, Vtep};
@@ -59,11 +59,12 @@ impl PathInputs {
         let member = is.and_then(|is| is.members.get(self.query.member.as_str()));
         let other_port = port_name(self.query.other.as_str());
         let local = network.members.contains_key(self.query.other.as_str()).then_some(other_port);
+        let linked = network.fabric.linked.contains_key(&towards.mac).then(|| TAP.to_owned());
         let fdb = Comparison {
-            expected: local.or_else(|| network.fabric.fdb.get(&towards.mac).map(address)),
+            expected: local.or(linked).or_else(|| network.fabric.fdb.get(&towards.mac).map(address)),
             actual: fabric.and_then(|fabric| {
                 let ends = fabric.fdb.get(&towards.mac).map(|ends| list(ends.iter().map(address)));
-                ends.or_else(|| fabric.local_fdb.get(&towards.mac).cloned())
+                fabric.local_fdb.get(&towards.mac).cloned().or(ends)
             }),
         };
         let binding = member.and_then(|member| member.binding.as_ref());
@@ -140,7 +141,18 @@ impl Towards<'_> {
             FabricChange::RemoveFdbEntries(rows) if rows.iter().any(|(mac, _)| *mac == self.mac) => {
                 (StepKind::Fdb, "vxlan0 has two FDB entries for the other member, which duplicates frames")
             }
-            FabricChange::FdbEntries(_) | FabricChange::RemoveFdbEntries(_) => return None,
+            FabricChange::Tap { .. } => {
+                (StepKind::Fabric, "link0 is missing or down, not in br0, or has the wrong MTU")
+            }
+            FabricChange::TapEntries(macs) | FabricChange::RemoveTapEntries(macs)
+                if macs.contains(&self.mac) =>
+            {
+                (StepKind::Fdb, "br0 has no FDB entry for the other member, or a wrong one")
+            }
+            FabricChange::FdbEntries(_)
+            | FabricChange::RemoveFdbEntries(_)
+            | FabricChange::TapEntries(_)
+            | FabricChange::RemoveTapEntries(_) => return None,
         };
         Some(found)
     }

@@ -4,8 +4,8 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 
 use super::{
-    Comparison, Explanation, HostSide, KernelPath, LocalMember, PathEnd, PathState, PingResult, ProbeResults,
-    Step, StepKind, StepState,
+    Comparison, Explanation, HostSide, KernelPath, LinkState, LocalMember, PathEnd, PathState, PingResult,
+    ProbeResults, Step, StepKind, StepState,
 };
 
 /// How long WireGuard uses a session without a new handshake (REJECT_AFTER_TIME), in seconds.
@@ -15,8 +15,14 @@ const REPAIRED: &str = "the agent repairs this within 30 s. If it does not, `war
                         again (metric warren_drift_total), another program is changing these objects";
 
 /// Checks the path from one member to another, given what both hosts reported.
-pub fn check_path(from: PathEnd, to: PathEnd, near: &HostSide, far: &HostSide) -> Explanation {
-    let path = PathCheck { from: &from, to: &to, near, far };
+pub fn check_path(
+    from: PathEnd,
+    to: PathEnd,
+    near: &HostSide,
+    far: &HostSide,
+    link: Option<&LinkState>,
+) -> Explanation {
+    let path = PathCheck { from: &from, to: &to, near, far, is_link: link.is_some() };
     let both = |step: fn(&PathEnd, &PathEnd, &HostSide) -> Step| {
         [step(path.from, path.to, path.near), step(path.to, path.from, path.far)]
     };
@@ -28,6 +34,10 @@ pub fn check_path(from: PathEnd, to: PathEnd, near: &HostSide, far: &HostSide) -
         steps.push(kernel(kind, path.from, path.near));
         steps.push(kernel(kind, path.to, path.far));
     }
+    steps.extend(link.map(|link| match link {
+        Ok(detail) => ok(StepKind::Path, Some(&from.host), detail),
+        Err((what, fix)) => failed(StepKind::Path, Some(&from.host), what, fix),
+    }));
     steps.extend([path.underlay(), path.mtu(), path.handshake(), path.ping()]);
     let failed_step = steps.iter().find(|step| step.state == StepState::Failed).map(|step| step.step);
     Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }
@@ -55,6 +65,7 @@ struct PathCheck<'a> {
     to: &'a PathEnd,
     near: &'a HostSide,
     far: &'a HostSide,
+    is_link: bool,
 }
 
 impl PathCheck<'_> {
@@ -88,11 +99,23 @@ impl PathCheck<'_> {
         let Some(probes) = &self.near.probes else {
             return unknown(StepKind::Underlay, None, "no packet could be sent");
         };
-        let through = if self.from.host == self.to.host { "the host's bridge" } else { "VXLAN" };
+        let through = if self.from.host == self.to.host {
+            "the host's bridge"
+        } else if self.is_link {
+            "the link"
+        } else {
+            "VXLAN"
+        };
         match &probes.fabric {
             PingResult::Reply(us) => {
                 ok(StepKind::Underlay, None, format!("ping through {through} takes {}", millis(*us)))
             }
+            _ if self.is_link => failed(
+                StepKind::Underlay,
+                None,
+                "no packets pass through the link",
+                "run `warren status` on both hosts; the metric warren_link_drops_total says where packets are lost",
+            ),
             PingResult::Timeout | PingResult::Failed(_) => {
                 failed(StepKind::Underlay, None, self.lost(probes), self.firewall())
             }

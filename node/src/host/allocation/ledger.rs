@@ -253,6 +253,8 @@ struct LedgerHost {
     liveness: Liveness,
     expired_since: Option<tokio::time::Instant>,
     tunnel_endpoint: (std::net::IpAddr, u16),
+    is_remote: bool,
+    has_links: bool,
     draining: bool,
 }
 
@@ -262,6 +264,8 @@ impl LedgerHost {
             liveness: host.liveness,
             expired_since: expired_since(host),
             tunnel_endpoint: (host.records.host.vtep, host.records.host.port),
+            is_remote: host.is_remote(),
+            has_links: host.records.host.links.is_some(),
             draining: host.records.host.draining,
         })
     }

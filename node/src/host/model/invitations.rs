@@ -132,7 +132,13 @@ mod tests {
             invitation: VerifyingKey([invitation; 32]),
             issuer: "a".parse().unwrap(),
             key: VerifyingKey([key; 32]),
-            wanted: WantedCertificate { host: host.parse().unwrap(), address, at: NOW, source: None },
+            wanted: WantedCertificate {
+                via: None,
+                host: host.parse().unwrap(),
+                address,
+                at: NOW,
+                source: None,
+            },
         }
     }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::NetworkRecord;
 
-use super::{Entry, FormerAddresses, Inventories, Invitations};
+use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths};
 
 /// A part of the journal.
 #[derive(Debug, Clone, PartialEq)]
@@ -25,6 +25,8 @@ pub enum Item {
     FormerAddresses(FormerAddresses),
     /// What is known about the runtimes' containers.
     Inventories(Inventories),
+    /// What this host has found out about its paths.
+    Paths(LearnedPaths),
 }
 
 /// The parts of the journal that belong to the host as a whole, not to a member or a network.
@@ -41,18 +43,21 @@ pub struct HostItems {
     pub former_addresses: FormerAddresses,
     /// What is known about the runtimes' containers.
     pub inventories: Inventories,
+    /// What this host has found out about its paths.
+    pub paths: LearnedPaths,
 }
 
 impl HostItems {
     /// The items to store. An empty part has none.
     pub fn items(&self) -> Vec<Item> {
-        let HostItems { removed_hosts, draining, invitations, former_addresses, inventories } = self;
+        let HostItems { removed_hosts, draining, invitations, former_addresses, inventories, paths } = self;
         let items = [
             (!removed_hosts.is_empty()).then(|| Item::RemovedHosts(removed_hosts.clone())),
             draining.then_some(Item::Draining),
             (!invitations.is_empty()).then(|| Item::Invitations(Box::new(invitations.clone()))),
             (!former_addresses.is_empty()).then(|| Item::FormerAddresses(former_addresses.clone())),
             (!inventories.is_empty()).then(|| Item::Inventories(inventories.clone())),
+            (*paths != LearnedPaths::default()).then(|| Item::Paths(paths.clone())),
         ];
         items.into_iter().flatten().collect()
     }
@@ -75,6 +80,8 @@ pub enum ItemId {
     FormerAddresses,
     /// [`Item::Inventories`].
     Inventories,
+    /// [`Item::Paths`].
+    Paths,
 }
 
 impl Item {
@@ -88,6 +95,7 @@ impl Item {
             Item::Invitations(_) => ItemId::Invitations,
             Item::FormerAddresses(_) => ItemId::FormerAddresses,
             Item::Inventories(_) => ItemId::Inventories,
+            Item::Paths(_) => ItemId::Paths,
         }
     }
 }
@@ -102,6 +110,7 @@ impl fmt::Display for ItemId {
             ItemId::Invitations => f.write_str("invitations"),
             ItemId::FormerAddresses => f.write_str("former addresses"),
             ItemId::Inventories => f.write_str("the inventory of containers"),
+            ItemId::Paths => f.write_str("the paths to other hosts"),
         }
     }
 }

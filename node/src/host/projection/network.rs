@@ -6,13 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use gossip::View;
 use gossip::id::NetworkId;
 use gossip::record::{MemberRecord, MemberState};
+use gossip::stand_in::LinkId;
 use gossip::view::Host;
 use ipnet::Ipv4Net;
-use netplumb::state::{
-    AllowedIps, Fabric, GuardRules, Mac, Member, MemberRules, Network, Peer, PublicKey, Vtep,
-};
+use netplumb::state::{AllowedIps, Fabric, GuardRules, Mac, Member, MemberRules, Network, Peer, PublicKey};
 
-use super::{LocalHost, WIREGUARD_PORT, address6_of, mac, same_family, ula};
+use super::{Carrier, LocalHost, WIREGUARD_PORT, address6_of, mac, ula};
 use crate::host::allocation::{Claim, Ledger, MemberKey};
 use crate::host::model::Entry;
 
@@ -56,8 +55,8 @@ pub enum NetworkUpdate {
 struct AddressedPeer {
     key: PublicKey,
     peer: Peer,
-    /// The tunnel endpoint of the peer's host, if that host is remote and reachable.
-    vtep: Option<Vtep>,
+    /// The way to the peer's host, if that is another host and reachable.
+    carrier: Option<Carrier>,
 }
 
 /// Projects a network from all its members. None if this host has no member in it. `own` lists this host's members.
@@ -75,6 +74,7 @@ pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Op
         local: here.vtep,
         mtu,
         fdb: BTreeMap::new(),
+        linked: BTreeMap::new(),
     };
     let mut network = Network { fabric, members: BTreeMap::new(), peers: BTreeMap::new() };
     for entry in own {
@@ -127,9 +127,10 @@ pub fn update_network(
     for (key, mac) in old {
         network.peers.remove(&key);
         network.fabric.fdb.remove(&mac);
+        network.fabric.linked.remove(&mac);
     }
     for peer in new {
-        if network.peers.contains_key(&peer.key) || network.fabric.fdb.contains_key(&peer.peer.mac) {
+        if network.peers.contains_key(&peer.key) || carrier_of(&network, peer.peer.mac).is_some() {
             return NetworkUpdate::Ambiguous;
         }
         peer.add_to(&mut network);
@@ -144,16 +145,22 @@ pub fn update_network(
 
 impl AddressedPeer {
     fn add_to(self, network: &mut Network) {
-        if let Some(vtep) = self.vtep {
-            network.fabric.fdb.insert(self.peer.mac, vtep);
+        match self.carrier {
+            Some(Carrier::Vxlan(vtep)) => _ = network.fabric.fdb.insert(self.peer.mac, vtep),
+            Some(Carrier::Link(id)) => _ = network.fabric.linked.insert(self.peer.mac, id.0),
+            None => {}
         }
         network.peers.insert(self.key, self.peer);
     }
 
     fn is_in(&self, network: &Network) -> bool {
-        network.peers.get(&self.key) == Some(&self.peer)
-            && network.fabric.fdb.get(&self.peer.mac) == self.vtep.as_ref()
+        network.peers.get(&self.key) == Some(&self.peer) && carrier_of(network, self.peer.mac) == self.carrier
     }
+}
+
+fn carrier_of(network: &Network, mac: Mac) -> Option<Carrier> {
+    let link = || network.fabric.linked.get(&mac).map(|id| Carrier::Link(LinkId(*id)));
+    network.fabric.fdb.get(&mac).copied().map(Carrier::Vxlan).or_else(link)
 }
 
 /// The peer for the holder of an address. None if the holder's host has expired, or if the holder is a local member
@@ -170,16 +177,15 @@ fn addressed_peer(
         return None;
     }
     let public = PublicKey(record.key.0);
-    let endpoint = &host.records.host;
-    let is_reachable = remote && same_family(host, inputs.here.vtep.address);
+
     let peer = Peer {
         endpoint: SocketAddrV4::new(record.address, WIREGUARD_PORT),
         mac: mac(&holder.host, &holder.member),
         allowed_ips: addresses(id, record),
         initiate_handshake: remote && record.state == MemberState::Ready && (inputs.young)(&key),
     };
-    let vtep = is_reachable.then_some(Vtep { address: endpoint.vtep, port: endpoint.port });
-    Some(AddressedPeer { key: public, peer, vtep })
+    let carrier = inputs.here.links.carrier(inputs.here.vtep, &holder.host, host).filter(|_| remote);
+    Some(AddressedPeer { key: public, peer, carrier })
 }
 
 /// The record of a holder, with its host. None if the host has expired.

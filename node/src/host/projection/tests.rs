@@ -8,6 +8,7 @@ use crate::host::allocation::{ChangedMembers, ViewChanges};
 
 fn here() -> LocalHost {
     LocalHost {
+        links: Default::default(),
         region: "r".parse().unwrap(),
         host: "a".parse().unwrap(),
         vtep: Vtep { address: "192.0.2.1".parse().unwrap(), port: 4789 },

@@ -192,6 +192,7 @@ async fn start(
     daemon::start(
         config,
         Environment {
+            links: None,
             transport: Arc::new(wire),
             identity: Arc::new(identity),
             kernel,

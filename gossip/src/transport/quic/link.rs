@@ -1,0 +1,236 @@
+//! Links: QUIC connections that carry containers' packets and gossip between hosts that cannot dial each other, directly
+//! or through a relay.
+//!
+//! Packets travel as [datagrams](crate::transport::datagram). Gossip has a second endpoint, whose packets travel on one
+//! stream of each link, so its TLS stays end to end and its connections outlive a change of path.
+
+mod dial;
+mod inner;
+mod relay;
+mod serve;
+mod table;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+pub(super) use dial::keep;
+pub(super) use inner::InnerSocket;
+pub use serve::LINKS_MAX;
+pub(super) use serve::accept;
+
+use self::relay::Egress;
+use self::table::{LinkTable, MessageKind};
+use super::socket::Socket;
+use super::{Shared, lock};
+use crate::id::HostId;
+use crate::records::stand_in::{LinkId, is_stand_in};
+use crate::transport::datagram::{self, Dropped, PACKET_BYTES_MAX};
+use crate::transport::queue::Queue;
+
+/// Capacity of the queue of gossip packets that have arrived on links.
+const INBOX_MAX: usize = 256;
+/// How many dials other hosts can cause at once.
+const REQUESTED_DIALS_MAX: usize = 64;
+
+/// The links that a host wants, and what it does for others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LinkPlan {
+    /// Whether it passes on the packets of other hosts.
+    pub is_relay: bool,
+    /// The most that it passes on, in Mbit/s.
+    pub mbit_max: Option<u32>,
+    /// Relays that are known only by `address:port` or `name:port`.
+    pub seeds: Vec<String>,
+    /// The relays that it uses, with their addresses.
+    pub relays: BTreeMap<HostId, Vec<SocketAddr>>,
+    /// The hosts that it wants a direct link to. Without an address, both sides open their NAT and dial.
+    pub direct: BTreeMap<HostId, Option<SocketAddr>>,
+    /// On a remote host, the live hosts at each real gossip address.
+    pub owners: BTreeMap<SocketAddr, Vec<HostId>>,
+}
+
+/// How links reach a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkRoute {
+    /// The relay; `None` for a direct link.
+    pub relay: Option<HostId>,
+    /// Where the host's packets come from, as seen by this host or by the relay.
+    pub address: SocketAddr,
+    /// Whether the link is direct, and each side sees the other at its own address.
+    pub is_untranslated: bool,
+    /// The round-trip time.
+    pub rtt: Duration,
+}
+
+/// Takes a packet for the network with this VNI.
+pub type PacketSink = Box<dyn Fn(u32, &[u8]) -> Result<(), Dropped> + Send + Sync>;
+
+/// The links of one endpoint.
+pub(super) struct LinkState {
+    own: LinkId,
+    /// The address that this host's packets have before any NAT.
+    local: SocketAddr,
+    socket: Arc<Socket>,
+    client: quinn::ClientConfig,
+    pub(super) server: Arc<quinn::ServerConfig>,
+    plan: watch::Sender<Arc<LinkPlan>>,
+    table: Arc<watch::Sender<LinkTable>>,
+    inbox: mpsc::Sender<(LinkId, Bytes)>,
+    sink: OnceLock<PacketSink>,
+    egress: Mutex<Egress>,
+    /// What this host tells its linked hosts as a relay.
+    roster: watch::Sender<Bytes>,
+    requested_dials: Arc<Semaphore>,
+    /// Requests from other hosts to dial them.
+    knocks: Queue<(LinkId, MessageKind)>,
+    reached_at: Queue<SocketAddr>,
+}
+
+impl LinkState {
+    /// Also returns the socket for gossip's second endpoint.
+    pub(super) fn new(
+        host: &HostId,
+        local: SocketAddr,
+        socket: Arc<Socket>,
+        (client, server): (quinn::ClientConfig, quinn::ServerConfig),
+    ) -> (LinkState, InnerSocket) {
+        let (own, table) = (LinkId::of(host), Arc::<watch::Sender<_>>::default());
+        let (inbox, received) = mpsc::channel(INBOX_MAX);
+        let inner = InnerSocket { own, table: table.clone(), inbox: Mutex::new(received) };
+        let state = LinkState {
+            own,
+            local,
+            socket,
+            client,
+            server: Arc::new(server),
+            plan: watch::Sender::default(),
+            table,
+            inbox,
+            sink: OnceLock::new(),
+            egress: Mutex::default(),
+            roster: watch::Sender::default(),
+            requested_dials: Arc::new(Semaphore::new(REQUESTED_DIALS_MAX)),
+            knocks: Queue::new(REQUESTED_DIALS_MAX),
+            reached_at: Queue::new(4),
+        };
+        (state, inner)
+    }
+
+    /// The host that gossip to an address is meant for, if links reach it.
+    pub(super) fn host_at(&self, address: SocketAddr) -> Option<LinkId> {
+        let table = self.table.borrow();
+        let id = LinkId::in_address(address).or_else(|| match self.plan.borrow().owners.get(&address) {
+            // A host must not get the messages of another one by claiming its address.
+            Some(hosts) => (hosts.len() == 1).then(|| LinkId::of(&hosts[0])),
+            None => table.claimant(address),
+        });
+        id.filter(|id| table.route(*id).is_some())
+    }
+
+    /// Waits until [`host_at`](Self::host_at) finds a host.
+    pub(super) async fn wait_for_host_at(&self, address: SocketAddr) -> LinkId {
+        let mut table = self.table.subscribe();
+        loop {
+            if let Some(id) = self.host_at(address) {
+                return id;
+            }
+            // Cannot fail: `self` owns the channel's sender.
+            _ = table.changed().await;
+        }
+    }
+
+    pub(super) fn any(&self) -> bool {
+        self.table.borrow().links().next().is_some()
+    }
+
+    /// Changes the links, and chooses the relays again.
+    fn change(&self, change: impl FnOnce(&mut LinkTable)) {
+        let plan = self.plan.borrow().clone();
+        self.table.send_modify(|table| {
+            change(table);
+            table.choose_relays(&plan);
+        });
+        self.socket.set_bulk(self.any());
+    }
+}
+
+/// The links of a [`Quic`](super::Quic) transport.
+#[derive(Debug, Clone)]
+pub struct Links(pub(super) Arc<Shared>);
+
+impl Links {
+    /// Sets which links to open and keep.
+    pub fn set_plan(&self, plan: LinkPlan) {
+        let state = &self.0.links;
+        if **state.plan.borrow() != plan {
+            state.plan.send_replace(Arc::new(plan));
+            state.change(|_| ());
+        }
+    }
+
+    /// Sets where received packets go. Only the first call has an effect.
+    pub fn set_sink(&self, sink: PacketSink) {
+        _ = self.0.links.sink.set(sink);
+    }
+
+    /// Sends a packet to a host's network, or counts why it cannot. `number` must differ from that of the previous
+    /// packet to this host and network.
+    pub fn send(&self, to: LinkId, vni: u32, number: u8, packet: &[u8]) {
+        let (counters, table) = (&self.0.counters, self.0.links.table.borrow());
+        let Some(link) = table.route(to).cloned() else { return counters.link_dropped(Dropped::NoPath) };
+        drop(table);
+        let connection = &link.established.connection;
+        if !(1..=PACKET_BYTES_MAX).contains(&packet.len()) {
+            return counters.link_dropped(Dropped::Malformed);
+        }
+        // quinn would make room by dropping single pieces of older packets.
+        if connection.datagram_send_buffer_space() < 2 * PACKET_BYTES_MAX {
+            return counters.link_dropped(Dropped::Queue);
+        }
+        match datagram::cut(to, vni, number, packet).try_for_each(|piece| connection.send_datagram(piece)) {
+            Ok(()) => counters.link_bytes.sent.add(packet.len()),
+            Err(_) => counters.link_dropped(Dropped::NoPath),
+        }
+    }
+
+    /// Counts a packet that was not fit to be sent.
+    pub fn count_dropped(&self, why: Dropped) {
+        self.0.counters.link_dropped(why);
+    }
+
+    /// How links reach a host; `None` if they do not.
+    pub fn route_to(&self, host: &HostId) -> Option<LinkRoute> {
+        self.0.links.table.borrow().describe(LinkId::of(host), self.0.links.local)
+    }
+
+    /// The bytes that this host has passed on for others.
+    pub fn relayed_bytes(&self) -> u64 {
+        self.0.counters.link_bytes.relayed.get()
+    }
+
+    /// The round-trip time of the gossip connection to a real address, if there is one.
+    pub fn gossip_rtt(&self, address: SocketAddr) -> Option<Duration> {
+        let peer = lock(&self.0.peers).get(&address).filter(|_| !is_stand_in(address))?.clone();
+        Some(peer.established()?.connection.rtt())
+    }
+
+    /// Notifies of each change of the links.
+    pub fn changes(&self) -> watch::Receiver<impl Send + Sync + use<>> {
+        self.0.links.table.subscribe()
+    }
+
+    /// Notes that a host from outside has reached this one at an address.
+    pub fn note_reached_at(&self, address: SocketAddr) {
+        self.0.links.reached_at.push(address);
+    }
+
+    /// The next such address.
+    pub async fn reached_at(&self) -> Option<SocketAddr> {
+        self.0.links.reached_at.pop().await
+    }
+}

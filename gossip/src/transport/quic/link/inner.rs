@@ -1,0 +1,63 @@
+//! The socket of gossip's second endpoint. It sends to stand-in addresses, over links.
+
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::{mpsc, watch};
+
+use super::table::{LinkTable, MessageKind};
+use crate::records::stand_in::LinkId;
+use crate::transport::quic::lock;
+
+#[derive(Debug)]
+pub(crate) struct InnerSocket {
+    pub(super) own: LinkId,
+    pub(super) table: Arc<watch::Sender<LinkTable>>,
+    /// Received packets with their senders.
+    pub(super) inbox: Mutex<mpsc::Receiver<(LinkId, Bytes)>>,
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncUdpSocket for InnerSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if let Some(to) = LinkId::in_address(transmit.destination) {
+            self.table.borrow().send(MessageKind::Gossip, to, transmit.contents);
+        }
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let Some((from, packet)) = ready!(lock(&self.inbox).poll_recv(cx)) else { return Poll::Pending };
+        let len = packet.len().min(buffers[0].len());
+        buffers[0][..len].copy_from_slice(&packet[..len]);
+        meta[0] = RecvMeta { addr: from.address(), len, stride: len, ecn: None, dst_ip: None };
+        Poll::Ready(Ok(1))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.own.address())
+    }
+}

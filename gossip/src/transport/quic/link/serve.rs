@@ -1,0 +1,208 @@
+//! Opens and serves one link.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quinn::{Connection, RecvStream, SendStream};
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::relay::{self, Forwarding};
+use super::table::{MessageKind, OpenLink, RELAYED};
+use crate::records::stand_in::LinkId;
+use crate::transport::datagram::{Dropped, Piece, Reassembly};
+use crate::transport::quic::hello::{DONE, Ended, LinkHello};
+use crate::transport::quic::peer::Established;
+use crate::transport::quic::serve::read_message;
+use crate::transport::quic::{Shared, distrust};
+use crate::transport::wire::Rejection;
+
+/// Maximum number of linked hosts. Their roster fits into one message.
+pub const LINKS_MAX: usize = 256;
+/// Capacity of a link's queue of messages.
+const OUTBOX_MAX: usize = 512;
+/// Longest message other than a roster, in bytes.
+const MESSAGE_BYTES_MAX: usize = 1500;
+
+/// Serves a connection that another host has opened as a link.
+pub(crate) async fn accept(shared: &Arc<Shared>, connection: Connection) -> Result<(), Ended> {
+    open(shared, connection, None).await.map(drop)
+}
+
+/// Exchanges hellos, and serves the link in a task of its own. `as_seed` is set if this host has dialled.
+pub(super) async fn open(
+    shared: &Arc<Shared>,
+    connection: Connection,
+    as_seed: Option<bool>,
+) -> Result<LinkId, Ended> {
+    let (local, seen) = (shared.links.local, connection.remote_address());
+    let sees = SocketAddr::new(seen.ip().to_canonical(), seen.port());
+    let own = LinkHello { local, sees, is_seed: as_seed == Some(true) };
+    let checked = async {
+        let hello = shared.identify(&connection, Some(own)).await?;
+        let link =
+            hello.link.ok_or_else(|| Ended::ByUs(Rejection::Protocol("the hello is not a link's".into())))?;
+        let (connection, dialled) = (connection.clone(), as_seed.is_some());
+        let established = Established { connection, hello, dialled, opened_at: Instant::now() };
+        check_room(shared, &established).await.map_err(Ended::ByUs)?;
+        Ok((established, link))
+    };
+    let (established, hello) = match checked.await {
+        Err(Ended::ByUs(refusal)) => {
+            shared.refuse(&connection, &refusal).await;
+            return Err(Ended::ByUs(refusal));
+        }
+        checked => checked?,
+    };
+    if hello.is_seed {
+        shared.links.reached_at.push(hello.sees);
+    }
+    let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
+    let link = Arc::new(OpenLink { id, established, hello, outbox });
+    shared.links.change(|table| {
+        // Only one side closes spare links, or each might close the one that the other keeps.
+        if shared.links.own < id {
+            table.all_to(id).iter().for_each(|old| old.established.connection.close(DONE, b"duplicate"));
+        }
+        table.add(link.clone());
+    });
+    shared.spawn(serve(shared.clone(), link, queued));
+    Ok(id)
+}
+
+/// Refuses a host beyond the limit, and a second live agent with the same name. Closes the links of one that has ended.
+async fn check_room(shared: &Shared, new: &Established) -> Result<(), Rejection> {
+    let (others, hosts) = {
+        let table = shared.links.table.borrow();
+        (table.all_to(LinkId::of(&new.hello.host)).to_vec(), table.links().count())
+    };
+    if (others.is_empty() && hosts >= LINKS_MAX) || others.len() > 4 {
+        return Err(Rejection::Protocol(format!("{} has too many links", shared.own.host)));
+    }
+    for other in others.iter().filter(|other| other.established.hello.incarnation != new.hello.incarnation) {
+        // The same address and port cannot belong to two agents.
+        let is_elsewhere = other.established.connection.remote_address() != new.connection.remote_address();
+        if is_elsewhere && other.established.answers().await {
+            return Err(Rejection::DuplicateHost { host: new.hello.host.clone(), address: other.address() });
+        }
+        other.established.connection.close(DONE, b"silent");
+    }
+    Ok(())
+}
+
+async fn serve(shared: Arc<Shared>, link: Arc<OpenLink>, queued: mpsc::Receiver<Bytes>) {
+    let connection = &link.established.connection;
+    shared.spawn(receive_packets(shared.clone(), link.clone()));
+    let messages = async {
+        let (send, recv) = match link.established.dialled {
+            true => connection.open_bi().await.ok()?,
+            false => connection.accept_bi().await.ok()?,
+        };
+        tokio::select! {
+            ended = write_messages(&shared, send, queued) => ended,
+            ended = read_messages(&shared, link.id, recv) => ended,
+        }
+    };
+    // Other streams are probes, or the proof that this host was revoked.
+    let others = async {
+        while let Ok(stream) = connection.accept_uni().await {
+            read_message(&shared, &link.established, stream).await;
+        }
+    };
+    let refusal = tokio::select! {
+        biased;
+        () = others => None,
+        _ = messages => None,
+        refusal = distrust::distrusted(connection, &shared.trust) => Some(refusal),
+    };
+    shared.links.change(|table| table.remove(&link));
+    let ended = refusal.map(Ended::ByUs).or_else(|| connection.close_reason().map(Ended::from_connection));
+    match &ended {
+        Some(Ended::ByUs(refusal)) => shared.refuse(connection, refusal).await,
+        _ => connection.close(DONE, b"invalid"),
+    }
+    if let Some(ended) = ended {
+        shared.report_rejection(link.address(), &ended);
+        shared.note_refusal(&ended);
+    }
+}
+
+async fn write_messages(
+    shared: &Shared,
+    mut stream: SendStream,
+    mut queued: mpsc::Receiver<Bytes>,
+) -> Option<()> {
+    let mut roster = shared.links.roster.subscribe();
+    roster.mark_changed();
+    // The other side learns of the stream with its first byte.
+    stream.write_all(&[0]).await.ok()?;
+    loop {
+        let message = tokio::select! {
+            biased;
+            Ok(()) = roster.changed() => roster.borrow_and_update().clone(),
+            message = queued.recv() => message?,
+        };
+        stream.write_all(&message).await.ok()?;
+    }
+}
+
+async fn read_messages(shared: &Arc<Shared>, link: LinkId, stream: RecvStream) -> Option<()> {
+    let mut stream = tokio::io::BufReader::new(stream);
+    stream.read_u8().await.ok()?;
+    loop {
+        let (first, host) = (stream.read_u8().await.ok()?, LinkId(stream.read_u64().await.ok()?));
+        let mut body = vec![0; stream.read_u16().await.ok()?.into()];
+        stream.read_exact(&mut body).await.ok()?;
+        let (is_relayed, state) = (first & RELAYED != 0, &shared.links);
+        let sender = if is_relayed { host } else { link };
+        match MessageKind::of(first) {
+            Some(MessageKind::Roster) => match postcard::from_bytes::<Vec<_>>(&body) {
+                Ok(roster) if roster.len() <= LINKS_MAX => {
+                    state.change(|table| table.set_roster(link, roster))
+                }
+                _ => shared.counters.link_dropped(Dropped::Malformed),
+            },
+            // A newer agent may send other kinds.
+            None => {}
+            Some(_) if body.len() > MESSAGE_BYTES_MAX => shared.counters.link_dropped(Dropped::Malformed),
+            Some(kind) if !is_relayed && host != state.own => {
+                relay::forward_message(shared, link, kind, host, &body)
+            }
+            Some(MessageKind::Gossip) if body.is_empty() => shared.counters.link_dropped(Dropped::Malformed),
+            Some(MessageKind::Gossip) => state.inbox.send((sender, body.into())).await.ok()?,
+            Some(kind) => _ = state.knocks.push((sender, kind)),
+        }
+    }
+}
+
+/// Delivers or relays the link's datagrams.
+async fn receive_packets(shared: Arc<Shared>, link: Arc<OpenLink>) {
+    let (mut reassembly, mut forwarding) = (Reassembly::default(), Forwarding::default());
+    let dropped = |why| shared.counters.link_dropped(why);
+    while let Ok(datagram) = link.established.connection.read_datagram().await {
+        match Piece::parse(&datagram) {
+            Err(why) => dropped(why),
+            Ok(piece) if !piece.is_relayed && piece.host != shared.links.own => {
+                forwarding.forward(&shared, link.id, piece);
+            }
+            Ok(piece) => {
+                let sender = if piece.is_relayed { piece.host } else { link.id };
+                if let Some(packet) = reassembly.add(sender, &piece, dropped) {
+                    match shared
+                        .links
+                        .sink
+                        .get()
+                        .map_or(Err(Dropped::Network), |sink| sink(piece.vni, &packet))
+                    {
+                        Ok(()) => shared.counters.link_bytes.received.add(packet.len()),
+                        Err(why) => dropped(why),
+                    }
+                }
+            }
+        }
+        // quinn never yields while it has datagrams.
+        tokio::task::coop::consume_budget().await;
+    }
+}

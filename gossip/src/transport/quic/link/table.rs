@@ -1,0 +1,186 @@
+//! The open links, and the choice of a link for each host.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::{LinkPlan, LinkRoute};
+use crate::id::HostId;
+use crate::records::stand_in::LinkId;
+use crate::transport::quic::hello::LinkHello;
+use crate::transport::quic::peer::Established;
+
+/// One open link.
+#[derive(Debug)]
+pub(super) struct OpenLink {
+    pub(super) id: LinkId,
+    pub(super) established: Established,
+    pub(super) hello: LinkHello,
+    /// Messages for the link's stream.
+    pub(super) outbox: mpsc::Sender<Bytes>,
+}
+
+/// What a message on a link's stream is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MessageKind {
+    /// A packet of gossip's second endpoint.
+    Gossip = 1,
+    /// The sender has opened its NAT. The receiver dials it, and answers with `Dial`.
+    Knock = 2,
+    /// The sender has dialled, which has opened its NAT too.
+    Dial = 3,
+    /// The hosts that are linked to a relay.
+    Roster = 4,
+}
+
+/// Set in the kind of a message that a relay has passed on. `host` is then the sender instead of the receiver.
+pub(super) const RELAYED: u8 = 0x80;
+
+impl MessageKind {
+    pub(super) fn of(byte: u8) -> Option<MessageKind> {
+        use MessageKind::*;
+        [Gossip, Knock, Dial, Roster].into_iter().find(|kind| *kind as u8 == byte & !RELAYED)
+    }
+}
+
+/// Encodes a message: kind, host, length and body.
+pub(super) fn message(kind: u8, host: LinkId, body: &[u8]) -> Bytes {
+    let mut message = BytesMut::with_capacity(11 + body.len());
+    message.put_u8(kind);
+    message.put_u64(host.0);
+    message.put_u16(body.len() as u16);
+    message.put_slice(body);
+    message.freeze()
+}
+
+/// A host that is linked to a relay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RosterEntry {
+    pub(super) host: HostId,
+    pub(super) advertise: SocketAddr,
+    /// Where the relay sees its packets come from.
+    pub(super) observed: SocketAddr,
+    /// The address of its packets before any NAT.
+    pub(super) local: SocketAddr,
+    /// Its distance from the relay.
+    pub(super) rtt_us: u32,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct LinkTable {
+    /// The links of each host, the newest last. There are two for a moment if both sides have dialled.
+    links: BTreeMap<LinkId, Vec<Arc<OpenLink>>>,
+    rosters: BTreeMap<LinkId, BTreeMap<LinkId, RosterEntry>>,
+    /// The nearest relay for each host in a roster.
+    relays: BTreeMap<LinkId, LinkId>,
+    /// The host that has answered at each seed, with its address.
+    pub(super) seeds: BTreeMap<String, (SocketAddr, LinkId)>,
+}
+
+impl LinkTable {
+    /// The link that is used for each linked host.
+    pub(super) fn links(&self) -> impl Iterator<Item = &Arc<OpenLink>> {
+        self.links.values().filter_map(|links| links.last())
+    }
+
+    /// All links to one host, the newest last.
+    pub(super) fn all_to(&self, host: LinkId) -> &[Arc<OpenLink>] {
+        self.links.get(&host).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn direct(&self, host: LinkId) -> Option<&Arc<OpenLink>> {
+        self.all_to(host).last()
+    }
+
+    /// The link that packets for a host take: its own, or else a relay's.
+    pub(super) fn route(&self, host: LinkId) -> Option<&Arc<OpenLink>> {
+        self.direct(host).or_else(|| self.direct(*self.relays.get(&host)?))
+    }
+
+    /// What the nearest relay says about a host.
+    pub(super) fn relayed_entry(&self, host: LinkId) -> Option<&RosterEntry> {
+        self.rosters.get(self.relays.get(&host)?)?.get(&host)
+    }
+
+    /// Queues a message for a host. Drops it if there is no path or no room, as a network would.
+    pub(super) fn send(&self, kind: MessageKind, to: LinkId, body: &[u8]) {
+        if let Some(link) = self.route(to) {
+            _ = link.outbox.try_send(message(kind as u8, to, body));
+        }
+    }
+
+    /// The host that has answered at an address, or else the only one that advertises it.
+    pub(super) fn claimant(&self, address: SocketAddr) -> Option<LinkId> {
+        let seed = self.seeds.values().find(|(at, _)| *at == address).map(|(_, id)| *id);
+        let linked =
+            self.links().filter(|link| link.established.hello.advertise == address).map(|link| link.id);
+        let listed = self.relays.keys().copied();
+        let listed =
+            listed.filter(|id| self.relayed_entry(*id).is_some_and(|entry| entry.advertise == address));
+        let mut claimants = linked.chain(listed);
+        seed.or_else(|| claimants.next().filter(|first| claimants.all(|other| other == *first)))
+    }
+
+    pub(super) fn describe(&self, host: LinkId, local: SocketAddr) -> Option<LinkRoute> {
+        let link = self.route(host)?;
+        let (address, rtt) = (link.address(), link.established.connection.rtt());
+        if link.id == host {
+            let is_untranslated = (link.hello.local, link.hello.sees) == (address, local);
+            return Some(LinkRoute { relay: None, address, is_untranslated, rtt });
+        }
+        let (entry, relay) = (self.relayed_entry(host)?, Some(link.established.hello.host.clone()));
+        let rtt = rtt + Duration::from_micros(entry.rtt_us.into());
+        Some(LinkRoute { relay, address: entry.observed, is_untranslated: false, rtt })
+    }
+
+    pub(super) fn add(&mut self, link: Arc<OpenLink>) {
+        self.links.entry(link.id).or_default().push(link);
+    }
+
+    pub(super) fn remove(&mut self, link: &Arc<OpenLink>) {
+        let links = self.links.entry(link.id).or_default();
+        links.retain(|other| !Arc::ptr_eq(other, link));
+        if links.is_empty() {
+            self.links.remove(&link.id);
+            self.rosters.remove(&link.id);
+        }
+    }
+
+    pub(super) fn set_roster(&mut self, relay: LinkId, roster: Vec<RosterEntry>) {
+        self.rosters
+            .insert(relay, roster.into_iter().map(|entry| (LinkId::of(&entry.host), entry)).collect());
+    }
+
+    /// Finds the nearest relay for each host. Ignores the rosters of hosts that this one has not chosen as relays.
+    pub(super) fn choose_relays(&mut self, plan: &LinkPlan) {
+        let seeds = plan.seeds.iter().filter_map(|seed| Some(self.seeds.get(seed)?.1));
+        let mut ways = Vec::new();
+        for relay in plan.relays.keys().map(LinkId::of).chain(seeds) {
+            let Some((link, roster)) = self.direct(relay).zip(self.rosters.get(&relay)) else { continue };
+            let rtt = link.established.connection.rtt();
+            ways.extend(
+                roster
+                    .iter()
+                    .map(|(id, entry)| (rtt + Duration::from_micros(entry.rtt_us.into()), *id, relay)),
+            );
+        }
+        ways.sort_unstable();
+        self.relays.clear();
+        for (_, host, relay) in ways {
+            self.relays.entry(host).or_insert(relay);
+        }
+    }
+}
+
+impl OpenLink {
+    /// Where the other host's packets come from now.
+    pub(super) fn address(&self) -> SocketAddr {
+        let address = self.established.connection.remote_address();
+        SocketAddr::new(address.ip().to_canonical(), address.port())
+    }
+}

@@ -1,0 +1,32 @@
+//! What this host has found out about its paths. It is stored, so that a restart changes no path.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use gossip::id::HostId;
+use gossip::stand_in::is_private;
+use serde::{Deserialize, Serialize};
+
+/// What this host has found out about its paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LearnedPaths {
+    /// Where remote hosts have reached this one: one address for each family.
+    pub reached_at: Vec<SocketAddr>,
+    /// Whether VXLAN reaches a host, for those hosts where probes have found the opposite of the default.
+    pub vxlan: BTreeMap<HostId, bool>,
+}
+
+impl LearnedPaths {
+    /// Whether this address would be news. A private address does not replace a public one, which more hosts reach.
+    pub fn is_news(&self, address: SocketAddr) -> bool {
+        let known = self.reached_at.iter().find(|at| at.is_ipv6() == address.is_ipv6());
+        known.is_none_or(|known| *known != address && (is_private(known.ip()) || !is_private(address.ip())))
+    }
+
+    /// Replaces the address of this one's family.
+    pub fn set_reached_at(&mut self, address: SocketAddr) {
+        self.reached_at.retain(|at| at.is_ipv6() != address.is_ipv6());
+        self.reached_at.push(address);
+    }
+}

@@ -1,0 +1,189 @@
+//! The paths to hosts that VXLAN cannot reach: which links this host keeps, and the packets on them.
+//!
+//! The [projection](crate::host::projection::LinkUse) chooses between VXLAN and a link. The
+//! [transport](gossip::quic::Links) chooses between a direct link and a relay.
+
+mod packets;
+pub mod plan;
+mod probes;
+pub mod report;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use gossip::id::HostId;
+use gossip::quic::Links;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+pub(crate) use packets::carry_packets;
+
+use self::plan::PlanSettings;
+use self::report::{PathDetail, PathKind};
+use crate::agent::{AgentState, Handle, HostRequest, Registry};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::host::HostState;
+use crate::metrics::Samples;
+
+/// Shortest time between two plans.
+const PLAN_PAUSE: Duration = Duration::from_millis(50);
+/// How long a link that has just become necessary may take to open.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many addresses are called at once.
+const CALLS_MAX: usize = 16;
+
+/// Describe your path to this host.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DescribePath(pub(crate) HostId);
+
+impl HostRequest for DescribePath {
+    const NAME: &'static [&'static str] = &["describe-path"];
+    type Response = PathDetail;
+}
+
+/// This host's paths to the others. Clones share their state.
+#[derive(Clone)]
+pub struct Paths {
+    handle: Handle,
+    diagnosis: Diagnosis,
+    /// None in a simulation.
+    links: Option<Links>,
+    /// The addresses of invited hosts that wait to be called, each with the time at which to give up.
+    calls: watch::Sender<BTreeMap<String, Instant>>,
+}
+
+impl Paths {
+    pub(crate) fn start(
+        handle: &Handle,
+        registry: &mut Registry,
+        config: &Config,
+        links: Option<Links>,
+        diagnosis: &Diagnosis,
+    ) -> Paths {
+        let paths = Paths {
+            handle: handle.clone(),
+            diagnosis: diagnosis.clone(),
+            links,
+            calls: watch::Sender::default(),
+        };
+        if let Some(links) = paths.links.as_ref().filter(|_| config.underlay.links) {
+            registry.spawn(paths.clone().follow(links.clone(), PlanSettings::of(config)));
+            registry.spawn(learn_addresses(handle.clone(), links.clone()));
+            registry.spawn(probes::keep_probing(handle.clone(), links.clone(), diagnosis.clone()));
+        }
+        registry.answer(&paths, async |paths: Paths, _, DescribePath(host)| paths.settled(&host).await);
+        paths
+    }
+
+    /// The path to another host.
+    pub fn to(&self, host: &HostId, state: &AgentState) -> Option<PathDetail> {
+        let other = state.view.hosts.get(host).filter(|_| *host != self.handle.host)?;
+        let links = self.links.as_ref();
+        let seen = report::Sighting {
+            route: links.and_then(|links| links.route_to(host)),
+            gossip_rtt: links.and_then(|links| links.gossip_rtt(other.address)),
+            fault: self.diagnosis.port_fault(host),
+        };
+        Some(report::describe(&state.view, &state.here, (host, other), seen))
+    }
+
+    /// The paths to all other hosts.
+    pub fn all(&self, state: &AgentState) -> BTreeMap<HostId, PathDetail> {
+        state
+            .view
+            .remaining_hosts()
+            .filter_map(|(host, _)| Some((host.clone(), self.to(host, state)?)))
+            .collect()
+    }
+
+    /// Like [`to`](Self::to), but waits for a link that may be opening.
+    pub async fn settled(&self, host: &HostId) -> Option<PathDetail> {
+        let now = || self.to(host, &self.handle.snapshot());
+        if let Some(mut changes) = self.links.as_ref().map(Links::changes) {
+            let opened = async {
+                while now().is_some_and(|path| path.kind == PathKind::None) && changes.changed().await.is_ok()
+                {
+                }
+            };
+            _ = timeout(OPENING_TIMEOUT, opened).await;
+        }
+        now()
+    }
+
+    /// What is broken, and what to do.
+    pub fn problems(&self, state: &AgentState) -> Vec<String> {
+        let is_linked =
+            |host: &HostId| self.links.as_ref().is_some_and(|links| links.route_to(host).is_some());
+        report::problems(&state.view, &state.here, &self.all(state), is_linked)
+    }
+
+    /// What is slower or less robust than it could be.
+    pub fn warnings(&self, state: &AgentState) -> Vec<String> {
+        report::warnings(&state.view, &state.here, &self.all(state))
+    }
+
+    /// Counts the live hosts by their path.
+    pub(crate) fn sample(&self, samples: &mut Samples, state: &AgentState) {
+        let kinds: Vec<_> =
+            state.view.hosts_up().filter_map(|(host, _)| Some(self.to(host, state)?.kind)).collect();
+        for kind in [PathKind::Vxlan, PathKind::Direct, PathKind::Relay, PathKind::None] {
+            samples.add(
+                "paths",
+                &[("kind", &kind.to_string())],
+                kinds.iter().filter(|of| **of == kind).count() as f64,
+            );
+        }
+    }
+
+    /// The bytes that this host has passed on for others since its agent started.
+    pub fn relayed_bytes(&self) -> u64 {
+        self.links.as_ref().map_or(0, Links::relayed_bytes)
+    }
+
+    /// Dials an invited host for some time, so that it can answer through this host's NAT. Returns false if too many are
+    /// being called.
+    pub fn call(&self, address: String, time: Duration) -> bool {
+        self.calls.send_if_modified(|calls| {
+            let has_room = calls.len() < CALLS_MAX || calls.contains_key(&address);
+            calls.extend(has_room.then(|| (address, Instant::now() + time)));
+            has_room
+        })
+    }
+
+    /// Gives the transport a new plan whenever the region changes.
+    async fn follow(self, links: Links, settings: PlanSettings) -> Option<()> {
+        let (mut states, mut calls) = (self.handle.state.clone(), self.calls.subscribe());
+        loop {
+            let (state, now) = (states.borrow_and_update().clone(), Instant::now());
+            self.calls.send_modify(|calls| calls.retain(|_, end| *end > now));
+            let called = calls.borrow_and_update().clone();
+            let (mut plan, end) =
+                (plan::plan(&state.view, &state.here, &settings), called.values().min().copied());
+            plan.seeds.extend(called.into_keys());
+            links.set_plan(plan);
+            drop(state);
+            sleep(PLAN_PAUSE).await;
+            tokio::select! {
+            changed = states.changed() => changed.ok()?,
+            _ = calls.changed() => {}
+            () = sleep_until(end.unwrap_or(now)), if end.is_some() => {}
+            }
+        }
+    }
+}
+
+/// Stores the addresses at which remote hosts reach this one. That makes it a relay.
+async fn learn_addresses(handle: Handle, links: Links) -> Option<()> {
+    loop {
+        let address = links.reached_at().await?;
+        let learn = move |local: &mut HostState| {
+            if local.journal.host.paths.is_news(address) {
+                tracing::info!(%address, "remote hosts reach this one");
+                local.journal_mut().host.paths.set_reached_at(address);
+            }
+        };
+        handle.change(learn).await.ok()?;
+    }
+}

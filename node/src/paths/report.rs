@@ -1,0 +1,185 @@
+//! Describes the paths to other hosts, and what is wrong with them. Pure.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use gossip::id::HostId;
+use gossip::quic::LinkRoute;
+use gossip::view::Host;
+use gossip::{Liveness, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::plan::{relays, share_network};
+use crate::diagnosis::port_probe::PortProbe;
+use crate::host::projection::{Carrier, LocalHost};
+use crate::text::schema;
+
+/// What carries containers' packets to a host, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PathKind {
+    /// The kernel's VXLAN.
+    Vxlan,
+    /// A link between the two agents.
+    Direct,
+    /// The links of both agents to a relay.
+    Relay,
+    /// Nothing.
+    None,
+}
+
+/// The name in JSON.
+impl fmt::Display for PathKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The path from one host to another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PathDetail {
+    /// What carries containers' packets.
+    pub kind: PathKind,
+    /// The relay, if there is one on the path.
+    #[schemars(with = "Option<schema::HostId>")]
+    pub relay: Option<HostId>,
+    /// Where the other end of a link is, as seen by this host or by the relay.
+    pub address: Option<SocketAddr>,
+    /// The round-trip time between the agents, in microseconds; null if they have no connection.
+    pub rtt_us: Option<u64>,
+    /// Why no better path is used.
+    pub reason: Option<String>,
+    /// What would give the hosts a better path.
+    pub hint: Option<String>,
+}
+
+impl PathDetail {
+    /// Whether a link carries the packets.
+    pub fn is_link(&self) -> bool {
+        matches!(self.kind, PathKind::Direct | PathKind::Relay)
+    }
+
+    /// The reason and the hint, as one sentence.
+    pub fn advice(&self) -> String {
+        [&self.reason, &self.hint].into_iter().flatten().cloned().collect::<Vec<_>>().join(": ")
+    }
+}
+
+/// Such as `relay cloud`.
+impl fmt::Display for PathDetail {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.fmt(f)?;
+        self.relay.iter().try_for_each(|relay| write!(f, " {relay}"))
+    }
+}
+
+/// What the transport and the probes know about a host.
+pub(super) struct Sighting {
+    pub(super) route: Option<LinkRoute>,
+    pub(super) gossip_rtt: Option<Duration>,
+    pub(super) fault: Option<PortProbe>,
+}
+
+pub(super) fn describe(
+    view: &View,
+    here: &LocalHost,
+    (id, host): (&HostId, &Host),
+    seen: Sighting,
+) -> PathDetail {
+    let carrier = here.links.carrier(here.vtep, id, host);
+    let route = seen.route.as_ref().filter(|_| matches!(carrier, Some(Carrier::Link(_))));
+    let kind = match (carrier, route) {
+        (Some(Carrier::Vxlan(_)), _) => PathKind::Vxlan,
+        (_, Some(LinkRoute { relay: None, .. })) => PathKind::Direct,
+        (_, Some(_)) => PathKind::Relay,
+        (_, None) => PathKind::None,
+    };
+    let (own, port) = (&here.host, host.records.host.port);
+    let (reason, hint) = match kind {
+PathKind::Vxlan => (None, None),
+_ if !here.links.is_remote_pair(host) => match seen.fault.and_then(|probe| probe.fault(id)) {
+Some((what, fix)) => (Some(what), Some(fix)),
+None => (Some(format!("VXLAN does not reach {id}")), Some("run `warren doctor`".to_owned())), },
+_ if !here.links.is_possible(host) => {
+let lacking = if here.links.is_on { id } else { own };
+(Some(format!("{lacking} has no links, which remote hosts need")), Some("upgrade warren there, and leave `underlay.links` on".to_owned())) }
+PathKind::None => (Some(format!("no link and no relay reaches {id}")), Some(format!("check its agent, and that {own} and {id} reach the UDP port of a relay"))),
+PathKind::Direct if route.is_some_and(|route| route.is_untranslated) => (Some(format!("VXLAN does not pass between {own} and {id}")), Some(format!("allow UDP {port} between them"))),
+PathKind::Direct => (Some(format!("VXLAN cannot pass the NAT between {own} and {id}")), None),
+PathKind::Relay if !share_network(view, own, host) => (Some(format!("no network has members on both {own} and {id}, so they need no direct link")), None),
+PathKind::Relay if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() => (Some(format!("{own} and {id} use different address families")), None),
+PathKind::Relay => (Some(format!("neither {own} nor {id} can dial the other, and hole punching has not worked")),
+Some("forward UDP 7946 from the router of either host, and run `warren up --relay PUBLIC-ADDRESS` there".to_owned())), };
+    let rtt = seen.route.as_ref().map(|route| route.rtt).or(seen.gossip_rtt);
+    PathDetail {
+        kind,
+        relay: route.and_then(|route| route.relay.clone()),
+        address: route.map(|route| route.address),
+        rtt_us: rtt.and_then(|rtt| rtt.as_micros().try_into().ok()),
+        reason,
+        hint,
+    }
+}
+
+/// The relays that do not answer, if none does, and the live hosts that no packet can reach.
+pub(crate) fn problems(
+    view: &View,
+    here: &LocalHost,
+    paths: &BTreeMap<HostId, PathDetail>,
+    is_linked: impl Fn(&HostId) -> bool,
+) -> Vec<String> {
+    let relays = relays(view);
+    let has_remote = view.hosts_up().any(|(_, host)| host.is_remote());
+    if has_remote
+        && here.links.is_on
+        && !relays.is_empty()
+        && relays.iter().all(|(id, _)| **id != here.host && !is_linked(id))
+    {
+        let place = |(id, host): &(&HostId, &Host)| {
+            let address =
+                if here.links.is_remote_pair(host) { host.relay_addresses()[0] } else { host.address };
+            format!("{id} at {address}")
+        };
+        let places: Vec<String> = relays.iter().map(place).collect();
+        let moved = if here.links.is_remote {
+            "; if its address has changed, run `warren up --via ADDRESS` here"
+        } else {
+            ""
+        };
+        return vec![format!(
+            "no relay answers ({}): start its agent, and allow that UDP port{moved}",
+            places.join(", ")
+        )];
+    }
+    let is_needed = |id: &HostId| {
+        view.hosts.get(id).is_some_and(|host| {
+            host.liveness == Liveness::Alive
+                && here.links.is_remote_pair(host)
+                && (!here.links.is_possible(host) || share_network(view, &here.host, host))
+        })
+    };
+    let broken = paths.iter().filter(|(id, path)| path.kind == PathKind::None && is_needed(id));
+    broken
+        .map(|(id, path)| format!("containers here cannot reach those on {id}: {}", path.advice()))
+        .collect()
+}
+
+/// Blocked ports, and a relay that has no stand-by.
+pub(crate) fn warnings(view: &View, here: &LocalHost, paths: &BTreeMap<HostId, PathDetail>) -> Vec<String> {
+    let is_blocked = |id: &HostId| view.hosts.get(id).is_some_and(|host| !here.links.is_remote_pair(host));
+    let blocked = paths.iter().filter(|(id, path)| path.is_link() && is_blocked(id));
+    let mut warnings: Vec<_> = blocked
+        .map(|(id, path)| format!("a slower link carries the packets to {id}, because {}", path.advice()))
+        .collect();
+    let up: Vec<_> = relays(view).into_iter().filter(|(_, host)| host.liveness.is_up()).collect();
+    if let [(relay, _)] = up[..]
+        && view.hosts_up().count() > 2
+        && view.hosts_up().any(|(_, host)| host.is_remote())
+    {
+        warnings.push(format!("{relay} is the only relay, so remote hosts depend on it: run `warren up --relay ADDRESS` on another host that they can reach"));
+    }
+    warnings
+}

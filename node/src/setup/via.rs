@@ -1,0 +1,45 @@
+//! `warren up --via`: where a host reaches its region from outside.
+
+use std::net::{SocketAddr, ToSocketAddrs as _};
+
+use super::choices::Choices;
+use super::config_document::ConfigDocument;
+use crate::config::{Config, GOSSIP_PORT, seed};
+use crate::error::Error;
+
+/// The value of `--via`.
+pub struct Via {
+    /// As `address:port` or `name:port`.
+    pub seed: String,
+    pub addresses: Vec<SocketAddr>,
+}
+
+impl Via {
+    /// Reads an address or a name. The port is that of `like`, unless the text has one.
+    pub fn read(text: &str, like: Option<&SocketAddr>) -> Result<Via, Error> {
+        let hint = "give the public address or name of a host in the region, such as 203.0.113.1 or vps.example.com:7946";
+        let seed = seed(text.trim(), like.map_or(GOSSIP_PORT, SocketAddr::port));
+        let seed = seed.ok_or_else(|| {
+            Error::invalid(format!("--via is {text:?}, which is not an address or a name")).hint(hint)
+        })?;
+        let addresses = seed
+            .to_socket_addrs()
+            .map_err(|error| Error::unavailable(format!("cannot resolve {seed}: {error}")).hint(hint))?;
+        Ok(Via { addresses: addresses.collect(), seed })
+    }
+}
+
+/// Gives a host that has joined earlier a new address of its relay.
+///
+/// # Errors
+/// `--via` is set, but the host is not a remote host.
+pub fn change_seed(args: &Choices, config: &Config, settings: &mut ConfigDocument) -> Result<(), Error> {
+    let Some(via) = &args.via else { return Ok(()) };
+    if !config.is_remote() {
+        return Err(Error::invalid("--via needs a token, because this host is not a remote host").hint(
+            "run `warren invite` on a host in the region, and add --via to the command that it prints",
+        ));
+    }
+    let old = config.gossip.seeds.first().and_then(|seed| seed.parse().ok());
+    settings.set("gossip.seeds", toml_edit::Array::from_iter([Via::read(via, old.as_ref())?.seed]))
+}
