@@ -80,7 +80,8 @@ fn quick_start(name: &str, init: Init) {
         });
         eprintln!("{host}# {command}\n{printed}  ({took:.1?})");
         if region.is_empty() {
-            region = printed.split(' ').nth(1).unwrap().to_owned();
+            let line = printed.lines().find(|line| line.starts_with("Region ")).unwrap();
+            region = line.split(' ').nth(1).unwrap().to_owned();
             token = printed.split_whitespace().find(|word| word.starts_with("wr1.")).unwrap().to_owned();
         }
         let printed = printed.replace(&region, REGION).replace(&token, &readme_token);
