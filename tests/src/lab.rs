@@ -87,6 +87,14 @@ impl Lab {
         hosts
     }
 
+    /// Like [`Lab::region`], but no link takes over if VXLAN fails.
+    pub fn region_without_links(&self, names: &[&str]) -> Vec<Host> {
+        let hosts: Vec<Host> = names.iter().map(|name| self.host(name)).collect();
+        hosts.iter().for_each(|host| _ = host.set("underlay.links", "false"));
+        start(&hosts);
+        hosts
+    }
+
     /// Asserts that warren left nothing behind: no namespaces, host links or unreleased members, and no links,
     /// tables, routes or sockets in containers. Cleanup normally finishes within a second of the last detach.
     #[track_caller]

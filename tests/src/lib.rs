@@ -21,6 +21,7 @@ pub mod guide;
 pub mod host;
 pub mod http;
 pub mod ids;
+pub mod internet;
 pub mod lab;
 pub mod machine;
 pub mod map;

@@ -38,11 +38,12 @@ pub enum Kind {
     /// An ICMP "port unreachable" for the VXLAN port (no tunnel endpoint yet), the gossip port (agent down) or,
     /// inside VXLAN, the WireGuard port (engine down). The quoted packet is still encrypted.
     Unreachable,
-    /// UDP from or to a gossip port.
+    /// UDP from or to a gossip port, which also carries links.
     Gossip,
     /// A WireGuard message of this type, inside VXLAN.
     Wireguard(u8),
-    /// An agent's echo request or reply between tunnel endpoints, inside VXLAN. The payload is all zeros.
+    /// An agent's echo request or reply between tunnel endpoints, inside VXLAN, or a port probe. The payload
+    /// is all zeros.
     Probe,
     /// Anything else: a leak.
     Other(String),
@@ -180,6 +181,9 @@ fn kind(frame: &[u8]) -> Option<Kind> {
     }
     if destination != VXLAN_PORT {
         return None;
+    }
+    if let [8, 0, 0, 0, 0, 0, 0, 0, _, _, _, _, padding @ ..] = payload {
+        return padding.iter().all(|byte| *byte == 0).then_some(Kind::Probe);
     }
     let inner = payload.get(VXLAN..)?;
     if unreachable(inner) == Some(WIREGUARD_PORT) {

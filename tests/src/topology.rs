@@ -59,6 +59,10 @@ pub enum Nat<'a> {
     OneToOne(&'a str),
     /// Inner hosts share its outer address, and only their own connections pass, as at home.
     Masquerade,
+    /// The same, but the router itself accepts packets from outside, and so remembers them.
+    Unfiltered,
+    /// Like `Masquerade`, with a random port for each destination.
+    Random,
 }
 
 /// Creates a router between two segments, with one address on each.
@@ -79,6 +83,11 @@ pub fn router(lab: &Lab, outer: (&Switch, &str), inner: (&Switch, &str), nat: Na
         Nat::OneToOne(private) => {
             add("prerouting", &format!("ip daddr {public} dnat to {private}"));
             add("postrouting", &format!("oifname wan snat to {public}"));
+        }
+        Nat::Unfiltered => add("postrouting", "oifname wan masquerade"),
+        Nat::Random => {
+            add("postrouting", "oifname wan masquerade fully-random");
+            deny_by_default(&netns, &[]);
         }
         Nat::Masquerade => {
             add("postrouting", "oifname wan masquerade");

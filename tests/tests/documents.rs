@@ -149,9 +149,11 @@ fn every_statement_about_an_attacker_names_a_test_that_exists() {
 
 #[test]
 fn the_table_of_setups_lists_exactly_their_tests() {
-    let source = fs::read_to_string(root().join("tests/tests/e2e/region/setups.rs")).expect("a source file");
+    let read =
+        |file| fs::read_to_string(root().join("tests/tests/e2e/region").join(file)).expect("a source file");
+    let sources = ["setups.rs", "remote_joins.rs"].map(|file| syn::parse_file(&read(file)).expect("Rust"));
     let tests: BTreeSet<String> =
-        syn::parse_file(&source).expect("Rust").items.iter().flat_map(tests_in).collect();
+        sources.iter().flat_map(|source| &source.items).flat_map(tests_in).collect();
     let page = &documents()[Path::new("docs/operations.md")];
     let section =
         page.split("\n## ").find(|section| section.starts_with("Networks between")).expect("the section");

@@ -46,6 +46,12 @@ impl Host {
         connect(&self.site.underlay, self.number, 1500, (&self.netns, self.address));
     }
 
+    /// Takes the host off the lab's switch, so that the caller can give it an `eth0` with this address elsewhere.
+    pub(crate) fn unplug(&mut self, address: IpAddr) {
+        self.netns.run("ip link del eth0");
+        self.address = address;
+    }
+
     /// Disconnects the host from the underlay.
     pub fn cut(&self) {
         self.site.underlay.run(&format!("ip link set p{} down", self.number));

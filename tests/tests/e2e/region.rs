@@ -1,9 +1,11 @@
 //! Setting up hosts and keeping them in a region.
 
+mod anywhere;
 mod certificates;
 mod drain;
 mod hosts;
 mod months;
+mod remote_joins;
 mod revocation;
 mod setups;
 mod up;

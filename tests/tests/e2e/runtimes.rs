@@ -6,6 +6,7 @@ mod differential;
 mod docker;
 mod docker_daemon;
 mod docker_life;
+mod docker_nat;
 mod docker_options;
 mod labels;
 mod netavark;

@@ -37,8 +37,13 @@ pub struct Job {
 }
 
 impl DemoHost {
-    /// Starts a host with the address 192.0.2.`number` on the switch.
-    pub fn start(name: &'static str, switch: &Switch, number: u8, is_kept: bool) -> DemoHost {
+    /// Starts a host with the address `network`.`number` on the switch.
+    pub fn start(
+        name: &'static str,
+        switch: &Switch,
+        (network, number): (&str, u8),
+        is_kept: bool,
+    ) -> DemoHost {
         let own = std::env::current_exe().expect("the demo has a path").display().to_string();
         let mut command = process::command(&own, Place::New);
         command.args([BOOT, name]).args(is_kept.then_some(KEPT)).env("WARREN_BIN", process::warren());
@@ -49,8 +54,8 @@ impl DemoHost {
         });
         let netns = host.netns();
         netns.run("ip link set lo up");
-        switch.plug(&netns, "eth0", &[&format!("192.0.2.{number}/24")]);
-        netns.run("ip route add default via 192.0.2.254");
+        switch.plug(&netns, "eth0", &[&format!("{network}.{number}/24")]);
+        netns.run(&format!("ip route add default via {network}.254"));
         host
     }
 

@@ -6,7 +6,7 @@ use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tests::sniffer::{Kind, Sniffer};
-use tests::topology::{Switch, deny_by_default};
+use tests::topology::{Nat, Switch, router};
 use tests::traffic::{Echo, ask_tcp, ask_udp};
 use tests::wait::{eventually, patience, seconds, timed, want};
 use tests::{Lab, Netns, dns, lab};
@@ -23,7 +23,7 @@ const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
 /// The number of steps. Hosts that are kept skip the last two.
 pub fn steps(is_kept: bool) -> usize {
-    if is_kept { 14 } else { 16 }
+    if is_kept { 15 } else { 17 }
 }
 
 /// What runs during the demo.
@@ -33,7 +33,7 @@ pub struct Region {
     agents: Vec<Job>,
     pub hosts: [DemoHost; 3],
     switch: Switch,
-    _lab: Lab,
+    lab: Lab,
 }
 
 /// A container that `warren run` has started.
@@ -54,6 +54,7 @@ pub fn run(reporter: &mut Reporter, is_kept: bool) -> Option<Region> {
     reporter.step("another network sees and reaches nothing", || other_network(&region))?;
     reporter.step("a host cannot reach its own members", || host_is_outside(&region))?;
     reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(&region))?;
+    reporter.step("a host behind NAT joins with the same command", || behind_nat(&region))?;
     reporter.step("an agent is killed: names and addresses remain", || agent_killed(&mut region))?;
     reporter.step("a host is cut off: only its members leave DNS", || host_cut_off(&region))?;
     reporter.step("the host is back: names return, packets flow", || host_returns(&region))?;
@@ -73,8 +74,8 @@ fn set_up(is_kept: bool) -> (Region, String) {
     tests::process::need(&["nsenter", "curl", "nft"]);
     let lab = Lab::new("demo");
     let switch = Switch::new(&lab, "lan", 1500);
-    let hosts = [0, 1, 2].map(|n| DemoHost::start(HOSTS[n], &switch, n as u8 + 1, is_kept));
-    let region = Region { members: Vec::new(), agents: Vec::new(), hosts, switch, _lab: lab };
+    let hosts = [0, 1, 2].map(|n| DemoHost::start(HOSTS[n], &switch, ("192.0.2", n as u8 + 1), is_kept));
+    let region = Region { members: Vec::new(), agents: Vec::new(), hosts, switch, lab };
     (region, "network namespaces; nothing is installed on this machine".into())
 }
 
@@ -269,18 +270,43 @@ fn reaches(from: &Workload, to: &Workload) {
 }
 
 fn firewall(region: &Region) -> ((), String) {
-    let ([_, b, c], explain) =
+    let ([a, b, _], explain) =
         (&region.hosts, "warren explain shop.private.internal 2.web.web.private.internal");
-    deny_by_default(&b.netns(), &[tests::host::GOSSIP_PORT]);
+    b.netns().run("nft table inet wall { chain in { type filter hook input priority 0 ; ip saddr 192.0.2.3 drop ; } ; }");
     assert!(
         !connects(&region.members[2].job.netns(), region.members[1].address),
         "the firewall has no effect"
     );
-    let explained = c.run(explain);
+    let explained = a.run(explain);
     assert!(explained.code == 7 && explained.stdout.contains("failed at underlay"), "{}", explained.stdout);
     b.netns().run("nft delete table inet wall");
     reaches(&region.members[2], &region.members[1]);
-    ((), format!("for a moment, host-b allowed only the gossip port{}", typed(c, explain, &explained.stdout)))
+    (
+        (),
+        format!(
+            "for a moment, host-b dropped all packets from host-c{}",
+            typed(a, explain, &explained.stdout)
+        ),
+    )
+}
+
+fn behind_nat(region: &Region) -> ((), String) {
+    let lan = Switch::new(&region.lab, "home", 1500);
+    router(&region.lab, (&region.switch, "192.0.2.9/24"), (&lan, "192.168.1.254/24"), Nat::Masquerade);
+    let (home, token) = (
+        DemoHost::start("home", &lan, ("192.168.1", 5), false),
+        region.hosts[0].run("warren invite").token(),
+    );
+    let agent = start_agent(&home, &token);
+    let (answer, listed) = (home.run(CURL), home.run("warren hosts"));
+    assert!(answer.ok().stdout.starts_with("Hello from host-"), "{answer:?}");
+    let shown = [
+        typed(&home, &format!("warren up {token:.12}…"), &agent.output()),
+        typed(&home, CURL, &answer.stdout),
+        typed(&home, "warren hosts", &listed.stdout),
+    ];
+    home.run("warren down --yes").ok();
+    ((), format!("no port is forwarded; afterwards it leaves again{}", shown.concat()))
 }
 
 fn agent_killed(region: &mut Region) -> ((), String) {

@@ -13,10 +13,12 @@ use tests::chaos::Chaos;
 use tests::flow::{Flow, MARK, PAUSE};
 use tests::footprint::Footprint;
 use tests::ids::{AP, PN};
+use tests::internet::Internet;
 use tests::pulse::Pulse;
 use tests::sniffer::{Frame, Kind, Sniffer};
+use tests::topology::Nat;
 use tests::wait::patience;
-use tests::{Attached, Container, Lab, eventually, seconds, want};
+use tests::{Attached, Container, Lab, eventually, lab, seconds, want};
 
 const PORT: u16 = 8080;
 const FLOWS: usize = 20;
@@ -64,7 +66,11 @@ fn connections_survive_random_faults() {
     eprintln!("chaos: seed {seed}, {} s", duration.as_secs());
 
     let lab = Lab::new("chaos");
-    let hosts = lab.region(&["a", "b", "c"]);
+    let internet = Internet::new(&lab);
+    let mut hosts = Vec::from(["a", "b", "c"].map(|name| internet.public(name)));
+    hosts[1].set("relay.addresses", "192.0.2.2");
+    hosts.push(internet.remote("d", &internet.site(Nat::Masquerade, false)));
+    lab::start(&hosts);
     let members: Vec<(Container, Attached)> = hosts
         .iter()
         .flat_map(|host| ["c1", "c2"].map(|name| host.container(&format!("{name}-{}", host.name()))))

@@ -38,7 +38,7 @@ fn finds(host: &Host, more: &[&str], check: &str, state: &str, words: &str) {
 #[test]
 fn doctor_reports_what_is_wrong_with_a_host() {
     let lab = Lab::new("doctor");
-    let hosts = lab.region(&["a", "b"]);
+    let hosts = lab.region_without_links(&["a", "b"]);
     let empty = doctor(&hosts[0], &[]);
     assert!(empty.ok().stdout.contains("packets of 1500 bytes pass to and from b"), "{empty:?}");
     let containers = [hosts[0].container("c-a"), hosts[1].container("c-b")];

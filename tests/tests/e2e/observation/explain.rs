@@ -16,7 +16,7 @@ struct Fixture {
 impl Fixture {
     fn new(lab: &str) -> Fixture {
         let lab = Lab::new(lab);
-        let hosts = lab.region(&["a", "b"]);
+        let hosts = lab.region_without_links(&["a", "b"]);
         let webs: Vec<_> = hosts.iter().map(Host::web).collect();
         let fixture = Fixture { webs, hosts, lab };
         fixture.wait_until_healthy();

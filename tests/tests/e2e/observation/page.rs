@@ -133,7 +133,7 @@ impl<'a> Apps<'a> {
 fn a_browser_shows_traffic_and_explains_failures() {
     process::need(&["nginx", "hey", "busybox"]);
     let lab = Lab::new("browser");
-    let hosts = lab.region(&["host-a", "host-b", "host-c"]);
+    let hosts = lab.region_without_links(&["host-a", "host-b", "host-c"]);
     let mut blog = Apps::new("blog", &hosts);
     ["proxy", "ghost", "mysql"].iter().zip(0..).for_each(|(app, host)| blog.add(app, &[host]));
     blog.serve_tcp("mysql", 3306);

@@ -6,13 +6,18 @@ use tests::topology::{Nat, Switch, deny_by_default, router};
 use tests::wait::{patience, timed};
 use tests::{Attached, Lab, Outcome, eventually, seconds, want};
 
-fn machines() -> [Machine; 2] {
+pub(super) fn machines() -> [Machine; 2] {
     ["host-a", "host-b"].map(|name| Machine::with_binary(Init::Systemd, name))
 }
 
 /// Connects a machine to a segment, with a default route if there is a gateway.
 #[track_caller]
-fn plug(machine: &Machine, (switch, ifname): (&Switch, &str), addresses: &[&str], gateway: Option<&str>) {
+pub(super) fn plug(
+    machine: &Machine,
+    (switch, ifname): (&Switch, &str),
+    addresses: &[&str],
+    gateway: Option<&str>,
+) {
     switch.plug(&machine.netns(), ifname, addresses);
     if let Some(gateway) = gateway {
         machine.netns().run(&format!("ip route add default via {gateway} dev {ifname} onlink"));
@@ -28,7 +33,7 @@ fn joins(first: &Machine, new: &Machine, arguments: &str) -> Attached {
 }
 
 #[track_caller]
-fn talk(first: &Machine, new: &Machine) -> Attached {
+pub(super) fn talk(first: &Machine, new: &Machine) -> Attached {
     let (one, other) = (first.attach("one"), new.attach("other"));
     first.reaches("one", &other);
     new.reaches("other", &one);
@@ -37,7 +42,7 @@ fn talk(first: &Machine, new: &Machine) -> Attached {
 
 /// Runs a join that fails, and checks that it does so within ten seconds.
 #[track_caller]
-fn fails(machine: &Machine, arguments: &str, words: &[&str]) -> Outcome {
+pub(super) fn fails(machine: &Machine, arguments: &str, words: &[&str]) -> Outcome {
     let (outcome, took) = timed(|| machine.warren(&format!("up {arguments}")));
     assert!(took < patience(seconds(10)) && outcome.stdout.is_empty(), "after {took:?}: {outcome:?}");
     outcome.refused(7, words).clone()
@@ -188,32 +193,14 @@ fn two_clouds_with_one_to_one_nat() {
     }
     let first = a.warren("up --region lab");
     assert!(first.stderr.contains("172.31.0.5 is a private address"), "{first:?}");
-    fails(&b, &first.token(), &["private address outside", "`warren up --public ADDRESS` there"]);
+    fails(&b, &first.token(), &["private address outside", "add `--via ADDRESS`"]);
     let token = a.warren("up --public 192.0.2.1").token();
-    fails(&b, &token, &["behind NAT", "--public 192.0.2.2"]);
+
     fails(&b, &format!("{token} --public 192.0.2.77"), &["as 192.0.2.2, not as 192.0.2.77"]);
     let other = joins(&a, &b, &format!("{token} --public 192.0.2.2"));
     assert_eq!(addresses(&a), ["192.0.2.1:7946 192.0.2.1:4789", "192.0.2.2:7946 192.0.2.2:4789"]);
     assert_eq!(other.mtu, 1500 - 110);
     b.warren("status --check").ok();
-}
-
-#[test]
-fn a_masquerading_router_is_refused() {
-    let lab = Lab::new("masquerade");
-    let [internet, home] = ["internet", "home"].map(|name| Switch::new(&lab, name, 1500));
-    let [a, b] = machines();
-    router(&lab, (&internet, "192.0.2.9/24"), (&home, "192.168.1.1/24"), Nat::Masquerade);
-    plug(&a, (&internet, "eth0"), &["192.0.2.2/24"], Some("192.0.2.254"));
-    plug(&b, (&home, "eth0"), &["192.168.1.5/24"], Some("192.168.1.1"));
-    let token = a.warren("up --region lab").token();
-    fails(&b, &token, &["behind NAT", "as 192.0.2.9, not as 192.168.1.5", "still valid"]);
-    // The token is still good for one host. Claiming the router's address does not make the tunnel work.
-    fails(
-        &b,
-        &format!("{token} --public 192.0.2.9"),
-        &["from host-a to this host", "make NAT forward 192.0.2.9:4789"],
-    );
 }
 
 #[test]
@@ -230,14 +217,18 @@ fn firewalls_that_deny_by_default() {
     fails(&b, &token, &["192.0.2.2:7946 (no reply)", "allow UDP 7946 to host-a"]);
 
     [&a, &b].iter().for_each(|machine| deny_by_default(&machine.netns(), &[7946]));
-    fails(
-        &b,
-        &token,
-        &["cut off", "UDP 4789 from this host to host-a and UDP 4789 from host-a to this host"],
+    let joined = b.warren(&format!("up {token}"));
+    assert!(
+        joined
+            .ok()
+            .stderr
+            .contains("UDP 4789 from this host to host-a and UDP 4789 from host-a to this host"),
+        "{joined:?}"
     );
+    let other = talk(&a, &b);
     for machine in [&a, &b] {
         let status = machine.warren("status --check");
-        assert!(status.code == 7 && status.stdout.contains("allow UDP 4789"), "{status:?}");
+        assert!(status.code == 0 && status.stdout.contains("allow UDP 4789"), "{status:?}");
     }
     deny_by_default(&a.netns(), &[7946, 4789]);
     let doctor = b.warren("doctor");
@@ -248,10 +239,10 @@ fn firewalls_that_deny_by_default() {
     deny_by_default(&b.netns(), &[7946, 4789]);
     eventually(seconds(20), "the agents notice the open port", || {
         let status = a.warren("status --check");
-        want(status.code == 0, status)
+        want(status.code == 0 && !status.stdout.contains("4789"), status)
     });
     b.warren("up").ok();
-    talk(&a, &b);
+    a.reaches("one", &other);
 }
 
 #[test]

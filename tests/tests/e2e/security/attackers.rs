@@ -145,7 +145,7 @@ fn a_local_user_reads_metrics_and_reaches_no_socket_key_or_process() {
 #[test]
 fn the_underlay_sees_and_delays_a_packet_but_cannot_change_or_repeat_it() {
     let lab = Lab::new("tamper");
-    let hosts = lab.region(&["a", "b"]);
+    let hosts = lab.region_without_links(&["a", "b"]);
     let ((sender, from), (receiver, to)) = (hosts[0].web(), hosts[1].web());
     let (attacker, vni) = (lab.host("attacker"), vni(&hosts[1], PN));
     reaches(&sender, to.address);
