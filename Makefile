@@ -103,7 +103,7 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,runtimes,simulation (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,paths,runtimes,simulation (options: docs/performance.md)
 	@.ci/deps bench
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))
@@ -113,11 +113,12 @@ bench-kernel: ## the attach benchmark on kernel WireGuard, native or in QEMU
 	$(CARGO) build --release -p node -p bench --bin warren --bin warren-bench
 	@BENCH=attach tests/kernel/run
 
-fuzz: ## fuzz the resolver: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
+fuzz: ## fuzz the resolver and link datagrams: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
 	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: cargo install cargo-fuzz" >&2; exit 1; }
 	@mkdir -p resolver/fuzz/corpus/answer
 	WARREN_CORPUS=$(CURDIR)/resolver/fuzz/corpus/answer $(CARGO) test -p resolver --test corpus
 	cd resolver && cargo +nightly fuzz run answer -- -max_total_time=$(or $(SECONDS),60) -max_len=4300
+	cd gossip && cargo +nightly fuzz run datagram -- -max_total_time=$(or $(SECONDS),60) -max_len=70000
 
 reference: ## write docs/reference from the code
 	WARREN_WRITE_REFERENCE=1 $(CARGO) test --workspace --lib -- --quiet reference_pages_are_current

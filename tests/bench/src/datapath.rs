@@ -9,8 +9,10 @@ mod bare_tunnel;
 mod cipher;
 mod flow;
 mod idle;
+mod nebula;
 mod observation;
 mod outage;
+pub mod paths;
 mod peers;
 mod threads;
 
@@ -66,8 +68,7 @@ struct TestPath {
 /// Runs the benchmark. Its tools are installed under `target`.
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "wireguard-go", "wg"]);
-    let rounds = env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
-    let mut rows = Vec::new();
+    let (rounds, mut rows) = (rounds(), Vec::new());
     if !is_only("throughput") {
         rows.extend(observation::measure(rounds)?);
         if is_only("observation") {
@@ -111,6 +112,10 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     disable_offloads(&hosts);
     rows.extend(without_offloads(&paths, rounds)?);
     Ok(rows)
+}
+
+fn rounds() -> usize {
+    env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS)
 }
 
 /// Selects userspace WireGuard even if the kernel has the module, because the benchmark measures the engine.

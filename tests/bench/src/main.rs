@@ -34,8 +34,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 8] =
-    ["agent", "allocation", "attach", "convergence", "datapath", "dns", "runtimes", "simulation"];
+const BENCHES: [&str; 9] =
+    ["agent", "allocation", "attach", "convergence", "datapath", "dns", "paths", "runtimes", "simulation"];
 /// Benchmarks that need no namespaces.
 const PLAIN: [(&str, Measure); 3] = [
     ("allocation", allocation::measure),
@@ -93,7 +93,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if ["agent", "attach", "datapath", "dns"].into_iter().any(wanted) {
+    if ["agent", "attach", "datapath", "dns", "paths"].into_iter().any(wanted) {
         enter(&target)
     } else {
         ExitCode::SUCCESS
@@ -156,8 +156,12 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
         report::machine(dir);
         datapath::measure(&target).and_then(|rows| report_rows(&target, "datapath", &rows))
     };
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 4] =
-        [("agent", &agent), ("attach", &attach), ("datapath", &datapath), ("dns", &dns)];
+    let paths = || {
+        report::machine(dir);
+        datapath::paths::measure().and_then(|rows| report_rows(&target, "paths", &rows))
+    };
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); 5] =
+        [("agent", &agent), ("attach", &attach), ("datapath", &datapath), ("dns", &dns), ("paths", &paths)];
     match benches.iter().filter(|(name, _)| wanted(name)).try_for_each(|(_, bench)| bench()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
