@@ -65,7 +65,8 @@ impl InstalledFiles {
 
     /// Removes all listed files, and then the list itself.
     pub fn remove_all(&self) -> io::Result<()> {
-        for path in self.paths().iter().chain([&self.list]) {
+        // On a read-only file system, even the removal of a missing file fails.
+        for path in self.paths().iter().chain([&self.list]).filter(|path| path.symlink_metadata().is_ok()) {
             let removed = gone(fs::remove_file(path));
             removed.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
         }
