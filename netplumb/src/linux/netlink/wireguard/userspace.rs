@@ -55,10 +55,11 @@ pub(super) fn create(
         LinkAttribute::GsoMaxSegs(SEGMENTS_MAX as u32),
         LinkAttribute::GsoMaxSize(GSO_BYTES_MAX),
     ];
-    let udp = netns::enter(binding, || open_udp(port)).flatten().map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => Error::PortInUse { port },
-        _ => refused("open the UDP socket of", interface, error),
-    })?;
+    let udp =
+        netns::enter(binding, || open_free_port(port)).flatten().map_err(|error| match error.kind() {
+            io::ErrorKind::AddrInUse => Error::PortInUse { port },
+            _ => refused("open the UDP socket of", interface, error),
+        })?;
     let configure = || -> io::Result<()> {
         let mut rtnl = Rtnl::open()?;
         let index = rtnl.index(&name)?;
@@ -158,4 +159,22 @@ pub(super) fn traffic(engine: &EngineClient, member: &str) -> Vec<PeerTraffic> {
         sent: is.sent,
     });
     exchanged.collect()
+}
+
+/// Opens the UDP socket. That of a deleted interface may stay open for a moment, in the engine or in a process that has
+/// just been forked.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this runs on a blocking thread, and the kernel sends no notification"
+)]
+fn open_free_port(port: u16) -> io::Result<std::os::fd::OwnedFd> {
+    for _ in 0..25 {
+        match open_udp(port) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                std::thread::sleep(std::time::Duration::from_millis(20))
+            }
+            opened => return opened,
+        }
+    }
+    open_udp(port)
 }
