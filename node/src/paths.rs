@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::quic::Links;
+use gossip::trust::TrustStore;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -60,6 +61,7 @@ impl Paths {
         registry: &mut Registry,
         config: &Config,
         links: Option<Links>,
+        trust: TrustStore,
         diagnosis: &Diagnosis,
     ) -> Paths {
         let paths = Paths {
@@ -69,7 +71,7 @@ impl Paths {
             calls: watch::Sender::default(),
         };
         if let Some(links) = paths.links.as_ref().filter(|_| config.underlay.links) {
-            registry.spawn(paths.clone().follow(links.clone(), PlanSettings::of(config)));
+            registry.spawn(paths.clone().follow(links.clone(), PlanSettings::of(config), trust));
             registry.spawn(learn_addresses(handle.clone(), links.clone()));
             registry.spawn(probes::keep_probing(handle.clone(), links.clone(), diagnosis.clone()));
         }
@@ -152,23 +154,38 @@ impl Paths {
         })
     }
 
-    /// Gives the transport a new plan whenever the region changes.
-    async fn follow(self, links: Links, settings: PlanSettings) -> Option<()> {
-        let (mut states, mut calls) = (self.handle.state.clone(), self.calls.subscribe());
+    /// Gives the transport a new plan whenever the region or a link changes.
+    async fn follow(self, links: Links, settings: PlanSettings, trust: TrustStore) -> Option<()> {
+        let (mut states, mut calls, mut changes) =
+            (self.handle.state.clone(), self.calls.subscribe(), links.changes());
         loop {
             let (state, now) = (states.borrow_and_update().clone(), Instant::now());
+            changes.mark_unchanged();
             self.calls.send_modify(|calls| calls.retain(|_, end| *end > now));
-            let called = calls.borrow_and_update().clone();
-            let (mut plan, end) =
-                (plan::plan(&state.view, &state.here, &settings), called.values().min().copied());
-            plan.seeds.extend(called.into_keys());
+            let waiting = calls.borrow_and_update().clone();
+            let mut called = state.journal.host.paths.called.clone();
+            called.extend(waiting.keys().filter_map(|seed| Some((links.host_at_seed(seed)?, seed.clone()))));
+            let is_revoked =
+                |host: &HostId| trust.current().revoked().values().any(|revoked| revoked.host == *host);
+            let is_gone = |host: &HostId| {
+                state.view.removed_hosts.contains_key(host)
+                    || (!state.view.hosts.contains_key(host) && is_revoked(host))
+            };
+            called.retain(|host, _| !is_gone(host));
+            let mut plan = plan::plan(&state.view, &state.here, &settings, |host| links.route_to(host));
+            plan.seeds.extend(waiting.keys().chain(called.values()).cloned());
             links.set_plan(plan);
+            if called != state.journal.host.paths.called {
+                self.handle.change(|local| local.journal_mut().host.paths.called = called).await.ok()?;
+            }
             drop(state);
             sleep(PLAN_PAUSE).await;
+            let end = waiting.into_values().min();
             tokio::select! {
-            changed = states.changed() => changed.ok()?,
-            _ = calls.changed() => {}
-            () = sleep_until(end.unwrap_or(now)), if end.is_some() => {}
+                changed = states.changed() => changed.ok()?,
+                _ = calls.changed() => {}
+                _ = changes.changed() => {}
+                () = sleep_until(end.unwrap_or(now)), if end.is_some() => {}
             }
         }
     }

@@ -245,7 +245,11 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn packets_of_two_networks_pass_a_relay_whole(one in 1..=PACKET_BYTES_MAX, other in 1..3000_usize, vni in 1..1_u32 << 24) {
+        fn packets_of_two_networks_pass_a_relay_whole(
+            one in 1..=PACKET_BYTES_MAX,
+            other in 1..3000_usize,
+            vni in 1..1_u32 << 24,
+        ) {
             let relayed = |datagram: Bytes| Piece::parse(&datagram).unwrap().relayed_from(SENDER);
             let mut datagrams: Vec<_> = cut(LinkId(1), vni, 9, &packet(one, 1)).map(relayed).collect();
             let piece = Piece::parse(&datagrams[0]).unwrap();

@@ -131,6 +131,12 @@ impl NetlinkKernel {
         .await
     }
 
+    /// Whether the TAP device in a network's current namespace is open.
+    pub async fn is_tap_open(&self, network: &str) -> bool {
+        let opened = self.open_tap(network).await;
+        matches!(opened, Err(Error::Netlink { source, .. }) if source.raw_os_error() == Some(libc::EBUSY))
+    }
+
     /// Runs `work` on a blocking thread, because netlink calls may wait for the machine-wide RTNL lock.
     async fn blocking<T: Send + 'static>(
         &self,

@@ -105,7 +105,8 @@ pub struct Fabric {
     pub mtu: u32,
     /// Tunnel endpoint of each member on another host.
     pub fdb: BTreeMap<Mac, Vtep>,
-    /// The members that VXLAN cannot reach, each with a number for its host. Their frames go to the [TAP device](crate::tap).
+    /// The members that VXLAN cannot reach, each with a number for its host. Their frames go to the
+    /// [TAP device](crate::tap).
     pub linked: BTreeMap<Mac, u64>,
 }
 

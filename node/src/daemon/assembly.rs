@@ -134,7 +134,7 @@ where
         networks: NetworkAdmin::start(&handle, &mut registry),
         region: Presence::start(&handle, &mut registry, joiner),
         issuer: Issuer::start(&handle, &mut registry, certificates),
-        paths: Paths::start(&handle, &mut registry, &config, links, &diagnosis),
+        paths: Paths::start(&handle, &mut registry, &config, links, identity.trust.clone(), &diagnosis),
         diagnosis,
         traffic: traffic::start(&handle, &mut registry, &kernel),
         handle,

@@ -46,10 +46,10 @@ pub(crate) async fn carry_packets(handle: Handle, kernel: Arc<NetlinkKernel>, li
     let (mut open, mut has_errors) = (BTreeMap::<String, OpenTap>::new(), false);
     loop {
         // An open device keeps a deleted namespace alive, whose VXLAN device then blocks the repair.
-        if has_errors {
-            open.clear();
-            by_vni.send_replace(BTreeMap::new());
-            readers.shutdown().await;
+        for name in Vec::from_iter(open.keys().filter(|_| has_errors).cloned()) {
+            if !kernel.is_tap_open(&name).await {
+                open.remove(&name);
+            }
         }
         let desired = handle.state.borrow().desired.clone();
         open.retain(|name, tap| desired.networks.contains_key(name) && !tap.reader.is_finished());

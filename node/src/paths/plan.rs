@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use gossip::View;
 use gossip::id::HostId;
-use gossip::quic::LinkPlan;
+use gossip::quic::{LinkPlan, LinkRoute};
 use gossip::stand_in::is_stand_in;
 use gossip::view::Host;
 
@@ -14,7 +14,7 @@ use crate::host::projection::LocalHost;
 
 /// How many relays a host uses.
 const RELAYS: usize = 3;
-/// How many it tries while it does not know which of them are up.
+/// How many it tries while it does not know which of them are up, or has no path to a host.
 const RELAYS_TRIED_MAX: usize = 16;
 
 /// The settings that the plan depends on.
@@ -31,8 +31,14 @@ impl PlanSettings {
     }
 }
 
-/// The links that this host should keep. A region without remote hosts and blocked ports has none.
-pub fn plan(view: &View, here: &LocalHost, settings: &PlanSettings) -> LinkPlan {
+/// The links that this host should keep. A region without remote hosts and blocked ports has none. `route` says how
+/// links reach a host now.
+pub fn plan(
+    view: &View,
+    here: &LocalHost,
+    settings: &PlanSettings,
+    route: impl Fn(&HostId) -> Option<LinkRoute>,
+) -> LinkPlan {
     let is_relay = view.hosts.get(&here.host).is_some_and(|own| !own.relay_addresses().is_empty());
     let mut plan = LinkPlan { is_relay, mbit_max: settings.mbit_max, ..LinkPlan::default() };
     let has_remote = here.links.is_remote || view.hosts.values().any(Host::is_remote);
@@ -43,7 +49,14 @@ pub fn plan(view: &View, here: &LocalHost, settings: &PlanSettings) -> LinkPlan 
         true => host.relay_addresses().to_vec(),
         false => vec![host.address],
     };
-    let relays = relays(view).into_iter().filter(|(id, _)| has_remote && **id != here.host);
+    // A remote host may reach none of the usual relays. Try others then, and keep those that help.
+    let needed = view.hosts_up().filter(|(id, host)| {
+        **id != here.host && here.links.is_remote_pair(host) && here.links.is_possible(host)
+    });
+    let routes: Vec<_> = needed.map(|(id, _)| route(id)).collect();
+    let used = routes.iter().flatten().filter_map(|route| view.hosts.get_key_value(route.relay.as_ref()?));
+    let relays = choose_relays(view, routes.contains(&None)).into_iter().chain(used);
+    let relays = relays.filter(|(id, _)| has_remote && **id != here.host);
     plan.relays = relays.map(|(id, host)| (id.clone(), addresses(host))).collect();
     for (id, host) in view.hosts.iter().filter(|(id, host)| **id != here.host && host.liveness.is_up()) {
         let is_needed = here.links.vxlan.contains_key(id)
@@ -67,13 +80,17 @@ pub fn plan(view: &View, here: &LocalHost, settings: &PlanSettings) -> LinkPlan 
 
 /// The relays that all hosts use: the first live ones by name, and one for each address family.
 pub fn relays(view: &View) -> Vec<(&HostId, &Host)> {
+    choose_relays(view, false)
+}
+
+fn choose_relays(view: &View, tries_more: bool) -> Vec<(&HostId, &Host)> {
     let mut all: Vec<_> = view.hosts.iter().filter(|(_, host)| !host.relay_addresses().is_empty()).collect();
     all.sort_by_key(|(_, host)| !host.liveness.is_up());
     let is_unsure =
         view.isolated || !view.complete || all.first().is_some_and(|(_, host)| !host.liveness.is_up());
     let has = |host: &Host, is_ipv6| host.relay_addresses().iter().any(|at| at.is_ipv6() == is_ipv6);
     let of_family = [false, true].map(|is_ipv6| all.iter().position(|(_, host)| has(host, is_ipv6)));
-    let first = 0..all.len().min(if is_unsure { RELAYS_TRIED_MAX } else { RELAYS });
+    let first = 0..all.len().min(if tries_more || is_unsure { RELAYS_TRIED_MAX } else { RELAYS });
     let chosen: BTreeSet<usize> = first.chain(of_family.into_iter().flatten()).collect();
     chosen.into_iter().map(|at| all[at]).collect()
 }
@@ -94,4 +111,50 @@ fn owners(view: &View) -> BTreeMap<SocketAddr, Vec<HostId>> {
         owners.entry(host.address).or_default().push(id.clone());
     }
     owners
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use gossip::Liveness;
+    use gossip::stand_in::LinkId;
+
+    use super::*;
+    use crate::host::projection::{LinkUse, fixtures};
+
+    /// The relays that host `a` wants. Hosts `b` to `f` are relays, and `x` is remote.
+    fn wanted(dead: &str, route: Option<Option<&str>>) -> String {
+        let hosts = ["a", "b", "c", "d", "e", "f", "x"]
+            .map(|name| (name, if name == dead { Liveness::Dead } else { Liveness::Alive }, &[][..]));
+        let mut view = View { complete: true, ..fixtures::view(&hosts) };
+        for id in hosts.map(|(name, ..)| name.parse::<HostId>().unwrap()) {
+            let host = view.hosts.get_mut(&id).unwrap();
+            let links = Vec::from_iter(Some(host.address).filter(|_| !"ax".contains(id.as_str())));
+            Arc::make_mut(&mut host.records).host.links = Some(links);
+            host.address = if id.as_str() == "x" { LinkId::of(&id).address() } else { host.address };
+        }
+        let here = LocalHost { links: LinkUse { is_on: true, ..LinkUse::default() }, ..fixtures::here() };
+        let route = route.map(|relay| LinkRoute {
+            relay: relay.map(|relay| relay.parse().unwrap()),
+            address: LinkId(0).address(),
+            is_untranslated: false,
+            is_nearby: false,
+            rtt: Duration::ZERO,
+        });
+        plan(&view, &here, &PlanSettings::default(), |_| route.clone())
+            .relays
+            .keys()
+            .map(HostId::as_str)
+            .collect()
+    }
+
+    #[test]
+    fn a_host_uses_three_live_relays_and_any_other_that_a_remote_host_needs() {
+        assert_eq!(wanted("", Some(None)), "bcd");
+        assert_eq!(wanted("c", Some(Some("b"))), "bde");
+        assert_eq!(wanted("", None), "bcdef");
+        assert_eq!(wanted("", Some(Some("f"))), "bcdf");
+    }
 }

@@ -60,13 +60,14 @@ fn doubt(
     if host.liveness != Liveness::Alive || !uses.is_possible(host) {
         return None;
     }
-    let is_nearby = || links.route_to(id).map(|route| route.is_untranslated);
+    let is_nearby = || links.route_to(id).map(|route| route.is_nearby);
     let fits = || !here.vtep.address.is_ipv6() || projection::is_ipv6(&state.view, here);
     match (uses.is_remote_pair(host), uses.carries(id, host)) {
         (false, false) => diagnosis.is_silent(id).then_some(URGENT_PAUSE),
         // The diagnosis repeats failed probes, but forgets them at a restart.
         (false, true) => diagnosis.port_fault(id).is_none().then_some(URGENT_PAUSE),
-        (true, false) => (diagnosis.is_silent(id) || is_nearby() == Some(false)).then_some(URGENT_PAUSE),
+        (true, false) if diagnosis.is_silent(id) => Some(URGENT_PAUSE),
+        (true, false) => (is_nearby() == Some(false)).then_some(PAUSE),
         (true, true) => (is_nearby() == Some(true) && fits()).then_some(PAUSE),
     }
 }

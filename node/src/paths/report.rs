@@ -97,22 +97,17 @@ pub(super) fn describe(
         (_, Some(_)) => PathKind::Relay,
         (_, None) => PathKind::None,
     };
-    let (own, port) = (&here.host, host.records.host.port);
     let (reason, hint) = match kind {
-PathKind::Vxlan => (None, None),
-_ if !here.links.is_remote_pair(host) => match seen.fault.and_then(|probe| probe.fault(id)) {
-Some((what, fix)) => (Some(what), Some(fix)),
-None => (Some(format!("VXLAN does not reach {id}")), Some("run `warren doctor`".to_owned())), },
-_ if !here.links.is_possible(host) => {
-let lacking = if here.links.is_on { id } else { own };
-(Some(format!("{lacking} has no links, which remote hosts need")), Some("upgrade warren there, and leave `underlay.links` on".to_owned())) }
-PathKind::None => (Some(format!("no link and no relay reaches {id}")), Some(format!("check its agent, and that {own} and {id} reach the UDP port of a relay"))),
-PathKind::Direct if route.is_some_and(|route| route.is_untranslated) => (Some(format!("VXLAN does not pass between {own} and {id}")), Some(format!("allow UDP {port} between them"))),
-PathKind::Direct => (Some(format!("VXLAN cannot pass the NAT between {own} and {id}")), None),
-PathKind::Relay if !share_network(view, own, host) => (Some(format!("no network has members on both {own} and {id}, so they need no direct link")), None),
-PathKind::Relay if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() => (Some(format!("{own} and {id} use different address families")), None),
-PathKind::Relay => (Some(format!("neither {own} nor {id} can dial the other, and hole punching has not worked")),
-Some("forward UDP 7946 from the router of either host, and run `warren up --relay PUBLIC-ADDRESS` there".to_owned())), };
+        PathKind::Vxlan => (None, None),
+        _ if here.links.is_remote_pair(host) => {
+            let (reason, hint) = why_remote(view, here, (id, host), route);
+            (Some(reason), hint)
+        }
+        _ => {
+            let unknown = || (format!("VXLAN does not reach {id}"), "run `warren doctor`".to_owned());
+            Some(seen.fault.and_then(|probe| probe.fault(id)).unwrap_or_else(unknown)).unzip()
+        }
+    };
     let rtt = seen.route.as_ref().map(|route| route.rtt).or(seen.gossip_rtt);
     PathDetail {
         kind,
@@ -121,6 +116,41 @@ Some("forward UDP 7946 from the router of either host, and run `warren up --rela
         rtt_us: rtt.and_then(|rtt| rtt.as_micros().try_into().ok()),
         reason,
         hint,
+    }
+}
+
+/// Why a pair with a remote host has no better path than this route, and what would help.
+fn why_remote(
+    view: &View,
+    here: &LocalHost,
+    (id, host): (&HostId, &Host),
+    route: Option<&LinkRoute>,
+) -> (String, Option<String>) {
+    let own = &here.host;
+    if !here.links.is_possible(host) {
+        let lacking = if here.links.is_on { id } else { own };
+        let hint = "upgrade warren there, and leave `underlay.links` on".to_owned();
+        return (format!("{lacking} has no links, which remote hosts need"), Some(hint));
+    }
+    let Some(route) = route else {
+        let hint = format!("check its agent, and that {own} and {id} reach the UDP port of a relay");
+        return (format!("no link and no relay reaches {id}"), Some(hint));
+    };
+    if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() {
+        (format!("{own} and {id} use different address families"), None)
+    } else if route.is_untranslated {
+        let hint = format!("allow UDP {} between them", host.records.host.port);
+        (format!("VXLAN does not pass between {own} and {id}"), Some(hint))
+    } else if route.relay.is_none() {
+        (format!("VXLAN cannot pass the NAT between {own} and {id}"), None)
+    } else if !share_network(view, own, host) {
+        (format!("{own} and {id} have no common network, and need no direct link"), None)
+    } else {
+        let hint = "forward UDP 7946 to either host, and run `warren up --relay PUBLIC-ADDRESS` there";
+        (
+            format!("neither {own} nor {id} can dial the other, and hole punching has failed"),
+            Some(hint.into()),
+        )
     }
 }
 
@@ -144,10 +174,10 @@ pub(crate) fn problems(
             format!("{id} at {address}")
         };
         let places: Vec<String> = relays.iter().map(place).collect();
-        let moved = if here.links.is_remote {
-            "; if its address has changed, run `warren up --via ADDRESS` here"
-        } else {
-            ""
+        let moved = match (here.links.is_remote, relays.iter().any(|(_, host)| host.is_remote())) {
+            (true, _) => "; if its address has changed, run `warren up --via ADDRESS` here",
+            (false, true) => "; if its address has changed, run `warren invite --to ADDRESS` on an issuer",
+            (false, false) => "",
         };
         return vec![format!(
             "no relay answers ({}): start its agent, and allow that UDP port{moved}",
@@ -179,7 +209,8 @@ pub(crate) fn warnings(view: &View, here: &LocalHost, paths: &BTreeMap<HostId, P
         && view.hosts_up().count() > 2
         && view.hosts_up().any(|(_, host)| host.is_remote())
     {
-        warnings.push(format!("{relay} is the only relay, so remote hosts depend on it: run `warren up --relay ADDRESS` on another host that they can reach"));
+        let fix = "run `warren up --relay ADDRESS` on another host that they can reach";
+        warnings.push(format!("{relay} is the only relay, so remote hosts depend on it: {fix}"));
     }
     warnings
 }

@@ -67,7 +67,11 @@ pub fn join(
     if config.underlay.address_key.is_some() {
         config.underlay.mtu_at(config.underlay.address)?;
     }
-    let via = args.via.as_deref().map(|via| Via::read(via, token.addresses().first())).transpose()?;
+    let via = args
+        .via
+        .as_deref()
+        .map(|via| Via::read(via, token.addresses().first().map(SocketAddr::port)))
+        .transpose()?;
     let route = |to| {
         let route = routes::route(to, config, settings.has("gossip.advertise"))?;
         Ok(if args.remote { JoinRoute { remoteness: Remoteness::Always, ..route } } else { route })
@@ -103,9 +107,8 @@ fn adopt(
 ) -> Result<(), Error> {
     settings.set("region", admission.region.as_str())?;
     if !settings.is_operators("gossip.seeds") {
-        // A name outlasts a change of the address.
-        let name = via.map(|via| via.seed.clone()).filter(|seed| seed.parse::<SocketAddr>().is_err());
-        let seeds: toml_edit::Array = admission.seeds.iter().map(ToString::to_string).chain(name).collect();
+        let seeds: toml_edit::Array =
+            admission.seeds.iter().map(ToString::to_string).chain(via.and_then(Via::name)).collect();
         settings.set("gossip.seeds", seeds)?;
     }
     if admission.remote.is_some() {
@@ -133,20 +136,12 @@ fn adopt(
 
 /// Waits for the inviting host's packets, and answers through the NAT that they have opened.
 fn wait_for_call(token: &Token, config: &Config, progress: &mut Progress) -> Result<Admission, Error> {
-    let (listen, issuer) = (config.gossip.listen, token.issuer());
-    let any = SocketAddr::new(
-        if listen.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() },
-        listen.port(),
-    );
-    let (port, hint) = (
-        listen.port(),
-        format!(
-            "run `warren invite --to ADDRESS` on {issuer}, with this host's address, and allow UDP {} here",
-            listen.port()
-        ),
+    let (port, issuer) = (config.gossip.listen.port(), token.issuer());
+    let hint = format!(
+        "run `warren invite --to ADDRESS` on {issuer}, with this host's address, and allow UDP {port} here"
     );
     let caller = block_on(async {
-        let mut caller = pin!(wait_for_caller(any));
+        let mut caller = pin!(wait_for_caller(port));
         while progress.elapsed() < CALL_TIMEOUT {
             match timeout(Duration::from_millis(100), &mut caller).await {
                 Ok(caller) => {
@@ -160,9 +155,10 @@ fn wait_for_call(token: &Token, config: &Config, progress: &mut Progress) -> Res
         }
         Err(Error::unavailable(format!("{issuer} has not called")).hint(hint.clone()))
     })??;
+    let any = if caller.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     let route = JoinRoute {
         to: caller,
-        from: any,
+        from: SocketAddr::new(any, port),
         advertise: config.gossip.advertise,
         refuses_nat: false,
         remoteness: Remoteness::Called,
@@ -205,14 +201,17 @@ fn ask(
         }
     })?;
     answer.map_err(|refused| match refused {
-        JoinRefused::Unreachable { .. } if open[0].remoteness == Remoteness::Called => Error::unavailable(refused.to_string()).hint("run this again"),
-JoinRefused::Unreachable { .. } => {
+        JoinRefused::Unreachable { .. } if open[0].remoteness == Remoteness::Called => {
+            Error::unavailable(refused.to_string()).hint("run this again")
+        }
+        JoinRefused::Unreachable { .. } => {
             let tested = tests.into_iter().filter_map(|test| test.join().ok());
             routes::unreachable(token, &tested.chain(obstacles).collect::<Vec<_>>())
         }
         JoinRefused::IssuerUnreachable { .. } => Error::unavailable(refused.to_string()),
         JoinRefused::Nat { seen, .. } => Error::unavailable(refused.to_string()).hint(format!(
-            "if {seen} is mapped to this host alone (1:1 NAT), use `--public {seen}`; otherwise leave out --public. The token is still valid"
+            "if {seen} is mapped to this host alone (1:1 NAT), use `--public {seen}`; otherwise leave out --public. \
+             The token is still valid"
         )),
         JoinRefused::NameTaken { .. } | JoinRefused::IssuersName { .. } => {
             Error::conflict(refused.to_string()).hint("or choose another name with --host")

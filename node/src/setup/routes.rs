@@ -80,7 +80,8 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
     let describe = |(to, obstacle): &(SocketAddr, Obstacle)| {
         let (port, family) = (to.port(), if to.is_ipv6() { "IPv6" } else { "IPv4" });
         let public = format!(
-            "add `--via ADDRESS`, with a public address that leads to {issuer}; if it has none, run `warren invite --to ADDRESS` there, with this host's"
+            "add `--via ADDRESS`, with a public address that leads to {issuer}; if it has none, run \
+             `warren invite --to ADDRESS` there, with this host's"
         );
         let (why, fix) = match obstacle {
             Obstacle::OwnAddress => ("that is this host's own address".to_owned(), public),
@@ -114,7 +115,8 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
             Obstacle::PortClosed => (
                 "the port is closed".to_owned(),
                 format!(
-                    "start the agent with `warren up` on {issuer}, or allow UDP {port} in its firewall; if the agent uses another of its addresses, add `--relay {}` there",
+                    "start the agent with `warren up` on {issuer}, or allow UDP {port} in its firewall; if the \
+                     agent uses another of its addresses, add `--relay {}` there",
                     to.ip()
                 ),
             ),

@@ -10,15 +10,15 @@ use crate::error::Error;
 /// The value of `--via`.
 pub struct Via {
     /// As `address:port` or `name:port`.
-    pub seed: String,
+    seed: String,
     pub addresses: Vec<SocketAddr>,
 }
 
 impl Via {
-    /// Reads an address or a name. The port is that of `like`, unless the text has one.
-    pub fn read(text: &str, like: Option<&SocketAddr>) -> Result<Via, Error> {
+    /// Reads an address or a name. `port` applies unless the text has one.
+    pub fn read(text: &str, port: Option<u16>) -> Result<Via, Error> {
         let hint = "give the public address or name of a host in the region, such as 203.0.113.1 or vps.example.com:7946";
-        let seed = seed(text.trim(), like.map_or(GOSSIP_PORT, SocketAddr::port));
+        let seed = seed(text.trim(), port.unwrap_or(GOSSIP_PORT));
         let seed = seed.ok_or_else(|| {
             Error::invalid(format!("--via is {text:?}, which is not an address or a name")).hint(hint)
         })?;
@@ -26,6 +26,11 @@ impl Via {
             .to_socket_addrs()
             .map_err(|error| Error::unavailable(format!("cannot resolve {seed}: {error}")).hint(hint))?;
         Ok(Via { addresses: addresses.collect(), seed })
+    }
+
+    /// The seed, if it is a name. A name outlasts a change of the address.
+    pub fn name(&self) -> Option<String> {
+        self.seed.parse::<SocketAddr>().is_err().then(|| self.seed.clone())
     }
 }
 
@@ -40,6 +45,10 @@ pub fn change_seed(args: &Choices, config: &Config, settings: &mut ConfigDocumen
             "run `warren invite` on a host in the region, and add --via to the command that it prints",
         ));
     }
-    let old = config.gossip.seeds.first().and_then(|seed| seed.parse().ok());
-    settings.set("gossip.seeds", toml_edit::Array::from_iter([Via::read(via, old.as_ref())?.seed]))
+    let via =
+        Via::read(via, config.gossip.seeds.first().and_then(|seed| seed.rsplit(':').next()?.parse().ok()))?;
+    settings.set(
+        "gossip.seeds",
+        via.addresses.iter().map(ToString::to_string).chain(via.name()).collect::<toml_edit::Array>(),
+    )
 }

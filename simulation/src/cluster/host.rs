@@ -243,9 +243,9 @@ impl Host {
         !self.config.relay.addresses.is_empty()
     }
 
-    /// The links that its agent wants.
+    /// The links that its agent wants while it has none.
     pub fn link_plan(&self, state: &AgentState) -> LinkPlan {
-        plan(&state.view, &state.here, &PlanSettings::of(&self.config))
+        plan(&state.view, &state.here, &PlanSettings::of(&self.config), |_| None)
     }
 
     /// Identifies the current boot of the machine.

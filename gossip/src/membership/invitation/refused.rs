@@ -59,7 +59,10 @@ pub enum JoinRefused {
         host: HostId,
     },
     /// A remote host needs links to all others.
-    #[error("this host needs a relay, but {} cannot use one; upgrade warren there, and do not turn off `underlay.links`", names(.hosts))]
+    #[error(
+        "this host needs a relay, but {} cannot use one; upgrade warren there, and leave `underlay.links` on",
+        names(.hosts)
+    )]
     NoLinks {
         /// The hosts without links.
         hosts: Vec<HostId>,

@@ -2,7 +2,7 @@
 //! one request. Only this module handles these connections.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
@@ -100,12 +100,14 @@ async fn deliver(send: &mut SendStream, answer: &[u8]) -> Option<()> {
     send.stopped().await.ok().map(|_| ())
 }
 
-/// Waits until a host dials a link to `listen`, and returns the source of its packets. Nothing proves who has sent them.
+/// Waits until a host dials a link to this port, and returns the source of its packets. Nothing proves who has sent them.
 ///
 /// # Errors
-/// The address cannot be bound.
-pub async fn wait_for_caller(listen: SocketAddr) -> io::Result<SocketAddr> {
-    let (socket, mut packet) = (tokio::net::UdpSocket::bind(listen).await?, [0; 64]);
+/// The port cannot be bound.
+pub async fn wait_for_caller(port: u16) -> io::Result<SocketAddr> {
+    // The first address takes both families, and the second is for a kernel without IPv6.
+    let any = [SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), (Ipv4Addr::UNSPECIFIED, port).into()];
+    let (socket, mut packet) = (tokio::net::UdpSocket::bind(&any[..]).await?, [0; 64]);
     loop {
         let (_, from) = socket.recv_from(&mut packet).await?;
         // The connection id follows the flags, the version and its own length (RFC 9000, section 17.2).

@@ -63,6 +63,8 @@ pub struct LinkRoute {
     pub address: SocketAddr,
     /// Whether the link is direct, and each side sees the other at its own address.
     pub is_untranslated: bool,
+    /// Whether the link is direct, and may stay within one site. It may pass a router that sends it back inside.
+    pub is_nearby: bool,
     /// The round-trip time.
     pub rtt: Duration,
 }
@@ -206,6 +208,12 @@ impl Links {
     /// How links reach a host; `None` if they do not.
     pub fn route_to(&self, host: &HostId) -> Option<LinkRoute> {
         self.0.links.table.borrow().describe(LinkId::of(host), self.0.links.local)
+    }
+
+    /// The host that has answered at a seed of the plan, if it is still linked.
+    pub fn host_at_seed(&self, seed: &str) -> Option<HostId> {
+        let table = self.0.links.table.borrow();
+        Some(table.direct(table.seeds.get(seed)?.1)?.established.hello.host.clone())
     }
 
     /// The bytes that this host has passed on for others.

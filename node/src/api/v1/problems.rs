@@ -45,8 +45,12 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<St
     problems.extend(kernel_errors(&api.agent.handle.kernel_status.borrow()));
     let mut broken_tunnels = api.agent.diagnosis.broken_tunnels();
     let path = |host: &HostId| api.agent.paths.to(host, state).filter(|path| path.kind != PathKind::Vxlan);
-    broken_tunnels
-        .retain(|host, _| path(host).map(|path| problems.extend(broken_link(host, &path))).is_none());
+    broken_tunnels.retain(|host, _| {
+        let is_remote_pair =
+            state.view.hosts.get(host).is_some_and(|host| state.here.links.is_remote_pair(host));
+        let path = path(host).filter(|path| path.is_link() || is_remote_pair);
+        path.map(|path| problems.extend(broken_link(host, &path))).is_none()
+    });
     let (port, networks) = (api.config.underlay.vxlan_port, state.journal.networks());
     if !is_silence_explained {
         problems.extend(unreachable_hosts(&state.view, &networks, &broken_tunnels, port, Instant::now()));
@@ -134,7 +138,13 @@ pub(crate) fn not_ready(state: &AgentState, config: &Config) -> Option<String> {
 pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<String> {
     let seeds = config.other_seeds().join(", ");
     state.view.seeds_unreachable.then(|| {
-if config.is_remote() { return format!("no relay has responded since this agent started, so containers here can reach only each other (seeds: {seeds}). Start its agent, and allow that UDP port; if its address has changed, run `warren up --via ADDRESS` here"); }
+        if config.is_remote() {
+            return format!(
+                "no relay has responded since this agent started, so containers here can reach only each other (seeds: \
+                 {seeds}). Start its agent, and allow that UDP port; if its address has changed, run \
+                 `warren up --via ADDRESS` here"
+            );
+        }
         format!(
             "no other host has responded since this agent started, so containers here can reach only each other (seeds: \
              {seeds}). Start the agents on the seeds, allow UDP {} in both directions, and check this agent's log for \
@@ -185,7 +195,8 @@ fn unreachable_hosts(
 
 /// The problem if pings are lost although a link is open.
 fn broken_link(host: &HostId, path: &PathDetail) -> Option<String> {
-    path.is_link().then(|| format!("no packets pass between this host and {host}, although their path ({path}) is open: run `warren explain`"))
+    let what = format!("no packets pass between this host and {host}, although their path ({path}) is open");
+    path.is_link().then(|| format!("{what}: run `warren explain`"))
 }
 
 fn duration(duration: Duration) -> String {

@@ -133,6 +133,7 @@ fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
 }
 
 fn wait_until_ready(client: &Client, config: &Config, progress: &mut Progress) -> Result<(), Error> {
+    let before = progress.elapsed();
     loop {
         let why = match client.get::<Status>("/v1/status") {
             Ok(status) if status.ready => return Ok(()),
@@ -140,7 +141,7 @@ fn wait_until_ready(client: &Client, config: &Config, progress: &mut Progress) -
             Err(error) if error.kind == ErrorKind::NoAgent => "the agent is starting".to_owned(),
             Err(error) => return Err(error),
         };
-        if progress.elapsed() > READY_TIMEOUT {
+        if progress.elapsed() - before > READY_TIMEOUT {
             let message = format!("the agent is not ready after {} s: {why}", READY_TIMEOUT.as_secs());
             let other = format!(
                 ". If other hosts cannot reach {}, choose another address with --address",
@@ -151,7 +152,8 @@ fn wait_until_ready(client: &Client, config: &Config, progress: &mut Progress) -
                 .hint(format!("the agent will keep trying; see `warren status`{other}")));
         }
         // Show the reason only after a few seconds, because every agent briefly reports problems while it joins.
-        let reason = if progress.elapsed() > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
+        let reason =
+            if progress.elapsed() - before > READY_TIMEOUT / 12 { format!(": {why}") } else { String::new() };
         progress.waits_for(&format!("waiting for the region{reason}"));
         pause(Duration::from_millis(20));
     }

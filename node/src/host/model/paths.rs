@@ -15,6 +15,9 @@ pub struct LearnedPaths {
     pub reached_at: Vec<SocketAddr>,
     /// Whether VXLAN reaches a host, for those hosts where probes have found the opposite of the default.
     pub vxlan: BTreeMap<HostId, bool>,
+    /// The hosts that have joined in reverse, each with the address or name at which this host calls it. They cannot
+    /// dial this host, and the view forgets them after a day of silence.
+    pub called: BTreeMap<HostId, String>,
 }
 
 impl LearnedPaths {

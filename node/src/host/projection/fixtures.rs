@@ -84,3 +84,14 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
     }
     view
 }
+
+pub(crate) fn here() -> super::LocalHost {
+    super::LocalHost {
+        links: Default::default(),
+        region: "r".parse().unwrap(),
+        host: "a".parse().unwrap(),
+        vtep: netplumb::state::Vtep { address: "192.0.2.1".parse().unwrap(), port: 4789 },
+        underlay_mtu: 1500,
+        guard: None,
+    }
+}

@@ -2,20 +2,9 @@ use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use resolver::ZoneMember;
 
-use super::fixtures::{entry, pn, view};
+use super::fixtures::{entry, here, pn, view};
 use super::*;
 use crate::host::allocation::{ChangedMembers, ViewChanges};
-
-fn here() -> LocalHost {
-    LocalHost {
-        links: Default::default(),
-        region: "r".parse().unwrap(),
-        host: "a".parse().unwrap(),
-        vtep: Vtep { address: "192.0.2.1".parse().unwrap(), port: 4789 },
-        underlay_mtu: 1500,
-        guard: None,
-    }
-}
 
 fn project(view: &View, own: &[Entry]) -> (Desired, Ledger) {
     let here = here();

@@ -35,13 +35,13 @@ pub fn start(dir: &Path, hosts: &[(&Host, bool)]) -> io::Result<Vec<Background>>
         let any = "[{port: any, proto: any, host: any}]";
         let config = format!(
             "pki: {{ca: {shown}/ca.crt, cert: {shown}/{name}.crt, key: {shown}/{name}.key}}\n\
-static_host_map: {{{lighthouse}: ['{public}:4242']}}\n\
-lighthouse: {{am_lighthouse: {is_first}, hosts: [{lighthouses}]}}\n\
-listen: {{host: 0.0.0.0, port: 4242, read_buffer: 4194304, write_buffer: 4194304}}\n\
-punchy: {{punch: true, respond: true}}\n\
-relay: {{am_relay: {is_first}, use_relays: {is_relayed}, relays: [{relays}]}}\n\
-tun: {{dev: nebula0, mtu: 1390}}\n\
-firewall: {{outbound: {any}, inbound: {any}}}\n"
+             static_host_map: {{{lighthouse}: ['{public}:4242']}}\n\
+             lighthouse: {{am_lighthouse: {is_first}, hosts: [{lighthouses}]}}\n\
+             listen: {{host: 0.0.0.0, port: 4242, read_buffer: 4194304, write_buffer: 4194304}}\n\
+             punchy: {{punch: true, respond: true}}\n\
+             relay: {{am_relay: {is_first}, use_relays: {is_relayed}, relays: [{relays}]}}\n\
+             tun: {{dev: nebula0, mtu: 1390}}\n\
+             firewall: {{outbound: {any}, inbound: {any}}}\n"
         );
         let file = dir.join(format!("{name}.yml"));
         fs::write(&file, config)?;

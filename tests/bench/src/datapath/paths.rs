@@ -20,7 +20,7 @@ const TARGETS: [(&str, f64); 2] = [("direct link", 0.4), ("relay", 0.25)];
 const PORT: u16 = 8080;
 const WAIT: Duration = seconds(40);
 
-type Member = (Container, Attached);
+type WebMember = (Container, Attached);
 
 /// Runs the benchmark on six hosts: two public ones, two behind NAT, and two behind NAT with random ports.
 pub fn measure() -> io::Result<Vec<Row>> {
@@ -38,7 +38,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     }
     let late = hosts.remove(3);
     lab::start(&hosts);
-    let mut members: Vec<Member> = hosts.iter().map(Host::web).collect();
+    let mut members: Vec<WebMember> = hosts.iter().map(Host::web).collect();
     late.restart_agent();
     let ready = clock();
     members.insert(3, late.web());
@@ -62,7 +62,7 @@ fn reaches(from: &Netns, to: Ipv4Addr) {
     });
 }
 
-fn streams(lab: &Lab, hosts: &[Host], members: &[Member]) -> io::Result<Vec<Row>> {
+fn streams(lab: &Lab, hosts: &[Host], members: &[WebMember]) -> io::Result<Vec<Row>> {
     let _daemons = nebula::start(
         lab.dir(),
         &hosts.iter().zip(0..).map(|(host, index)| (host, index >= 4)).collect::<Vec<_>>(),
@@ -112,7 +112,7 @@ fn streams(lab: &Lab, hosts: &[Host], members: &[Member]) -> io::Result<Vec<Row>
     Ok(rows)
 }
 
-fn pauses(hosts: &[Host], members: &[Member], sites: &[HomeSite]) -> Vec<Row> {
+fn pauses(hosts: &[Host], members: &[WebMember], sites: &[HomeSite]) -> Vec<Row> {
     let _echoes: Vec<_> = members.iter().map(|(container, _)| container.echo(PORT)).collect();
     let gap = |what: &str, target_s: f64, (from, to): (usize, usize), fault: &dyn Fn()| {
         let (netns, address) = (members[from].0.netns(), members[to].1.address);

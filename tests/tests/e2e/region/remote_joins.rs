@@ -109,11 +109,18 @@ fn only_the_new_host_is_reachable() {
     assert!(invited.stdout.trim_end().ends_with(" --wait"), "{invited:?}");
     joins_as_remote(&b, &format!("{} --wait", invited.token()));
     let other = talk(&a, &b);
-    for machine in [&a, &b] {
-        machine.run("systemctl restart warren").ok();
-        machine.warren("up").ok();
-    }
+    // After a day of silence, neither host is in the other's view.
+    [&a, &b]
+        .iter()
+        .for_each(|machine| _ = machine.run("systemctl stop warren && rm /var/lib/warren/view.json").ok());
+    a.run("systemctl start warren").ok();
+    b.warren("up").ok();
     a.reaches("one", &other);
+    b.warren("down --yes").ok();
+    eventually(seconds(20), "host-a stops calling a host that has left", || {
+        let stored = a.run("cat /var/lib/warren/paths.json");
+        want(!stored.stdout.contains("host-b"), stored)
+    });
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn docker_containers_behind_nat_talk_by_name() {
         docker.run(&["run", "-d", "--name", app, "--network", "shop", IMAGE, "sleep", "1000000"]).ok();
     }
     eventually(seconds(30), "web reaches db", || {
-        let ping = dockers[0].run(&["exec", "web", "ping", "-c", "1", "-W", "1", "db"]);
+        let ping = dockers[0].run(&["exec", "web", "busybox", "ping", "-c", "1", "-W", "1", "db"]);
         want(ping.code == 0, ping)
     });
     wait_for_path(&hosts[1], &hosts[2], "relay a", seconds(5));

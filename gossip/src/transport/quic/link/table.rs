@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{LinkPlan, LinkRoute};
 use crate::id::HostId;
-use crate::records::stand_in::LinkId;
+use crate::records::stand_in::{LinkId, is_private};
 use crate::transport::quic::hello::LinkHello;
 use crate::transport::quic::peer::Established;
 
@@ -131,11 +131,13 @@ impl LinkTable {
         let (address, rtt) = (link.address(), link.established.connection.rtt());
         if link.id == host {
             let is_untranslated = (link.hello.local, link.hello.sees) == (address, local);
-            return Some(LinkRoute { relay: None, address, is_untranslated, rtt });
+            let (there, here) = (address.ip(), link.hello.sees.ip());
+            let is_nearby = is_untranslated || there == here || is_private(there) || is_private(here);
+            return Some(LinkRoute { relay: None, address, is_untranslated, is_nearby, rtt });
         }
         let (entry, relay) = (self.relayed_entry(host)?, Some(link.established.hello.host.clone()));
         let rtt = rtt + Duration::from_micros(entry.rtt_us.into());
-        Some(LinkRoute { relay, address: entry.observed, is_untranslated: false, rtt })
+        Some(LinkRoute { relay, address: entry.observed, is_untranslated: false, is_nearby: false, rtt })
     }
 
     pub(super) fn add(&mut self, link: Arc<OpenLink>) {
