@@ -22,7 +22,8 @@ const WAIT: Duration = seconds(40);
 
 type WebMember = (Container, Attached);
 
-/// Runs the benchmark on six hosts: two public ones, two behind NAT, and two behind NAT with random ports.
+/// Runs the benchmark on four pairs of hosts: public, behind NAT, behind NAT with random ports, and with a closed
+/// VXLAN port.
 pub fn measure() -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "nebula", "nebula-cert"]);
     let lab = Lab::new("paths");
@@ -31,6 +32,8 @@ pub fn measure() -> io::Result<Vec<Row>> {
         [Nat::Masquerade, Nat::Masquerade, Nat::Random, Nat::Random].map(|nat| internet.site(nat, false));
     let mut hosts = Vec::from(["a", "b"].map(|name| internet.public(name)));
     hosts.extend(["m", "n", "x", "y"].iter().zip(&sites).map(|(name, site)| internet.remote(name, site)));
+    hosts.extend(["p", "q"].map(|name| internet.public(name)));
+    deny_by_default(hosts[7].netns(), &[7946]);
     hosts[1].set("relay.addresses", "192.0.2.2");
     for host in &hosts {
         use_engine(host);
@@ -50,6 +53,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     ];
     wait_for_path(&hosts[3], &hosts[2], "direct", WAIT);
     rows.push(Row::millis("from a ready agent to the best path", ms(ready.elapsed())).at_most(3000.0));
+    wait_for_path(&hosts[6], &hosts[7], "direct", WAIT);
     rows.extend(streams(&lab, &hosts, &members)?);
     rows.extend(pauses(&hosts, &members, &sites));
     Ok(rows)
@@ -65,7 +69,7 @@ fn reaches(from: &Netns, to: Ipv4Addr) {
 fn streams(lab: &Lab, hosts: &[Host], members: &[WebMember]) -> io::Result<Vec<Row>> {
     let _daemons = nebula::start(
         lab.dir(),
-        &hosts.iter().zip(0..).map(|(host, index)| (host, index >= 4)).collect::<Vec<_>>(),
+        &hosts.iter().zip(0..6).map(|(host, index)| (host, index >= 4)).collect::<Vec<_>>(),
     )?;
     let ours = |name, from: usize| {
         test_path(
@@ -90,6 +94,7 @@ fn streams(lab: &Lab, hosts: &[Host], members: &[WebMember]) -> io::Result<Vec<R
         ours("relay", 4),
         theirs("Nebula, direct", 2),
         theirs("Nebula, relay", 4),
+        ours("link without routers", 6),
     ];
     let mbits = |paths: &[TestPath]| -> io::Result<Vec<f64>> {
         let flows = run_rounds("TCP", paths, rounds(), |path| flow::stream(path, ROUND_S))?;
@@ -97,7 +102,7 @@ fn streams(lab: &Lab, hosts: &[Host], members: &[WebMember]) -> io::Result<Vec<R
     };
     let batches = mbits(&paths)?;
     // Kernel WireGuard hands over one frame at a time.
-    hosts[2..].iter().for_each(|host| {
+    hosts[2..6].iter().for_each(|host| {
         _ = host.inner(&format!("net-{PN}")).run("ethtool -K link0 tx-udp-segmentation off")
     });
     let (single, mut rows) = (mbits(&paths[1..3])?, Vec::new());
@@ -109,6 +114,11 @@ fn streams(lab: &Lab, hosts: &[Host], members: &[WebMember]) -> io::Result<Vec<R
         );
         rows.push(row(", single frames", single[at]).beside("VXLAN", batches[0]));
     }
+    // The other links pass three or four routers more than VXLAN does, on the same cores.
+    rows.push(
+        Row::figure("TCP, 1 stream, link on the same switch as VXLAN", "Mbit/s", batches[5])
+            .beside("VXLAN", batches[0]),
+    );
     Ok(rows)
 }
 
