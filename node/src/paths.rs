@@ -123,7 +123,18 @@ impl Paths {
 
     /// What is slower or less robust than it could be.
     pub fn warnings(&self, state: &AgentState) -> Vec<String> {
-        report::warnings(&state.view, &state.here, &self.all(state))
+        let mut warnings = report::warnings(&state.view, &state.here, &self.all(state));
+        let Some(links) = &self.links else { return warnings };
+        let is_silent = |seed: &&String| links.host_at_seed(seed).is_none();
+        warnings.extend(self.calls.borrow().keys().filter(is_silent).map(|seed| {
+            format!("the invited host at {seed} has not answered yet: run the command with --wait there")
+        }));
+        let seeds = links.seeds();
+        if state.here.links.is_remote && !seeds.is_empty() && seeds.iter().all(|seed| is_silent(&seed)) {
+            let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
+            warnings.push(format!("no seed answers ({}): {fix}", seeds.join(", ")));
+        }
+        warnings
     }
 
     /// Counts the live hosts by their path.

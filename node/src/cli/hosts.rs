@@ -56,8 +56,9 @@ fn table(hosts: &[HostRow], out: &Output) {
     out.wide_rows(
         hosts,
         &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS", "PATH", "RTT"],
-        &["VERSION"],
+        &["VERSION", "RELAY"],
         |h| {
+            let relay: Vec<_> = h.relay_addresses.iter().map(ToString::to_string).collect();
             vec![
                 h.host.to_string(),
                 if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
@@ -68,6 +69,7 @@ fn table(hosts: &[HostRow], out: &Output) {
                 h.path.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
                 h.path.as_ref().and_then(|path| path.rtt_us).map_or_else(|| "-".to_owned(), milliseconds),
                 h.version.clone().unwrap_or_else(|| "-".to_owned()),
+                if relay.is_empty() { "-".to_owned() } else { relay.join(",") },
             ]
         },
     );

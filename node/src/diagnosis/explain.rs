@@ -203,6 +203,8 @@ pub enum StepKind {
     Record,
     /// Each member owns its address.
     Claim,
+    /// A link reaches the other host. This step is left out for hosts that use VXLAN.
+    Path,
     /// The agents respond.
     Agent,
     /// The interface in the container, with its addresses, routes and firewall rules.
@@ -215,8 +217,7 @@ pub enum StepKind {
     Fdb,
     /// The neighbour table maps the other member's address to its MAC address.
     Neighbour,
-    /// A link reaches the other host. This step is left out for hosts that use VXLAN.
-    Path,
+
     /// VXLAN packets pass between the hosts.
     Underlay,
     /// VXLAN packets of full length pass between the hosts.

@@ -133,7 +133,7 @@ fn why_remote(
         return (format!("{lacking} has no links, which remote hosts need"), Some(hint));
     }
     let Some(route) = route else {
-        let hint = format!("check its agent, and that {own} and {id} reach the UDP port of a relay");
+        let hint = format!("check its agent, and that both hosts reach a relay that has `relay.enabled` on");
         return (format!("no link and no relay reaches {id}"), Some(hint));
     };
     if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() {
@@ -145,6 +145,8 @@ fn why_remote(
         (format!("VXLAN cannot pass the NAT between {own} and {id}"), None)
     } else if !share_network(view, own, host) {
         (format!("{own} and {id} have no common network, and need no direct link"), None)
+    } else if let Some(address) = host.relay_addresses().first() {
+        (format!("{id} does not answer at {address}"), Some("forward and allow that UDP port".to_owned()))
     } else {
         let hint = "forward UDP 7946 to either host, and run `warren up --relay PUBLIC-ADDRESS` there";
         (
@@ -197,14 +199,25 @@ pub(crate) fn problems(
         .collect()
 }
 
-/// Blocked ports, and a relay that has no stand-by.
+/// Blocked ports, relays that do not answer, and a relay that has no stand-by.
 pub(crate) fn warnings(view: &View, here: &LocalHost, paths: &BTreeMap<HostId, PathDetail>) -> Vec<String> {
     let is_blocked = |id: &HostId| view.hosts.get(id).is_some_and(|host| !here.links.is_remote_pair(host));
     let blocked = paths.iter().filter(|(id, path)| path.is_link() && is_blocked(id));
     let mut warnings: Vec<_> = blocked
         .map(|(id, path)| format!("a slower link carries the packets to {id}, because {}", path.advice()))
         .collect();
-    let up: Vec<_> = relays(view).into_iter().filter(|(_, host)| host.liveness.is_up()).collect();
+    let is_silent = |(id, host): &(&HostId, &Host)| {
+        let is_dialled = host.relay_addresses().iter().any(|at| at.is_ipv6() == here.vtep.address.is_ipv6());
+        is_dialled && paths.get(*id).is_some_and(|path| path.kind == PathKind::Relay)
+    };
+    let (silent, up): (Vec<_>, Vec<_>) =
+        relays(view).into_iter().filter(|(_, host)| host.liveness.is_up()).partition(is_silent);
+    warnings.extend(silent.iter().map(|(id, host)| {
+        format!(
+            "the relay {id} does not answer at {}: forward and allow that UDP port",
+            host.relay_addresses()[0]
+        )
+    }));
     if let [(relay, _)] = up[..]
         && view.hosts_up().count() > 2
         && view.hosts_up().any(|(_, host)| host.is_remote())

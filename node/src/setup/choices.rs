@@ -40,7 +40,7 @@ pub struct Choices {
     /// Wait for the call of `warren invite --to`, because this host cannot dial the region
     #[arg(long, requires = "token", conflicts_with = "via")]
     pub(super) wait: bool,
-    /// Address at which remote hosts reach this one; makes it a relay
+    /// IP address at which remote hosts reach this one; makes it a relay
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     relay: Vec<String>,
     /// UDP port of the agent [default: 7946]
@@ -126,8 +126,8 @@ fn set_relay(
     let read = |text: &String| {
         let address = seed(text.trim(), port).filter(|address| address.parse::<SocketAddr>().is_ok());
         address.ok_or_else(|| {
-            Error::invalid(format!("--relay is {text:?}"))
-                .hint("give an IP address of this host or of its router")
+            Error::invalid(format!("--relay is {text:?}, which is not an IP address with an optional port"))
+                .hint("give the public address of this host or of its router, such as 203.0.113.1 or 203.0.113.1:7946")
         })
     };
     settings.set("relay.addresses", addresses.iter().map(read).collect::<Result<toml_edit::Array, _>>()?)?;

@@ -138,7 +138,7 @@ fn adopt(
 fn wait_for_call(token: &Token, config: &Config, progress: &mut Progress) -> Result<Admission, Error> {
     let (port, issuer) = (config.gossip.listen.port(), token.issuer());
     let hint = format!(
-        "run `warren invite --to ADDRESS` on {issuer}, with this host's address, and allow UDP {port} here"
+        "`warren invite --to` on {issuer} needs this host's public address, and UDP {port} must be open here"
     );
     let caller = block_on(async {
         let mut caller = pin!(wait_for_caller(port));

@@ -83,6 +83,7 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
             "add `--via ADDRESS`, with a public address that leads to {issuer}; if it has none, run \
              `warren invite --to ADDRESS` there, with this host's"
         );
+        let elsewhere = if is_private(to.ip()) { "; from another network, add `--via ADDRESS`" } else { "" };
         let (why, fix) = match obstacle {
             Obstacle::OwnAddress => ("that is this host's own address".to_owned(), public),
             Obstacle::OtherFamily => (
@@ -101,12 +102,12 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
             Obstacle::HostUnreachable => (
                 "the network reports it as unreachable".to_owned(),
                 format!(
-                    "check that {issuer} is on and has that address, and that its firewall allows UDP {port}"
+                    "check the address, that {issuer} is on, and that its firewall allows UDP {port}{elsewhere}"
                 ),
             ),
             Obstacle::Silence => (
                 "no reply".to_owned(),
-                format!("allow UDP {port} to {issuer} in its firewall and in its provider's"),
+                format!("allow UDP {port} to {issuer} in its firewall and in its provider's{elsewhere}"),
             ),
             Obstacle::OwnFirewall => (
                 "this host's firewall drops the packets".to_owned(),

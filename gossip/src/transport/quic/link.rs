@@ -210,6 +210,11 @@ impl Links {
         self.0.links.table.borrow().describe(LinkId::of(host), self.0.links.local)
     }
 
+    /// The seeds of the plan.
+    pub fn seeds(&self) -> Vec<String> {
+        self.0.links.plan.borrow().seeds.clone()
+    }
+
     /// The host that has answered at a seed of the plan, if it is still linked.
     pub fn host_at_seed(&self, seed: &str) -> Option<HostId> {
         let table = self.0.links.table.borrow();

@@ -29,15 +29,16 @@ pub fn check_path(
     let mut steps = vec![path.dns()];
     steps.extend(both(record));
     steps.extend(both(claim));
+    // Without a link, an agent that runs does not respond either.
+    steps.extend(link.map(|link| match link {
+        Ok(detail) => ok(StepKind::Path, Some(&from.host), detail),
+        Err((what, fix)) => failed(StepKind::Path, Some(&from.host), what, fix),
+    }));
     steps.extend(both(agent));
     for kind in [StepKind::Interface, StepKind::Peer, StepKind::Fabric, StepKind::Fdb, StepKind::Neighbour] {
         steps.push(kernel(kind, path.from, path.near));
         steps.push(kernel(kind, path.to, path.far));
     }
-    steps.extend(link.map(|link| match link {
-        Ok(detail) => ok(StepKind::Path, Some(&from.host), detail),
-        Err((what, fix)) => failed(StepKind::Path, Some(&from.host), what, fix),
-    }));
     steps.extend([path.underlay(), path.mtu(), path.handshake(), path.ping()]);
     let failed_step = steps.iter().find(|step| step.state == StepState::Failed).map(|step| step.step);
     Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }

@@ -244,6 +244,12 @@ fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
     let (one, other) = (b.attach("one"), c.attach("other"));
     b.reaches("one", &other);
     c.reaches("other", &one);
+    if !a.warren("up --help").stdout.contains("--remote") {
+        let d = Machine::with_binary(Init::Systemd, "new-d");
+        d.connect(&lab, 4);
+        let join = format!("up {} --remote --via 192.0.2.2", b.warren("invite").token());
+        d.warren(&join).refused(1, &["old-a, old-c cannot use one; upgrade warren there"]);
+    }
     // Only the new issuer is left to renew.
     a.run("systemctl stop warren warren.socket").ok();
     is_renewed(&c);

@@ -192,7 +192,16 @@ fn a_flood_meets_the_relays_limit_and_no_host_looks_dead() {
     let hosts = relayed_pair(&Internet::new(&lab), &["a"]);
     let [a, x, y] = &hosts[..] else { unreachable!() };
     a.set("relay.mbit_max", "8");
+    y.set("relay.addresses", "203.0.113.18");
     lab::start(&hosts);
+    eventually(seconds(10), "a relay without a forwarded port does not count", || {
+        let status = x.warren(&["status"]).stdout;
+        want(
+            status.contains("y does not answer at 203.0.113.18:7946")
+                && status.contains("a is the only relay"),
+            status,
+        )
+    });
     let (from, to) = (Web::on(x), Web::on(y));
     from.reaches(&to);
     let (socket, start) = (from.container.netns().enter(|| UdpSocket::bind("0.0.0.0:0").unwrap()), clock());
@@ -209,6 +218,8 @@ fn a_flood_meets_the_relays_limit_and_no_host_looks_dead() {
     }
     from.reaches(&to);
 
+    y.stop_agent();
+    y.set("relay.enabled", "false").restart_agent();
     a.stop_agent();
     a.set("relay.enabled", "false").restart_agent();
     a.wait_hosts(3);

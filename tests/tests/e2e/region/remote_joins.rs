@@ -89,6 +89,8 @@ fn a_cloud_host_with_a_private_address_that_changes_its_public_one() {
     b.warren("up --via 192.0.2.3").ok();
     a.reaches("one", &other);
 
+    assert!(b.warren("up --via 192.0.2.77").stderr.contains("no seed answers (192.0.2.77:7946)"));
+
     // The next token has the new address.
     let c = Machine::with_binary(Init::Systemd, "host-c");
     at_home(&lab, &internet, &c, "192.0.2.10");
@@ -107,6 +109,7 @@ fn only_the_new_host_is_reachable() {
     fails(&b, &a.warren("up --region lab").token(), &["`warren invite --to ADDRESS`"]);
     let invited = a.warren("invite --to 192.0.2.2");
     assert!(invited.stdout.trim_end().ends_with(" --wait"), "{invited:?}");
+    assert!(a.warren("status").stdout.contains("192.0.2.2:7946 has not answered yet"));
     joins_as_remote(&b, &format!("{} --wait", invited.token()));
     let other = talk(&a, &b);
     // After a day of silence, neither host is in the other's view.
