@@ -133,7 +133,8 @@ fn why_remote(
         return (format!("{lacking} has no links, which remote hosts need"), Some(hint));
     }
     let Some(route) = route else {
-        let hint = format!("check its agent, and that both hosts reach a relay that has `relay.enabled` on");
+        let hint =
+            "check its agent, and that both hosts reach a relay that has `relay.enabled` on".to_owned();
         return (format!("no link and no relay reaches {id}"), Some(hint));
     };
     if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() {

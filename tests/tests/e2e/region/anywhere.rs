@@ -298,6 +298,10 @@ fn a_blocked_vxlan_port_only_costs_speed() {
     b.netns().run("nft delete table inet wall");
     wait_for_path(a, b, "vxlan", seconds(30));
     wait_for_path(b, a, "vxlan", seconds(30));
+    eventually(seconds(10), "both kernels have followed", || {
+        let explained = a.warren(&["explain", "c-a", &to.attached.address.to_string()]);
+        want(explained.code == 0, explained)
+    });
     hosts.iter().for_each(Host::kill_agent);
     goes_on(&flows, "the return to VXLAN");
     flows.into_iter().for_each(|flow| _ = flow.stop().unwrap());
