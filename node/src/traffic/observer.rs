@@ -66,12 +66,8 @@ impl Observer {
                 let tally = self.network(entry.network).await.tally;
                 tally.lock().await.allow_requests(entry.claim.observes_requests());
                 if !tally.lock().await.has_member(&entry.member) {
-                    let own = (*entry).clone();
-                    // Ignore errors here: the next reading retries and reports them.
-                    let earlier =
-                        spawn_blocking(move || own.netns.enter(|| read_flows(&own)).ok()?.ok()?).await;
-                    // A member from the previous run has counted bytes even if it has no flow counters.
-                    let earlier = earlier.ok().flatten().or(is_first.then(Flows::default));
+                    // Only a member of the previous run has earlier counts. A new one may already have traffic.
+                    let earlier = if is_first { Some(earlier_flows(entry).await) } else { None };
                     tally.lock().await.add_member(party(&host, entry), earlier);
                 }
                 if entry.claim.observes_requests() && !taps.contains_key(&entry.member) {
@@ -217,6 +213,13 @@ async fn read_members(
         }
     }
     readings.into_values().collect()
+}
+
+/// Ignores errors: the next reading retries and reports them.
+async fn earlier_flows(entry: &Entry) -> Flows {
+    let entry = entry.clone();
+    let read = spawn_blocking(move || entry.netns.enter(|| read_flows(&entry)).ok()?.ok()?);
+    read.await.ok().flatten().unwrap_or_default()
 }
 
 fn read_flows(entry: &Entry) -> Result<Option<Flows>, String> {

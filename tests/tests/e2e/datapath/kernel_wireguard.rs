@@ -131,8 +131,10 @@ fn the_kernels_wireguard_is_used_where_it_exists() {
         want(threads.is_empty(), threads)
     });
     for direction in ["transmit", "receive"] {
-        let bytes = fixture.hosts[0].metric(&format!("warren_wireguard_{direction}_bytes_total"), &[]);
-        assert!(bytes > 1000.0, "{direction}: {bytes}");
+        eventually(seconds(5), &format!("the metrics count the bytes to {direction}"), || {
+            let bytes = fixture.hosts[0].metric(&format!("warren_wireguard_{direction}_bytes_total"), &[]);
+            want(bytes > 1000.0, bytes)
+        });
     }
     assert!(
         fixture.hosts[0].get("/metrics").unwrap().body.contains("warren_wireguard_handshake_age_seconds{")
