@@ -5,6 +5,7 @@ ROOT  := $(if $(filter 0,$(shell id -u)),,sudo -E)
 ONLY  ?= attach
 # The whole workspace, with the same features for every command, so that nothing is built twice.
 BUILD := $(CARGO) build --workspace
+E2E := $(CARGO) test --workspace --test e2e --config "target.'cfg(unix)'.runner=['$(CURDIR)/.ci/rerun']"
 PREFIX ?= /usr/local
 
 .PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
@@ -20,7 +21,7 @@ demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leav
 
 test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@.ci/deps test
-	@rm -f target/left-out
+	@rm -f target/left-out target/flaky
 	@echo "== 1 of 3: unit tests"
 	@$(MAKE) --no-print-directory unit
 	@echo "== 2 of 3: 20 simulated regions, each with injected faults"
@@ -29,6 +30,7 @@ test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@$(MAKE) --no-print-directory e2e
 	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
 	  sort -u target/left-out | sed 's/^/  /'; fi
+	@if [ -s target/flaky ]; then echo; cat target/flaky; fi
 
 check: ## formatting, lints, licences
 	$(CARGO) fmt --all -- --check
@@ -51,7 +53,7 @@ differential: ## random Docker commands on a bridge and on warren: make differen
 e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without installing it
 	@.ci/deps test
 	$(BUILD) --bin warren
-	.ci/newest-docker $(CARGO) test --workspace --test e2e -- ::differential:: ::docker_life:: ::docker_options:: --test-threads=4
+	.ci/newest-docker $(E2E) -- ::differential:: ::docker_life:: ::docker_options:: --test-threads=4
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
@@ -59,7 +61,7 @@ e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.
 upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
 	@.ci/deps test
 	previous=$$(.ci/release $(FROM)) && $(BUILD) --bin warren \
-	 && WARREN_PREVIOUS_BIN=$$previous $(CARGO) test --workspace --test e2e -- ::upgrade:: --nocapture
+	 && WARREN_PREVIOUS_BIN=$$previous $(E2E) -- ::upgrade:: --nocapture
 
 upgrade-check-first: ## upgrade hosts with running containers from release 0.1.0
 	@.ci/deps demo
@@ -103,8 +105,9 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,dns,paths,runtimes,simulation (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,deploy,dns,paths,runtimes,simulation,tables (options: docs/performance.md)
 	@.ci/deps bench
+	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))
 	target/release/warren-bench $(ONLY)

@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::netns::Netns;
+use crate::traffic::enlarge_receive_buffer;
 use crate::wait::{clock, paced, seconds};
 
 /// The default interval between datagrams.
@@ -49,6 +50,7 @@ impl Pulse {
         let thread = std::thread::spawn(move || {
             netns.enter_permanently()?;
             let socket = UdpSocket::bind("0.0.0.0:0")?;
+            enlarge_receive_buffer(&socket);
             socket.connect(to)?;
             run(period, &socket, &stopped)
         });

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd, AsRawFd as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{JoinHandle, Scope};
@@ -150,8 +150,16 @@ fn udp(port: u16) -> io::Result<UdpSocket> {
     let socket = any(Type::DGRAM, Protocol::UDP)?;
     never_fragment(&socket, false)?;
     never_fragment(&socket, true)?;
+    enlarge_receive_buffer(&socket);
     bind(&socket, port)?;
     Ok(socket.into())
+}
+
+/// Makes room for some seconds of datagrams. Otherwise, a reader that waits for a core would drop some, and a test would
+/// blame the network.
+pub(crate) fn enlarge_receive_buffer(socket: impl AsFd) {
+    // Refused without root, where no test counts losses.
+    let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(socket, 4 << 20);
 }
 
 /// Creates a non-blocking dual-stack socket.
