@@ -413,10 +413,14 @@ impl Trust {
         self.issuers.iter().any(|issuer| issuer.key == *key)
     }
 
+    /// Whether a key belongs to a CA of the region, or to an issuer that was not revoked.
+    pub fn is_authority(&self, key: &VerifyingKey) -> bool {
+        self.is_ca(key) || self.is_issuer(key) && !self.revoked.contains_key(key)
+    }
+
     /// Whether the owner of `signer` may revoke a key. Issuers revoke hosts, and only a CA revokes an issuer.
     pub fn may_revoke(&self, signer: &VerifyingKey, key: &VerifyingKey) -> bool {
-        let is_valid_issuer = self.is_issuer(signer) && !self.revoked.contains_key(signer);
-        !self.is_ca(key) && (self.is_ca(signer) || is_valid_issuer && !self.is_issuer(key))
+        self.is_authority(signer) && !self.is_ca(key) && (self.is_ca(signer) || !self.is_issuer(key))
     }
 
     /// Whether a revocation predates every current CA by so long that none of them could have certified the key.

@@ -88,6 +88,27 @@ pub enum Error {
         /// Name of the interface.
         ifname: String,
     },
+    /// The container has a route of its own to the range of stable addresses.
+    #[error(
+        "the container gets no stable addresses, because its route to {0} overlaps 244.0.0.0/6: remove that route"
+    )]
+    StableRangeInUse(ipnet::IpNet),
+    /// The kernel lacks an expression that a table needs.
+    #[error("the kernel refuses the rules for {feature} ({source}): load the modules {modules} on the host")]
+    NoTable {
+        /// What the table is for.
+        feature: &'static str,
+        /// The modules that it needs.
+        modules: &'static str,
+        /// The kernel's error.
+        source: io::Error,
+    },
+    /// The container's filter is newer than the rules that the agent has.
+    #[error(
+        "the agent has lost the latest rules of this network, so the container keeps its filter and gets no new peers \
+         until another host sends them: if none has them, set them again with `--rules enforce`, then `warren rules apply`"
+    )]
+    RulesLost,
     /// An object that the operation depends on is missing. The next observation notices it.
     #[error("{what} not found: the next reconciliation will recreate it")]
     Missing {

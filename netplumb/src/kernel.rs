@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::model::observed::{Observed, ObservedMember};
 use crate::model::op::Op;
 use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
+use crate::model::tables::DeniedPackets;
 
 /// A host's kernel.
 pub trait Kernel: Send + Sync + 'static {
@@ -113,6 +114,15 @@ pub trait Kernel: Send + Sync + 'static {
     /// Traffic of each owned member with each of its peers. Leaves out what cannot be read.
     fn traffic(&self, owned: &OwnedObjects) -> impl Future<Output = Vec<Traffic>> + Send;
 
+    /// The packets that a member's filter has denied since the last call.
+    fn take_denied(
+        &self,
+        _member: &str,
+        _netns: &NetnsRef,
+    ) -> impl Future<Output = Vec<DeniedPackets>> + Send {
+        std::future::ready(Vec::new())
+    }
+
     /// Sends one ICMP echo request with "don't fragment" set, and waits for the reply.
     ///
     /// Errors: [`Error::NetnsGone`], [`Error::NetnsRecycled`], [`Error::NotPermitted`]. A timeout is a
@@ -126,6 +136,10 @@ pub trait Kernel: Send + Sync + 'static {
 }
 
 impl<K: Kernel> Kernel for Arc<K> {
+    fn take_denied(&self, member: &str, netns: &NetnsRef) -> impl Future<Output = Vec<DeniedPackets>> + Send {
+        (**self).take_denied(member, netns)
+    }
+
     fn preflight(&self) -> impl Future<Output = Vec<Problem>> + Send {
         (**self).preflight()
     }

@@ -24,7 +24,7 @@ pub use kernel::{
 pub use linux::netlink::probe::{Feature, probe_features};
 pub use linux::netlink::{Backend, NetlinkKernel};
 pub use linux::{netlink, netns, nft, tap, traffic};
-pub use model::{observed, op, state};
+pub use model::{observed, op, state, tables};
 pub use reconciler::{Reconciler, Report};
 #[cfg(feature = "testing")]
 pub use testing::MemoryKernel;

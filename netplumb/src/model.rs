@@ -3,3 +3,4 @@
 pub mod observed;
 pub mod op;
 pub mod state;
+pub mod tables;

@@ -11,6 +11,7 @@ mod diff;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod peers;
+mod tables;
 mod tap;
 #[cfg(test)]
 mod tests;

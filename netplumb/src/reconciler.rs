@@ -364,7 +364,7 @@ impl<K: Kernel> Reconciler<K> {
                     Some(Err(error)) => {
                         let (network, member) = scope(&op);
                         tracing::info!(network, member, kind = op.kind(), %error, "kernel operation failed");
-                        uncertain.insert(network.clone());
+                        uncertain.extend((!op.is_first_balancer()).then(|| network.clone()));
                         if op.is_essential() {
                             failed.insert((network, member));
                         }
@@ -406,6 +406,12 @@ impl Report {
     pub fn lacks_ipv6(&self, network: &str, member: &str) -> bool {
         self.errors()
             .any(|(op, _)| op.network() == network && op.member() == Some(member) && op.is_ipv6_only())
+    }
+
+    /// Members whose container could not be given stable addresses.
+    pub fn unbalanced(&self) -> impl Iterator<Item = &str> {
+        let undone = self.results.iter().filter(|result| !matches!(result.outcome, Outcome::Done));
+        undone.filter(|result| result.op.is_first_balancer()).filter_map(|result| result.op.member())
     }
 
     /// Members whose firewall rules another program removed. They were unprotected and without DNS until now.

@@ -440,6 +440,7 @@ impl MemoryHost {
             .container_state(network, member, interface)
             .and_then(|container_state| container_state.interface.as_ref());
         match change {
+            ContainerChange::AwaitRules => Err(Error::RulesLost),
             ContainerChange::Guard(_) if !container.nf_tables => {
                 Err(Error::from(crate::error::NftError::Unsupported(std::io::ErrorKind::Unsupported.into())))
             }

@@ -4,6 +4,7 @@
 //! The loop knows no feature. A feature holds a [`Handle`], with which it reads snapshots, submits changes and asks
 //! other hosts. It adds its timers and its answers to other hosts to a [`Registry`].
 
+mod confirmations;
 mod event_loop;
 mod handle;
 mod persist;
@@ -11,6 +12,8 @@ mod reconcile;
 mod requests;
 mod snapshot;
 
+pub use confirmations::Confirmations;
+pub(crate) use confirmations::{PUSH_TIMEOUT, ask_network, confirm_change, hosts_of};
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
 pub use handle::Handle;
 pub(crate) use handle::{kernel_timeout, lost_at_restart, stopping};

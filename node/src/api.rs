@@ -36,8 +36,9 @@ pub use features::Features;
 pub use findings::{Findings, RuntimeFindings};
 pub(crate) use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
+pub use v1::confirmed::Confirmed;
 pub use v1::diagnose::{HostDiagnosis, PingReply, RemoteHost};
-pub use v1::drain::{DrainRequest, DrainResponse};
+pub use v1::drain::{DrainRequest, DrainResponse, DrainedContainer};
 pub use v1::hosts::HostRow;
 pub use v1::invitations::{Invitation, InvitationRequest};
 pub use v1::lookup::Lookup;
@@ -48,6 +49,7 @@ pub use v1::networks::{NetworkDetail, NetworkRequest, NetworkRow, NetworkSetting
 pub use v1::region::{RegionDetail, SignedStatements};
 pub use v1::reset::{ResetRequest, ResetResponse};
 pub use v1::rotate_keys::{KeyRow, RotateKeysRequest};
+pub use v1::rules::{ChangedRules, RuleList, RulesRequest};
 pub use v1::status::{NetworkClaims, Status};
 pub use v1::traffic::{MemberTraffic, TrafficCounters};
 
@@ -61,6 +63,8 @@ use public::{own_names, require_own_name};
 
 /// Maximum size of a request body, in bytes.
 const BODY_BYTES_MAX: usize = 64 * 1024;
+/// The same for rules.
+const RULES_BYTES_MAX: usize = 1024 * 1024;
 /// How many connections the Unix socket serves at a time.
 const SOCKET_CONNECTIONS_MAX: usize = 4096;
 /// How many attaches and other PUT requests the Unix socket serves at a time. The remaining connections are reserved

@@ -2,6 +2,7 @@
 
 mod agent;
 mod config;
+mod confirmed;
 mod deprecated;
 mod dns;
 mod docker;
@@ -10,6 +11,7 @@ mod down;
 mod drain;
 mod engine;
 mod explain;
+mod forward;
 mod help;
 mod hosts;
 mod invite;
@@ -23,6 +25,7 @@ pub(crate) mod reference;
 mod region;
 mod reset;
 mod rotate_keys;
+mod rules;
 mod run;
 mod show;
 mod top;
@@ -85,6 +88,13 @@ enum RootCommand {
     Detach(members::DetachArgs),
     /// Run a command in its own network namespace, attached to a private network
     Run(run::RunArgs),
+    /// Forward a port of this host into a private network
+    Forward(forward::ForwardArgs),
+    /// Allow an app to connect to another
+    Allow(rules::AllowArgs),
+    /// List, remove, apply and suggest the rules between apps
+    #[command(visible_alias = "rule")]
+    Rules(rules::RulesArgs),
     /// List attached containers
     Ps(show::PsArgs),
     /// List the region's hosts, or remove a dead one
@@ -97,7 +107,7 @@ enum RootCommand {
     Status(show::StatusArgs),
     /// Check this host for problems
     Doctor(doctor::DoctorArgs),
-    /// Stop accepting containers on this host and remove its members from DNS
+    /// Stop new connections to a container, or to this whole host
     Drain(drain::DrainArgs),
     /// Give this host's members new WireGuard keys
     RotateKeys(rotate_keys::RotateKeysArgs),
@@ -192,6 +202,9 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Attach(args) => members::attach(&client, args, &out),
         RootCommand::Detach(args) => members::detach(&client, args, &out),
         RootCommand::Run(args) => run::run(&client, args),
+        RootCommand::Forward(args) => forward::run(&client, args, &out),
+        RootCommand::Allow(args) => rules::allow(&client, &args, &out),
+        RootCommand::Rules(args) => rules::run(&client, &args, &out),
         RootCommand::Ps(args) => show::ps(&client, &args, &out),
         RootCommand::Hosts(args) => hosts::run(&client, &args, &out),
         RootCommand::Networks(args) => network::run(&client, &args, &out),

@@ -81,10 +81,17 @@ impl Client {
         match self.put(&path, options) {
             // During an upgrade, runtimes call the new binary while the previous release's agent still runs.
             Err(error) if error.kind == ErrorKind::Invalid && error.message.contains("unknown field") => {
-                let (container_id, stable_name, aliases, warnings) = Default::default();
+                let (container_id, stable_name, aliases, warnings, balance) = Default::default();
                 self.put(
                     &path,
-                    &AttachOptions { container_id, stable_name, aliases, warnings, ..options.clone() },
+                    &AttachOptions {
+                        container_id,
+                        stable_name,
+                        aliases,
+                        warnings,
+                        balance,
+                        ..options.clone()
+                    },
                 )
             }
             attached => attached,
@@ -116,7 +123,8 @@ impl Client {
         })?
     }
 
-    async fn exchange(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
+    /// Sends a request from async code, without a time limit.
+    pub async fn exchange(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
         let response = http::request(&self.socket, method, path, body).await;
         let response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();

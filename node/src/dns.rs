@@ -4,6 +4,7 @@ mod fd_store;
 mod name_servers;
 mod redirect;
 mod resolv_conf;
+mod stable;
 #[cfg(test)]
 mod tests;
 mod zone_builder;
@@ -28,6 +29,7 @@ use self::name_servers::ServerOrder;
 use self::redirect::Redirect;
 use self::resolv_conf::ResolvConfs;
 pub use self::resolv_conf::{fallbacks, remove_name_server};
+pub use self::stable::{ReachableNames, StableScope};
 use self::zones::Zones;
 use crate::config::Dns;
 use crate::error::{Error, ErrorKind};
@@ -84,6 +86,8 @@ pub struct DnsService {
     context: ListenerContext,
     zones: Zones,
     hidden: HiddenNames,
+    reachable: ReachableNames,
+
     /// The containers being served, by namespace cookie.
     containers: BTreeMap<u64, ServedContainer>,
     /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
@@ -113,21 +117,28 @@ struct Visible {
     project: Option<Name>,
     /// Short names that do not resolve to other projects' members.
     hidden: BTreeSet<Name>,
+    stable: StableScope,
 }
 
 impl Visible {
-    fn of(entry: &Entry, hidden: &HiddenNames) -> Visible {
-        let mut visible =
-            Visible { networks: BTreeSet::new(), forward: true, project: None, hidden: BTreeSet::new() };
-        visible.add(entry, hidden);
+    fn of(entry: &Entry, dns: &DnsService) -> Visible {
+        let mut visible = Visible {
+            networks: BTreeSet::new(),
+            forward: true,
+            project: None,
+            hidden: BTreeSet::new(),
+            stable: StableScope::default(),
+        };
+        visible.add(entry, dns);
         visible
     }
 
-    fn add(&mut self, entry: &Entry, hidden: &HiddenNames) {
+    fn add(&mut self, entry: &Entry, dns: &DnsService) {
         self.networks.insert(entry.network);
         self.project = self.project.take().or_else(|| entry.discovery.project.clone());
         self.forward &= entry.claim.forwards();
-        self.hidden.extend(hidden.for_member(entry));
+        self.hidden.extend(dns.hidden.for_member(entry));
+        self.stable.add(entry, &dns.reachable);
     }
 }
 
@@ -149,6 +160,7 @@ impl DnsService {
             context: ListenerContext { forwarder, counters: Arc::default(), limits: Limits::default() },
             zones: Zones::new(dns),
             hidden: HiddenNames::default(),
+            reachable: ReachableNames::default(),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
             resolv_confs: ResolvConfs::new(dns.listen),
@@ -226,9 +238,9 @@ impl DnsService {
         if self.containers.contains_key(&entry.netns.cookie) {
             return Ok(());
         }
-        let mut visible = Visible::of(entry, &self.hidden);
+        let mut visible = Visible::of(entry, self);
         let is_expected = |e: &&Entry| self.expected.get(&e.member) == Some(&entry.netns.cookie);
-        journal.live().filter(is_expected).for_each(|other| visible.add(other, &self.hidden));
+        journal.live().filter(is_expected).for_each(|other| visible.add(other, self));
         self.serve(entry, visible)
     }
 
@@ -261,18 +273,30 @@ impl DnsService {
 
     /// Updates zones and listeners after a change to the view or the journal. Rebuilds only the zones of networks in
     /// `changes`, and zones whose TTL is due to return to normal.
-    pub fn update(&mut self, view: &View, ledger: &Ledger, journal: &Journal, changes: &ChangedNetworks) {
+    pub fn update(
+        &mut self,
+        view: &View,
+        ledger: &Ledger,
+        journal: &Journal,
+        changes: &ChangedNetworks,
+        stable: ReachableNames,
+    ) {
         // An incomplete view that includes other hosts was loaded from disk. Using it is better than not answering.
         let has_view = view.complete || view.hosts.len() > 1;
         let changed = self.zones.update(view, ledger, journal, changes);
         let hidden = std::mem::replace(&mut self.hidden, HiddenNames::of(view, journal));
+        let reachable = std::mem::replace(&mut self.reachable, stable);
         if let Some(until) = self.waiting_until {
             if !view.complete && Instant::now() < until {
                 self.queue_queries(journal);
                 return;
             }
             self.waiting_until = None;
-        } else if changed.is_none() && hidden == self.hidden && (self.is_synced || !has_view) {
+        } else if changed.is_none()
+            && hidden == self.hidden
+            && reachable == self.reachable
+            && (self.is_synced || !has_view)
+        {
             return;
         }
         let is_first_view = has_view && !self.is_synced;
@@ -290,11 +314,7 @@ impl DnsService {
             self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));
         let mut wanted: BTreeMap<u64, (Visible, &Entry)> = BTreeMap::new();
         for (cookie, entry) in inside.map(|e| (e.netns.cookie, e)).chain(expected) {
-            wanted
-                .entry(cookie)
-                .or_insert_with(|| (Visible::of(entry, &self.hidden), entry))
-                .0
-                .add(entry, &self.hidden);
+            wanted.entry(cookie).or_insert_with(|| (Visible::of(entry, self), entry)).0.add(entry, self);
         }
         let before = self.containers.len() + self.redirects.len();
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
@@ -351,7 +371,9 @@ impl DnsService {
     fn scope(&self, visible: &Visible) -> Scope {
         let all = self.zones.current();
         let zones = visible.networks.iter().filter_map(|network| all.get(network)).cloned().collect();
-        scope(&self.dns, zones, self.is_synced, visible.forward)
+        visible
+            .stable
+            .apply(scope(&self.dns, zones, self.is_synced, visible.forward))
             .in_project(visible.project.as_ref().map(Name::as_str))
             .hiding(visible.hidden.iter().map(Name::as_str))
     }

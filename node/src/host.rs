@@ -10,6 +10,7 @@ mod event;
 mod event_log;
 mod facts;
 pub mod model;
+pub mod policy;
 pub mod projection;
 mod update;
 
@@ -33,6 +34,7 @@ use self::allocation::Resources;
 use self::conflicts::Conflicts;
 use self::desired_kernel::DesiredKernel;
 use self::model::{Entry, Journal};
+use self::policy::FetchProgress;
 use self::projection::LocalHost;
 use self::update::OwnRecords;
 use crate::config::Relay;
@@ -59,6 +61,9 @@ pub(crate) struct HostState {
     pub(crate) conflicts: Conflicts,
     pub(crate) desired: DesiredKernel,
     pub(crate) kernel: Arc<KernelStatus>,
+    pub(crate) rules: FetchProgress,
+    /// Whether the kernel has missed changes while this host was waiting for the rules.
+    is_kernel_held: bool,
     pub(crate) events: EventLog,
     pub(crate) metrics: Arc<Metrics>,
     own: OwnRecords,
@@ -112,6 +117,8 @@ impl HostState {
             conflicts: Conflicts::default(),
             desired: DesiredKernel::default(),
             kernel: Arc::default(),
+            rules: FetchProgress::default(),
+            is_kernel_held: false,
             events,
             metrics,
             own: OwnRecords::default(),
@@ -139,6 +146,10 @@ impl HostState {
             self.resources.coordinators.set_published(self.now);
         }
         (self.standing, self.is_outdated) = (standing, true);
+    }
+
+    pub(crate) fn set_rule_progress(&mut self, progress: FetchProgress) {
+        (self.rules, self.is_outdated) = (progress, true);
     }
 
     /// Reports what has changed, and publishes a new underlay MTU.

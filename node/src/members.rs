@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | an attach | `attaching`, with its steps `add` and `confirm` |
 //! | Docker, which asks for an address before the container exists | `endpoints`, `reservations` |
-//! | containers that have ended | `containers` |
+//! | containers that will end, or have ended | `drain`, `containers` |
 //! | lost addresses, lost journal entries, new keys | `reallocate`, `recover`, `keys` |
 
 mod add;
@@ -12,6 +12,7 @@ pub mod attach;
 mod attaching;
 mod confirm;
 mod containers;
+mod drain;
 mod endpoints;
 mod keys;
 mod reallocate;
@@ -33,7 +34,7 @@ pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
 
 use self::attaching::{BuildQueue, PendingAttaches};
-use crate::agent::{Handle, Registry, lost_at_restart};
+use crate::agent::{Confirmations, Handle, Registry, lost_at_restart};
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::{Entry, ItemId};
@@ -73,10 +74,16 @@ impl<K: Kernel> Members<K> {
         registry.handle(move |from, asked, responder| {
             confirm::answer(confirming.clone(), from, asked, responder)
         });
+        registry.answer(handle, drain::answer);
         registry.spawn(containers::check(members.clone()));
         registry.spawn(containers::release_unused(members.clone()));
         registry.spawn(reallocate::follow_conflicts(handle.clone()));
         members
+    }
+
+    /// Stops new connections to these members, or undoes that. Returns when the hosts of their networks have responded.
+    pub async fn drain(&self, entries: Vec<Entry>, drained: bool) -> Result<Confirmations, Error> {
+        drain::drain(&self.handle, entries, drained).await
     }
 
     /// Cancels the attaches of a container that are in progress, and waits until they have ended.

@@ -118,6 +118,9 @@ fn answer_inside(
         (Content::Records(_, records), rtype::A | rtype::ANY) if !records.a.is_empty() => {
             reply.answer(&records.a, rng)
         }
+        (Content::Stable(zone, address), rtype::A | rtype::ANY) => {
+            reply.answer_one(rtype::A, zone.ttl_s(), |out| out.extend_from_slice(&address.octets()));
+        }
         (Content::Records(_, records), rtype::AAAA) if !records.aaaa.is_empty() => {
             reply.answer(&records.aaaa, rng)
         }

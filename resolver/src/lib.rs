@@ -18,6 +18,7 @@ mod message;
 mod netns;
 mod scope;
 mod server;
+mod stable;
 #[cfg(test)]
 mod test_fixtures;
 mod upstreams;
@@ -30,5 +31,6 @@ pub use forwarder::Forwarder;
 pub use message::Transport;
 pub use scope::{Scope, ScopeZones};
 pub use server::{Limits, Listener, ListenerContext, Sockets, is_panic_contained};
+pub use stable::StableZone;
 pub use upstreams::{system_upstreams, watch_upstreams};
 pub use zone::{MutableZone, NamedAddresses, PublishedPort, TxtRecord, Zone, ZoneError, ZoneMember};

@@ -2,9 +2,10 @@
 
 use crate::message::HEADER_BYTES;
 use crate::message::name::{QuestionName, Suffix};
+use crate::stable::{StableZone, after_any};
 use crate::zone::reverse::ReverseLookup;
 use crate::zone::{NameRecords, Zone, ZoneError, dotted_key, parse_suffix, project_prefix};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -32,6 +33,10 @@ pub struct Scope {
     forward: bool,
     project_prefix: Option<Vec<u8>>,
     hidden: BTreeSet<Vec<u8>>,
+    /// By network id.
+    stable: BTreeMap<String, Arc<StableZone>>,
+    /// The container's own short names.
+    own: BTreeSet<Vec<u8>>,
 }
 
 impl Scope {
@@ -55,6 +60,8 @@ impl Scope {
             forward,
             project_prefix: None,
             hidden: BTreeSet::new(),
+            stable: BTreeMap::new(),
+            own: BTreeSet::new(),
         };
         for zone in scope.zones() {
             let inside = QuestionName::parse(zone.suffix().wire())
@@ -78,6 +85,17 @@ impl Scope {
     #[must_use]
     pub fn hiding<'n>(self, names: impl IntoIterator<Item = &'n str>) -> Scope {
         Scope { hidden: names.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
+    }
+
+    /// Sets the stable addresses by network id; only those networks have names with `any`. The container's `own` short
+    /// names still resolve to containers, so that it can bind to its address and find its replicas.
+    #[must_use]
+    pub fn balancing<'n>(
+        self,
+        stable: BTreeMap<String, Arc<StableZone>>,
+        own: impl IntoIterator<Item = &'n str>,
+    ) -> Scope {
+        Scope { stable, own: own.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
     }
 
     /// The zones in their original order. Empty while they are not ready.
@@ -110,11 +128,7 @@ impl Scope {
     pub(crate) fn lookup(&self, name: &QuestionName) -> Lookup<'_> {
         for (index, zone) in self.zones().iter().enumerate() {
             if let Some(labels) = name.strip(zone.suffix()) {
-                let content = match zone.records(labels) {
-                    _ if labels.is_empty() => Content::Apex,
-                    Some(records) => Content::Records(zone, records),
-                    None => Content::Missing,
-                };
+                let content = self.content(zone, labels, |labels| zone.records(labels));
                 let apex = name.len() - zone.suffix().wire().len();
                 return Lookup::inside(
                     Authority::forward(self, name, apex, zone.serial()),
@@ -146,7 +160,12 @@ impl Scope {
     /// network in alphabetical order wins; unnamed networks come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
-        let below = |prefix: &[u8]| self.first_with_addresses(|zone| zone.records_below_app(prefix, label));
+        let below = |prefix: &[u8]| {
+            self.first(|zone| {
+                self.stable_short(zone, prefix, label)
+                    .or_else(|| addresses(zone, zone.records_below_app(prefix, label)))
+            })
+        };
         self.project_prefix.as_deref().and_then(below).or_else(|| match self.zones().first() {
             // Answer here, because Docker's resolver would return the other project's container.
             Some(zone) if self.hidden.contains(&label[1..]) => {
@@ -160,32 +179,52 @@ impl Scope {
     fn dotted_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let below = |prefix: &[u8]| {
             let key = dotted_key(prefix, name.wire());
-            self.first_with_addresses(|zone| zone.records(&key))
+            self.first(|zone| addresses(zone, zone.records(&key)))
         };
         self.project_prefix.as_deref().and_then(below).or_else(|| below(&[]))
     }
 
-    fn first_with_addresses<'s>(
-        &'s self,
-        find: impl Fn(&'s Zone) -> Option<&'s NameRecords>,
-    ) -> Option<Lookup<'s>> {
-        let found = self.zones().iter().enumerate().filter_map(|(index, zone)| {
-            Some((index, zone, find(zone).filter(|records| !records.a.is_empty())?))
-        });
-        let (index, zone, records) =
+    fn first<'s>(&'s self, find: impl Fn(&'s Zone) -> Option<Content<'s>>) -> Option<Lookup<'s>> {
+        let found =
+            self.zones().iter().enumerate().filter_map(|(index, zone)| Some((index, zone, find(zone)?)));
+        let (index, zone, content) =
             found.min_by_key(|&(_, zone, _)| (zone.name().is_none(), zone.name().map(|name| &name.text)))?;
-        Some(Lookup::inside(Authority::outside_suffix(0, zone), Some(index), Content::Records(zone, records)))
+        Some(Lookup::inside(Authority::outside_suffix(0, zone), Some(index), content))
+    }
+
+    /// The stable address of an app's name or an alias.
+    fn stable_short<'s>(&self, zone: &'s Zone, prefix: &[u8], label: &[u8]) -> Option<Content<'s>> {
+        let address = self.stable.get(zone.network())?.get(prefix, label)?;
+        (!self.own.contains(&label[1..])).then_some(Content::Stable(zone, address))
+    }
+
+    /// The content of the name with these labels in a zone. A name with `any` that has no stable address resolves to
+    /// the containers of its process type.
+    fn content<'s>(
+        &self,
+        zone: &'s Zone,
+        labels: &[u8],
+        find: impl Fn(&[u8]) -> Option<&'s NameRecords>,
+    ) -> Content<'s> {
+        let content =
+            match after_any(labels).and_then(|of_type| Some((of_type, self.stable.get(zone.network())?))) {
+                _ if labels.is_empty() => Some(Content::Apex),
+                Some((of_type, stable)) => stable
+                    .get(&[], labels)
+                    .map(|address| Content::Stable(zone, address))
+                    .or_else(|| addresses(zone, find(of_type))),
+                None => find(labels).map(|records| Content::Records(zone, records)),
+            };
+        content.unwrap_or(Content::Missing)
     }
 
     /// Looks up a name that ends in `<network name>.internal`.
     fn named_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         self.zones().iter().enumerate().find_map(|(index, zone)| {
             let labels = name.strip(&zone.name()?.suffix)?;
-            let content = match zone.records_by_app_name(labels).or_else(|| zone.records(labels)) {
-                _ if labels.is_empty() => Content::Apex,
-                Some(records) => Content::Records(zone, records),
-                None => Content::Missing,
-            };
+            let find = |labels: &[u8]| zone.records_by_app_name(labels).or_else(|| zone.records(labels));
+            let content =
+                self.stable_short(zone, &[], labels).unwrap_or_else(|| self.content(zone, labels, find));
             Some(Lookup::inside(Authority::outside_suffix(labels.len(), zone), Some(index), content))
         })
     }
@@ -208,6 +247,11 @@ impl Scope {
             Some(Lookup::inside(Authority::outside_suffix(apex, zone), Some(index), content))
         })
     }
+}
+
+/// The content of a name, if it has addresses.
+fn addresses<'s>(zone: &'s Zone, records: Option<&'s NameRecords>) -> Option<Content<'s>> {
+    records.filter(|records| !records.a.is_empty()).map(|records| Content::Records(zone, records))
 }
 
 /// The content of a name below the suffix that belongs to none of the container's networks. Other networks' names get
@@ -246,6 +290,8 @@ pub(crate) enum Content<'s> {
     Apex,
     /// Records of a network's containers.
     Records(&'s Zone, &'s NameRecords),
+    /// A stable address.
+    Stable(&'s Zone, Ipv4Addr),
     /// The reverse name of a container's address. Its PTR target consists of these labels followed by the network's
     /// suffix.
     Pointer(&'s Zone, &'s [u8]),

@@ -7,6 +7,7 @@ mod observer;
 mod reference_model;
 mod remote_hosts;
 mod revoked_host;
+pub mod tables;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub use host::{Choice, Host, HostState, REPAIR_TIME, SEEDS, address_of, sent_byt
 pub use network_conditions::NetworkConditions;
 #[cfg(test)]
 pub use reference_model::lock;
-pub use reference_model::{AttachCall, AttachResult, EndReason, ExpectedMember, ReferenceModel};
+pub use reference_model::{AttachCall, AttachResult, EndReason, ExpectedMember, Origin, ReferenceModel};
 
 use crate::byzantine::ByzantineHost;
 use crate::runtime::{SHARDS, Shards};
@@ -87,6 +88,10 @@ pub struct Cluster {
     pub last_contact: BTreeMap<(usize, usize), Instant>,
     /// The state of each agent at the last check of its zones.
     pub checked_zones: BTreeMap<usize, AgentState>,
+    /// The rules that the checks have seen.
+    pub known_rules: tables::KnownRules,
+    /// Each running change to rules or stable addresses holds a copy.
+    pub pending_edits: Arc<()>,
     /// The gossip interval.
     pub interval: Duration,
     /// The time limits of all hosts.
@@ -114,6 +119,8 @@ impl Cluster {
             byzantine_host: None,
             last_contact: BTreeMap::new(),
             checked_zones: BTreeMap::new(),
+            known_rules: tables::KnownRules::default(),
+            pending_edits: Arc::default(),
             region: "simulated".parse()?,
             thresholds: thresholds(timings),
             epoch_ns,

@@ -13,6 +13,7 @@ mod liveness;
 mod members;
 mod packets;
 mod revocations;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod underlay;
@@ -27,6 +28,7 @@ use tokio::runtime::Handle;
 
 pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
+pub use self::tables::{PORTS, have_newest_rules, waits};
 use crate::cluster::{Cluster, Host, SMALL_REGION};
 
 /// Interval between runs of [`check_all`].
@@ -70,6 +72,8 @@ pub fn check_all(cluster: &mut Cluster) -> anyhow::Result<()> {
     liveness::check_dead_hosts(cluster).context(Invariant::DeadHostsLeaveDns)?;
     revocations::check_revoked_hosts(cluster).context(Invariant::RevokedHostsUnknown)?;
     packets::check_no_wrong_container(cluster).context(Invariant::NoWrongContainer)?;
+    tables::check_stable_addresses(cluster).context(Invariant::StableAddressesLeadHome)?;
+    tables::check_rules(cluster).context(Invariant::RulesHold)?;
     packets::check_paths(cluster).context(Invariant::PathsStay)
 }
 
@@ -84,6 +88,7 @@ pub fn check_quiet(cluster: &mut Cluster) -> anyhow::Result<()> {
     kernels::check_plans(cluster).context(Invariant::KernelFollowsView)?;
     kernels::check_entries(cluster).context(Invariant::KernelFollowsView)?;
     kernels::check_leftovers(cluster).context(Invariant::NothingLeft)?;
+    tables::check_complete(cluster).context(Invariant::TablesFollowView)?;
     packets::check_relays(cluster).context(Invariant::AllMembersReachable)?;
     packets::check_all_reachable(cluster).context(Invariant::AllMembersReachable)
 }

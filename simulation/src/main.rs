@@ -161,10 +161,16 @@ fn page(runner: &Runner, arguments: &Arguments, error: Option<&anyhow::Error>) -
 
 fn summary(runner: &Runner, seed: u64) -> String {
     let (trace, model) = (&runner.cluster.trace, &runner.cluster.model);
+    let rules = runner
+        .rules_took
+        .iter()
+        .max()
+        .map(|took| format!("rules in force within {} ms, ", took.as_millis()))
+        .unwrap_or_default();
     let settled_after = runner.settled_after.iter().max().copied().unwrap_or_default();
     format!(
         "seed {seed}: {:.1} virtual s, {} hosts, {} attaches ({} failed, slowest {:.1} s), settled within {:.1} s, \
-         {} events, trace {:016x}",
+         {rules}{} events, trace {:016x}",
         trace.elapsed().as_secs_f64(),
         runner.cluster.hosts.len(),
         model.attached,

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use gossip::testing::Tampering;
+use node::host::policy::RuleMode;
 
 /// One step of a scenario. Hosts, networks and apps are given by number.
 #[derive(Debug, Clone, PartialEq)]
@@ -71,6 +72,14 @@ pub enum Operation {
     /// Gives all members of a host new keys.
     RotateKeys(usize),
 
+    /// Turns a network's stable addresses on or off, on a host.
+    SetBalance(usize, usize, bool),
+    /// Sets the mode of a network's rules, on a host.
+    SetRuleMode(usize, usize, RuleMode),
+    /// Allows one workload to connect to a port of another, or withdraws that rule if the host has it. A rule for a web
+    /// workload covers its whole app.
+    ToggleRule(usize, Workload, Workload, u16),
+
     /// Drops all messages from the first host to the second.
     Cut(usize, usize),
     /// Drops all messages between these groups of hosts. A host in no group reaches all others.
@@ -96,6 +105,8 @@ pub enum Operation {
     /// Controls the Byzantine host, or checks the effect of its attacks.
     Byzantine(ByzantineStep),
 
+    /// Waits until the filters of all members have the newest rules that any agent has, and records how long that took.
+    AwaitRules,
     /// Checks the number of members of a network.
     ExpectMembers(usize, usize),
     /// Checks how many attaches have failed since the start.
@@ -230,6 +241,7 @@ impl Operation {
             Operation::Wait(_)
                 | Operation::Settle
                 | Operation::CoolDown
+                | Operation::AwaitRules
                 | Operation::ExpectMembers(..)
                 | Operation::ExpectFailedAttaches(_)
                 | Operation::ExpectNoMoves

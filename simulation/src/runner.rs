@@ -4,10 +4,12 @@ mod byzantine_steps;
 mod kernel_faults;
 mod operations;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use gossip::id::{AppId, NetworkId};
+use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{COOL_DOWN, Cluster};
@@ -40,6 +42,8 @@ pub struct Runner {
     suspended: Vec<usize>,
     /// The time since the last fault, recorded each time the region settles.
     pub settled_after: Vec<Duration>,
+    /// How long each awaited change of the rules took.
+    pub rules_took: Vec<Duration>,
     /// Reports the progress.
     pub progress: Progress,
     /// Expected virtual duration of the run.
@@ -62,6 +66,7 @@ impl Runner {
             repaired_by: None,
             suspended: Vec::new(),
             settled_after: Vec::new(),
+            rules_took: Vec::new(),
             progress: Progress::begin("scenario"),
             planned: Duration::ZERO,
             run_log: None,
@@ -86,6 +91,7 @@ impl Runner {
             Operation::Wait(time) => return self.wait(*time).await,
             Operation::Settle => return self.settle().await,
             Operation::CoolDown => return self.cool_down().await,
+            Operation::AwaitRules => return self.await_rules().await,
             _ => self.cluster.trace.add(format_args!("operation {operation:?}")),
         }
         self.perform(operation).await?;
@@ -119,7 +125,8 @@ impl Runner {
         invariants::check_all(&mut self.cluster)
     }
 
-    /// Waits until the region is quiet, then checks that it stays quiet and that no host's kernel state changes.
+    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes, except to end a
+    /// wait.
     async fn settle(&mut self) -> anyhow::Result<()> {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);
@@ -138,11 +145,13 @@ impl Runner {
             self.check()?;
         }
         self.settled_after.push(self.disturbed_at.elapsed());
-        let kernel_changes = self.kernel_changes();
+        let before = self.changes_and_waits();
         sleep(QUIET_TIME).await;
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
-        if self.kernel_changes() != kernel_changes && self.repaired_by.is_none() {
+        let mut hosts = before.into_iter().zip(self.changes_and_waits());
+        let has_changed = hosts.any(|(before, after)| after.0 != before.0 && after.1 >= before.1);
+        if has_changed && self.repaired_by.is_none() {
             let error = anyhow::anyhow!("a kernel was changed in a quiet region");
             return Err(error.context(Invariant::KernelFollowsView));
         }
@@ -161,15 +170,17 @@ impl Runner {
 
     fn check_quiet(&mut self) -> anyhow::Result<()> {
         self.cluster.collect_results();
-        let pending = self.cluster.model.pending_calls();
+        let pending = self.cluster.model.pending_calls() + Arc::strong_count(&self.cluster.pending_edits) - 1;
         if pending > 0 {
             return Err(anyhow::anyhow!("calls still pending: {pending}").context(Invariant::CallsEnd));
         }
         invariants::check_quiet(&mut self.cluster)
     }
 
-    fn kernel_changes(&self) -> Vec<usize> {
-        self.cluster.hosts.iter().map(|host| host.kernel.applied()).collect()
+    /// For each kernel, the changes so far and the waits that have yet to time out.
+    fn changes_and_waits(&self) -> Vec<(usize, usize)> {
+        let kernels = self.cluster.hosts.iter().map(|host| &host.kernel);
+        kernels.map(|kernel| (kernel.applied(), invariants::waits(&kernel.state()))).collect()
     }
 
     /// How long the region may take to settle after the last fault: hosts find each other and are detected as alive,
@@ -188,10 +199,33 @@ impl Runner {
         delays.max().unwrap_or_default() + Duration::from_secs(2)
     }
 
+    async fn await_rules(&mut self) -> anyhow::Result<()> {
+        let (start, step) = (Instant::now(), Duration::from_millis(5));
+        sleep(step).await;
+        while !invariants::have_newest_rules(&self.cluster) {
+            anyhow::ensure!(start.elapsed() < self.settle_time(), Invariant::TablesFollowView);
+            sleep(step).await;
+        }
+        self.rules_took.push(start.elapsed());
+        Ok(())
+    }
+
+    fn host_with_waits(&self) -> Option<String> {
+        let mut running = self.cluster.hosts.iter().filter(|host| host.is_running());
+        running.find(|host| invariants::waits(&host.kernel.state()) > 0).map(|host| host.label().to_string())
+    }
+
     async fn cool_down(&mut self) -> anyhow::Result<()> {
         self.wait(COOL_DOWN + Duration::from_secs(5)).await?;
         self.disturbed_at = Instant::now();
         self.settle().await?;
+        if self.host_with_waits().is_some() {
+            self.wait(PATIENCE).await?;
+        }
+        if let Some(host) = self.host_with_waits() {
+            let error = anyhow::anyhow!("connections still wait on {host}");
+            return Err(error.context(Invariant::TablesFollowView));
+        }
         invariants::check_cooled_down(&self.cluster)
     }
 }

@@ -55,6 +55,8 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "outdated-claims", 5, scripts::outdated_claims, "a host returns and still claims resources that other hosts now hold";
     "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere; the host returns and is later removed";
     "revoked-host", 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
+    "rules", 6, scripts::rules, "both sides of a partition edit rules, agents restart, and other apps reuse addresses";
+    "rule-changes", 100, scripts::rule_changes, "measures how long changes of the rules take to reach all filters";
     "suspended-vm", 5, scripts::suspended_vm, "a virtual machine is suspended for five minutes";
     "cloned-host", 5, scripts::cloned_host, "two machines have the same name and disk";
     "crash-loop", 8, scripts::crash_loop, "four hosts restart every second";

@@ -34,6 +34,7 @@ scenarios! {
     key_rotation: "key-rotation" "5";
     long_partition: "long-partition" "6";
     outdated_claims: "outdated-claims" "5";
+    rules: "rules" "6";
     suspended_vm: "suspended-vm" "5";
     cloned_host: "cloned-host" "5";
     crash_loop: "crash-loop" "8";

@@ -23,6 +23,7 @@ pub mod http;
 pub mod ids;
 pub mod internet;
 pub mod lab;
+pub mod load;
 pub mod machine;
 pub mod map;
 pub mod netns;

@@ -75,15 +75,25 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
         (&["gossip"], &["gossip/src/transport/quic", "gossip/src/replication/replica/codec.rs"], "UdpSocket"),
         (&["gossip", "node"], &["gossip/src/replication/replica"], "chitchat::"),
-        (&["node"], &["node/src/api.rs"], "TcpListener"),
+        (&["node"], &["node/src/api.rs", "node/src/cli/forward/listener.rs"], "TcpListener"),
         (
             &["node"],
-            &["node/src/api.rs", "node/src/client/http.rs", "node/src/runtimes/docker.rs"],
+            &[
+                "node/src/api.rs",
+                "node/src/client/http.rs",
+                "node/src/runtimes/docker.rs",
+                "node/src/cli/forward/listener.rs",
+            ],
             "UnixStream",
         ),
         (
             &["node"],
-            &["node/src/api.rs", "node/src/daemon/service.rs", "node/src/runtimes/docker.rs"],
+            &[
+                "node/src/api.rs",
+                "node/src/daemon/service.rs",
+                "node/src/runtimes/docker.rs",
+                "node/src/cli/forward/listener.rs",
+            ],
             "UnixListener",
         ),
         (&["gossip", "resolver", "netplumb"], &[], "UnixStream"),

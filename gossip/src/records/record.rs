@@ -129,6 +129,9 @@ pub struct HostRecord {
     /// The networks most recently removed through this host. Agents remove them from Docker and Podman.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed_networks: Vec<NetworkId>,
+    /// A 48-bit hash of the rules that the host has; `None` if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rules: Option<u64>,
     /// The Compose services that have a container on this host, but no ready member.
     #[serde(default, skip_serializing_if = "Services::is_empty")]
     pub stopped_services: Services,
@@ -207,6 +210,7 @@ impl HostRecord {
             links: None,
             removed_hosts: BTreeMap::new(),
             removed_networks: Vec::new(),
+            rules: None,
             stopped_services: Services::default(),
             unknown: BTreeMap::new(),
         }

@@ -117,6 +117,11 @@ impl Host {
         let guess = if seal.is_some() { has_room.then_some("0.2.0") } else { Some(FIRST_RELEASE) };
         host.version.as_deref().or(guess)
     }
+
+    /// Whether its agent knows neither stable addresses nor rules.
+    pub fn predates_rules(&self) -> bool {
+        self.records.host.rules.is_none() && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0"))
+    }
 }
 
 impl PartialEq for Host {

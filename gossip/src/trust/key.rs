@@ -26,6 +26,8 @@ pub enum Purpose {
     Certificate,
     /// A certificate request, countersigned with an invitation's key.
     Join,
+    /// The rules of a network.
+    Rules,
 }
 
 impl Purpose {
@@ -36,6 +38,7 @@ impl Purpose {
             Purpose::Revocation => b"warren revocation\0",
             Purpose::Certificate => b"warren certificate\0",
             Purpose::Join => b"warren join\0",
+            Purpose::Rules => b"warren rules\0",
         };
         [purpose, message].concat()
     }

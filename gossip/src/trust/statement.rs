@@ -120,17 +120,21 @@ impl Signed {
         self.signer
     }
 
-    pub(super) fn signature(&self) -> Signature {
+    /// The signature, which identifies the statement.
+    pub fn signature(&self) -> Signature {
         self.signature
     }
 
     /// The signed text.
-    pub(super) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         &self.text
     }
 
     /// Parses the statement without verifying its signature.
-    pub(super) fn read<S: Statement>(&self) -> Result<S, InvalidStatement> {
+    ///
+    /// # Errors
+    /// The text is too long, or is not such a statement.
+    pub fn read<S: Statement>(&self) -> Result<S, InvalidStatement> {
         if self.text.len() > S::BYTES_MAX {
             return Err(InvalidStatement::Format(format!("it is longer than {} bytes", S::BYTES_MAX)));
         }
@@ -138,7 +142,10 @@ impl Signed {
     }
 
     /// Returns the statement if its signature is valid.
-    pub(crate) fn verify<S: Statement>(&self) -> Result<S, InvalidStatement> {
+    ///
+    /// # Errors
+    /// The signature does not match, or the text cannot be read.
+    pub fn verify<S: Statement>(&self) -> Result<S, InvalidStatement> {
         match self.signer.verifies(S::PURPOSE, self.text.as_bytes(), &self.signature) {
             true => self.read(),
             false => Err(InvalidStatement::Signature),

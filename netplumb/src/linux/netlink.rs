@@ -35,6 +35,7 @@ use self::watch::NamespaceWatch;
 use self::wireguard::Wireguard;
 use super::netns::{self, Namespaces};
 use super::nft;
+use super::nft::tables::MemberTables;
 use super::tap::TapDevice;
 use crate::engine::EngineClient;
 use crate::error::Error;
@@ -45,6 +46,7 @@ use crate::kernel::{
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
 use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PublicKey};
+use crate::model::tables::DeniedPackets;
 
 /// Which WireGuard implementation to use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +75,7 @@ struct Host {
     wireguard: Wireguard,
     /// The last decoded guard of each member, with the fingerprint that its table had.
     guards: Mutex<BTreeMap<String, ([u8; 32], GuardRules)>>,
+    tables: MemberTables,
     cookie: u64,
     /// Whether firewall rules can be installed. Cached, because checking requires an nf_tables transaction.
     nf_tables: bool,
@@ -107,6 +110,7 @@ impl NetlinkKernel {
             watch: NamespaceWatch::open(),
             wireguard,
             guards: Mutex::default(),
+            tables: MemberTables::new().map_err(failed)?,
             cookie: netns::cookie().map_err(failed)?,
             nf_tables: nft::is_supported(),
         })))
@@ -256,6 +260,14 @@ impl Kernel for NetlinkKernel {
     async fn traffic(&self, owned: &OwnedObjects) -> Vec<Traffic> {
         let owned = owned.clone();
         self.blocking(move |host| Ok(host.traffic(&owned))).await.unwrap_or_default()
+    }
+
+    async fn take_denied(&self, member: &str, netns: &NetnsRef) -> Vec<DeniedPackets> {
+        let (member, netns) = (member.to_owned(), netns.clone());
+        // The container may have ended, or may have no filter yet.
+        let taken =
+            self.blocking(move |host| netns.enter(|| host.tables.take_denied(&member).unwrap_or_default()));
+        taken.await.unwrap_or_default()
     }
 
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {

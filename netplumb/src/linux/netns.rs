@@ -219,6 +219,12 @@ pub(crate) fn allows_ipv6() -> bool {
     read_sysctl("ipv6/conf/all/disable_ipv6").is_ok_and(|disabled| disabled == "0")
 }
 
+/// The number of conntrack entries in the calling thread's namespace, and their limit.
+pub fn tracked_connections() -> Option<(u64, u64)> {
+    let read = |name: &str| read_sysctl(&format!("netfilter/nf_conntrack_{name}")).ok()?.parse().ok();
+    read("count").zip(read("max").filter(|limit| *limit > 0))
+}
+
 fn sysctl(name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(name)
 }

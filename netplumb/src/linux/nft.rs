@@ -11,6 +11,7 @@ pub mod flows;
 pub mod redirect;
 mod rule;
 mod socket;
+pub(crate) mod tables;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,8 +32,11 @@ use crate::model::state::GuardRules;
 const TABLE: &str = "warren";
 const READ: &str = "read firewall rules";
 const MEMBER: &str = "member-";
-/// The name prefix of the [`flows`] tables.
+/// The name prefixes of a member's own tables: see [`flows`] and [`tables`].
 const FLOWS: &str = "warren-flows-";
+const BALANCER: &str = "warren-balance-";
+const FILTER: &str = "warren-rules-";
+const MEMBER_TABLES: [&str; 3] = [FLOWS, BALANCER, FILTER];
 const DNS: &str = "dns";
 const DNS_NAT: &str = "dns-nat";
 const MEMBER_HOOK: InetHookNumber = InetHookNumber::PreRouting;
@@ -78,12 +82,11 @@ pub fn remove(member: &str) -> Result<(), NftError> {
     let chain = chain_of(member)?;
     let removed = open().and_then(|mut socket| {
         let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-        let (mut requests, flows) = (removal(&chain, &table), format!("{FLOWS}{member}"));
-        if requests.is_empty() && !table.flow_tables.contains(&flows) {
-            return Ok(());
-        }
-
-        requests.extend(discard_table(&flows));
+        let (mut requests, own) =
+            (removal(&chain, &table), MEMBER_TABLES.map(|prefix| format!("{prefix}{member}")));
+        requests.extend(
+            own.iter().filter(|name| table.member_tables.contains(name)).flat_map(|name| discard_table(name)),
+        );
         socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove firewall rules", error))
     });
     match removed {
@@ -98,10 +101,7 @@ pub fn remove_table() -> Result<(), NftError> {
     match open().and_then(|mut socket| {
         let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
         let mut requests = if table.exists { delete_tables() } else { Vec::new() };
-        requests.extend(table.flow_tables.iter().flat_map(|flows| discard_table(flows)));
-        if requests.is_empty() {
-            return Ok(());
-        }
+        requests.extend(table.member_tables.iter().flat_map(|name| discard_table(name)));
         socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove the nft table", error))
     }) {
         Err(NftError::Unsupported(_)) => Ok(()),
@@ -162,8 +162,8 @@ struct Table {
     exists: bool,
     dormant: bool,
     chains: BTreeMap<String, Chain>,
-    /// The names of the [`flows`] tables in the same namespace.
-    flow_tables: Vec<String>,
+    /// The names of the members' own tables in the same namespace.
+    member_tables: Vec<String>,
 }
 
 #[derive(Default)]
@@ -200,8 +200,10 @@ impl Table {
 
     fn add_table(&mut self, found: NfTablesMessage) {
         let NfTablesMessage::NewTable(TableMessage { attributes }) = found else { return };
-        self.flow_tables.extend(attributes.iter().filter_map(|attribute| match attribute {
-            TableAttribute::Name(name) if name.starts_with(FLOWS) => Some(name.clone()),
+        self.member_tables.extend(attributes.iter().filter_map(|attribute| match attribute {
+            TableAttribute::Name(name) if MEMBER_TABLES.iter().any(|prefix| name.starts_with(prefix)) => {
+                Some(name.clone())
+            }
             _ => None,
         }));
         if attributes.contains(&TableAttribute::Name(TABLE.to_owned())) {

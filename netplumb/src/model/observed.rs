@@ -15,6 +15,7 @@ pub use peers::PeerTable;
 
 use super::op::{BindingChange, ContainerChange, FabricChange, Op};
 use super::state::{AllowedIps, GuardRules, Mac, Peer, PublicKey, SmallSet, Vtep};
+use super::tables::{Balancer, Filter, Installed, STABLE_RANGE};
 
 /// The observed state of owned objects.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -161,6 +162,10 @@ pub struct ObservedContainer {
     pub guard: Option<GuardRules>,
     /// The table of its flow counters exists.
     pub counts_flows: bool,
+    /// The table of stable addresses.
+    pub balancer: Option<Installed<Balancer>>,
+    /// The table of rules between apps.
+    pub filter: Option<Installed<Filter>>,
     /// The WireGuard interface.
     pub interface: Option<ObservedInterface>,
     /// Our routes through the interface, with their source addresses.
@@ -401,7 +406,17 @@ impl ObservedContainer {
             }
             ContainerChange::Guard(rules) => self.guard = Some(rules.clone()),
             ContainerChange::FlowCounters => self.counts_flows = true,
-            ContainerChange::RemoveGuard => (self.guard, self.counts_flows) = (None, false),
+            ContainerChange::RemoveGuard => {
+                (self.guard, self.counts_flows, self.balancer, self.filter) = (None, false, None, None);
+            }
+            ContainerChange::Balancer { balancer, source, .. } => {
+                self.balancer = Some(Installed::Known(balancer.clone()));
+                self.routes.extend(source.map(|source| (IpNet::V4(STABLE_RANGE), IpAddr::V4(source))));
+                self.unreachable.extend(source.map(|_| IpNet::V4(STABLE_RANGE)));
+            }
+            ContainerChange::RemoveBalancer => self.balancer = None,
+            ContainerChange::Filter(filter) => self.filter = Some(Installed::Known(filter.clone())),
+            ContainerChange::RemoveFilter => self.filter = None,
             ContainerChange::Interface { port, config } => {
                 self.interface = Some(ObservedInterface {
                     mtu: config.mtu,
@@ -442,7 +457,9 @@ impl ObservedContainer {
                 device.peers.remove_all(&peers.keys().copied().collect());
                 device.peers.extend(peers.values().map(|(key, peer)| (*key, peer.into())));
             }
-            ContainerChange::RemovePeers(peers) => device.peers.remove_all(peers),
+            ContainerChange::RemovePeers(peers) | ContainerChange::EvictPeers(peers) => {
+                device.peers.remove_all(peers)
+            }
             _ => {}
         }
     }

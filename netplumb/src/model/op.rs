@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 
 use super::state::{GuardRules, InterfaceConfig, InterfaceRef, Mac, Peer, PrivateKey, PublicKey, Vtep};
+use super::tables::{Balancer, Filter};
 
 /// An idempotent operation on one kernel object. Creates, changes or removes the object, whatever its current
 /// state.
@@ -138,8 +140,25 @@ pub enum ContainerChange {
     Guard(GuardRules),
     /// Starts counting the member's connections. The counters are removed with the guard.
     FlowCounters,
-    /// Removes the member's firewall rules.
+    /// Removes the member's firewall rules, with all its tables.
     RemoveGuard,
+    /// Sets the destinations of stable addresses, and ends UDP flows to former ones.
+    Balancer {
+        /// The new content.
+        balancer: Arc<Balancer>,
+        /// Also routes the stable addresses through the interface, from this address.
+        source: Option<Ipv4Addr>,
+        /// The container has no balancer yet, so nothing can lead to a wrong member if this fails.
+        is_first: bool,
+    },
+    /// Removes the balancer. The route stays, so that packets to a cached address do not leave the container.
+    RemoveBalancer,
+    /// Sets the filter.
+    Filter(Arc<Filter>),
+    /// Removes the filter.
+    RemoveFilter,
+    /// Always fails: the filter is newer than the agent's rules, so the member must get no new peers.
+    AwaitRules,
     /// Creates the WireGuard interface with its key and port. The new interface is down and has no addresses or peers.
     Interface {
         /// UDP port in the binding namespace.
@@ -176,6 +195,8 @@ pub enum ContainerChange {
     ReplacePeers(BTreeMap<PublicKey, (PublicKey, Peer)>),
     /// Removes peers.
     RemovePeers(BTreeSet<PublicKey>),
+    /// Removes peers whose addresses pass to other members, before a table gives those addresses a new meaning.
+    EvictPeers(BTreeSet<PublicKey>),
 }
 
 impl Op {
@@ -205,9 +226,15 @@ impl Op {
         )
     }
 
+    /// Whether it gives a container stable addresses. A failure changes nothing.
+    pub fn is_first_balancer(&self) -> bool {
+        matches!(self, Op::Container { change: ContainerChange::Balancer { is_first: true, .. }, .. })
+    }
+
     /// Whether the member works even if this op fails.
     pub fn is_optional(&self) -> bool {
         self.is_ipv6_only()
+            || self.is_first_balancer()
             || matches!(
                 self,
                 Op::Container {
@@ -283,9 +310,14 @@ impl ContainerChange {
     pub(crate) fn is_essential(&self) -> bool {
         match self {
             ContainerChange::Address(address) => matches!(address, IpNet::V4(_)),
+            ContainerChange::Balancer { is_first, .. } => !is_first,
             ContainerChange::Loopback
             | ContainerChange::UnreachableRoutes(_)
             | ContainerChange::Guard(_)
+            | ContainerChange::RemoveBalancer
+            | ContainerChange::Filter(_)
+            | ContainerChange::AwaitRules
+            | ContainerChange::EvictPeers(_)
             | ContainerChange::Interface { .. }
             | ContainerChange::RemoveInterface
             | ContainerChange::InterfaceUp => true,
@@ -309,6 +341,7 @@ impl ContainerChange {
                 | ContainerChange::Peers(_)
                 | ContainerChange::ReplacePeers(_)
                 | ContainerChange::RemovePeers(_)
+                | ContainerChange::EvictPeers(_)
         )
     }
 
@@ -320,6 +353,12 @@ impl ContainerChange {
             ContainerChange::Guard(_) => "guard",
             ContainerChange::FlowCounters => "flow-counters",
             ContainerChange::RemoveGuard => "remove-guard",
+            ContainerChange::Balancer { .. } => "balancer",
+            ContainerChange::RemoveBalancer => "remove-balancer",
+            ContainerChange::Filter(_) => "filter",
+            ContainerChange::RemoveFilter => "remove-filter",
+            ContainerChange::AwaitRules => "await-rules",
+            ContainerChange::EvictPeers(_) => "evict-peers",
             ContainerChange::Interface { .. } => "interface",
             ContainerChange::RemoveInterface => "remove-interface",
             ContainerChange::InterfaceKey(_) => "interface-key",

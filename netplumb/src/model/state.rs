@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use small_set::{AllowedIps, SmallSet};
 
+use super::tables::Tables;
+
 /// Bytes that VXLAN adds over an IPv4 underlay: inner Ethernet 14, VXLAN 8, UDP 8, IPv4 20 (RFC 7348 §5).
 const VXLAN_OVERHEAD_V4: u32 = 50;
 /// As [`VXLAN_OVERHEAD_V4`], with an IPv6 header of 40 bytes.
@@ -73,6 +75,8 @@ pub struct Network {
     pub members: BTreeMap<String, Member>,
     /// All members of the network on all hosts, by public key. Stored once for all local members.
     pub peers: BTreeMap<PublicKey, Peer>,
+    /// Stable addresses, and rules between apps.
+    pub tables: Tables,
 }
 
 impl Network {
@@ -171,7 +175,7 @@ pub struct Peer {
     pub initiate_handshake: bool,
 }
 
-/// All nftables rules of one member, except for the leased [redirect](crate::nft::redirect) of Docker's resolver.
+/// The nftables rules of one member that do not depend on its peers. The others are its network's [`Tables`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberRules {
     /// Its IPv6 part applies only if the container has IPv6.

@@ -14,9 +14,10 @@ use crate::model::state::{
     Desired, Fabric, InterfaceConfig, InterfaceRef, Mac, Member, Network, OwnedMember, OwnedObjects, Peer,
     Vtep,
 };
+use crate::model::tables::{STABLE_RANGE, Tables};
 use crate::plan::container::DesiredContainer;
 use crate::plan::peers::{self, PeerChanges};
-use crate::plan::{Plan, Prune, tap};
+use crate::plan::{Plan, Prune, tables, tap};
 
 /// Maximum number of entries or peers in one op. Keeps each op short.
 const CHUNK: usize = 256;
@@ -276,7 +277,12 @@ impl MemberDiff<'_, '_> {
         }
         let target = DesiredContainer::of(member, false);
         let kept = self.interface(current.interface.as_ref(), binding.is_some(), member, &target);
-        self.peers(kept, binding, member, network);
+        // The runtime starts the container before the agent can install a filter in it.
+        if !network.tables.filters.get(self.id).is_some_and(|filter| filter.enforces) {
+            self.peers(kept, binding, member, network);
+        } else if let Some(ObservedInterface { peers, .. }) = kept.filter(|kept| !kept.peers.is_empty()) {
+            self.remove_from_container(ContainerChange::EvictPeers(peers.keys().copied().collect()));
+        }
     }
 
     fn container(
@@ -301,12 +307,21 @@ impl MemberDiff<'_, '_> {
         }
         let kept = self.interface(current.interface.as_ref(), binding.is_some(), member, &target);
         let no_routes = BTreeMap::new();
-        self.routes(kept, if kept.is_some() { &current.routes } else { &no_routes }, &target);
-        self.peers(kept, binding, member, network);
+        let routes = if kept.is_some() { &current.routes } else { &no_routes };
+        self.routes(kept, routes, &target);
+        let has_new_peers = self.peers(kept, binding, member, network);
+        if member.rules.is_some() {
+            let may_keep = self.diff.prune == Prune::LocalOnly && !has_new_peers;
+            let filter = tables::filter(current, self.id, &network.tables, may_keep);
+            let balancer = tables::balancer(current, routes, member, &network.tables);
+            filter.into_iter().chain(balancer).for_each(|change| self.add_to_container(change));
+        }
         if member.rules.as_ref().is_some_and(|rules| rules.counts_flows) && !current.counts_flows {
             self.add_to_container(ContainerChange::FlowCounters);
         }
-        let stale: BTreeSet<IpNet> = current.unreachable.difference(&target.prefixes).copied().collect();
+        let mut stale: BTreeSet<IpNet> = current.unreachable.difference(&target.prefixes).copied().collect();
+        // Clients may still hold stable addresses after the balancer has gone.
+        stale.remove(&STABLE_RANGE.into());
         if !stale.is_empty() {
             self.add_to_container(ContainerChange::RemoveUnreachableRoutes(stale));
         }
@@ -370,7 +385,8 @@ impl MemberDiff<'_, '_> {
         {
             self.add_to_container(ContainerChange::Route { destination: *destination, source: *source });
         }
-        for destination in existing.keys().filter(|to| !target.routes.contains_key(to)) {
+        let is_stale = |to: &&IpNet| !target.routes.contains_key(to) && **to != STABLE_RANGE.into();
+        for destination in existing.keys().filter(is_stale) {
             self.add_to_container(ContainerChange::RemoveRoute(*destination));
         }
         // Remove addresses last, because removing an address also removes the routes that use it as their source.
@@ -379,16 +395,24 @@ impl MemberDiff<'_, '_> {
         }
     }
 
+    /// Returns whether any peer is new or has a new address.
     fn peers(
         &mut self,
         current: Option<&ObservedInterface>,
         binding: Option<&ObservedBinding>,
         member: &Member,
         network: &Network,
-    ) {
+    ) -> bool {
         let none = PeerTable::default();
         let existing = current.map_or(&none, |current| &current.peers);
         let PeerChanges { changed, replaced, stale } = peers::compare(existing, binding, member, network);
+        let has_new = !changed.is_empty();
+        if has_new && network.tables != Tables::default() {
+            let evicted = Some(tables::evicted(existing, &changed)).filter(|keys| !keys.is_empty());
+            evicted
+                .into_iter()
+                .for_each(|keys| self.remove_from_container(ContainerChange::EvictPeers(keys)));
+        }
         if self.diff.prune == Prune::All {
             for chunk in chunks(stale) {
                 self.remove_from_container(ContainerChange::RemovePeers(chunk));
@@ -406,6 +430,7 @@ impl MemberDiff<'_, '_> {
         for chunk in chunks::<_, BTreeMap<_, _>>(updates) {
             self.add_to_container(ContainerChange::Peers(chunk));
         }
+        has_new
     }
 
     fn remove_container_objects(&mut self, current: &ObservedContainer) {
@@ -415,7 +440,7 @@ impl MemberDiff<'_, '_> {
         if !current.unreachable.is_empty() {
             self.remove_from_container(ContainerChange::RemoveUnreachableRoutes(current.unreachable.clone()));
         }
-        if current.guard.is_some() {
+        if current.guard.is_some() || current.balancer.is_some() || current.filter.is_some() {
             self.remove_from_container(ContainerChange::RemoveGuard);
         }
     }

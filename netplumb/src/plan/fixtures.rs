@@ -96,7 +96,7 @@ pub(crate) fn network(index: u8, vni: u32, choice: &Choice) -> Network {
     let peers = identities.iter();
     let peers =
         peers.map(|(slot, chosen)| (key(index, *slot, *chosen).public(), peer(index, *slot, *chosen)));
-    Network { fabric, members: members.collect(), peers: peers.collect() }
+    Network { fabric, members: members.collect(), peers: peers.collect(), tables: Default::default() }
 }
 
 pub(crate) fn key(network: u8, slot: u8, chosen: (u8, u8, bool)) -> PrivateKey {

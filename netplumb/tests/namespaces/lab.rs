@@ -242,7 +242,7 @@ pub fn network(local: Ipv4Addr, identities: &[Identity], containers: &BTreeMap<S
         (identity.id.clone(), member)
     });
     let peers = identities.iter().map(|identity| (identity.public(), identity.peer())).collect();
-    Network { members: members.collect(), peers, fabric }
+    Network { members: members.collect(), peers, fabric, tables: Default::default() }
 }
 
 /// The desired state with a single network.

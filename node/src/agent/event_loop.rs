@@ -15,7 +15,7 @@ use super::handle::{GossipSlot, Handle, Job, Revisions};
 use super::persist::{JournalWriter, persist, save_events};
 use super::reconcile::reconcile;
 use super::snapshot::AgentState;
-use crate::dns::DnsService;
+use crate::dns::{DnsService, ReachableNames};
 use crate::host::model::{Item, ItemId, Journal};
 use crate::host::{Event, HostState, KernelStatus, Target};
 use crate::store::Store;
@@ -163,7 +163,13 @@ impl EventLoop {
         if self.targets.borrow().revision != local.desired.target.revision {
             self.targets.send_replace(local.desired.target.clone());
         }
-        self.dns.update(&local.view, &local.resources.ledger, &local.journal, &changed);
+        self.dns.update(
+            &local.view,
+            &local.resources.ledger,
+            &local.journal,
+            &changed,
+            ReachableNames::of(local),
+        );
         if !Arc::ptr_eq(&self.events.borrow(), &local.events.log()) {
             self.events.send_replace(local.events.log());
         }

@@ -139,7 +139,10 @@ fn report_repairs(
 }
 
 fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
-    let mut status = KernelStatus { revision: target.revision, ..KernelStatus::default() };
+    let (stable, unbalanced) =
+        (target.stable.clone(), report.unbalanced().filter_map(|id| id.parse().ok()).collect());
+    let mut status =
+        KernelStatus { revision: target.revision, stable, unbalanced, ..KernelStatus::default() };
     for (network, members) in &target.owned.networks {
         for id in members.keys() {
             if let (Some(error), Ok(member)) = (report.member_error(network, id), id.parse()) {

@@ -9,8 +9,10 @@ use gossip::record::Key;
 use netplumb::state::Desired;
 use resolver::Zone;
 
+use crate::dns::ReachableNames;
 use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
+use crate::host::policy::FetchProgress;
 use crate::host::projection::LocalHost;
 use crate::host::{Event, HostFacts, HostState};
 
@@ -46,7 +48,13 @@ pub struct AgentState {
     /// This host as the projection sees it.
     pub here: LocalHost,
     /// The desired state of the kernel.
-    pub(crate) desired: Arc<Desired>,
+    pub desired: Arc<Desired>,
+    /// The stable addresses in DNS.
+    pub(crate) stable: ReachableNames,
+    /// The names that have no stable address, because another name has the same.
+    pub(crate) stable_collisions: Vec<(NetworkId, String)>,
+    /// Which rules this host may lack.
+    pub(crate) rules: FetchProgress,
 }
 
 impl AgentState {
@@ -68,6 +76,9 @@ impl AgentState {
             host: local.facts.clone(),
             here: local.here.clone(),
             desired: local.desired.target.desired.clone(),
+            stable: ReachableNames::of(local),
+            stable_collisions: local.desired.balancing.collisions().collect(),
+            rules: local.rules.clone(),
         }
     }
 

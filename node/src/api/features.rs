@@ -9,6 +9,7 @@ use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
 use crate::region::Presence;
+use crate::rules::Rules;
 use crate::traffic::Observer;
 
 /// What the API and the runtimes can ask of an agent.
@@ -27,6 +28,8 @@ pub struct Features<K, S> {
     pub networks: NetworkAdmin,
     /// Drains this host, and removes hosts from the region.
     pub region: Presence,
+    /// Changes the rules between apps.
+    pub rules: Rules,
     /// Invites hosts.
     pub issuer: Issuer,
     /// Probes the paths to other hosts.

@@ -222,6 +222,7 @@ pub(super) async fn explain(
         ends.into_iter().find(|end| end.network == query.network && end.member == member)
     });
     let (from, to) = from.zip(to).ok_or_else(missing)?;
-    let check = async move { diagnose::explain_path(&api, from, to).await };
+    let ports = edge.denied_ports.first().and_then(|ports| ports.parse().ok());
+    let check = async move { diagnose::explain_path(&api, from, to, None, ports).await };
     Ok(Html(explanation::render(edge, &limits.explain(check).await?)))
 }

@@ -6,7 +6,7 @@ use axum::extract::rejection::JsonRejection;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use super::BODY_BYTES_MAX;
+use super::{BODY_BYTES_MAX, RULES_BYTES_MAX};
 use crate::error::{Error, ErrorKind, Problem};
 
 /// The media type of a problem.
@@ -54,9 +54,11 @@ impl From<JsonRejection> for Rejection {
     fn from(rejection: JsonRejection) -> Rejection {
         let error = Error::invalid(rejection.body_text());
         match rejection.status() {
-            status @ StatusCode::PAYLOAD_TOO_LARGE => {
-                Rejection { status, error: error.hint(format!("the limit is {BODY_BYTES_MAX} bytes")) }
-            }
+            status @ StatusCode::PAYLOAD_TOO_LARGE => Rejection {
+                status,
+                error: error
+                    .hint(format!("the limit is {BODY_BYTES_MAX} bytes, or {RULES_BYTES_MAX} for rules")),
+            },
             status @ StatusCode::UNSUPPORTED_MEDIA_TYPE => Rejection { status, error },
             _ => error.into(),
         }

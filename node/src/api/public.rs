@@ -61,6 +61,7 @@ pub(super) async fn metrics(
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(state.journal.durable())).await;
     let mut samples = super::metrics::sample(&api.metrics, &state, &traffic);
     api.agent.paths.sample(&mut samples, &state);
+    api.agent.rules.sample(&mut samples);
     api.agent.traffic.sample(&mut samples, &state, &api.agent.kernel).await;
     let text = api.metrics.encode(samples).map_err(|error| Error::failed(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text))

@@ -4,13 +4,14 @@ use aide::axum::ApiRouter;
 use aide::axum::routing::{delete_with, get_with, post_with};
 use aide::transform::TransformOperation;
 use axum::Json;
+use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
 use super::v1::{
-    diagnose, drain, hosts, invitations, map, members, names, networks, region, reset, rotate_keys, status,
-    traffic,
+    diagnose, drain, hosts, invitations, map, members, names, networks, region, reset, rotate_keys, rules,
+    status, traffic,
 };
 use super::{ApiState, openapi, page};
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
@@ -31,6 +32,7 @@ async fn description() -> Json<Description> {
 pub(super) fn private() -> ApiRouter<ApiState> {
     member_routes()
         .merge(network_routes())
+        .merge(rule_routes())
         .merge(region_routes())
         .merge(trust_routes())
         .merge(traffic_routes())
@@ -43,7 +45,12 @@ pub(super) fn private() -> ApiRouter<ApiState> {
 }
 
 fn member_routes() -> ApiRouter<ApiState> {
-    ApiRouter::new().api_route(
+    let drain = post_with(drain::drain_container, |documented| {
+        let about = "Stops new connections to a container, or undoes that. The response arrives when the \
+                     hosts of its networks have confirmed, or after 5 s.";
+        optional_body(operation("drainContainer", about, &[NotFound, Unavailable, Failed])(documented))
+    });
+    ApiRouter::new().api_route("/v1/drain/{id}", drain).api_route(
         "/v1/networks/{network}/members/{id}",
         get_with(
             members::inspect,
@@ -106,6 +113,24 @@ fn network_routes() -> ApiRouter<ApiState> {
                 ),
             ),
         )
+}
+
+fn rule_routes() -> ApiRouter<ApiState> {
+    let change = "Changes a network's rules or their mode. Only an issuer can. The response arrives when the \
+                  network's hosts have confirmed, or after 5 s.";
+    let change =
+        operation("changeRules", change, &[NotFound, Conflict, PermissionDenied, Unavailable, Failed]);
+    let inspect =
+        get_with(rules::inspect, operation("inspectRules", "Returns a network's rules.", &[NotFound]));
+    let suggest = operation("suggestRules", "Lists the observed traffic that no rule allows.", &[NotFound]);
+    ApiRouter::new()
+        .api_route(
+            "/v1/rules",
+            get_with(rules::list, operation("listRules", "Lists the rules of all networks.", &[])),
+        )
+        .api_route("/v1/networks/{network}/rules", inspect.patch_with(rules::change, change))
+        .api_route("/v1/networks/{network}/rules/suggestions", get_with(rules::suggest, suggest))
+        .layer(DefaultBodyLimit::max(super::RULES_BYTES_MAX))
 }
 
 fn trust_routes() -> ApiRouter<ApiState> {

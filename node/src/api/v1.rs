@@ -1,5 +1,6 @@
 //! The handlers of the routes below `/v1`.
 
+pub(crate) mod confirmed;
 pub(crate) mod diagnose;
 pub(crate) mod drain;
 pub(crate) mod find;
@@ -14,7 +15,9 @@ pub(crate) mod problems;
 pub(crate) mod region;
 pub(crate) mod reset;
 pub(crate) mod rotate_keys;
+pub(crate) mod rules;
 pub(crate) mod status;
+pub(crate) mod tables;
 pub(crate) mod traffic;
 pub(crate) mod trust_problems;
 pub(crate) mod warnings;

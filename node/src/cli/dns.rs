@@ -35,7 +35,12 @@ pub fn run(client: &Client, command: DnsCommand, out: &Output) -> Result<ExitCod
     let addresses: Vec<String> = lookup.addresses.iter().map(ToString::to_string).collect();
     let services =
         lookup.services.iter().map(|target| format!("{}:{}", target.name.trim_end_matches('.'), target.port));
-    let found: Vec<String> = addresses.iter().cloned().chain(services).chain(lookup.facts.clone()).collect();
+    let behind = lookup.destinations.iter().flat_map(|ends| {
+        let waits = ends.is_empty().then(|| "  → no container now: connections wait".to_owned());
+        ends.iter().map(|end| format!("  → {}  {} on {}", end.address, end.name, end.host)).chain(waits)
+    });
+    let found: Vec<String> =
+        addresses.iter().cloned().chain(behind).chain(services).chain(lookup.facts.clone()).collect();
     out.one(&lookup, &addresses.join("\n"), || match (lookup.rcode.as_str(), found.is_empty()) {
         ("NOERROR", false) => found,
         ("NOERROR", true) => {

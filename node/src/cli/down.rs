@@ -1,6 +1,5 @@
 //! `warren down`: leaves the region and removes what `warren up` has created.
 
-use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -99,17 +98,8 @@ fn losses(
 
 /// Asks whether to go on. Without a terminal, the answer is no.
 fn confirm(losses: &[String]) -> Result<(), Error> {
-    if losses.is_empty() {
+    if losses.is_empty() || super::output::ask(&losses.join(", and ")) {
         return Ok(());
-    }
-    if std::io::stdin().is_terminal() {
-        let mut answer = String::new();
-        // Ignore write errors, because stderr may be closed.
-        let _ = write!(std::io::stderr(), "{}. Continue? [y/N] ", losses.join(", and "));
-        let read = std::io::stdin().read_line(&mut answer);
-        if read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-            return Ok(());
-        }
     }
     Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to confirm"))
 }

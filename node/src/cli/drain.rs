@@ -2,26 +2,51 @@
 
 use std::process::ExitCode;
 
-use super::output::Output;
-use crate::api::{DrainRequest, DrainResponse};
+use super::confirmed;
+use super::docker::DockerHost;
+use super::output::{Output, note};
+use crate::api::{DrainRequest, DrainResponse, DrainedContainer};
 use crate::client::Client;
-use crate::error::Error;
+use crate::client::http::segment;
+use crate::error::{Error, ErrorKind};
 use crate::text::count as count_of;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Stop accepting containers on this host and remove its members from DNS, for example before \
-                  maintenance.\n\nNew connections go to the app's containers on other hosts as soon as cached DNS answers \
-                  expire. Containers on this host keep their addresses and connections until they stop. The host stays \
-                  drained until `warren drain --off`, even after a restart."
+    long_about = "Stop new connections to a container before you stop it, or to this whole host before maintenance.\n\n\
+                  With CONTAINER: returns when no host sends it new connections through a stable address, and removes it \
+                  from names that have other containers. Exits with 7 if a live host has not confirmed that.\n\nWithout: \
+                  this host accepts no containers, and its members leave DNS. It stays drained until `warren drain --off`, \
+                  even after a restart.\n\nContainers keep their addresses and connections until they stop."
 )]
 pub struct DrainArgs {
-    /// Accept containers again and restore this host's members in DNS
+    /// The name or ID of a container on this host, or a member [default: the whole host]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    container: Option<String>,
+    /// Undo the drain
     #[arg(long)]
     off: bool,
+    #[command(flatten)]
+    docker_host: DockerHost,
 }
 
 pub fn run(client: &Client, args: &DrainArgs, out: &Output) -> Result<ExitCode, Error> {
+    if let Some(container) = &args.container {
+        let drain = |name: &str| {
+            client.post(&format!("/v1/drain/{}", segment(name)), &DrainRequest { draining: !args.off })
+        };
+        let drained: DrainedContainer = drain(container).or_else(|error| {
+            // The agent knows Docker's containers only by name.
+            let is_id =
+                error.kind == ErrorKind::NotFound && container.bytes().all(|byte| byte.is_ascii_hexdigit());
+            drain(&is_id.then(|| args.docker_host.netns(container).ok()).flatten().ok_or(error)?.name)
+        })?;
+        drained.notes.iter().for_each(|text| note(text));
+        let what =
+            format!("{} is {}", drained.container, if args.off { "no longer drained" } else { "drained" });
+        out.one(&drained, &drained.container, || confirmed::lines(&what, &drained.confirmed));
+        return Ok(confirmed::exit_code(&drained.confirmed));
+    }
     let drained: DrainResponse = client.post("/v1/drain", &DrainRequest { draining: !args.off })?;
     out.one(&drained, if drained.draining { "draining" } else { "not draining" }, || vec![text(&drained)]);
     Ok(ExitCode::SUCCESS)

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     ("Everyday", &["up", "invite", "status", "ps", "hosts", "network", "down"]),
+    ("Restrict traffic", &["allow", "rules"]),
     ("Find problems", &["doctor", "explain", "ping", "dns", "events"]),
     ("Watch traffic", &["map", "top", "requests", "metrics"]),
-    ("Attach containers by hand", &["attach", "detach", "run", "env"]),
+    ("Attach containers by hand", &["attach", "detach", "run", "forward", "env"]),
     ("Maintain a region", &["drain", "region", "rotate-keys", "reset"]),
     ("For other programs", &["agent", "engine", "hook", "cni", "completions", "man", "openapi", "version"]),
 ];

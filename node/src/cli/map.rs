@@ -97,6 +97,12 @@ fn table(map: &TrafficMap) -> Vec<String> {
         false => [vec![format!("{network}:")], columns(&head, &rows)].concat(),
     };
     lines.extend(map.edges.iter().flat_map(remarks));
+    let denied =
+        if map.rules == crate::host::policy::RuleMode::Enforce { "denied" } else { "would be denied" };
+    let edges = map.edges.iter().filter(|edge| !edge.denied_ports.is_empty());
+    lines.extend(edges.map(|edge| {
+        format!("{denied}: {} → {}: no rule allows port {}", edge.from, edge.to, ports(&edge.denied_ports))
+    }));
     lines.extend(map.gaps.iter().map(|gap| format!("incomplete: host {}: {}", gap.host, gap.reason)));
     lines
 }

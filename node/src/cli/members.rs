@@ -55,6 +55,9 @@ pub struct What {
     /// Whether all containers in the network can resolve public names [default: unchanged, or on for a new network]
     #[arg(long)]
     pub forward: Option<Switch>,
+    /// With off, the container's names resolve to containers even in a network with stable addresses
+    #[arg(long)]
+    pub balance: Option<Switch>,
     /// How long to wait for the other hosts to confirm the member, in milliseconds
     #[arg(long, default_value_t = 250, value_name = "MS")]
     pub wait: u64,
@@ -142,6 +145,7 @@ pub fn call(
         address: what.address,
         ports: what.ports,
         forward: what.forward.map(|forward| forward == Switch::On),
+        balance: what.balance.map(|balance| balance == Switch::On),
         netns: container.netns,
         resolv_conf: container.resolv_conf,
         // Like the names that the agent reads from a runtime's API socket.

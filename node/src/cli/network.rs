@@ -6,11 +6,13 @@ use clap::{Subcommand, ValueEnum};
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use ipnet::Ipv4Net;
 
-use super::output::Output;
-use crate::api::{NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
+use super::output::{Output, note};
+use super::{confirmed, rules};
+use crate::api::{ChangedRules, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
 use crate::client::Client;
 use crate::error::Error;
 use crate::host::allocation;
+use crate::host::policy::RuleMode;
 
 #[derive(Debug, clap::Args)]
 pub struct NetworkArgs {
@@ -38,6 +40,15 @@ enum NetworkCommand {
         /// Whether its containers can resolve public names [default: unchanged, or on for a new network]
         #[arg(long)]
         forward: Option<Switch>,
+        /// Give each app one stable address, which survives deploys [default: unchanged, or off for a new network]
+        #[arg(long)]
+        balance: Option<Switch>,
+        /// How the rules between apps apply; see `warren allow` [default: unchanged, or off for a new network]
+        #[arg(long, value_name = "MODE")]
+        rules: Option<RuleMode>,
+        /// Enforce rules even if that cuts observed traffic
+        #[arg(short, long, requires = "rules")]
+        yes: bool,
         /// Publish IPv6 addresses in DNS too; the network's apps must then listen on IPv6
         #[arg(long)]
         ipv6: bool,
@@ -64,6 +75,15 @@ enum NetworkCommand {
         /// Whether agents observe its HTTP requests, for `warren requests`, the map and the metrics
         #[arg(long, group = "settings")]
         requests: Option<Switch>,
+        /// Give each app one stable address, which survives deploys
+        #[arg(long, group = "settings")]
+        balance: Option<Switch>,
+        /// How the rules between apps apply; see `warren allow`. Only an issuer can set this
+        #[arg(long, value_name = "MODE", group = "settings")]
+        rules: Option<RuleMode>,
+        /// Enforce rules even if that cuts observed traffic
+        #[arg(short, long, requires = "rules")]
+        yes: bool,
         /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host; repeatable
         #[arg(long = "domain", value_name = "DOMAIN", group = "settings")]
         domains: Vec<String>,
@@ -91,35 +111,61 @@ pub enum Switch {
 pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode, Error> {
     match &args.command {
         None | Some(NetworkCommand::Ls) => table(&client.get::<Vec<NetworkRow>>("/v1/networks")?, out),
-        Some(NetworkCommand::Create { network, subnet, forward, ipv6, domains, ifname_prefix }) => {
+        Some(NetworkCommand::Create {
+            network,
+            subnet,
+            forward,
+            balance,
+            rules,
+            yes,
+            ipv6,
+            domains,
+            ifname_prefix,
+        }) => {
             let subnet = subnet.map(|subnet| subnet.to_string());
             let request = NetworkRequest {
                 subnet,
                 forward: forward.map(|on| on == Switch::On),
+                balance: balance.map(|on| on == Switch::On),
                 ipv6: *ipv6,
                 add_domains: domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
             };
-            show(&client.put(&path(network), &request)?, out);
+            let detail = client.put(&path(network), &request)?;
+            let Some(mode) = rules else { return Ok(show(&detail, None, out)) };
+            let changed = rules::set_mode(client, network, *mode, *yes)?;
+            return Ok(show(&client.get(&path(network))?, Some(changed), out));
         }
-        Some(NetworkCommand::Inspect { network }) => show(&client.get(&path(network))?, out),
+        Some(NetworkCommand::Inspect { network }) => {
+            return Ok(show(&client.get(&path(network))?, None, out));
+        }
         Some(NetworkCommand::Update {
             network,
             forward,
             requests,
+            balance,
+            rules,
+            yes,
             domains,
             remove_domains,
             ifname_prefix,
         }) => {
-            let [forward, requests] = [forward, requests].map(|switch| switch.map(|on| on == Switch::On));
+            let [forward, requests, balance] =
+                [forward, requests, balance].map(|switch| switch.map(|on| on == Switch::On));
             let change = NetworkSettings {
                 forward,
                 requests,
+                balance,
                 add_domains: domains.clone(),
                 remove_domains: remove_domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
             };
-            show(&client.patch(&path(network), &change)?, out);
+            let changed = rules.map(|mode| rules::set_mode(client, network, mode, *yes)).transpose()?;
+            // An issuer can set the mode without having members.
+            let is_only_mode = changed.is_some() && change == NetworkSettings::default();
+            let detail =
+                if is_only_mode { client.get(&path(network)) } else { client.patch(&path(network), &change) };
+            return Ok(show(&detail?, changed, out));
         }
         Some(NetworkCommand::Rm { network }) => {
             client.delete(&path(network))?;
@@ -150,9 +196,16 @@ fn table(networks: &[NetworkRow], out: &Output) {
     });
 }
 
-fn show(detail: &NetworkDetail, out: &Output) {
+fn show(detail: &NetworkDetail, rules: Option<ChangedRules>, out: &Output) -> ExitCode {
     let network = IdOrName::new(detail.row.network, detail.row.name.clone());
-    out.one(detail, &network.to_string(), || text(&network, detail));
+    let summary = rules.iter().flat_map(rules::summary);
+    out.one(detail, &network.to_string(), || {
+        text(&network, detail).into_iter().chain(summary.clone()).collect()
+    });
+    if !out.is_for_people() {
+        summary.skip(1).for_each(|missing| note(&missing));
+    }
+    rules.map_or(ExitCode::SUCCESS, |rules| confirmed::exit_code(&rules.confirmed))
 }
 
 fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
@@ -173,6 +226,8 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
         format!("created    {created}"),
         format!("forward    {}", switch(row.forward)),
         format!("requests   {}", switch(row.requests)),
+        format!("balance    {}", switch(row.balance)),
+        format!("rules      {}", row.rules),
         format!("ipv6       {}", switch(row.ipv6)),
         format!("domains    {}", list(&row.domains)),
         format!("interface  {}N", row.ifname_prefix),

@@ -203,6 +203,17 @@ pub fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{word}: {}", printable(text));
 }
 
+/// Asks whether to go on. Without a terminal, the answer is no.
+pub fn ask(what: &str) -> bool {
+    let mut answer = String::new();
+    std::io::stdin().is_terminal() && {
+        // Ignore write errors, because stderr may be closed.
+        let _ = write!(std::io::stderr(), "{}. Continue? [y/N] ", printable(what));
+        std::io::stdin().read_line(&mut answer).is_ok()
+            && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+    }
+}
+
 /// Prints an error and its hint to standard error.
 pub fn error(error: &Error) {
     let colours = std::io::stderr().is_terminal() && !no_color();

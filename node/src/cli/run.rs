@@ -47,15 +47,20 @@ pub fn run(client: &Client, args: RunArgs) -> Result<ExitCode, Error> {
     Ok(ExitCode::from(ended?))
 }
 
-fn enter_namespaces() -> Result<(), Error> {
+/// Moves this process into new namespaces. Call it before any thread starts.
+pub(super) fn unshare(namespaces: UnshareFlags) -> Result<(), Error> {
     // SAFETY: this process has only one thread, and nothing relies on a shared descriptor table.
-    let entered = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) };
+    let entered = unsafe { rustix::thread::unshare_unsafe(namespaces) };
     entered.map_err(|e| match e {
         rustix::io::Errno::PERM => {
             Error::permission_denied("not permitted to create a network namespace").hint("run this as root")
         }
         e => Error::failed(format!("cannot create a network namespace: {e}")),
-    })?;
+    })
+}
+
+fn enter_namespaces() -> Result<(), Error> {
+    unshare(UnshareFlags::NEWNET | UnshareFlags::NEWNS)?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(|e| Error::failed(format!("cannot make the mounts private: {e}")))
 }

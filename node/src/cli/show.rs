@@ -99,7 +99,7 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
             (_, true) => "conflict",
             (MemberState::Joining | MemberState::Ready, _) if m.liveness == "dead" => "unreachable",
             (MemberState::Joining, _) => "joining",
-            (MemberState::Ready, _) if m.draining => "draining",
+            (MemberState::Ready, _) if m.draining || m.leaving => "draining",
             (MemberState::Ready, _) if m.unhealthy => "unhealthy",
             (MemberState::Ready, _) => "ready",
             (MemberState::Released, _) => "released",

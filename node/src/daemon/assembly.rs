@@ -28,6 +28,7 @@ use crate::metrics::Metrics;
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
 use crate::region::{self, Joiner, Presence};
+use crate::rules::Rules;
 use crate::store::{Store, StoredState};
 use crate::traffic;
 
@@ -133,6 +134,7 @@ where
         keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
         networks: NetworkAdmin::start(&handle, &mut registry),
         region: Presence::start(&handle, &mut registry, joiner),
+        rules: Rules::start(&handle, &mut registry, &kernel, identity.trust.clone(), certificates.clone()),
         issuer: Issuer::start(&handle, &mut registry, certificates),
         paths: Paths::start(&handle, &mut registry, &config, links, identity.trust.clone(), &diagnosis),
         diagnosis,

@@ -129,12 +129,18 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
         let has_lost = ledger.has_lost_address(&key(&local.here.host, &query.member), &entry.record());
         own_member(local, entry, !has_lost)
     });
+    let network = local.desired.state.networks.get(&query.network.to_string()).cloned();
+    let balancer = network.as_ref().and_then(|network| network.tables.balancer.as_ref());
+    let balancer = balancer.filter(|_| !local.kernel.unbalanced.contains(&query.member));
+    let destinations =
+        balancer.zip(query.stable).and_then(|(balancer, address)| balancer.destinations.get(&address));
     PathInputs {
+        destinations: destinations.map(|all| all.iter().map(|to| to.address).collect()),
         own,
         other,
         key: record.map(|record| PublicKey(record.key.0)),
         resolved: query.name.as_ref().map(|name| resolve(dns, &query, name)),
-        network: local.desired.state.networks.get(&query.network.to_string()).cloned(),
+        network,
         owned: projection::owned_objects(entry),
         query,
     }

@@ -3,6 +3,7 @@
 
 mod state;
 mod steps;
+mod tables;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use crate::text::schema;
 
 pub use state::PathInputs;
 pub use steps::check_path;
+pub use tables::{balance_step, rules_step};
 
 /// One end of the path: a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -53,6 +55,9 @@ pub struct PathQuery {
     pub other: MemberId,
     /// A name of the other member to resolve.
     pub name: Option<String>,
+    /// A stable address to look up in the balancer.
+    #[serde(default)]
+    pub stable: Option<Ipv4Addr>,
 }
 
 /// The state of the path from a host's own member to another member, as seen by that host.
@@ -64,6 +69,9 @@ pub struct PathState {
     pub other: Option<RemoteMember>,
     /// The addresses that the queried name resolves to.
     pub resolved: Option<Vec<IpAddr>>,
+    /// The members behind the queried stable address; none if the host's member cannot use it.
+    #[serde(default)]
+    pub destinations: Option<Vec<Ipv4Addr>>,
     /// The kernel's state, or why it cannot be read.
     pub kernel: Result<KernelPath, String>,
     /// Number of echo requests that have arrived in the member's binding namespace.
@@ -199,6 +207,10 @@ pub type LinkState = Result<String, (String, String)>;
 pub enum StepKind {
     /// The name resolves to the address.
     Dns,
+    /// The stable address leads to a member. This step is left out for other names.
+    Balance,
+    /// The network's rules allow the connection. This step is left out if they are off.
+    Rules,
     /// Each host has the record of the other member.
     Record,
     /// Each member owns its address.

@@ -42,7 +42,13 @@ async fn after_a_start_queries_wait_for_the_region_until_a_timeout() {
     let journal = Journal::restore(members[..1].to_vec(), BTreeMap::new(), Instant::now());
     let both = [("a", Liveness::Alive, &members[..1]), ("b", Liveness::Alive, &members[1..])];
     let persisted = View { complete: false, ..view(&both) };
-    names.update(&persisted, &Ledger::from_view(&persisted), &journal, &ChangedNetworks::all());
+    names.update(
+        &persisted,
+        &Ledger::from_view(&persisted),
+        &journal,
+        &ChangedNetworks::all(),
+        Default::default(),
+    );
     let opened = sockets.0.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!(
         (opened, names.containers.len()),
@@ -53,12 +59,18 @@ async fn after_a_start_queries_wait_for_the_region_until_a_timeout() {
 
     let mut joined = DnsService::new(&dns(), sockets.clone());
     let whole = View { complete: true, ..view(&both) };
-    joined.update(&whole, &Ledger::from_view(&whole), &journal, &ChangedNetworks::all());
+    joined.update(&whole, &Ledger::from_view(&whole), &journal, &ChangedNetworks::all(), Default::default());
     assert_eq!((joined.containers.len(), joined.is_synced), (1, true));
 
     tokio::time::advance(SYNC_TIMEOUT).await;
     assert!(names.is_due(Instant::now()), "the persisted view is better than no answer");
-    names.update(&persisted, &Ledger::from_view(&persisted), &journal, &ChangedNetworks::default());
+    names.update(
+        &persisted,
+        &Ledger::from_view(&persisted),
+        &journal,
+        &ChangedNetworks::default(),
+        Default::default(),
+    );
     assert_eq!((names.containers.len(), names.is_synced), (1, true));
     assert!(!names.is_due(Instant::now()));
 }
@@ -80,7 +92,7 @@ async fn a_container_forwards_other_names_only_if_all_its_networks_do() {
         let cookie = members[0].netns.cookie;
         let journal = Journal::restore(members.to_vec(), BTreeMap::new(), Instant::now());
         let view = View { complete: true, ..view(&[("a", Liveness::Alive, &members)]) };
-        names.update(&view, &Ledger::from_view(&view), &journal, &ChangedNetworks::all());
+        names.update(&view, &Ledger::from_view(&view), &journal, &ChangedNetworks::all(), Default::default());
         let mut query = Message::new(1, MessageType::Query, OpCode::Query);
         query.add_query(Query::query(Name::from_ascii("example.org.").unwrap(), RecordType::A));
         let scope = names.containers[&cookie].scope.borrow().clone();
@@ -100,7 +112,7 @@ async fn the_ttl_is_lower_for_a_minute_after_a_change() {
     let follow = |names: &mut DnsService, others: &[Entry], touched: bool| {
         let view = view(&[("a", Liveness::Alive, &members[..1]), ("b", Liveness::Alive, others)]);
         let touched = if touched { ChangedNetworks::all() } else { ChangedNetworks::default() };
-        names.update(&view, &Ledger::from_view(&view), &journal, &touched);
+        names.update(&view, &Ledger::from_view(&view), &journal, &touched, Default::default());
         ttl_s(names)
     };
     assert_eq!(follow(&mut names, &members[1..2], true), RECENT_TTL_S);

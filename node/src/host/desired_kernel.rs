@@ -9,13 +9,17 @@ use gossip::View;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::plan::Prune;
 use netplumb::state::{Desired, OwnedObjects};
+use netplumb::tables::Tables;
 
 use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::host::allocation::{ChangedMembers, ChangedNetworks, Ledger, MemberKey};
 use crate::host::model::{Entry, Journal};
-use crate::host::projection::{self, DisplayNames, Inputs, LocalHost, NetworkUpdate, ProjectedNetwork};
+use crate::host::projection::{
+    self, Balancing, DisplayNames, Filtering, Inputs, LocalHost, NetworkUpdate, PeerRecords,
+    ProjectedNetwork, StableZones,
+};
 
 /// How long a new remote member counts as recent. This host initiates the WireGuard handshake with recent members,
 /// except those that it confirmed in time.
@@ -31,6 +35,8 @@ pub(crate) struct Target {
     pub(crate) owned: Arc<OwnedObjects>,
     pub(crate) names: Arc<DisplayNames>,
     pub(crate) prune: Prune,
+    /// The stable addresses that DNS may serve once this is reached.
+    pub(crate) stable: Arc<StableZones>,
 }
 
 impl Default for Target {
@@ -41,6 +47,7 @@ impl Default for Target {
             owned: Arc::default(),
             names: Arc::default(),
             prune: Prune::LocalOnly,
+            stable: Arc::default(),
         }
     }
 }
@@ -56,6 +63,10 @@ pub struct KernelStatus {
     pub without_ipv6: BTreeSet<MemberId>,
     /// Members whose firewall rules were flushed within the last 10 minutes, and when they were restored.
     pub flushed: BTreeMap<MemberId, Instant>,
+    /// The stable addresses that the members can reach.
+    pub stable: Arc<StableZones>,
+    /// Members that cannot reach any.
+    pub unbalanced: BTreeSet<MemberId>,
     /// Failed operations, as text.
     pub errors: Vec<String>,
 }
@@ -72,6 +83,8 @@ pub(crate) struct DesiredKernel {
     ambiguous: BTreeSet<NetworkId>,
     /// Members that recently appeared on other hosts.
     recent: BTreeMap<MemberKey, Instant>,
+    pub(crate) balancing: Balancing,
+    filtering: BTreeMap<NetworkId, Filtering>,
 }
 
 /// What the desired state is derived from.
@@ -114,15 +127,20 @@ impl DesiredKernel {
         let known = self.state.networks.keys().filter_map(|network| network.parse().ok());
         let affected: BTreeSet<NetworkId> =
             own.keys().copied().chain(known).filter(|network| changed.get(network).is_some()).collect();
-        if affected.is_empty() && self.target.prune == sources.prune {
+        if affected.is_empty() && self.target.prune == sources.prune && !self.balancing.is_outdated() {
             return;
         }
         let mut differs = false;
-        for network in affected {
+        for network in affected.iter().copied() {
             let own = own.get(&network).map_or(&[][..], Vec::as_slice);
             differs |= self.project(sources, network, own, changed.get(&network));
+            self.update_tables(sources, network, own, changed);
         }
-        let last = &self.target;
+        for network in &self.balancing.settle(sources.now) | &affected {
+            differs |= self.set_tables(sources, network);
+        }
+        let (last, stable) = (&self.target, self.balancing.zones().clone());
+        differs |= !Arc::ptr_eq(&last.stable, &stable);
         if last.revision > 0 && !differs && last.owned == *sources.owned && last.prune == sources.prune {
             return;
         }
@@ -132,7 +150,44 @@ impl DesiredKernel {
             Arc::new(DisplayNames::new(sources.journal.in_kernel()))
         };
         let (desired, owned) = (Arc::new(self.state.clone()), sources.owned.clone());
-        self.target = Target { names, revision: last.revision + 1, desired, owned, prune: sources.prune };
+        self.target =
+            Target { names, revision: last.revision + 1, desired, owned, prune: sources.prune, stable };
+    }
+
+    /// Passes a network's changed members on to its balancer and its filters.
+    fn update_tables(
+        &mut self,
+        sources: &Sources<'_>,
+        id: NetworkId,
+        own: &[&Entry],
+        changed: &ChangedNetworks,
+    ) {
+        let Sources { view, ledger, here, journal, .. } = *sources;
+        // A copied key takes the peer from another address.
+        let changed =
+            changed.get(&id).filter(|_| !self.ambiguous.contains(&id)).unwrap_or(&ChangedMembers::All);
+        let network = self.state.networks.get(&id.to_string()).filter(|_| here.guard.is_some());
+        let peers = network.map(|network| PeerRecords { view, ledger, id, network, changed });
+        match peers.as_ref().filter(|_| ledger.networks.balances(id)) {
+            Some(peers) => self.balancing.update(peers),
+            None => self.balancing.remove(id),
+        }
+        match peers.zip(journal.host.rules.in_effect(id)) {
+            Some((peers, policy)) => self.filtering.entry(id).or_default().update(&peers, policy, own),
+            None => _ = self.filtering.remove(&id),
+        }
+    }
+
+    /// Returns whether the network's tables differ.
+    fn set_tables(&mut self, sources: &Sources<'_>, id: NetworkId) -> bool {
+        let tables = Tables {
+            balancer: self.balancing.balancer(id),
+            filters: self.filtering.get(&id).map(Filtering::by_member).unwrap_or_default(),
+            rules_version: sources.journal.host.rules.policy(id).map_or(0, |policy| policy.version()),
+        };
+        let outdated =
+            self.state.networks.get_mut(&id.to_string()).filter(|network| network.tables != tables);
+        outdated.map(|network| Arc::make_mut(network).tables = tables).is_some()
     }
 
     /// Projects one network, or only its changed members. Returns whether the result differs.
@@ -159,10 +214,11 @@ impl DesiredKernel {
         };
         let projected = match update {
             NetworkUpdate::Unchanged => return false,
-            NetworkUpdate::Changed(network) => Some(ProjectedNetwork { network, ambiguous: false }),
+            NetworkUpdate::Changed(network) => Some(ProjectedNetwork { network: *network, ambiguous: false }),
             NetworkUpdate::Ambiguous => projection::project_network(&inputs, network, own),
         };
-        let Some(projected) = projected else { return self.state.networks.remove(&name).is_some() };
+        let Some(mut projected) = projected else { return self.state.networks.remove(&name).is_some() };
+        projected.network.tables = last.map(|last| last.tables.clone()).unwrap_or_default();
         if projected.ambiguous {
             self.ambiguous.insert(network)
         } else {

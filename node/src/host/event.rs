@@ -40,6 +40,8 @@ pub enum EventKind {
     ForwardingChanged,
     /// Observation of HTTP requests was turned on or off for a network.
     RequestsChanged,
+    /// A network's rules or their mode changed.
+    RulesChanged,
     /// A drain of this host started or ended.
     Draining,
     /// A dead host was removed from the region through this one.

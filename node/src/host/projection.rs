@@ -1,16 +1,24 @@
 //! Turns the view into the desired state of the kernel and of DNS. Pure. Only this module converts gossip's records
 //! into the types of netplumb and resolver.
 
+mod balancing;
 mod carrier;
 mod display_names;
+mod filtering;
 mod hidden_names;
 mod network;
+mod stable_name;
 mod zone;
 
+pub use self::balancing::{Balancing, PATIENCE, StableZones};
 pub use self::carrier::{Carrier, LinkUse, REMOTE_MTU};
 pub use self::display_names::DisplayNames;
+pub use self::filtering::Filtering;
 pub use self::hidden_names::HiddenNames;
-pub use self::network::{Inputs, NetworkUpdate, ProjectedNetwork, project_network, update_network};
+pub use self::network::{
+    Inputs, NetworkUpdate, PeerRecords, ProjectedNetwork, project_network, update_network,
+};
+pub use self::stable_name::StableName;
 pub use self::zone::{fingerprint, serial, zone_member};
 
 use std::collections::BTreeMap;
@@ -159,7 +167,7 @@ fn prefixes(entry: &Entry) -> [IpNet; 2] {
     [entry.claim.subnet.into(), ula(entry.network).into()]
 }
 
-/// The desired state of this host's kernel: its own members, and the peers that they need.
+/// The desired state of this host's kernel without the tables: its own members, and the peers that they need.
 ///
 /// `journalled` are the local members that are on disk. `young` says whether a member was added recently, in which case
 /// this host has to initiate the handshake.

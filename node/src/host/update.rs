@@ -34,6 +34,8 @@ impl HostState {
         self.now = now;
         self.resources.coordinators.detect_stall(now);
         if !Arc::ptr_eq(&self.kernel, &kernel) {
+            self.is_outdated |= !Arc::ptr_eq(&self.kernel.stable, &kernel.stable)
+                || self.kernel.unbalanced != kernel.unbalanced;
             self.kernel = kernel;
             self.remove_refused_ipv6();
             self.finish_teardown();
@@ -47,6 +49,7 @@ impl HostState {
         self.finish_teardown();
         self.desired.expire_recent_members(now);
         self.resources.untrack_others(&self.journal, now);
+        self.is_outdated |= self.desired.balancing.tick(now);
         self.is_outdated |= self.resources.disputes.tick(now) || self.journal.has_changed();
         if self.journal.any_expired(now) {
             self.journal_mut().expire(now);
@@ -110,6 +113,8 @@ impl HostState {
             }
         }
         if self.is_joined() {
+            let young = news.new_members.iter().filter(|key| self.resources.ledger.networks.balances(key.1));
+            self.desired.balancing.add_young(young.cloned(), now);
             self.desired.add_recent_members(news.new_members, now);
         }
         let of_region = |view: &View| {
@@ -202,6 +207,11 @@ impl HostState {
     }
 
     fn update_kernel(&mut self, changed: &ChangedNetworks) {
+        let is_held = self.rules.holds_kernel(&self.gossiped, &self.journal.host.rules, &self.here.host);
+        let (was_held, all) = (std::mem::replace(&mut self.is_kernel_held, is_held), ChangedNetworks::all());
+        if is_held {
+            return;
+        }
         let View { complete, seeds_unreachable, stale, isolated, .. } = *self.gossiped;
         // Other hosts' members are removed only if the view is complete and current.
         let is_complete = complete && !seeds_unreachable && !stale && !isolated;
@@ -214,7 +224,7 @@ impl HostState {
             now: self.now,
             prune: if is_complete { Prune::All } else { Prune::LocalOnly },
         };
-        self.desired.update(&sources, changed);
+        self.desired.update(&sources, if was_held { &all } else { changed });
     }
 
     fn report_region_changes(&mut self, old: &View) {
@@ -255,6 +265,7 @@ impl HostState {
                 .then(|| self.settings.relay.with_learned(&journal.host.paths.reached_at)),
             removed_networks: journal.removed_networks().collect(),
             removed_hosts: journal.host.removed_hosts.clone(),
+            rules: journal.host.rules.digest(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }
         .with_version(env!("CARGO_PKG_VERSION"))
@@ -265,7 +276,7 @@ impl HostState {
 /// Whether this host has published these records.
 fn is_published(published: &Host, own: &HostRecords) -> bool {
     let published = &published.records;
-    let of_host = |host: &HostRecord| (host.draining, host.mtu, host.issues);
+    let of_host = |host: &HostRecord| (host.draining, host.mtu, host.issues, host.rules);
     published.networks == own.networks
         && published.members == own.members
         && published.host.removed_networks == own.host.removed_networks

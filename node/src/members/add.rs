@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
+use crate::host::policy::RuleMode;
 use crate::host::{HostState, Standing};
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_forwarding, with_name};
@@ -48,7 +49,7 @@ pub(super) fn add_member(
     if let Some(entry) = local.journal.find(network, &name) {
         return Ok(AddOutcome::NameTaken(Box::new(entry.clone())));
     }
-    if let Some(reason) = check_accepts_members(local)? {
+    if let Some(reason) = check_accepts_members(local, network)? {
         return Err(Blocked::retry(local, reason));
     }
     let known = local.resources.ledger.networks.get(network);
@@ -98,7 +99,11 @@ pub(super) fn add_member(
         key_since_ms: local.events.now_ms(),
         private_key,
         ports: options.ports,
-        discovery: Discovery { aliases: options.aliases, ..Discovery::default() },
+        discovery: Discovery {
+            aliases: options.aliases,
+            plain: options.balance == Some(false),
+            ..Discovery::default()
+        },
         state: MemberState::Joining,
         endpoint: None,
         resolv_conf: options.resolv_conf.filter(|path| path.ends_with(PODMAN_RESOLV_CONF)),
@@ -145,18 +150,25 @@ fn add_again(local: &mut HostState, entry: Entry, name: &str, options: &AttachOp
 }
 
 /// Checks whether this host accepts new members. Returns a reason if the attach has to wait.
-pub(super) fn check_accepts_members(local: &HostState) -> Result<Option<String>, Error> {
+pub(super) fn check_accepts_members(local: &HostState, network: NetworkId) -> Result<Option<String>, Error> {
     if let Standing::Revoked { hint, .. } = local.standing {
         let message = format!("host {} was revoked and accepts no members", local.here.host);
         return Err(Error::conflict(message).hint(format!("start the container on another host; {hint}")));
     }
     local.check_host_is_unique()?;
     check_not_draining(local)?;
-    let not_joined = local.not_joined();
-    if not_joined.is_none() {
-        check_capacity(local)?;
+    if let Some(reason) = local.not_joined() {
+        return Ok(Some(reason));
     }
-    Ok(not_joined)
+    check_capacity(local)?;
+    if local.here.guard.is_none() && local.journal.host.rules.mode(network) == RuleMode::Enforce {
+        let (host, network) = (&local.here.host, local.resources.ledger.networks.written(network));
+        return Err(Error::conflict(format!(
+            "{network} enforces rules, which the unguarded host {host} cannot do"
+        ))
+        .hint("start the container on another host, or remove `unguarded` from this host's configuration"));
+    }
+    Ok(local.rules.obstacle(network, &local.gossiped, &local.journal.host.rules, &local.here.host))
 }
 
 /// Fails while this host is being drained.

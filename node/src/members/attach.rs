@@ -87,6 +87,9 @@ pub struct AttachOptions {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<schema::Name>")]
     pub aliases: Vec<Name>,
+    /// False keeps the member's names resolving to containers in a network with stable addresses. Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance: Option<bool>,
     /// What the container's user asked for but will not get. Listed in the agent's status while the member exists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -109,6 +112,7 @@ impl AttachOptions {
             container_id: None,
             stable_name: None,
             aliases: Vec::new(),
+            balance: None,
             warnings: Vec::new(),
         }
     }
@@ -116,6 +120,15 @@ impl AttachOptions {
 
 pub(crate) fn web() -> ProcessType {
     "web".parse().expect("`web` is a process type")
+}
+
+/// Reads the value of the label or annotation `warren.balance`.
+pub(crate) fn parse_balance(value: &str) -> Result<bool, String> {
+    match value.trim().to_ascii_lowercase().as_str() {
+        "on" | "true" | "yes" | "1" => Ok(true),
+        "off" | "false" | "no" | "0" => Ok(false),
+        _ => Err(format!("{value:?} is not on or off")),
+    }
 }
 
 /// The default app of a container: the container's name in lower case, with `-` for every dot.

@@ -11,7 +11,7 @@ use gossip::view::Host;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::agent::{AgentState, Handle, HostRequest, Responder};
+use crate::agent::{AgentState, Handle, HostRequest, PUSH_TIMEOUT, Responder, hosts_of};
 use crate::host::model::Entry;
 use crate::metrics::Metrics;
 use crate::networks::allocate::AllocationDelay;
@@ -21,9 +21,6 @@ pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a confirmation waits for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the member's record before pulling it from the member's host. Eager push reaches a thousand
-/// hosts within 30 ms. With a shorter wait, every host of the network would send that host a needless request.
-const RECORD_TIMEOUT: Duration = Duration::from_millis(60);
 
 /// Which other hosts of the network have a new member in their kernels, and how long the attach was delayed.
 #[derive(Debug, Clone, Default)]
@@ -57,10 +54,7 @@ pub(super) fn hosts_in<'a>(
     own: &'a HostId,
     network: NetworkId,
 ) -> impl Iterator<Item = (&'a HostId, &'a Host)> {
-    let has_members = move |h: &Host| {
-        h.records.members.iter().any(|((of, _), r)| *of == network && r.state != MemberState::Released)
-    };
-    view.hosts.iter().filter(move |(host, h)| *host != own && has_members(h))
+    hosts_of(view, network).filter(move |(host, _)| *host != own)
 }
 
 /// The hosts that must confirm a new member: the other live hosts of its network.
@@ -114,7 +108,7 @@ pub(super) async fn answer(
     };
     let is_known = |state: &AgentState| !is_concerned(state) || member_state(&state.gossiped).is_some();
     let mut states = handle.state.clone();
-    if timeout(RECORD_TIMEOUT, states.wait_for(is_known)).await.is_err() {
+    if timeout(PUSH_TIMEOUT, states.wait_for(is_known)).await.is_err() {
         handle.gossip()?.pull(&from);
     }
     let state = timeout_at(deadline, states.wait_for(is_known)).await.ok()?.ok()?.clone();

@@ -25,10 +25,10 @@ pub(super) fn reserve_address(
     asked: Reservation,
     attempt: &mut Attempt,
 ) -> Round<Entry> {
-    if let Some(reason) = check_accepts_members(local)? {
+    let network = asked.network.id(&local.here.region);
+    if let Some(reason) = check_accepts_members(local, network)? {
         return Err(Blocked::retry(local, reason));
     }
-    let network = asked.network.id(&local.here.region);
     let known = local.resources.ledger.networks.get(network).map(|record| record.subnet);
     let requirements = Requirements {
         network,
@@ -115,6 +115,7 @@ pub(super) fn identify_member(
 ) -> Round<Entry> {
     let entry = local.journal.live().find(|e| e.member == *member).cloned();
     let entry = entry.ok_or_else(|| Error::not_found("the member was detached"))?;
+    let spec = MemberSpec { discovery: spec.discovery.keeping(&entry.discovery), ..spec };
     let entry = if entry.app == spec.app.id(entry.network) {
         Entry { container: spec.container, discovery: spec.discovery, ..entry }
     } else {

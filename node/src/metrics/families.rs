@@ -179,6 +179,12 @@ pub(crate) const FAMILIES: &[Family] = &[
     ),
     family("records_unpublished", Gauge, &[], "Records of this host that could not be published"),
     family(
+        "rules_denied_total",
+        Counter,
+        &["network", "app", "type", "mode"],
+        "Connection attempts and datagrams to an app's members on this host that no rule allows",
+    ),
+    family(
         "wireguard_handshake_age_seconds",
         Gauge,
         &["network"],

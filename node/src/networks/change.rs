@@ -17,7 +17,11 @@ pub struct NetworkChange {
     pub forward: Option<bool>,
     /// Whether HTTP requests are observed.
     pub requests: Option<bool>,
+    /// Whether apps have stable addresses.
+    pub balance: Option<bool>,
+    /// Domains to add.
     pub add_domains: BTreeSet<DomainName>,
+    /// Domains to remove.
     pub remove_domains: BTreeSet<DomainName>,
     /// How the names of new interfaces start.
     pub ifname_prefix: Option<IfnamePrefix>,

@@ -128,6 +128,9 @@ pub(super) fn update_network(
         record.requests = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !observe });
         local.report_requests(network, observe);
     }
+    if let Some(balance) = change.balance.filter(|balance| *balance != record.balances()) {
+        record.balance = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !balance });
+    }
     replace_network_record(local, network, &record);
     Ok(())
 }

@@ -20,7 +20,7 @@ use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
 use crate::client::{Client, member_path};
 use crate::error::{Error, ErrorKind};
-use crate::members::attach::{AttachOptions, AttachResponse, Netns};
+use crate::members::attach::{AttachOptions, AttachResponse, Netns, parse_balance};
 
 /// What release 0.1.0 put before the container ID to name an attachment.
 const OLD_PREFIX: &str = "cni-";
@@ -170,6 +170,7 @@ struct MemberOptions {
     ordinal: Option<u32>,
     /// The preferred ordinal, used if it is free.
     index: Option<u32>,
+    balance: Option<bool>,
 }
 
 struct Invocation {
@@ -215,6 +216,7 @@ impl Invocation {
             ifname: alone.or_else(|| self.config.ifname.clone()),
             stable_name: names::stable(&self.arguments()),
             warnings: self.ignored(),
+            balance: options.balance,
             ..AttachOptions::new(Netns::Path(self.variable("CNI_NETNS")?.into()))
         };
         let (client, network, name) = (self.client(), self.network()?, self.attachment()?);
@@ -266,6 +268,9 @@ impl Invocation {
                 .or_else(|| self.config.process.clone())
                 .unwrap_or_else(crate::members::attach::web),
             ordinal: given("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
+            balance: given("balance")
+                .map(|text| parse_balance(&text).map_err(|e| bad("balance", &e)))
+                .transpose()?,
             index: index.and_then(|index| index.checked_add(1)),
         })
     }
@@ -275,9 +280,9 @@ impl Invocation {
         let keys = self.config.others.keys().filter_map(|key| {
             Some(format!("the key {key:?} is ignored: did you mean {:?}?", spelling::resembled(key, &KEYS)?))
         });
-        let known = ["WARREN_APP", "WARREN_TYPE", "WARREN_ORDINAL"];
+        let known = ["WARREN_APP", "WARREN_TYPE", "WARREN_ORDINAL", "WARREN_BALANCE"];
         let arguments = spelling::unknown("argument", self.arguments().keys(), "WARREN_", &known);
-        let known = ["warren.app", "warren.type", "warren.ordinal"];
+        let known = ["warren.app", "warren.type", "warren.ordinal", "warren.balance"];
         let annotations = self.config.runtime_config.annotations.keys();
         let all =
             keys.chain(arguments).chain(spelling::unknown("pod annotation", annotations, "warren.", &known));

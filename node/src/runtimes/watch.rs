@@ -37,7 +37,14 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 /// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
 pub async fn follow(api: ApiState, socket: PathBuf) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
-    let mut watcher = Watcher { api, runtime, socket, survey: Survey::default(), failed: BTreeMap::new() };
+    let mut watcher = Watcher {
+        api,
+        runtime,
+        socket,
+        survey: Survey::default(),
+        failed: BTreeMap::new(),
+        stopping: BTreeMap::new(),
+    };
     loop {
         let (engine, backlog, subscribed) =
             (watcher.runtime.engine.clone(), watch::Sender::default(), Notify::new());
@@ -88,6 +95,8 @@ struct Watcher {
     survey: Survey,
     /// By id.
     failed: BTreeMap<String, Failed>,
+    /// The containers that got their stop signal, each with the time by which it should have exited.
+    stopping: BTreeMap<String, Instant>,
 }
 
 impl Watcher {
@@ -109,7 +118,16 @@ impl Watcher {
             let journal = self.api.state.borrow().journal.clone();
             self.report(&journal).await?;
             match self.next(backlog, &journal).await {
-                Some(RuntimeEvent::Started(id)) => self.adopt(&id, true).await,
+                Some(RuntimeEvent::Started(id)) => {
+                    self.stopping.remove(&id);
+                    self.adopt(&id, true).await;
+                }
+                Some(RuntimeEvent::Signalled(id, signal)) => {
+                    let timeout =
+                        self.survey.containers.get(&id).and_then(|of| of.container.stops_within(signal));
+                    self.stopping.extend(timeout.map(|timeout| (id.clone(), Instant::now() + timeout)));
+                    self.adopt(&id, false).await;
+                }
                 Some(RuntimeEvent::Changed(id)) => self.adopt(&id, false).await,
                 Some(RuntimeEvent::Networks) => self.read_networks().await?,
                 None => {}
@@ -120,7 +138,8 @@ impl Watcher {
     /// The next change, or the next container that is due for a retry. None if the findings may have changed since the
     /// `reported` journal: the agent can learn an interface's name after the runtime's last event.
     async fn next(&self, backlog: &watch::Sender<Backlog>, reported: &Arc<Journal>) -> Option<RuntimeEvent> {
-        let due = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id))).min();
+        let retries = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id)));
+        let due = retries.chain(self.stopping.iter().map(|(id, until)| (*until, id))).min();
         let (mut queued, mut event) = (backlog.subscribe(), None);
         let (mut state, is_incomplete) =
             (self.api.state.clone(), reported.live().any(Entry::is_awaiting_runtime));
@@ -176,6 +195,7 @@ impl Watcher {
 
     async fn adopt(&mut self, id: &str, is_new: bool) {
         let is_new = is_new || self.failed.get(id).is_some_and(|failed| failed.is_new);
+        self.stopping.retain(|other, until| other != id || *until > Instant::now());
         match self.update(id, is_new).await {
             Ok(()) => {
                 self.failed.remove(id);
@@ -209,7 +229,8 @@ impl Watcher {
         let joins = is_new && has_label && self.api.config.watch.contains(&self.socket);
         let attached = if joins { self.attach(container, &labels).await } else { Ok(()) };
         for entry in self.members(container) {
-            let spec = current_spec(&entry, container, &labels)?;
+            let mut spec = current_spec(&entry, container, &labels)?;
+            spec.discovery.stopping = self.stopping.contains_key(id) && entry.claim.balances();
             if (&spec.container, &spec.discovery) != (&entry.container, &entry.discovery) {
                 self.api.agent.members.identify_member(&entry.member, spec).await?;
             }

@@ -38,6 +38,10 @@ const FORMER_ADDRESSES: &str = "former-addresses.json";
 const INVENTORY: &str = "inventory.json";
 /// The file that stores what this host has found out about its paths.
 const PATHS: &str = "paths.json";
+/// The file that stores the rules of all networks.
+const RULES: &str = "rules.json";
+/// The file that stores the traffic that this host's members have denied.
+const DENIALS: &str = "denials.json";
 /// The file that stores the address at which the region's second host reached this one.
 const REACHED_ADDRESS: &str = "reached-address";
 /// The file that stores the most recent events on this host.
@@ -76,6 +80,8 @@ impl DirStore {
             ItemId::Draining => self.dir.join(DRAINING),
             ItemId::Invitations => self.dir.join(INVITATIONS),
             ItemId::Paths => self.dir.join(PATHS),
+            ItemId::Rules => self.dir.join(RULES),
+            ItemId::Denials => self.dir.join(DENIALS),
             ItemId::FormerAddresses => self.dir.join(FORMER_ADDRESSES),
             ItemId::Inventories => self.dir.join(INVENTORY),
         }
@@ -176,6 +182,8 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
         FORMER_ADDRESSES,
         INVENTORY,
         PATHS,
+        RULES,
+        DENIALS,
         REACHED_ADDRESS,
     ]
     .iter()
@@ -236,10 +244,12 @@ impl Store for DirStore {
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
         let draining = self.dir.join(DRAINING).try_exists()?;
         let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
+        let rules = read_json(&self.dir.join(RULES), &mut damaged)?.unwrap_or_default();
         // Do not report damage to the following files: that would start a search for lost members.
         let former_addresses =
             read_json(&self.dir.join(FORMER_ADDRESSES), &mut Vec::new())?.unwrap_or_default();
         let paths = read_json(&self.dir.join(PATHS), &mut Vec::new())?.unwrap_or_default();
+        let denials = read_json(&self.dir.join(DENIALS), &mut Vec::new())?.unwrap_or_default();
         let published = read_json(&self.dir.join(PUBLISHED), &mut Vec::new())?;
         let inventories = read_json(&self.dir.join(INVENTORY), &mut Vec::new())?.unwrap_or_default();
         let events: Vec<serde_json::Value> =
@@ -247,7 +257,16 @@ impl Store for DirStore {
         // After a downgrade, some events may be of an unknown kind.
         let events =
             Arc::new(events.into_iter().filter_map(|event| serde_json::from_value(event).ok()).collect());
-        let host = HostItems { removed_hosts, draining, invitations, former_addresses, inventories, paths };
+        let host = HostItems {
+            removed_hosts,
+            draining,
+            invitations,
+            former_addresses,
+            inventories,
+            paths,
+            rules,
+            denials,
+        };
         Ok(StoredState {
             generation,
             starts,
@@ -270,6 +289,8 @@ impl Store for DirStore {
             Item::Draining => Vec::new(),
             Item::Invitations(invitations) => serde_json::to_vec(invitations)?,
             Item::Paths(paths) => serde_json::to_vec(paths)?,
+            Item::Rules(rules) => serde_json::to_vec(rules)?,
+            Item::Denials(denials) => serde_json::to_vec(denials)?,
             Item::FormerAddresses(former) => serde_json::to_vec(former)?,
             Item::Inventories(inventories) => serde_json::to_vec(inventories)?,
         };

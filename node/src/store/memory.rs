@@ -127,6 +127,8 @@ impl Store for MemoryStore {
                     Item::Draining => stored.host.draining = true,
                     Item::Invitations(invitations) => stored.host.invitations = *invitations,
                     Item::Paths(paths) => stored.host.paths = paths,
+                    Item::Rules(rules) => stored.host.rules = rules,
+                    Item::Denials(denials) => stored.host.denials = denials,
                     Item::FormerAddresses(former) => stored.host.former_addresses = former,
                     Item::Inventories(inventories) => stored.host.inventories = inventories,
                 }

@@ -69,6 +69,14 @@ impl Directory {
         live.map(|party| &party.host).collect()
     }
 
+    /// A live member of a workload.
+    pub fn member_of(&self, workload: &Workload) -> Option<MemberId> {
+        self.parties
+            .values()
+            .find(|party| party.is_live && party.workload == *workload)
+            .map(|party| party.member.clone())
+    }
+
     /// Finds a member by its IPv4 or IPv6 address. A member's IPv6 address ends in its IPv4 address.
     pub(super) fn find(&self, address: impl Into<IpAddr>) -> Option<&Arc<Party>> {
         self.parties.get(&match address.into() {

@@ -6,6 +6,7 @@ use gossip::id::{HostId, MemberId, Name, NetworkId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::host::policy::RuleMode;
 use crate::text::printable;
 use crate::text::schema;
 
@@ -20,6 +21,9 @@ pub struct TrafficMap {
     pub network_name: Option<Name>,
     /// Whether the network allows observing HTTP requests.
     pub requests: bool,
+    /// How the network's rules apply.
+    #[serde(default)]
+    pub rules: RuleMode,
     /// The edges, ordered by client and server.
     pub edges: Vec<Edge>,
     /// Hosts whose traffic is missing or incomplete.
@@ -27,7 +31,7 @@ pub struct TrafficMap {
 }
 
 /// The members of one app that have the same process type.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Workload {
     /// The app's name, or its id if it has none.
     pub app: String,
@@ -37,7 +41,7 @@ pub struct Workload {
 }
 
 /// The traffic from the clients in one workload to the servers in another. Rates cover the last few seconds.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Edge {
     /// The clients.
     pub from: Workload,
@@ -53,6 +57,9 @@ pub struct Edge {
     pub ports: Vec<String>,
     /// TCP ports that refused a connection in the last minute; at most 16.
     pub refused_ports: Vec<u16>,
+    /// Ports that were used or tried in the last minute although no rule allows it; at most 16.
+    #[serde(default)]
+    pub denied_ports: Vec<String>,
     /// TCP connections that were accepted, in total.
     pub connections: u64,
     /// TCP connections that were refused because nothing was listening, in total.
@@ -75,7 +82,7 @@ pub struct Edge {
     pub retransmits: u64,
     /// HTTP requests; null if none were observed.
     pub http: Option<EdgeRequests>,
-    /// Whether connections are refused or unanswered, or at least 5 % of the recent requests failed.
+    /// Whether connections are denied, refused or unanswered, or at least 5 % of the recent requests failed.
     pub failing: bool,
     /// Whether some traffic in the last minute was sampled or missed. The totals then stay inexact.
     pub approximate: bool,

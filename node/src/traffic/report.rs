@@ -154,6 +154,7 @@ fn edge(from: Workload, to: Workload, parts: Vec<(EdgeReport, f64)>) -> Edge {
         to_member,
         ports: state.tcp_ports.0.iter().map(u16::to_string).chain(udp_ports).take(PORTS_MAX).collect(),
         refused_ports: state.refused_ports.0.iter().copied().collect(),
+        denied_ports: Vec::new(),
         connections: totals.connections.0,
         refused: totals.refused.0,
         connections_per_s: rate(|totals| totals.connections),

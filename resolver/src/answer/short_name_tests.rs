@@ -26,11 +26,17 @@ fn network(id: &str, name: Option<&str>, members: &[ZoneMember]) -> MutableZone 
 
 /// Returns the answer that a container in these networks gets. It must be the same over UDP and TCP.
 fn ask(zones: &mut [MutableZone], name: &str, rtype: u16) -> String {
-    let scope =
-        scope(ScopeZones::Ready(zones.iter_mut().map(|zone| Arc::new(zone.build(7))).collect()), true);
+    ask_in(&scope_of(zones), name, rtype)
+}
+
+fn scope_of(zones: &mut [MutableZone]) -> Scope {
+    scope(ScopeZones::Ready(zones.iter_mut().map(|zone| Arc::new(zone.build(7))).collect()), true)
+}
+
+fn ask_in(scope: &Scope, name: &str, rtype: u16) -> String {
     let [udp, tcp] = [Transport::Udp, Transport::Tcp].map(|transport| {
         let mut out = Vec::new();
-        match answer(&TestQuery::new(name, rtype).bytes(), &scope, transport, &mut rng(), &mut out) {
+        match answer(&TestQuery::new(name, rtype).bytes(), scope, transport, &mut rng(), &mut out) {
             Outcome::Forward => FORWARDED.to_owned(),
             _ => summary(&parse_message(&out)),
         }
@@ -107,4 +113,34 @@ fn a_network_named_like_the_suffix_hides_no_other_name() {
     assert_eq!(ask(zones, &format!("api.{Z}"), rtype::A), FIRST);
     assert_eq!(ask(zones, &format!("{APP}-db.pn-2.{Z}"), rtype::A), SECOND);
     assert_eq!(ask(zones, &format!("ns.{Z}"), rtype::A), "0 aa | A 5 127.240.0.53 | ");
+}
+
+#[test]
+fn only_short_names_and_names_with_any_get_a_stable_address() {
+    const STABLE: &str = "0 aa | A 30 244.0.0.1 | ";
+    let zones = &mut [network("pn-1", Some("shop"), &[named("api", "web", 1), named("db", "web", 2)])];
+    let (mut stable, address, id) =
+        (crate::StableZone::default(), [244, 0, 0, 1].into(), format!("{APP}-api"));
+    ["api", "db", "gone"].iter().for_each(|name| stable.add_short(None, name, address));
+    ["api", &id].iter().for_each(|app| stable.add_type("web", app, address));
+    let scope = scope_of(zones).balancing([("pn-1".to_owned(), Arc::new(stable))].into(), ["db"]);
+    for (name, expected) in [
+        ("api", STABLE),
+        ("gone", STABLE),
+        ("api.shop.internal", STABLE),
+        ("any.web.api.shop.internal", STABLE),
+        (&format!("any.web.{id}.pn-1.{Z}"), STABLE),
+        ("web.api.shop.internal", FIRST),
+        ("1.web.api.shop.internal", FIRST),
+        (&format!("{id}.pn-1.{Z}"), FIRST),
+        (&format!("web.{id}.pn-1.{Z}"), FIRST),
+        ("db", SECOND),
+        ("any.web.db.shop.internal", SECOND),
+        ("any.api.shop.internal", MISSING),
+        ("any.1.web.api.shop.internal", MISSING),
+    ] {
+        assert_eq!(ask_in(&scope, name, rtype::A), expected, "{name}");
+    }
+    assert_eq!(ask_in(&scope, "api.shop.internal", rtype::AAAA), EMPTY);
+    assert_eq!(ask(zones, "any.web.api.shop.internal", rtype::A), MISSING);
 }

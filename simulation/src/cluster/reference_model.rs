@@ -101,7 +101,7 @@ pub struct EndedMember {
 }
 
 /// A member's network, app and process type. Recorded as soon as the member appears in an agent's journal.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
     /// Its network.
     pub network: NetworkId,

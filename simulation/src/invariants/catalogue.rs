@@ -27,6 +27,9 @@ pub enum Invariant {
     AllMembersReachable = 19,
     RevokedHostsUnknown = 20,
     NoForgedRecords = 21,
+    StableAddressesLeadHome = 22,
+    RulesHold = 23,
+    TablesFollowView = 24,
 }
 
 impl Invariant {
@@ -55,6 +58,14 @@ impl Invariant {
             Invariant::KernelFollowsView => "In a quiet region, every kernel matches its agent's view.",
             Invariant::NothingLeft => "In a quiet region, former members have no kernel objects.",
             Invariant::AllMembersReachable => "In a quiet region, all members of a network reach each other.",
+            Invariant::StableAddressesLeadHome => {
+                "A stable address leads only to members of its app and type."
+            }
+            Invariant::RulesHold => "No member accepts a packet that its host's rules deny.",
+            Invariant::TablesFollowView => {
+                "In a quiet region, all hosts have the same rules, what they allow passes, and stable addresses \
+                 lead to all their members."
+            }
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
             Invariant::NoForgedRecords => {
                 "No view has a record that its owner did not publish, and no honest host is named as a forger."

@@ -29,7 +29,12 @@ pub fn check_plans(cluster: &Cluster) -> anyhow::Result<()> {
         // `diff` ignores whether a member is recent, so any value works here.
         let is_recent = |_: &_| false;
         let own = state.journal.durable();
-        let desired = projection::desired(&state.view, &ledger, &host.local_host(), own, is_recent);
+        let mut desired = projection::desired(&state.view, &ledger, &host.local_host(), own, is_recent);
+        // The tables depend on the past, and have checks of their own.
+        for (name, network) in &mut desired.networks {
+            Arc::make_mut(network).tables =
+                state.desired.networks.get(name).map(|own| own.tables.clone()).unwrap_or_default();
+        }
         let owned = projection::owned_objects(state.journal.in_kernel());
         let observed =
             host.kernel.observe(&owned).now_or_never().context("an in-memory kernel never waits")??;

@@ -229,3 +229,35 @@ async fn a_packet_to_the_wrong_container_is_detected() {
     let error = packets::check_no_wrong_container(&cluster).unwrap_err();
     assert!(error.to_string().contains("receives it"), "{error:#}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_balancer_or_filter_is_detected() {
+    use netplumb::tables::Installed;
+
+    use crate::cluster::tables::{edit_rules, set_balance};
+    for expected in [Invariant::StableAddressesLeadHome, Invariant::RulesHold] {
+        let mut cluster = region().await;
+        let network = member(&mut cluster, 0).entry.network;
+        let mode = Some(node::host::policy::RuleMode::Enforce);
+        edit_rules(&mut cluster, 0, network, node::host::policy::PolicyEdit { mode, ..Default::default() })
+            .unwrap();
+        set_balance(&mut cluster, 0, network, true).unwrap();
+        sleep(Duration::from_secs(2)).await;
+        check(&mut cluster).unwrap();
+        cluster.hosts[1].kernel.edit(|kernel: &mut Observed| {
+            let members = kernel.networks.values_mut().flat_map(|network| network.members.values_mut());
+            let container = members.filter_map(|member| member.container.as_mut()).next().unwrap();
+            match (expected, &mut container.balancer) {
+                (Invariant::StableAddressesLeadHome, Some(Installed::Known(balancer))) => {
+                    let first = balancer.destinations.values().next().unwrap().clone();
+                    std::sync::Arc::make_mut(balancer)
+                        .destinations
+                        .values_mut()
+                        .for_each(|to| to.clone_from(&first));
+                }
+                _ => container.filter = None,
+            }
+        });
+        assert_violates(check_all(&mut cluster), expected);
+    }
+}

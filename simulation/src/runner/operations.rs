@@ -5,9 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use gossip::id::{MemberId, NetworkId};
 use gossip::testing::{Delay, Link};
+use node::host::policy::{PolicyEdit, parse_rules};
 use tokio::time::Instant;
 
 use super::{KERNEL_REPAIR, Runner};
+use crate::cluster::tables::{edit_rules, set_balance};
 use crate::cluster::{Choice, HostState};
 use crate::operation::{Disk, LinkQuality, Operation, Workload};
 
@@ -58,6 +60,7 @@ impl Runner {
             Operation::Revoke(by, host) => cluster.revoke(by, host).await?,
             _ => {
                 self.change_members(operation)?;
+                self.change_tables(operation)?;
                 self.change_conditions(operation).await?;
                 self.check_expectation(operation)?;
             }
@@ -105,6 +108,40 @@ impl Runner {
             _ => {}
         }
         Ok(())
+    }
+
+    fn change_tables(&mut self, operation: &Operation) -> anyhow::Result<()> {
+        match *operation {
+            Operation::SetBalance(host, network, on) => {
+                set_balance(&mut self.cluster, host, self.networks[network], on)
+            }
+            Operation::SetRuleMode(host, network, mode) => {
+                let edit = PolicyEdit { mode: Some(mode), ..PolicyEdit::default() };
+                edit_rules(&mut self.cluster, host, self.networks[network], edit)
+            }
+            Operation::ToggleRule(host, from, to, port) => {
+                let network = self.networks[from.network];
+                let [from, to] = [from, to]
+                    .map(|end| format!("{}{}", if end.worker { "worker." } else { "" }, self.apps[end.app]));
+                let (rules, state) = (
+                    parse_rules(&format!("{from} {to}:{port}")).map_err(anyhow::Error::msg)?,
+                    self.cluster.hosts[host].agent_state(),
+                );
+                let edit = match state.is_some_and(|state| {
+                    state
+                        .journal
+                        .host
+                        .rules
+                        .policy(network)
+                        .is_some_and(|policy| rules.is_subset(policy.rules()))
+                }) {
+                    true => PolicyEdit { withdraw: rules, ..PolicyEdit::default() },
+                    false => PolicyEdit { allow: rules, ..PolicyEdit::default() },
+                };
+                edit_rules(&mut self.cluster, host, network, edit)
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn change_conditions(&mut self, operation: &Operation) -> anyhow::Result<()> {

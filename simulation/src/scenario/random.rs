@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use node::host::policy::RuleMode;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use crate::cluster::{EXPIRY, HostState, SEEDS};
+use crate::invariants::PORTS;
 use crate::operation::{Disk, KernelFault, LinkQuality, Operation, Workload};
 use crate::runner::Runner;
 
@@ -110,6 +112,7 @@ async fn cause_conflicts(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Res
             };
             runner.run(&Operation::AttachWithAddress(host, workload, last)).await?;
             runner.run(&Operation::AttachWithOrdinal(host, Workload { app: 0, ..workload }, number)).await?;
+            runner.run(&toggle_rule(host, rng)).await?;
         }
     }
     let allocated = Operation::Wait(runner.cluster.timings.stabilization + Duration::from_secs(1));
@@ -137,7 +140,26 @@ async fn start(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
             runner.run(&Operation::Wait(Duration::from_millis(rng.random_range(0..500)))).await?;
         }
     }
-    runner.run_all([Operation::Settle]).await
+    runner.run(&Operation::Settle).await?;
+    // Many regions use tables from the start, so that the faults find some.
+    for network in 0..NETWORKS {
+        let Some(host) = with_member(runner, rng).filter(|_| rng.random_bool(0.6)) else { continue };
+        let enforce = Operation::SetRuleMode(host, network, RuleMode::Enforce);
+        runner
+            .run_all([
+                Operation::SetBalance(host, network, true),
+                enforce,
+                toggle_rule(host, rng),
+                toggle_rule(host, rng),
+                Operation::Settle,
+            ])
+            .await?;
+    }
+    Ok(())
+}
+
+fn toggle_rule(host: usize, rng: &mut SmallRng) -> Operation {
+    Operation::ToggleRule(host, workload(rng), workload(rng), rng.random_range(PORTS))
 }
 
 /// Draws a pause: mostly short, sometimes long enough for all faults to be detected.
@@ -173,6 +195,18 @@ const RULES: &[Rule] = &[
     (6, |runner, rng| Some(Operation::KillContainer(with_member(runner, rng)?, rng.random_range(0..8)))),
     (2, |_, rng| Some(Operation::Redeploy(rng.random_range(0..NETWORKS)))),
     (8, |runner, rng| Some(Operation::RotateKeys(with_member(runner, rng)?))),
+    (4, |runner, rng| {
+        Some(Operation::SetBalance(
+            with_member(runner, rng)?,
+            rng.random_range(0..NETWORKS),
+            rng.random_bool(0.7),
+        ))
+    }),
+    (4, |runner, rng| {
+        let mode = *[RuleMode::Off, RuleMode::Audit, RuleMode::Enforce, RuleMode::Enforce].choose(rng)?;
+        Some(Operation::SetRuleMode(up(runner, rng)?, rng.random_range(0..NETWORKS), mode))
+    }),
+    (10, |runner, rng| Some(toggle_rule(up(runner, rng)?, rng))),
     (8, |runner, rng| Some(Operation::Crash(up(runner, rng)?))),
     (4, |runner, rng| Some(Operation::Crash(relay(runner, rng)?))),
     (12, |runner, rng| Some(Operation::Start(down(runner, rng)?))),

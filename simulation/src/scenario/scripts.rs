@@ -53,6 +53,37 @@ pub(super) fn lifecycle(Size { hosts, .. }: Size) -> Vec<Operation> {
     .concat()
 }
 
+pub(super) fn rules(Size { hosts, .. }: Size) -> Vec<Operation> {
+    let (last, other) = (hosts - 1, Workload { network: 0, ..API });
+    let enforce = SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce);
+    [
+        region(hosts),
+        vec![SetBalance(0, 0, true), ToggleRule(0, WORKER, WEB, 1), enforce, Settle],
+        vec![halves(hosts), ToggleRule(0, WORKER, WEB, 1), ToggleRule(last, WEB, other, 2), seconds(10)],
+        vec![
+            AttachWithAddress(0, WEB, 1),
+            AttachWithAddress(last, other, 1),
+            seconds(5),
+            Restart(1),
+            Reconnect,
+            Settle,
+        ],
+        vec![seconds(6), RestartWithoutState(last), Settle, Redeploy(0), CoolDown],
+        attach(0..hosts, other),
+        vec![Settle],
+    ]
+    .concat()
+}
+
+pub(super) fn rule_changes(Size { hosts, .. }: Size) -> Vec<Operation> {
+    let region =
+        [start(0..hosts), vec![Wait(COORDINATION), AttachEverywhere(1, 0), seconds(2), Settle]].concat();
+    let enforce = vec![SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce), AwaitRules];
+    let changes =
+        (0..10).flat_map(|n| [seconds(1), ToggleRule(n % hosts, WEB, WEB, 1), AwaitRules]).collect();
+    [region, enforce, changes, vec![Settle]].concat()
+}
+
 pub(super) fn cold_start(Size { hosts, .. }: Size) -> Vec<Operation> {
     let starts = (0..hosts).map(Start).collect();
     [starts, attach(0..hosts, WEB), vec![Settle, ExpectMembers(0, hosts), CoolDown]].concat()

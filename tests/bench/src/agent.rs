@@ -3,7 +3,7 @@
 mod bare_chitchat;
 mod heartbeats;
 mod kills;
-mod stub_hosts;
+pub mod stub_hosts;
 
 use std::fs;
 use std::io;

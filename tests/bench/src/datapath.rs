@@ -148,6 +148,15 @@ fn test_path(name: &'static str, [from, to]: [Netns; 2], address: Ipv4Addr, proc
     TestPath { name, from, to, address: address.into(), processes }
 }
 
+/// The median throughput of one TCP stream on each of these paths, in Mbit/s.
+pub fn compare(paths: impl Iterator<Item = (&'static str, [Netns; 2], IpAddr)>) -> io::Result<Vec<f64>> {
+    need(&["iperf3"]);
+    let paths =
+        paths.map(|(name, [from, to], address)| TestPath { name, from, to, address, processes: Vec::new() });
+    let flows = run_rounds("TCP", &Vec::from_iter(paths), rounds(), |path| flow::stream(path, ROUND_S))?;
+    Ok(flows.iter().map(|flows| median(flows.iter().map(|flow| flow.mbits))).collect())
+}
+
 /// Measures TCP throughput, latency and CPU time.
 fn streams(paths: &[TestPath], rounds: usize) -> io::Result<Vec<Row>> {
     let flows = run_rounds("TCP", paths, rounds, |test_path| flow::stream(test_path, ROUND_S))?;

@@ -13,10 +13,12 @@ mod attach;
 mod baseline;
 mod convergence;
 mod datapath;
+mod deploy;
 mod dns;
 mod report;
 mod runtimes;
 mod simulation;
+mod tables;
 
 use std::env;
 use std::fs;
@@ -34,8 +36,19 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 9] =
-    ["agent", "allocation", "attach", "convergence", "datapath", "dns", "paths", "runtimes", "simulation"];
+const BENCHES: [&str; 11] = [
+    "agent",
+    "allocation",
+    "attach",
+    "convergence",
+    "datapath",
+    "deploy",
+    "dns",
+    "paths",
+    "runtimes",
+    "simulation",
+    "tables",
+];
 /// Benchmarks that need no namespaces.
 const PLAIN: [(&str, Measure); 3] = [
     ("allocation", allocation::measure),
@@ -93,7 +106,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if ["agent", "attach", "datapath", "dns", "paths"].into_iter().any(wanted) {
+    if ["agent", "attach", "datapath", "deploy", "dns", "paths", "tables"].into_iter().any(wanted) {
         enter(&target)
     } else {
         ExitCode::SUCCESS
@@ -156,12 +169,22 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
         report::machine(dir);
         datapath::measure(&target).and_then(|rows| report_rows(&target, "datapath", &rows))
     };
-    let paths = || {
+
+    let simple = |name: &str, measure: Measure| {
         report::machine(dir);
-        datapath::paths::measure().and_then(|rows| report_rows(&target, "paths", &rows))
+        measure().and_then(|rows| report_rows(&target, name, &rows))
     };
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 5] =
-        [("agent", &agent), ("attach", &attach), ("datapath", &datapath), ("dns", &dns), ("paths", &paths)];
+    let paths = || simple("paths", datapath::paths::measure);
+    let (deploy, tables) = (|| simple("deploy", deploy::measure), || simple("tables", tables::measure));
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); 7] = [
+        ("agent", &agent),
+        ("attach", &attach),
+        ("datapath", &datapath),
+        ("deploy", &deploy),
+        ("dns", &dns),
+        ("paths", &paths),
+        ("tables", &tables),
+    ];
     match benches.iter().filter(|(name, _)| wanted(name)).try_for_each(|(_, bench)| bench()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

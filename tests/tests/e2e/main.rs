@@ -10,3 +10,4 @@ mod observation;
 mod region;
 mod runtimes;
 mod security;
+mod tables;

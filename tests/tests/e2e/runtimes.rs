@@ -11,5 +11,5 @@ mod docker_options;
 mod labels;
 mod netavark;
 mod podman;
-mod shop;
+pub mod shop;
 mod user_namespaces;

@@ -33,6 +33,9 @@ pub struct NetworkRecord {
     /// Whether HTTP requests are observed. `None` means that they are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<Toggle>,
+    /// Whether apps have stable addresses. `None` means that they do not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance: Option<Toggle>,
     /// The domains in which the members' names with dots resolve on every host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domains: Option<Setting<BTreeSet<DomainName>>>,
@@ -56,6 +59,7 @@ impl NetworkRecord {
             ipv6: false,
             forwarding: None,
             requests: None,
+            balance: None,
             domains: None,
             ifname_prefix: None,
             unknown,
@@ -65,6 +69,11 @@ impl NetworkRecord {
     /// Whether queries for names outside of the zone are forwarded.
     pub fn forwards(&self) -> bool {
         self.forwarding.is_none_or(|setting| !setting.disabled)
+    }
+
+    /// Whether the network's apps have stable addresses.
+    pub fn balances(&self) -> bool {
+        self.balance.is_some_and(|setting| !setting.disabled)
     }
 
     /// Whether agents observe the HTTP requests to the network's members.
@@ -98,7 +107,7 @@ impl NetworkRecord {
     /// The highest counter in the record, including those of its settings.
     pub fn counter_max(&self) -> u64 {
         let settings = [
-            self.forwarding.max(self.requests).map(|setting| setting.counter),
+            self.forwarding.max(self.requests).max(self.balance).map(|setting| setting.counter),
             self.domains.as_ref().map(|setting| setting.counter),
             self.ifname_prefix.as_ref().map(|setting| setting.counter),
         ];

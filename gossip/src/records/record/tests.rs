@@ -66,15 +66,18 @@ fn with_removed_hosts() -> Record {
 fn the_maximum_number_of_removed_hosts_fits_into_a_record() {
     let name: HostId = "x".repeat(63).parse().unwrap();
     let vtep = "[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap();
-    let forgotten = (0..REMOVED_HOSTS_MAX).map(|n| (format!("{n:016}"), u64::MAX)).collect();
+    // The longest values that hosts accept. A generation is a time in nanoseconds, at most a year ahead.
+    let (generation, mtu) = (i64::MAX as u64, *UNDERLAY_MTUS.end());
+    let forgotten = (0..REMOVED_HOSTS_MAX).map(|n| (format!("{n:016}"), generation)).collect();
     let record = HostRecord {
         counter: COUNTER_MAX,
         restart_window_s: Some(u32::MAX),
         draining: true,
         issues: true,
+        rules: Some(u64::MAX >> 16),
         links: Some(vec![vtep; RELAY_ADDRESSES_MAX]),
         removed_hosts: forgotten,
-        ..HostRecord::new(name, vtep, u32::MAX)
+        ..HostRecord::new(name, vtep, mtu)
     };
     let removed_networks = vec![NetworkId::random(); REMOVED_NETWORKS_MAX];
     let with_networks = HostRecord { removed_hosts: BTreeMap::new(), removed_networks, ..record.clone() };
@@ -157,7 +160,16 @@ fn the_longest_member_fits() {
     record.address6 = Some("fdff:ffff:ffff:ffff:ffff:ffff:ffff:ffff".parse().unwrap());
     let (aliases, project) = (vec!["alias".parse().unwrap(); 100], record.app_name.clone());
     let dotted_names = vec!["a.lan".parse().unwrap(); 100];
-    let mut discovery = Discovery { aliases, dotted_names, project, unhealthy: true };
+    let mut discovery = Discovery {
+        aliases,
+        dotted_names,
+        project,
+        unhealthy: true,
+        starting: true,
+        stopping: true,
+        drained: false,
+        plain: true,
+    };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);
         discovery.aliases.truncate(ports * 4);

@@ -25,10 +25,17 @@ impl Host {
         while let Some(op) = ops.get(results.len()) {
             let rest = &ops[results.len()..];
             if let Some((member, interface, _)) = container_change(op) {
-                let here =
-                    rest.iter().map_while(container_change).take_while(|(_, other, _)| *other == interface);
+                let here = rest
+                    .iter()
+                    .map_while(container_change)
+                    .take_while(|(of, other, _)| (*of, *other) == (member, interface));
                 let changes: Vec<&ContainerChange> = here.map(|(.., change)| change).collect();
-                results.append(&mut container::apply_all(&self.wireguard, member, interface, &changes));
+                results.append(&mut container::apply_all(
+                    (&self.wireguard, &self.tables),
+                    member,
+                    interface,
+                    &changes,
+                ));
             } else if peer_update(op).is_some() {
                 let updates: Vec<PeerUpdate> = rest.iter().map_while(peer_update).collect();
                 results.append(&mut self.wireguard.set_peers(&updates));
@@ -56,7 +63,7 @@ impl Host {
                 self.wireguard.create(member, interface, binding.as_fd(), *port, config)
             }
             Op::Container { member, interface, change, .. } => {
-                container::apply(&self.wireguard, member, interface, change)
+                container::apply((&self.wireguard, &self.tables), member, interface, change)
             }
         }
     }
@@ -109,6 +116,7 @@ impl Host {
             BindingChange::Namespace { alias } => self.create_namespace(binding, alias),
             BindingChange::RemoveNamespace => {
                 lock(&self.guards).remove(member);
+                self.tables.forget(member);
                 self.wireguard.close(member);
                 self.remove_namespace(binding)
             }

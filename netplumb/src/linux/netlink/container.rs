@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use netlink_packet_route::link::LinkAttribute;
 
 use super::link::{LOOPBACK, Link, check_ifname};
@@ -16,13 +17,18 @@ use crate::error::Error;
 use crate::kernel::{Container, Route};
 use crate::linux::netns;
 use crate::linux::nft;
+use crate::linux::nft::tables::{FoundTables, MemberTables};
 use crate::model::observed::ObservedContainer;
 use crate::model::op::ContainerChange;
 use crate::model::state::{InterfaceRef, NetnsRef};
+use crate::model::tables::{Balancer, STABLE_RANGE};
+
+/// What keeps a host's WireGuard interfaces and tables.
+pub(super) type Tools<'a> = (&'a Wireguard, &'a MemberTables);
 
 /// Applies one change. [`ContainerChange::Interface`] needs the binding namespace, so the caller applies it.
 pub(crate) fn apply(
-    wireguard: &Wireguard,
+    host @ (wireguard, _): Tools<'_>,
     member: &str,
     interface: &InterfaceRef,
     change: &ContainerChange,
@@ -36,18 +42,20 @@ pub(crate) fn apply(
         ContainerChange::Peers(peers) => {
             wireguard.set_peers(&[PeerUpdate { member, interface, peers }]).pop().unwrap_or(Ok(()))
         }
-        ContainerChange::RemovePeers(peers) => wireguard.remove_peers(member, interface, peers),
+        ContainerChange::RemovePeers(peers) | ContainerChange::EvictPeers(peers) => {
+            wireguard.remove_peers(member, interface, peers)
+        }
         ContainerChange::Interface { .. } => {
             Err(Error::Missing { what: format!("binding namespace of {member}") })
         }
-        change => apply_all(wireguard, member, interface, &[change]).pop().unwrap_or(Ok(())),
+        change => apply_all(host, member, interface, &[change]).pop().unwrap_or(Ok(())),
     }
 }
 
 /// Applies changes to one container in order, entering its namespace only once. Stops as soon as an essential change
 /// fails. All changes must satisfy [`ContainerChange::runs_in_container`].
 pub(crate) fn apply_all(
-    wireguard: &Wireguard,
+    host @ (wireguard, tables): Tools<'_>,
     member: &str,
     interface: &InterfaceRef,
     changes: &[&ContainerChange],
@@ -56,7 +64,7 @@ pub(crate) fn apply_all(
         return vec![Err(error)];
     }
     let done = interface.netns.enter(|| {
-        let mut session = ContainerSession { wireguard, member, interface, rtnl: None };
+        let mut session = ContainerSession { wireguard, tables, member, interface, rtnl: None };
         apply_in_order(changes, |change| session.apply(change))
     });
     match (done, changes) {
@@ -66,7 +74,7 @@ pub(crate) fn apply_all(
         }
         // The namespace could not be entered. Apply the changes one by one, because removals still succeed if it is
         // gone.
-        (Err(_), _) => apply_in_order(changes, |change| apply(wireguard, member, interface, change)),
+        (Err(_), _) => apply_in_order(changes, |change| apply(host, member, interface, change)),
     }
 }
 
@@ -87,6 +95,7 @@ fn apply_in_order(
 /// A series of changes in a container's namespace. Opens its socket on demand.
 struct ContainerSession<'a> {
     wireguard: &'a Wireguard,
+    tables: &'a MemberTables,
     member: &'a str,
     interface: &'a InterfaceRef,
     rtnl: Option<Rtnl>,
@@ -97,13 +106,50 @@ impl ContainerSession<'_> {
         match change {
             ContainerChange::Guard(rules) => Ok(nft::install(self.member, rules)?),
             ContainerChange::FlowCounters => Ok(nft::flows::install(self.member, &self.interface.ifname)?),
-            ContainerChange::RemoveGuard => Ok(nft::remove(self.member)?),
+            ContainerChange::RemoveGuard => {
+                self.tables.forget(self.member);
+                Ok(nft::remove(self.member)?)
+            }
+            ContainerChange::Balancer { balancer, source, is_first } => {
+                self.balance(balancer, *source, *is_first)
+            }
+            ContainerChange::RemoveBalancer => self.tables.remove_balancer(self.member),
+            ContainerChange::Filter(filter) => {
+                self.tables.set_filter(self.member, &self.interface.ifname, filter)
+            }
+            ContainerChange::RemoveFilter => self.tables.remove_filter(self.member),
+            ContainerChange::AwaitRules => Err(Error::RulesLost),
             change => {
                 let interface = self.interface;
                 self.apply_rtnl(change).map_err(|error| change_error(change, interface, error))?;
                 self.update_engine(change)
             }
         }
+    }
+
+    fn balance(
+        &mut self,
+        balancer: &Arc<Balancer>,
+        source: Option<Ipv4Addr>,
+        is_first: bool,
+    ) -> Result<(), Error> {
+        if is_first {
+            let routes = Rtnl::open().and_then(|mut rtnl| rtnl.routes(RouteFilter::All));
+            let routes = routes.map_err(|error| Error::kernel("read the container's routes", error))?;
+            let mut others = routes.iter().filter(|route| !route.is_owned).map(|route| route.destination);
+            // Shorter prefixes stand for a default route, as those of a VPN do.
+            let reserved = IpNet::from(Ipv4Net::new_assert(STABLE_RANGE.network(), 4).trunc());
+            let overlaps = |to: &IpNet| {
+                to.contains(&IpNet::from(STABLE_RANGE)) || IpNet::from(STABLE_RANGE).contains(to)
+            };
+            others
+                .find(|to| reserved.contains(to) && overlaps(to))
+                .map_or(Ok(()), |to| Err(Error::StableRangeInUse(to)))?;
+        }
+        self.tables.set_balancer(self.member, &self.interface.ifname, balancer)?;
+        let Some(source) = source else { return Ok(()) };
+        self.apply(&ContainerChange::UnreachableRoutes([STABLE_RANGE.into()].into()))?;
+        self.apply(&ContainerChange::Route { destination: STABLE_RANGE.into(), source: source.into() })
     }
 
     fn apply_rtnl(&mut self, change: &ContainerChange) -> io::Result<()> {
@@ -206,7 +252,7 @@ impl ContainerSession<'_> {
 /// Reads a member's objects in its container, ignoring the `unreachable` routes for `other_prefixes`, which belong to
 /// the container's other networks. None if the namespace no longer exists or was replaced.
 pub(crate) fn observe(
-    wireguard: &Wireguard,
+    (wireguard, tables): Tools<'_>,
     member: &str,
     interface: &InterfaceRef,
     other_prefixes: &BTreeSet<IpNet>,
@@ -217,13 +263,19 @@ pub(crate) fn observe(
         let mut container = observe_objects(&mut rtnl, wireguard, member, interface).map_err(failed)?;
         container.unreachable.retain(|prefix| !other_prefixes.contains(prefix));
         // A kernel without nf_tables has no rules.
-        container.guard = match nft::observe() {
-            Ok(mut guards) => guards.remove(member),
-            Err(nft::NftError::Unsupported(_)) => None,
+        let (guard, found) = match nft::observe() {
+            Ok(mut guards) => (guards.remove(member), tables.observe(member).map_err(failed)?),
+            Err(nft::NftError::Unsupported(_)) => (None, FoundTables::default()),
             Err(error) => return Err(error.into()),
         };
-        container.counts_flows = container.guard.is_some() && nft::flows::exist(member).map_err(failed)?;
-        Ok(container)
+        let counts_flows = guard.is_some() && found.has_flows;
+        Ok(ObservedContainer {
+            guard,
+            counts_flows,
+            balancer: found.balancer,
+            filter: found.filter,
+            ..container
+        })
     });
     match seen {
         Ok(container) => container.map(Some),

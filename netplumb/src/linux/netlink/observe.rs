@@ -37,7 +37,7 @@ impl Host {
         let member =
             |(id, owned_member): (&String, &OwnedMember)| -> Result<(String, ObservedMember), Error> {
                 let container = super::container::observe(
-                    &self.wireguard,
+                    (&self.wireguard, &self.tables),
                     id,
                     &owned_member.interface,
                     &owned_member.other_prefixes,

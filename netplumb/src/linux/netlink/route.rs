@@ -17,6 +17,7 @@ use rtnetlink::RouteMessageBuilder;
 
 use super::link::absent;
 use super::socket::Rtnl;
+use crate::model::tables::STABLE_RANGE;
 
 /// The protocol number that identifies routes created by warren.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(87);
@@ -146,6 +147,8 @@ type RouteBuilder = RouteMessageBuilder<IpAddr>;
 fn through(index: u32, destination: IpNet) -> io::Result<RouteBuilder> {
     let route = route(destination, RouteType::Unicast)?.output_interface(index);
     Ok(match destination {
+        // Each network of a container has this route.
+        IpNet::V4(STABLE_RANGE) => route.scope(RouteScope::Link).priority(index),
         IpNet::V4(_) => route.scope(RouteScope::Link),
         IpNet::V6(_) => route.priority(METRIC6),
     })

@@ -20,13 +20,12 @@ use super::rule::{
     Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, base_chain, compare, expression,
     load, load_into, meta, padded_name, verdict,
 };
-use super::socket::{BatchEnd, NftSocket};
+use super::socket::{BatchEnd, NFGENMSG_BYTES, NftSocket};
 use super::{FLOWS, MEMBER, NftError, Table, append, create, create_table, nft_error, open};
 use crate::linux::dump::{attributes, dump, nested};
 
 /// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
-struct IpFamily {
-    suffix: &'static str,
+pub(super) struct IpFamily {
     protocol: u8,
     /// The nft type id of `ipv4_addr` or `ipv6_addr`, which `nft list` needs.
     key_type: u32,
@@ -35,38 +34,31 @@ struct IpFamily {
     port_register: Register,
 }
 
-const FAMILIES: [IpFamily; 2] = [
-    IpFamily {
-        suffix: "",
-        protocol: NFPROTO_IPV4,
-        key_type: 7,
-        address_bytes: 4,
-        port_register: Register::Reg32_01,
-    },
-    IpFamily {
-        suffix: "6",
-        protocol: NFPROTO_IPV6,
-        key_type: 8,
-        address_bytes: 16,
-        port_register: Register::Reg2,
-    },
+pub(super) const FAMILIES: [IpFamily; 2] = [
+    IpFamily { protocol: NFPROTO_IPV4, key_type: 7, address_bytes: 4, port_register: Register::Reg32_01 },
+    IpFamily { protocol: NFPROTO_IPV6, key_type: 8, address_bytes: 16, port_register: Register::Reg2 },
 ];
 
 /// A dynamic set that counts matching packets by peer address, and optionally by port.
-struct FlowSet {
-    name: &'static str,
-    has_port: bool,
+pub(super) struct FlowSet {
+    /// Its names for IPv4 and IPv6.
+    pub(super) names: [&'static str; 2],
+    pub(super) has_port: bool,
     /// Maximum number of elements. Three quarters of a power of two: the kernel preallocates 4/3 as many buckets,
     /// rounded up to a power of two.
-    size: u32,
-    timeout_s: u64,
+    pub(super) size: u32,
+    pub(super) timeout_s: u64,
 }
 
-const ACCEPTED: FlowSet = FlowSet { name: "accepted", has_port: true, size: 1536, timeout_s: 3600 };
+const ACCEPTED: FlowSet =
+    FlowSet { names: ["accepted", "accepted6"], has_port: true, size: 1536, timeout_s: 3600 };
 /// Refused connections. The key omits the port, so that a port scan occupies only one element.
-const REFUSED: FlowSet = FlowSet { name: "refused", has_port: false, size: 384, timeout_s: 3600 };
-const REFUSED_PORTS: FlowSet = FlowSet { name: "refused-ports", has_port: true, size: 96, timeout_s: 60 };
-const DATAGRAMS: FlowSet = FlowSet { name: "datagrams", has_port: true, size: 384, timeout_s: 600 };
+const REFUSED: FlowSet =
+    FlowSet { names: ["refused", "refused6"], has_port: false, size: 384, timeout_s: 3600 };
+const REFUSED_PORTS: FlowSet =
+    FlowSet { names: ["refused-ports", "refused-ports6"], has_port: true, size: 96, timeout_s: 60 };
+const DATAGRAMS: FlowSet =
+    FlowSet { names: ["datagrams", "datagrams6"], has_port: true, size: 384, timeout_s: 600 };
 
 /// How often the kernel frees expired elements. By default the kernel would wake up every second for every set.
 const COLLECTION_INTERVAL_MS: u32 = 60_000;
@@ -117,8 +109,8 @@ pub fn read(member: &str) -> io::Result<Option<Flows>> {
 }
 
 /// Whether the member's table exists.
-pub(crate) fn exist(member: &str) -> io::Result<bool> {
-    Ok(Table::read(&mut NftSocket::open()?)?.flow_tables.contains(&format!("{FLOWS}{member}")))
+fn exist(member: &str) -> io::Result<bool> {
+    Ok(Table::read(&mut NftSocket::open()?)?.member_tables.contains(&format!("{FLOWS}{member}")))
 }
 
 /// Installs a member's counters, unless they exist.
@@ -176,16 +168,16 @@ fn udp_rules(ifname: &str) -> Vec<Rule> {
 
 /// A rule that accepts packets unless `key` equals `value`. Accepting ends only this chain; other tables still see the
 /// packet.
-fn accept_unless(key: MetaKey, value: Vec<u8>) -> Rule {
+pub(super) fn accept_unless(key: MetaKey, value: Vec<u8>) -> Rule {
     vec![meta(key), compare(Operator::NotEqual, value), verdict(NF_ACCEPT)]
 }
 
 impl FlowSet {
-    fn name(&self, family: &IpFamily) -> String {
-        format!("{}{}", self.name, family.suffix)
+    pub(super) fn name(&self, family: &IpFamily) -> &'static str {
+        self.names[usize::from(family.protocol == NFPROTO_IPV6)]
     }
 
-    fn create(&self, table: &str, family: &IpFamily, id: u32) -> NfTablesMessage {
+    pub(super) fn create(&self, table: &str, family: &IpFamily, id: u32) -> NfTablesMessage {
         const INET_SERVICE: u32 = 13;
         let (key_type, key_bytes) = if self.has_port {
             ((family.key_type << 6) | INET_SERVICE, family.address_bytes + 4)
@@ -194,7 +186,7 @@ impl FlowSet {
         };
         let attributes = vec![
             SetAttribute::Table(table.to_owned()),
-            SetAttribute::Name(self.name(family)),
+            SetAttribute::Name(self.name(family).to_owned()),
             SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
             SetAttribute::KeyType(key_type),
             SetAttribute::KeyLen(key_bytes),
@@ -208,7 +200,7 @@ impl FlowSet {
 
     /// `<condition> update @set { <address> . <port> counter }`, for IPv4 and IPv6. The addresses and the port are
     /// given as header offsets.
-    fn count(&self, condition: &Rule, [address4, address6]: [u32; 2], port: u32) -> [Rule; 2] {
+    pub(super) fn count(&self, condition: &Rule, [address4, address6]: [u32; 2], port: u32) -> [Rule; 2] {
         [(&FAMILIES[0], address4), (&FAMILIES[1], address6)].map(|(family, address)| {
             let mut rule = vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family.protocol])];
             rule.extend(condition.iter().cloned());
@@ -237,10 +229,10 @@ impl FlowSet {
     }
 
     /// Reads the set's counters. Parses the reply by hand, because netlink-packet-netfilter discards the counters.
-    fn read(&self, socket: &Socket, table: &str, family: &IpFamily) -> io::Result<FlowCounts> {
-        const NFGENMSG_BYTES: usize = 4;
+    pub(super) fn read(&self, socket: &Socket, table: &str, family: &IpFamily) -> io::Result<FlowCounts> {
         const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-        let set = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(self.name(family))];
+        let set =
+            vec![SetElementList::Table(table.to_owned()), SetElementList::Set(self.name(family).to_owned())];
         let request = NetfilterMessage::new(
             NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0),
             NfTablesMessage::GetSetElement(SetElementMessage { attributes: set }),

@@ -21,7 +21,7 @@ pub(super) type Rule = Vec<Vec<ExpressionAttribute>>;
 
 /// Chain priority: our chains run before conntrack and before other programs' rules (NF_IP_PRI_RAW).
 const PRIORITY_RAW: u32 = -300_i32 as u32;
-const NF_DROP: u32 = 0;
+pub(super) const NF_DROP: u32 = 0;
 pub(super) const NF_ACCEPT: u32 = 1;
 pub(super) const NFPROTO_IPV4: u8 = 2;
 pub(super) const NFPROTO_IPV6: u8 = 10;
@@ -63,7 +63,7 @@ pub(super) fn base_chain(hook: InetHookNumber) -> Vec<ChainAttribute> {
     chain_of_type("filter", hook, PRIORITY_RAW)
 }
 
-fn chain_of_type(kind: &str, hook: InetHookNumber, priority: u32) -> Vec<ChainAttribute> {
+pub(super) fn chain_of_type(kind: &str, hook: InetHookNumber, priority: u32) -> Vec<ChainAttribute> {
     vec![
         ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority)]),
         ChainAttribute::Policy(NF_ACCEPT),

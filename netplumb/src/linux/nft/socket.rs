@@ -20,7 +20,10 @@ use crate::linux::dump::{connect, dump, encode, is_interrupted, messages, until_
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// Length of the netfilter header.
-const NFGENMSG_BYTES: usize = 4;
+pub(super) const NFGENMSG_BYTES: usize = 4;
+
+/// A batch has to fit into the socket's buffer, which has at least this size by default.
+const SEND_BUFFER_BYTES: usize = 200_000;
 
 /// What the kernel does with a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,6 +57,10 @@ impl NftSocket {
         let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };
         while socket.recv_from_full().is_ok() {}
         NftSocket { socket, sequence: 0 }
+    }
+
+    pub(super) fn inner(&self) -> &Socket {
+        &self.socket
     }
 
     /// Whether the socket's network namespace belongs to a user namespace other than the initial one.
@@ -115,45 +122,53 @@ impl NftSocket {
 
     /// Sends all `requests` as one batch and reads all replies.
     pub(super) fn batch(&mut self, requests: Vec<NfTablesMessage>, end: BatchEnd) -> io::Result<()> {
+        let result = self.send_batch(requests, end);
+        // A refused batch may have more errors, which the next dump would take for its reply.
+        while result.is_err() && self.socket.recv_from_full().is_ok() {}
+        result
+    }
+
+    fn send_batch(&mut self, requests: Vec<NfTablesMessage>, end: BatchEnd) -> io::Result<()> {
+        if requests.is_empty() {
+            return Ok(());
+        }
         let mut bytes = self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchBegin.into());
-        let first = self.sequence;
-        for request in requests {
+        let (first, count) = (self.sequence, requests.len());
+        for (number, request) in (1..).zip(requests) {
             let flags = match request {
                 NfTablesMessage::NewRule(_) => NLM_F_CREATE | NLM_F_APPEND,
                 NfTablesMessage::NewTable(_)
                 | NfTablesMessage::NewChain(_)
                 | NfTablesMessage::NewSet(_)
+                | NfTablesMessage::NewObject(_)
                 | NfTablesMessage::NewSetElement(_) => NLM_F_CREATE,
                 _ => 0,
             };
-            bytes.extend(self.message(NLM_F_ACK | flags, 0, request.into()));
+            // Errors are reported for every request. Acknowledgements for all of a large batch would overflow the socket.
+            let ack = if number == count { NLM_F_ACK } else { 0 };
+            bytes.extend(self.message(ack | flags, 0, request.into()));
         }
-        let last = self.sequence;
         if end == BatchEnd::Commit {
             bytes.extend(self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchEnd.into()));
         }
+        if bytes.len() > SEND_BUFFER_BYTES {
+            rustix::net::sockopt::set_socket_send_buffer_size_force(&self.socket, bytes.len())?;
+        }
         self.socket.send(&bytes, 0)?;
-        self.acknowledged(first, last, self.sequence)
+        self.acknowledged(first..=self.sequence)
     }
 
-    /// Reads the acknowledgements for sequence numbers `first + 1..=last`. Fails if it encounters an error for any
-    /// message in `first..=end`.
-    fn acknowledged(&self, first: u32, last: u32, end: u32) -> io::Result<()> {
-        let mut missing = last - first;
-        while missing > 0 {
+    /// Reads the first error for a message of the batch, or else the acknowledgement of its last request.
+    fn acknowledged(&self, batch: std::ops::RangeInclusive<u32>) -> io::Result<()> {
+        loop {
             for message in messages(&self.socket.recv_from_full()?.0).filter_map(decode) {
-                if !(first..=end).contains(&message.header.sequence_number) {
-                    continue;
-                }
-                if let NetlinkPayload::Error(answer) = message.payload {
-                    if answer.code.is_some() {
-                        return Err(answer.to_io());
-                    }
-                    missing = missing.saturating_sub(1);
+                if let NetlinkPayload::Error(answer) = message.payload
+                    && batch.contains(&message.header.sequence_number)
+                {
+                    return if answer.code.is_some() { Err(answer.to_io()) } else { Ok(()) };
                 }
             }
         }
-        Ok(())
     }
 
     fn message(&mut self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {

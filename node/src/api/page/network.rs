@@ -96,13 +96,22 @@ fn traffic(scene: &Scene) -> String {
 
 fn row(scene: &Scene, edge: &Edge, columns: &[NumberColumn]) -> String {
     let has_gap = scene.has_gap(edge);
-    let state = if has_gap { Tone::Warn.badge("unknown") } else { Tone::Ok.badge("ok") };
+    let state = match (edge.denied_ports.is_empty(), has_gap) {
+        (false, _) => Tone::Warn.badge("would be denied"),
+        (_, true) => Tone::Warn.badge("unknown"),
+        _ => Tone::Ok.badge("ok"),
+    };
     let about = if edge.approximate || has_gap { "~" } else { "" };
     let cells = columns.iter().map(|(head, value)| match value(edge) {
         Some(value) => format!("<td data-head='{head}'>{about}{value}"),
         None => "<td>".to_owned(),
     });
-    let refused = edge.refused_ports.iter().map(u16::to_string).filter(|port| !edge.ports.contains(port));
+    let refused = edge
+        .refused_ports
+        .iter()
+        .map(u16::to_string)
+        .chain(edge.denied_ports.iter().cloned())
+        .filter(|port| !edge.ports.contains(port));
     let ports: Vec<String> = edge.ports.iter().cloned().chain(refused).collect();
     format!(
         "<tr><th scope=row>{} <small role=img aria-label=to>→</small> {}<td>{}<td data-head=Ports>{}{}\

@@ -207,6 +207,19 @@ pub(super) fn fault(edge: &Edge) -> Option<(String, String)> {
     let Edge { from, to, .. } = edge;
     let errors = edge.http.as_ref().and_then(|http| http.error_ratio).filter(|ratio| *ratio > 0.0);
     edge.failing.then(|| match errors {
+        _ if !edge.denied_ports.is_empty()
+            && edge.unanswered == 0
+            && edge.refused_ports.is_empty()
+            && errors.is_none() =>
+        {
+            (
+                "denied".to_owned(),
+                format!(
+                    "no rule allows {from} to use port {} of {to}: see `warren rules suggest`",
+                    edge.denied_ports[0]
+                ),
+            )
+        }
         _ if edge.unanswered > 0 => (
             "no answer".to_owned(),
             format!("{to} is not answering connection attempts: check its load and its own firewall"),

@@ -23,6 +23,7 @@ fn edge(from: &str, to: &str) -> Edge {
         refused_per_s: 0.0,
         active: 0,
         unanswered: 0,
+        denied_ports: Vec::new(),
         in_bytes_per_s: 0.0,
         out_bytes_per_s: 0.0,
         rtt_us: None,
@@ -34,7 +35,14 @@ fn edge(from: &str, to: &str) -> Edge {
 }
 
 fn map(edges: Vec<Edge>) -> TrafficMap {
-    TrafficMap { network: pn(), network_name: None, requests: false, edges, gaps: Vec::new() }
+    TrafficMap {
+        rules: Default::default(),
+        network: pn(),
+        network_name: None,
+        requests: false,
+        edges,
+        gaps: Vec::new(),
+    }
 }
 
 #[test]

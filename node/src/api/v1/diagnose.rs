@@ -2,6 +2,7 @@
 //! members.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use axum::Json;
@@ -19,13 +20,14 @@ use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::diagnosis::explain::{
-    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, check_path,
-    probe_targets,
+    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, balance_step,
+    check_path, probe_targets, rules_step,
 };
 use crate::diagnosis::ping as ping_from;
 use crate::diagnosis::port_probe::PortProbe;
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
+use crate::host::policy::{AppSelector, RulePorts};
 use crate::paths::DescribePath;
 use crate::paths::report::{PathDetail, PathKind};
 use crate::text::schema;
@@ -46,7 +48,7 @@ const PACKET_BYTES_MIN: u32 = 28;
 pub(crate) struct ExplainQuery {
     /// The container that connects: a member, a container on this host, an address or a private name.
     from: String,
-    /// The container to reach.
+    /// The container to reach, optionally with a port for the rules: `db:5432`.
     to: String,
 }
 
@@ -55,17 +57,38 @@ pub(crate) async fn explain(
     Query(query): Query<ExplainQuery>,
 ) -> Result<Json<Explanation>, Error> {
     let state = api.state.borrow().clone();
-    let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, &query.to)?;
-    Ok(Json(explain_path(&api, from, to).await))
+    let (name, ports) = match query.to.rsplit_once(':').filter(|_| query.to.parse::<IpAddr>().is_err()) {
+        // The name of a CNI attachment may have a colon.
+        Some((name, ports)) if find::find(&state, &api.config.dns.zone, &query.to).is_empty() => {
+            (name.trim_matches(['[', ']']), Some(ports.parse().map_err(Error::invalid)?))
+        }
+        _ => (&*query.to, None),
+    };
+    let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name)?;
+    let stable = find::stable_address(&state, name, &from, &to);
+    Ok(Json(explain_path(&api, from, to, stable, ports).await))
 }
 
-pub(crate) async fn explain_path(api: &ApiState, from: PathEnd, to: PathEnd) -> Explanation {
+/// `stable` and `ports` are what the client connects to, if that is known.
+pub(crate) async fn explain_path(
+    api: &ApiState,
+    from: PathEnd,
+    to: PathEnd,
+    stable: Option<Ipv4Addr>,
+    ports: Option<RulePorts>,
+) -> Explanation {
     let path = async {
         let request = DescribePath(Some(to.host.clone()).filter(|host| *host != from.host)?);
         api.agent.handle.ask(&from.host, &request, STATE_TIMEOUT).await.ok()
     };
-    let ((near, far), path) = tokio::join!(sides(api, &from, &to), path);
-    check_path(from, to, &near, &far, path.and_then(link_state).as_ref())
+    let ((near, far), path) = tokio::join!(sides(api, &from, &to, stable), path);
+    let state = api.state.borrow().clone();
+    let app = |end: &PathEnd| find::record(&state.view, end).map(AppSelector::of);
+    let rules = state.journal.host.rules.in_effect(to.network).zip(app(&from).zip(app(&to)));
+    let rules = rules.map(|(policy, apps)| rules_step(&policy.written(), policy, apps, ports));
+    let of_tables =
+        stable.map(|address| balance_step(address, &from, &near)).into_iter().chain(rules).collect();
+    check_path(from, to, &near, &far, path.and_then(link_state).as_ref(), of_tables)
 }
 
 /// None for VXLAN, which the other steps cover.
@@ -77,13 +100,19 @@ fn link_state(path: PathDetail) -> Option<LinkState> {
 
 /// Queries both hosts for their state and has them probe the path. If the probes fail, queries the state again to count
 /// the packets that arrived.
-async fn sides(api: &ApiState, from: &PathEnd, to: &PathEnd) -> (HostSide, HostSide) {
+async fn sides(
+    api: &ApiState,
+    from: &PathEnd,
+    to: &PathEnd,
+    stable: Option<Ipv4Addr>,
+) -> (HostSide, HostSide) {
     let query = |here: &PathEnd, there: &PathEnd, name: Option<&PathEnd>| PathQuery {
         network: here.network,
         member: here.member.clone(),
         other_host: there.host.clone(),
         other: there.member.clone(),
         name: name.map(|end| end.name.clone()),
+        stable,
     };
     let state = async |here: &PathEnd, request: PathQuery| {
         api.agent.handle.ask(&here.host, &request, STATE_TIMEOUT).await

@@ -1,20 +1,24 @@
 //! Finds the members that a request names by ID, container, address or DNS name. Pure.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
+use netplumb::tables::STABLE_RANGE;
 
 use crate::agent::AgentState;
 use crate::diagnosis::explain::PathEnd;
 use crate::error::Error;
-use crate::host::projection;
+use crate::host::allocation::networks::Networks;
+use crate::host::projection::{self, StableName};
 use crate::text::member_name;
 
 /// The live members that `text` names, the ready ones first.
 pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     let text = text.trim_end_matches('.');
+    let text = without_any(text).unwrap_or(text);
+    let stable = text.parse().ok().filter(|address: &Ipv4Addr| STABLE_RANGE.contains(address));
     let name = PrivateName::parse(text, zone);
     let address: Option<IpAddr> = text.parse().ok();
     let means = |host: &HostId, network: &NetworkId, member: &MemberId, record: &MemberRecord| {
@@ -24,6 +28,10 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
             .is_some_and(|entry| entry.container == text || entry.container_id() == Some(text));
         let is_address =
             address.is_some_and(|a| a == record.address || Some(a) == record.address6.map(IpAddr::V6));
+        let is_address = is_address
+            || stable.is_some_and(|stable| {
+                StableName::all_of(*network, record).iter().any(|name| name.address(*network) == stable)
+            });
         let named = name.as_ref().is_some_and(|name| name.means(*network, record));
         let network_name = network_name(&state.view, host, *network);
         member.as_str() == text || container || is_address || named || has_name(record, network_name, text)
@@ -33,11 +41,43 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
         .map(|(host, network, member, record)| {
             let asked = name.as_ref().map(|_| text.to_owned());
             let end = end(state, zone, (host, *network, member, record), asked);
-            (record.state != MemberState::Ready, end)
+            (record.state != MemberState::Ready || record.discovery.drained || record.discovery.stopping, end)
         })
         .collect();
     ends.sort_by_key(|(unready, _)| *unready);
     ends.into_iter().map(|(_, end)| end).collect()
+}
+
+/// `<type>.<app>…` of `any.<type>.<app>…`.
+fn without_any(text: &str) -> Option<&str> {
+    text.strip_prefix("any.").filter(|rest| !matches!(rest.split('.').count(), 1 | 3))
+}
+
+/// The stable address that a connection from `from` to the name `text` of `to` would have.
+pub fn stable_address(state: &AgentState, text: &str, from: &PathEnd, to: &PathEnd) -> Option<Ipv4Addr> {
+    let (text, network) = (text.trim_end_matches('.'), to.network);
+    let (own, other) = (record(&state.view, from)?, record(&state.view, to)?);
+    let in_network = network_name(&state.view, &to.host, network)
+        .and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
+    let balances = Networks::settings(&state.view, network)?.balances() && !other.discovery.plain;
+    let own_names = StableName::all_of(network, own);
+    let is_meant = |stable: &StableName| match stable {
+        _ if text.parse() == Ok(stable.address(network)) => true,
+        StableName::Type { .. } => without_any(text).is_some(),
+        StableName::Short { .. } if !balances || own_names.contains(stable) => false,
+        StableName::Short { name, project: None } => name.as_str() == in_network.unwrap_or(text),
+        StableName::Short { name, project } => name.as_str() == text && *project == own.discovery.project,
+    };
+    StableName::all_of(network, other)
+        .into_iter()
+        .find(is_meant)
+        .filter(|_| !other.discovery.plain)
+        .map(|name| name.address(network))
+}
+
+/// The record of a member.
+pub fn record<'v>(view: &'v View, end: &PathEnd) -> Option<&'v MemberRecord> {
+    view.hosts.get(&end.host)?.records.members.get(&(end.network, end.member.clone()))
 }
 
 /// Whether `text` is one of the member's human-readable names, such as `api`, `2.worker.api.shop.internal`, or
@@ -95,11 +135,7 @@ fn check_resolves(
     (asker, from): (&str, &PathEnd),
     (name, to): (&str, &PathEnd),
 ) -> Result<(), Error> {
-    let discovery = |end: &PathEnd| {
-        let record =
-            state.view.hosts.get(&end.host)?.records.members.get(&(end.network, end.member.clone()))?;
-        Some(&record.discovery)
-    };
+    let discovery = |end: &PathEnd| record(&state.view, end).map(|record| &record.discovery);
     let (Some(own), Some(other)) = (discovery(from), discovery(to)) else { return Ok(()) };
     let dotted = other.dotted_names.iter().find(|dotted| dotted.as_str().eq_ignore_ascii_case(name));
     let networks = state.ledger().networks;

@@ -1,7 +1,7 @@
 //! Resolves a name as a container would, using the same `answer` function and zones.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr as _;
 
 use gossip::id::{MemberId, NetworkId};
@@ -11,8 +11,11 @@ use resolver::{Outcome, Transport};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::find::find;
 use crate::agent::AgentState;
 use crate::config::Dns;
+use crate::diagnosis::explain::PathEnd;
+use crate::dns::StableScope;
 use crate::error::Error;
 use crate::host::model::Entry;
 
@@ -31,6 +34,9 @@ pub struct Lookup {
     pub facts: Vec<String>,
     /// TTL of the answer, in seconds.
     pub ttl_s: Option<u32>,
+    /// If the address is a stable one: the containers that get new connections. Without any, connections wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destinations: Option<Vec<PathEnd>>,
 }
 
 /// The target of an SRV record (RFC 2782).
@@ -72,6 +78,9 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let members = state.journal.live().filter(|e| asker.is_some() && is_asker(e));
     let hidden: Vec<_> = members.flat_map(|entry| hidden.for_member(entry)).collect();
     let scope = scope.hiding(hidden.iter().map(|name| name.as_str()));
+    let mut stable = StableScope::default();
+    state.journal.live().filter(is_asker).for_each(|entry| stable.add(entry, &state.stable));
+    let scope = if asker.is_some() { stable } else { stable.anonymous() }.apply(scope);
     let mut lookup = Lookup { name: name.to_string(), ..Lookup::default() };
     for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT] {
         let mut reply = Vec::new();
@@ -84,7 +93,24 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
             }
         }
     }
+    if let [IpAddr::V4(address)] = lookup.addresses[..] {
+        lookup.destinations = networks.keys().find_map(|network| destinations(dns, state, *network, address));
+    }
     Ok(lookup)
+}
+
+/// The containers behind a stable address.
+fn destinations(
+    dns: &Dns,
+    state: &AgentState,
+    network: NetworkId,
+    address: Ipv4Addr,
+) -> Option<Vec<PathEnd>> {
+    let balancer = state.desired.networks.get(&network.to_string())?.tables.balancer.as_ref()?;
+    let addresses: BTreeSet<Ipv4Addr> =
+        balancer.destinations.get(&address)?.iter().map(|to| to.address).collect();
+    let ends = find(state, &dns.zone, &address.to_string()).into_iter();
+    Some(ends.filter(|end| end.network == network && addresses.contains(&end.address)).collect())
 }
 
 fn query(name: &Name, kind: RecordType) -> Result<Vec<u8>, Error> {

@@ -17,10 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 
-use crate::agent::HostRequest;
+use crate::agent::{HostRequest, ask_network};
 use crate::api::input::Query;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
+use crate::host::policy::{AllowRule, DenialCount, RuleMode};
+use crate::rules::{ReportDenied, observed};
 use crate::text::schema;
 use crate::traffic::ReportTraffic;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
@@ -55,15 +57,56 @@ pub(crate) async fn map(
     Ok(Json(maps))
 }
 
-/// Builds a network's map from the traffic reports of all its hosts.
+/// Builds a network's map, with the traffic that its rules deny.
 pub(crate) async fn network_map(api: &ApiState, network: NetworkId) -> TrafficMap {
+    let state = api.state.borrow().clone();
+    let Some(policy) = state.journal.host.rules.in_effect(network) else {
+        return traffic_map(api, network).await;
+    };
+    let (mut map, (denied, _)) = tokio::join!(traffic_map(api, network), denied(api, network));
+    observed::mark(&mut map, policy, denied, gossip::unix_ns() / 1_000_000);
+    let directory = Directory::new(&state.view, network);
+    for edge in map.edges.iter_mut().filter(|edge| edge.from_member.is_none()) {
+        (edge.from_member, edge.to_member) = (directory.member_of(&edge.from), directory.member_of(&edge.to));
+    }
+    map
+}
+
+/// The traffic that the hosts of a network have counted as denied.
+pub(super) async fn denied(
+    api: &ApiState,
+    network: NetworkId,
+) -> (BTreeMap<AllowRule, DenialCount>, Vec<Gap>) {
+    let (mut all, mut gaps) = (BTreeMap::<AllowRule, DenialCount>::new(), Vec::new());
+    for (host, response) in ask_network(&api.agent.handle, network, &ReportDenied(network)).await {
+        let (counts, has_more) =
+            response.inspect_err(|why| gaps.push(Gap::new(&host, why))).unwrap_or_default();
+        gaps.extend(has_more.then(|| Gap::new(&host, "too many ports were denied to count them all")));
+        // A host can speak only of single apps.
+        let counts = counts
+            .into_iter()
+            .filter(|(traffic, _)| traffic.from.process.is_some() && traffic.to.process.is_some());
+        counts.for_each(|(traffic, count)| all.entry(traffic).or_default().add(count));
+    }
+    (all, gaps)
+}
+
+/// Builds a network's map from the traffic reports of all its hosts.
+pub(super) async fn traffic_map(api: &ApiState, network: NetworkId) -> TrafficMap {
     let view = api.state.borrow().view.clone();
     let directory = Directory::new(&view, network);
     let reports = directory.hosts(None).into_iter().map(|host| ask_host(api, host, ReportTraffic(network)));
     let (edges, gaps) = merge(&directory, join_all(reports).await);
     let record = Networks::settings(&view, network);
     let requests = record.as_ref().is_some_and(NetworkRecord::observes_requests);
-    TrafficMap { network, network_name: record.and_then(|record| record.name), requests, edges, gaps }
+    TrafficMap {
+        network,
+        network_name: record.and_then(|record| record.name),
+        requests,
+        rules: RuleMode::Off,
+        edges,
+        gaps,
+    }
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

@@ -71,6 +71,9 @@ pub struct MemberRow {
     /// Whether the container's health check is failing.
     #[serde(default)]
     pub unhealthy: bool,
+    /// Whether the container is drained, or its runtime is stopping it.
+    #[serde(default)]
+    pub leaving: bool,
     /// Its other names in DNS: the container's name, and its network aliases.
     #[serde(default)]
     #[schemars(with = "Vec<schema::Name>")]
@@ -121,6 +124,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<MemberRow>> {
             conflict: record.state != MemberState::Released
                 && (ledger.has_lost_address(&key, record) || ledger.has_lost_ordinal(&key, record)),
             unhealthy: record.discovery.unhealthy,
+            leaving: record.discovery.drained || record.discovery.stopping,
             aliases: record.discovery.aliases.clone(),
             container: own.map(|e| e.container.clone()),
             ifname: own.map(|e| e.ifname.clone()),

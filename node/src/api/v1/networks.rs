@@ -17,6 +17,7 @@ use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::allocation;
+use crate::host::policy::RuleMode;
 use crate::host::projection;
 use crate::networks::NetworkChange;
 use crate::text::schema;
@@ -45,6 +46,12 @@ pub struct NetworkRow {
     /// Whether agents observe its HTTP requests.
     #[serde(default)]
     pub requests: bool,
+    /// Whether its apps have stable addresses.
+    #[serde(default)]
+    pub balance: bool,
+    /// How its rules apply.
+    #[serde(default)]
+    pub rules: RuleMode,
     /// Whether its names have AAAA records.
     pub ipv6: bool,
     /// The domains in which its containers' names with dots resolve on every host.
@@ -87,6 +94,9 @@ pub struct NetworkRequest {
     /// Give the network's names AAAA records too. Once enabled, they cannot be disabled.
     #[serde(default)]
     pub ipv6: bool,
+    /// Whether the network's apps have stable addresses. Default: unchanged, or false for a new network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance: Option<bool>,
     /// Domains to add. In them, the containers' names with dots resolve on every host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub add_domains: Vec<String>,
@@ -97,7 +107,7 @@ pub struct NetworkRequest {
 }
 
 /// The settings of a network to update.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSettings {
     /// Whether the network's containers can resolve public names. Default: unchanged.
@@ -106,6 +116,9 @@ pub struct NetworkSettings {
     /// Whether agents observe the HTTP requests in the network. Default: unchanged.
     #[serde(default)]
     pub requests: Option<bool>,
+    /// Whether the network's apps have stable addresses. Default: unchanged, or false for a new network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance: Option<bool>,
     /// Domains to add. In them, the containers' names with dots resolve on every host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub add_domains: Vec<String>,
@@ -122,7 +135,7 @@ pub struct NetworkSettings {
 pub(crate) struct NetworkPath {
     /// The network.
     #[schemars(with = "schema::Network")]
-    network: IdOrName<NetworkId>,
+    pub(super) network: IdOrName<NetworkId>,
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<NetworkRow>> {
@@ -147,6 +160,8 @@ fn rows(api: &ApiState) -> Vec<NetworkRow> {
             hosts: state.view.hosts.values().filter(|host| members(host) > 0).count(),
             forward: record.forwards(),
             requests: record.observes_requests(),
+            balance: record.balances(),
+            rules: state.journal.host.rules.mode(network),
             ipv6: record.ipv6,
             domains: record.domains().map(ToString::to_string).collect(),
             ifname_prefix: record.ifname_prefix().to_owned(),
@@ -171,6 +186,7 @@ pub(crate) async fn create(
         request.subnet.as_deref().map(allocation::parse_subnet).transpose().map_err(Error::invalid)?;
     let change = NetworkChange {
         forward: request.forward,
+        balance: request.balance,
         add_domains: domains(&request.add_domains)?,
         ifname_prefix: checked_prefix(request.ifname_prefix)?,
         ..NetworkChange::default()
@@ -188,12 +204,12 @@ pub(crate) async fn update(
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
 ) -> Result<Json<NetworkDetail>, Error> {
-    let NetworkSettings { forward, requests, add_domains, remove_domains, ifname_prefix } = update;
+    let NetworkSettings { forward, requests, balance, add_domains, remove_domains, ifname_prefix } = update;
     let (add_domains, remove_domains) = (domains(&add_domains)?, domains(&remove_domains)?);
     let ifname_prefix = checked_prefix(ifname_prefix)?;
     // Tell a mistyped name from a network without members here.
     detail(&api, &network)?;
-    let change = NetworkChange { forward, requests, add_domains, remove_domains, ifname_prefix };
+    let change = NetworkChange { forward, requests, balance, add_domains, remove_domains, ifname_prefix };
     api.agent.networks.update(network.clone(), change).await?;
     Ok(Json(detail(&api, &network)?))
 }

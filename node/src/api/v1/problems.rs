@@ -63,6 +63,7 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<St
         ports.filter_map(|(host, probe)| probe.fault(&host)).map(|(what, fix)| format!("{what}: {fix}")),
     );
     problems.extend(overlapping_networks(state));
+    problems.extend(super::tables::problems(api, state, ledger));
     problems.extend(stuck_members(
         &state.journal,
         &api.agent.handle.kernel_status.borrow(),

@@ -20,6 +20,7 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<St
         state.journal.live().flat_map(|entry| [unlisted_domains(entry), too_many_names(entry)]).flatten(),
     );
     warnings.extend(too_many_stopped_services(api, state));
+    warnings.extend(super::tables::warnings(state, ledger));
     warnings.extend(region::warnings(api, state));
     warnings.extend(api.config.changed_file().map(|file| {
         format!(

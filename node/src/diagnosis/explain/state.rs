@@ -25,6 +25,8 @@ pub struct PathInputs {
     pub key: Option<PublicKey>,
     /// The addresses that the queried name resolves to.
     pub resolved: Option<Vec<std::net::IpAddr>>,
+    /// The members behind the queried stable address.
+    pub destinations: Option<Vec<std::net::Ipv4Addr>>,
     /// The desired state of the network.
     pub network: Option<Arc<Network>>,
     /// The kernel objects of the host's member.
@@ -40,8 +42,8 @@ impl PathInputs {
         echoes_received: u64,
     ) -> PathState {
         let kernel = observed.map(|(observed, traffic)| self.kernel(&observed, &traffic));
-        let PathInputs { own, other, resolved, .. } = self;
-        PathState { own, other, resolved, kernel, echoes_received }
+        let PathInputs { own, other, resolved, destinations, .. } = self;
+        PathState { own, other, resolved, destinations, kernel, echoes_received }
     }
 
     fn kernel(&self, observed: &Observed, traffic: &[Traffic]) -> KernelPath {
@@ -204,6 +206,17 @@ impl Towards<'_> {
                 (StepKind::Interface, "the interface is missing, or has the wrong port")
             }
             ContainerChange::FlowCounters => return None,
+            // Containers reach each other without it.
+            ContainerChange::Balancer { is_first: true, .. } => return None,
+            ContainerChange::Balancer { .. } | ContainerChange::RemoveBalancer => {
+                (StepKind::Interface, "the table of stable addresses is missing or outdated")
+            }
+            ContainerChange::Filter(_) | ContainerChange::RemoveFilter => {
+                (StepKind::Interface, "the table of rules is missing or outdated")
+            }
+            ContainerChange::AwaitRules => {
+                (StepKind::Interface, "the agent has lost the network's latest rules")
+            }
             ContainerChange::InterfaceKey(_) => (StepKind::Interface, "the interface has the wrong key"),
             ContainerChange::InterfaceMtu(_) => (StepKind::Interface, "the interface has the wrong MTU"),
             ContainerChange::Address(_) | ContainerChange::RemoveAddress(_) => {
@@ -226,6 +239,7 @@ impl Towards<'_> {
             | ContainerChange::StopPeerThreads
             | ContainerChange::ReplacePeers(_)
             | ContainerChange::RemovePeers(_)
+            | ContainerChange::EvictPeers(_)
             | ContainerChange::RemoveUnreachableRoutes(_)
             | ContainerChange::RemoveInterface => return None,
         };

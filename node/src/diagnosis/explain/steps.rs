@@ -14,19 +14,21 @@ const SESSION_S: u64 = 180;
 const REPAIRED: &str = "the agent repairs this within 30 s. If it does not, `warren status` says why. If it happens again and \
                         again (metric warren_drift_total), another program is changing these objects";
 
-/// Checks the path from one member to another, given what both hosts reported.
+/// Checks the path from one member to another, given what both hosts reported. `of_tables` are the steps for stable
+/// addresses and rules.
 pub fn check_path(
     from: PathEnd,
     to: PathEnd,
     near: &HostSide,
     far: &HostSide,
     link: Option<&LinkState>,
+    of_tables: Vec<Step>,
 ) -> Explanation {
     let path = PathCheck { from: &from, to: &to, near, far, is_link: link.is_some() };
     let both = |step: fn(&PathEnd, &PathEnd, &HostSide) -> Step| {
         [step(path.from, path.to, path.near), step(path.to, path.from, path.far)]
     };
-    let mut steps = vec![path.dns()];
+    let mut steps = [vec![path.dns()], of_tables].concat();
     steps.extend(both(record));
     steps.extend(both(claim));
     // Without a link, an agent that runs does not respond either.
@@ -44,11 +46,16 @@ pub fn check_path(
     Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }
 }
 
-fn ok(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> Step {
+pub(super) fn ok(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> Step {
     Step { step, host: host.cloned(), state: StepState::Ok, detail: detail.into(), hint: None }
 }
 
-fn failed(step: StepKind, host: Option<&HostId>, detail: impl Into<String>, hint: impl Into<String>) -> Step {
+pub(super) fn failed(
+    step: StepKind,
+    host: Option<&HostId>,
+    detail: impl Into<String>,
+    hint: impl Into<String>,
+) -> Step {
     let hint = Some(hint.into());
     Step { step, host: host.cloned(), state: StepState::Failed, detail: detail.into(), hint }
 }
@@ -57,7 +64,7 @@ fn unknown(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> 
     Step { step, host: host.cloned(), state: StepState::Unknown, detail: detail.into(), hint: None }
 }
 
-fn not_reported(step: StepKind, host: &HostId) -> Step {
+pub(super) fn not_reported(step: StepKind, host: &HostId) -> Step {
     unknown(step, Some(host), "the agent did not report this")
 }
 

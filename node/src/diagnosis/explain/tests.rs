@@ -19,6 +19,7 @@ fn fact(text: &str) -> Comparison {
 
 fn side(own: u8, other: u8) -> HostSide {
     let state = PathState {
+        destinations: None,
         own: Some(LocalMember {
             container: "c".into(),
             ifname: "wg0".into(),
@@ -62,7 +63,7 @@ type Harm = fn(&mut HostSide, &mut HostSide);
 fn first(fault: Harm) -> Option<Step> {
     let (mut near, mut far) = (side(1, 2), side(2, 1));
     fault(&mut near, &mut far);
-    let explanation = check_path(end("a", 1), end("b", 2), &near, &far, None);
+    let explanation = check_path(end("a", 1), end("b", 2), &near, &far, None, Vec::new());
     let broken = explanation.steps.iter().find(|step| step.state == StepState::Failed).cloned();
     assert_eq!(explanation.failed_step, broken.as_ref().map(|step| step.step));
     assert_eq!(explanation.ok, broken.is_none());
@@ -168,7 +169,7 @@ fn each_fault_is_found_at_its_step() {
 #[test]
 fn steps_that_cannot_be_checked_are_unknown() {
     let gone = HostSide { state: Err("timeout".into()), probes: None, echoes_received: None };
-    let explanation = check_path(end("a", 1), end("b", 2), &side(1, 2), &gone, None);
+    let explanation = check_path(end("a", 1), end("b", 2), &side(1, 2), &gone, None, Vec::new());
     let of =
         |kind| explanation.steps.iter().filter(|step| step.step == kind).map(|step| step.state).next_back();
     assert_eq!(explanation.failed_step, Some(StepKind::Agent));

@@ -44,6 +44,7 @@ struct Winner {
 struct SharedSettings {
     forwarding: Option<Toggle>,
     requests: Option<Toggle>,
+    balance: Option<Toggle>,
     domains: Option<Setting<BTreeSet<DomainName>>>,
     ifname_prefix: Option<Setting<IfnamePrefix>>,
     name: Option<Name>,
@@ -52,8 +53,9 @@ struct SharedSettings {
 
 impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
-        let NetworkRecord { forwarding, requests, domains, ifname_prefix, name, ipv6, .. } = record.clone();
-        SharedSettings { forwarding, requests, domains, ifname_prefix, name, ipv6 }
+        let NetworkRecord { forwarding, requests, balance, domains, ifname_prefix, name, ipv6, .. } =
+            record.clone();
+        SharedSettings { forwarding, requests, balance, domains, ifname_prefix, name, ipv6 }
     }
 
     /// Merges two sets of settings, keeping the latest value of each. Names cannot conflict, because a network's id is
@@ -62,6 +64,7 @@ impl SharedSettings {
         SharedSettings {
             forwarding: self.forwarding.max(other.forwarding),
             requests: self.requests.max(other.requests),
+            balance: self.balance.max(other.balance),
             domains: self.domains.max(other.domains),
             ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
             name: self.name.or(other.name),
@@ -70,8 +73,8 @@ impl SharedSettings {
     }
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
-        let SharedSettings { forwarding, requests, domains, ifname_prefix, name, ipv6 } = self;
-        NetworkRecord { forwarding, requests, domains, ifname_prefix, name, ipv6, ..record }
+        let SharedSettings { forwarding, requests, balance, domains, ifname_prefix, name, ipv6 } = self;
+        NetworkRecord { forwarding, requests, balance, domains, ifname_prefix, name, ipv6, ..record }
     }
 }
 
@@ -136,6 +139,7 @@ fn is_lost(
     let has_ipv6 = after.is_some_and(|after| after.ipv6);
     (before.forwarding == all.forwarding && forwarding < all.forwarding)
         || (before.requests == all.requests && requests < all.requests)
+        || (before.balance == all.balance && after.and_then(|after| after.balance) < all.balance)
         || (before.domains == all.domains && domains < all.domains.as_ref())
         || (before.ifname_prefix == all.ifname_prefix && prefix < all.ifname_prefix.as_ref())
         || (before.name.is_some() && !has_name)
@@ -159,6 +163,11 @@ impl Networks {
     /// Whether a network's DNS names have AAAA records.
     pub fn publishes_ipv6(&self, network: NetworkId) -> bool {
         self.winners.get(&network).is_some_and(|winner| winner.record.ipv6)
+    }
+
+    /// Whether a network's apps have stable addresses.
+    pub fn balances(&self, network: NetworkId) -> bool {
+        self.winners.get(&network).is_some_and(|winner| winner.record.balances())
     }
 
     /// Whether a member's name with dots resolves on every host.

@@ -7,6 +7,7 @@ use gossip::id::{MemberId, NetworkId};
 use gossip::record::NetworkRecord;
 
 use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths};
+use crate::host::policy::{Denials, Rulebook};
 
 /// A part of the journal.
 #[derive(Debug, Clone, PartialEq)]
@@ -27,6 +28,10 @@ pub enum Item {
     Inventories(Inventories),
     /// What this host has found out about its paths.
     Paths(LearnedPaths),
+    /// The rules of all networks.
+    Rules(Rulebook),
+    /// The traffic that this host's members have denied.
+    Denials(Denials),
 }
 
 /// The parts of the journal that belong to the host as a whole, not to a member or a network.
@@ -45,12 +50,25 @@ pub struct HostItems {
     pub inventories: Inventories,
     /// What this host has found out about its paths.
     pub paths: LearnedPaths,
+    /// The rules of all networks.
+    pub rules: Rulebook,
+    /// The traffic that this host's members have denied.
+    pub denials: Denials,
 }
 
 impl HostItems {
     /// The items to store. An empty part has none.
     pub fn items(&self) -> Vec<Item> {
-        let HostItems { removed_hosts, draining, invitations, former_addresses, inventories, paths } = self;
+        let HostItems {
+            removed_hosts,
+            draining,
+            invitations,
+            former_addresses,
+            inventories,
+            paths,
+            rules,
+            denials,
+        } = self;
         let items = [
             (!removed_hosts.is_empty()).then(|| Item::RemovedHosts(removed_hosts.clone())),
             draining.then_some(Item::Draining),
@@ -58,6 +76,8 @@ impl HostItems {
             (!former_addresses.is_empty()).then(|| Item::FormerAddresses(former_addresses.clone())),
             (!inventories.is_empty()).then(|| Item::Inventories(inventories.clone())),
             (*paths != LearnedPaths::default()).then(|| Item::Paths(paths.clone())),
+            rules.digest().map(|_| Item::Rules(rules.clone())),
+            (!denials.is_empty()).then(|| Item::Denials(denials.clone())),
         ];
         items.into_iter().flatten().collect()
     }
@@ -82,6 +102,10 @@ pub enum ItemId {
     Inventories,
     /// [`Item::Paths`].
     Paths,
+    /// [`Item::Rules`].
+    Rules,
+    /// [`Item::Denials`].
+    Denials,
 }
 
 impl Item {
@@ -96,6 +120,8 @@ impl Item {
             Item::FormerAddresses(_) => ItemId::FormerAddresses,
             Item::Inventories(_) => ItemId::Inventories,
             Item::Paths(_) => ItemId::Paths,
+            Item::Rules(_) => ItemId::Rules,
+            Item::Denials(_) => ItemId::Denials,
         }
     }
 }
@@ -111,6 +137,8 @@ impl fmt::Display for ItemId {
             ItemId::FormerAddresses => f.write_str("former addresses"),
             ItemId::Inventories => f.write_str("the inventory of containers"),
             ItemId::Paths => f.write_str("the paths to other hosts"),
+            ItemId::Rules => f.write_str("the rules"),
+            ItemId::Denials => f.write_str("the denied traffic"),
         }
     }
 }

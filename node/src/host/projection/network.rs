@@ -12,7 +12,7 @@ use ipnet::Ipv4Net;
 use netplumb::state::{AllowedIps, Fabric, GuardRules, Mac, Member, MemberRules, Network, Peer, PublicKey};
 
 use super::{Carrier, LocalHost, WIREGUARD_PORT, address6_of, mac, ula};
-use crate::host::allocation::{Claim, Ledger, MemberKey};
+use crate::host::allocation::{ChangedMembers, Claim, Ledger, MemberKey};
 use crate::host::model::Entry;
 
 /// Everything that the desired state of a network depends on.
@@ -46,7 +46,7 @@ pub enum NetworkUpdate {
     /// The desired state is the same.
     Unchanged,
     /// The new desired state.
-    Changed(Network),
+    Changed(Box<Network>),
     /// The network must be projected again with [`project_network`].
     Ambiguous,
 }
@@ -76,7 +76,8 @@ pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Op
         fdb: BTreeMap::new(),
         linked: BTreeMap::new(),
     };
-    let mut network = Network { fabric, members: BTreeMap::new(), peers: BTreeMap::new() };
+    let mut network =
+        Network { fabric, members: BTreeMap::new(), peers: BTreeMap::new(), tables: Default::default() };
     for entry in own {
         let member = Member {
             address_conflict: has_conflict(inputs, entry),
@@ -140,7 +141,7 @@ pub fn update_network(
             member.address_conflict = conflict;
         }
     }
-    NetworkUpdate::Changed(network)
+    NetworkUpdate::Changed(Box::new(network))
 }
 
 impl AddressedPeer {
@@ -186,6 +187,37 @@ fn addressed_peer(
     };
     let carrier = inputs.here.links.carrier(inputs.here.vtep, &holder.host, host).filter(|_| remote);
     Some(AddressedPeer { key: public, peer, carrier })
+}
+
+/// The records of a network's peers. Only peers belong in its tables: at any other address, the kernel may still have a
+/// former member.
+pub struct PeerRecords<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) ledger: &'a Ledger,
+    pub(crate) id: NetworkId,
+    pub(crate) network: &'a Network,
+    pub(crate) changed: &'a ChangedMembers,
+}
+
+impl<'a> PeerRecords<'a> {
+    /// The addresses whose peers may differ from the `known` ones.
+    pub(super) fn changed<T>(&self, known: &BTreeMap<Ipv4Addr, T>) -> BTreeSet<Ipv4Addr> {
+        match self.changed {
+            ChangedMembers::Addresses(addresses) if !known.is_empty() => addresses.clone(),
+            _ => self
+                .network
+                .peers
+                .values()
+                .map(|peer| *peer.endpoint.ip())
+                .chain(known.keys().copied())
+                .collect(),
+        }
+    }
+
+    pub(super) fn at(&self, address: Ipv4Addr) -> Option<(MemberKey, &'a Host, &'a MemberRecord)> {
+        let found = held(self.view, self.id, self.ledger.claims(self.id).address_holder(address)?)?;
+        (*self.network.peers.get(&PublicKey(found.2.key.0))?.endpoint.ip() == address).then_some(found)
+    }
 }
 
 /// The record of a holder, with its host. None if the host has expired.

@@ -81,7 +81,7 @@ proptest! {
                 let network = match touched.get(&pn()) {
                     Some(ChangedMembers::Addresses(addresses)) => match update_network(&world, pn(), &own, &last, addresses) {
                         NetworkUpdate::Unchanged => Some(last),
-                        NetworkUpdate::Changed(network) => Some(network),
+                        NetworkUpdate::Changed(network) => Some(*network),
                         NetworkUpdate::Ambiguous => None,
                     },
                     Some(ChangedMembers::All) => None,

@@ -46,7 +46,7 @@ pub fn zone_member(
         aliases: aliases.map(|(name, app)| (name.to_string(), app.to_string())).collect(),
         dotted_names: dotted_names.map(ToString::to_string).collect(),
         project: record.discovery.project.as_ref().map(ToString::to_string),
-        unhealthy: record.discovery.unhealthy,
+        unhealthy: record.discovery.unhealthy || record.discovery.drained,
         process_type: record.process_type.to_string(),
         ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
         address: record.address,

@@ -55,7 +55,7 @@ fn nomad_variables_describe_a_member() {
         call(config, &[("CNI_ARGS", &arguments)]).options()
     };
     let (app, worker) = (AP.parse::<IdOrName<AppId>>().unwrap(), "worker".parse::<ProcessType>().unwrap());
-    let expected = MemberOptions { app, process: worker.clone(), ordinal: None, index: None };
+    let expected = MemberOptions { balance: None, app, process: worker.clone(), ordinal: None, index: None };
     assert_eq!(of("{}", "").unwrap(), expected);
     assert_eq!(of("{}", ";NOMAD_ALLOC_INDEX=0").unwrap(), MemberOptions { index: Some(1), ..expected });
     let other = "ap-5c1ad8a5-5d2c-4ab2-8a0d-7f2f0f5e9f10";

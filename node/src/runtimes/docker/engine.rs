@@ -142,7 +142,7 @@ impl Engine {
     /// Subscribes to the events about containers and networks after `since`, in seconds since 1970.
     pub async fn changes(&self, since: u64) -> Result<RuntimeEvents, Error> {
         // Podman says `died` and `remove` where Docker says `die` and `destroy`.
-        let events = "create start rename health_status connect disconnect die died destroy remove";
+        let events = "create start kill rename health_status connect disconnect die died destroy remove";
         let events: Vec<&str> = events.split(' ').collect();
         let filters = json!({ "type": ["container", "network"], "event": events }).to_string();
         let path = format!("/events?since={since}&filters={}", segment(&filters));
@@ -204,6 +204,8 @@ pub enum RuntimeEvent {
     Started(String),
     /// The container with this id has changed in another way.
     Changed(String),
+    /// The container with this id was sent this signal.
+    Signalled(String, u32),
     /// A network was created or removed.
     Networks,
 }
@@ -242,7 +244,9 @@ impl RuntimeEvent {
     /// The id of the container that the event is about.
     pub fn container(&self) -> Option<&str> {
         match self {
-            RuntimeEvent::Started(id) | RuntimeEvent::Changed(id) => Some(id),
+            RuntimeEvent::Started(id) | RuntimeEvent::Changed(id) | RuntimeEvent::Signalled(id, _) => {
+                Some(id)
+            }
             RuntimeEvent::Networks => None,
         }
     }
@@ -257,6 +261,10 @@ impl RuntimeEvent {
                 RuntimeEvent::Changed(connected.or(actor["ID"].as_str())?.to_owned())
             }
             ("network", _) => RuntimeEvent::Networks,
+            (_, "kill") => RuntimeEvent::Signalled(
+                actor["ID"].as_str()?.to_owned(),
+                actor["Attributes"]["signal"].as_str()?.parse().ok()?,
+            ),
             (_, "start") => RuntimeEvent::Started(actor["ID"].as_str()?.to_owned()),
             _ => RuntimeEvent::Changed(actor["ID"].as_str()?.to_owned()),
         })

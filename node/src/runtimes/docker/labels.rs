@@ -7,7 +7,7 @@ use gossip::record::Discovery;
 
 use crate::error::Error;
 use crate::host::model::RuntimeLabels;
-use crate::members::attach::{MemberSpec, app_of_container};
+use crate::members::attach::{MemberSpec, app_of_container, parse_balance};
 
 /// The label with a container's replica number in its Compose service.
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
@@ -53,6 +53,7 @@ pub(crate) fn compose_service(labels: &RuntimeLabels) -> Option<(&str, &str)> {
 pub(crate) fn discovery(name: &str, aliases: &[String], labels: &BTreeMap<String, String>) -> Discovery {
     let mut discovery = Discovery {
         project: labels.get(COMPOSE_PROJECT).and_then(|project| project_name(project)),
+        plain: labels.get("warren.balance").is_some_and(|value| parse_balance(value) == Ok(false)),
         ..Discovery::default()
     };
     let names = std::iter::once(name).chain(aliases.iter().map(String::as_str));
@@ -114,6 +115,7 @@ pub(crate) fn naming(name: &str, labels: &BTreeMap<String, String>) -> Result<Me
         .transpose()?;
     let of_compose = || labels.get(COMPOSE_NUMBER).and_then(|n| n.parse().ok()).filter(|n| *n > 0);
     let ports = label("publish").unwrap_or_default().split(',').map(str::trim).filter(|p| !p.is_empty());
+    label("balance").map(parse_balance).transpose().map_err(|e| unread("balance", &e))?;
     Ok(MemberSpec {
         container: name.to_owned(),
         app,
@@ -196,6 +198,7 @@ mod tests {
         for (labels, says) in [
             (vec![("warren.app", "Shop")], "warren.app of container c"),
             (vec![app, ("warren.type", "Web!")], "warren.type"),
+            (vec![app, ("warren.balance", "maybe")], "warren.balance"),
             (vec![app, ("warren.ordinal", "first")], "warren.ordinal"),
             (vec![app, ("warren.publish", "8080:80")], "warren.publish"),
         ] {

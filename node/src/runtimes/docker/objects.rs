@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -139,6 +140,38 @@ impl Container {
     pub fn is_unhealthy(&self) -> bool {
         self.state.health.status == "unhealthy"
     }
+
+    /// Whether it has a health check that has not passed yet.
+    pub fn is_starting(&self) -> bool {
+        self.state.health.status == "starting"
+    }
+
+    /// How long it may take to exit, if this signal stops it.
+    pub fn stops_within(&self, signal: u32) -> Option<Duration> {
+        const NAMES: [(&str, u32); 10] = [
+            ("", 15),
+            ("HUP", 1),
+            ("INT", 2),
+            ("QUIT", 3),
+            ("ABRT", 6),
+            ("USR1", 10),
+            ("USR2", 12),
+            ("TERM", 15),
+            ("WINCH", 28),
+            ("PWR", 30),
+        ];
+        let name = self.config.stop_signal.as_str().unwrap_or_default().to_ascii_uppercase();
+        let name = name.trim_start_matches("SIG");
+        let real_time = || Some(34 + u32::from(name.strip_prefix("RTMIN+")?.parse::<u8>().ok()?));
+        let stop = NAMES
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, number)| *number)
+            .or_else(real_time)
+            .or(name.parse().ok());
+        let timeout_s = self.config.stop_timeout.as_u64().unwrap_or(10).min(86_400);
+        (signal == 9 || Some(signal) == stop).then_some(Duration::from_secs(timeout_s))
+    }
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -186,6 +219,9 @@ impl EndpointSettings {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerConfig {
+    stop_signal: Value,
+    /// In seconds.
+    stop_timeout: Value,
     /// Its labels. A container's include those of its image.
     #[serde(deserialize_with = "or_default")]
     pub labels: RuntimeLabels,
@@ -214,4 +250,30 @@ pub struct HostConfig {
     /// Its network mode: `host`, `container:<id>` or a network's name.
     #[serde(default)]
     pub network_mode: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_stop_signal_or_sigkill_stops_a_container() {
+        for (name, stops) in [
+            (Value::Null, 15),
+            ("SIGQUIT".into(), 3),
+            ("usr1".into(), 10),
+            ("2".into(), 2),
+            ("SIGRTMIN+3".into(), 37),
+        ] {
+            let json = serde_json::json!({ "Id": "1", "Name": "/c", "State": { "Pid": 1 }, "Config": { "StopSignal": name } });
+            let container: Container = serde_json::from_value(json).unwrap();
+            let found: Vec<u32> =
+                (1..65).filter(|signal| *signal != 9 && container.stops_within(*signal).is_some()).collect();
+            assert_eq!(
+                (found, container.stops_within(9)),
+                (vec![stops], Some(Duration::from_secs(10))),
+                "{name}"
+            );
+        }
+    }
 }

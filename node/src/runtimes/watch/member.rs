@@ -23,7 +23,9 @@ pub(super) fn current_spec(
     let (name, network) = (container.name(), entry.network().to_string());
     let settings = container.settings(entry.endpoint_id().unwrap_or(podman::network_name(&network)));
     let mut discovery = labels::discovery(name, settings.map_or(&[], |settings| settings.names()), labels);
+    discovery = discovery.keeping(&entry.discovery);
     discovery.unhealthy = container.is_unhealthy();
+    discovery.starting = container.is_starting() && entry.claim.balances();
     let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
@@ -75,6 +77,7 @@ pub(super) fn request(
         process: spec.process,
         ordinal: spec.ordinal.filter(|_| spec.ordinal_required),
         ports: spec.ports,
+        balance: spec.discovery.plain.then_some(false),
         resolv_conf: container.resolv_conf_path.clone(),
         container_id: Some(container.id.clone()),
         ..AttachOptions::new(Netns::Pid { id: container.state.pid, inode: None })

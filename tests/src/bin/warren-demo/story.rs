@@ -1,5 +1,7 @@
 //! The full demo, with real packets: the commands that a user types on three hosts, and a check after each.
 
+mod tables;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use hickory_proto::rr::RecordType;
@@ -23,7 +25,7 @@ const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
 /// The number of steps. Hosts that are kept skip the last two.
 pub fn steps(is_kept: bool) -> usize {
-    if is_kept { 15 } else { 17 }
+    if is_kept { 17 } else { 19 }
 }
 
 /// What runs during the demo.
@@ -51,6 +53,8 @@ pub fn run(reporter: &mut Reporter, is_kept: bool) -> Option<Region> {
     reporter.step("every form of name resolves on every host", || names(&region))?;
     reporter.step("TCP and UDP cross hosts, full-size packets too", || exchange_traffic(&region))?;
     reporter.step("the wire shows VXLAN with WireGuard inside", || wire(&region))?;
+    reporter.step("a backend is replaced under load", || tables::deploy(&region))?;
+    reporter.step("a rule lets one app in, and no other", || tables::rules(&region))?;
     reporter.step("another network sees and reaches nothing", || other_network(&region))?;
     reporter.step("a host cannot reach its own members", || host_is_outside(&region))?;
     reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(&region))?;

@@ -277,13 +277,12 @@ fn the_first_packet_does_not_wait_five_seconds() {
     let server = hosts[0].container("server");
     let _echo = server.echo(PORT);
     let to = server.join(PN, AP, "web");
-    // Suspend the other agent for various durations, from zero to just past the confirmation timeout.
-    for suspended_ms in [0, 200, 235, 250, 300] {
-        let client = hosts[1].container(&format!("client{suspended_ms}"));
+    let attempt = |name: String, suspended_ms: u64| {
+        let client = hosts[1].container(&name);
         if suspended_ms > 0 {
             hosts[0].signal_agent(Signal::STOP);
         }
-        std::thread::scope(|scope| {
+        let took = std::thread::scope(|scope| {
             if suspended_ms > 0 {
                 scope.spawn(|| {
                     pause(Duration::from_millis(suspended_ms));
@@ -294,10 +293,34 @@ fn the_first_packet_does_not_wait_five_seconds() {
             let (answer, took) = timed(|| client.ask_tcp(to.address, PORT));
             let answer = answer.unwrap_or_else(|e| panic!("suspended for {suspended_ms} ms: {e}"));
             assert_eq!(answer, "server");
-            assert!(took < patience(Duration::from_millis(500)), "suspended for {suspended_ms} ms: {took:?}");
+            took
         });
         client.detach(PN).ok();
+        took
+    };
+    // Suspend the other agent for various durations, from zero to just past the confirmation timeout.
+    for suspended_ms in [0, 200, 235, 250, 300] {
+        // If the initiations of both ends cross, the kernel's WireGuard discards both. Only timing avoids that.
+        let attempts = if std::env::var_os("WARREN_TEST_KERNEL").is_some() { 2 } else { 1 };
+        let mut times = (0..attempts).map(|n| attempt(format!("client{suspended_ms}-{n}"), suspended_ms));
+        assert!(
+            times.any(|took| took < patience(Duration::from_millis(500))),
+            "suspended for {suspended_ms} ms"
+        );
     }
+    // Here the first initiation is certainly lost, and none can cross.
+    let client = hosts[1].container("late");
+    hosts[0].signal_agent(Signal::STOP);
+    client.join(PN, AP2, "web");
+    client
+        .netns()
+        .enter(|| std::net::UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (to.address, PORT)))
+        .unwrap();
+    pause(patience(Duration::from_millis(100)));
+    hosts[0].signal_agent(Signal::CONT);
+    pause(patience(Duration::from_millis(100)));
+    let (answer, took) = timed(|| client.ask_tcp(to.address, PORT));
+    assert!(answer.is_ok() && took < patience(Duration::from_millis(1200)), "{answer:?} after {took:?}");
 }
 
 #[test]

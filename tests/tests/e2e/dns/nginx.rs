@@ -40,9 +40,9 @@ fn write_file(host: &Host, name: &str, text: &str) -> PathBuf {
     path
 }
 
-fn start_nginx(host: &Host, docker: &Docker) {
+fn start_nginx(host: &Host, docker: &Docker, template: &str) {
     docker.run(&["network", "create", "front"]).ok();
-    let configuration = guide::file(GUIDE, "nginx.conf.template").replace("${AP}", AP).replace("${PN}", PN);
+    let configuration = template.replace("${AP}", AP).replace("${PN}", PN);
     let configuration = write_file(host, "nginx.conf", &configuration);
     let mount = |file: &Path, target: &str| format!("{}:/etc/nginx/{target}:ro", file.display());
     let configuration = mount(&configuration, "nginx.conf");
@@ -110,7 +110,7 @@ fn nginx_follows_a_private_backend() {
     dockers.iter().for_each(|docker| docker.network("pn1", PN, &[]));
 
     start_backend(back, "back-1");
-    start_nginx(a, front);
+    start_nginx(a, front, guide::file(GUIDE, "nginx.conf.template"));
     let outside = b.netns();
     wait_for_backends(outside, a.address(), &["back-1"]);
     if has_modsecurity() {
@@ -138,4 +138,46 @@ fn nginx_follows_a_private_backend() {
     front.run(&["network", "rm", "front"]).ok();
     back.run(&["rm", "-f", "back-2", "outsider"]).ok();
     lab.assert_clean();
+}
+
+#[test]
+fn a_plain_proxy_pass_survives_a_rolling_deploy_and_hides_its_backend() {
+    let lab = Lab::new("nginx-deploy");
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    let dockers = hosts.each_ref().map(Docker::start);
+    hosts[0].make_issuer();
+    tests::lab::start(&hosts);
+    let ([a, b, _], [front, ..]) = (&hosts, &dockers);
+    import_nginx_image(front, a.dir());
+    dockers.iter().for_each(|docker| docker.network("pn1", PN, &[]));
+    [1, 2].into_iter().for_each(|at| start_backend(&dockers[at], &format!("old-{at}")));
+    let commands =
+        guide::steps(GUIDE).into_iter().map(|step| step.command.replace("$AP", AP).replace("$PN", PN));
+    let run = |host: &Host, line: &str| _ = host.warren(&line.split(' ').skip(1).collect::<Vec<_>>()).ok();
+    let commands: Vec<String> = commands.collect();
+    run(b, &commands[0]);
+
+    let location = guide::file(GUIDE, "in place of the location above");
+    start_nginx(
+        a,
+        front,
+        &format!("pid /tmp/pid; events {{}} http {{ access_log off; server {{ listen 80;\n{location} }} }}"),
+    );
+    wait_for_backends(b.netns(), a.address(), &["old-1", "old-2"]);
+
+    let load = tests::load::Load::start(b.netns(), (a.address(), PUBLISHED).into(), 30, false);
+    commands[1..].iter().for_each(|command| run(a, command));
+    for at in [1, 2] {
+        start_backend(&dockers[at], &format!("new-{at}"));
+        run(&hosts[at], &format!("warren drain old-{at}"));
+        dockers[at].run(&["stop", "-t", "2", &format!("old-{at}")]).ok();
+    }
+    wait_for_backends(b.netns(), a.address(), &["new-1", "new-2"]);
+    let report = load.stop();
+    assert!(report.sent > 60 && report.failed.is_empty(), "{report:?}");
+
+    let (member, backends) = (b.container("member"), name(&format!("myappbackend.{AP}"), PN));
+    member.join(PN, "other", "web");
+    let refused = member.ask_tcp(member.addresses(&backends)[0], 3000).unwrap_err();
+    assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
 }

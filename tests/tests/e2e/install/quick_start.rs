@@ -113,17 +113,27 @@ fn the_guide_has_the_commands_of_the_readme() {
     }
 }
 
+const COMPOSE: &str = include_str!("../../../../docs/guides/compose.md");
+const DEPLOY: &str = include_str!("../../../../docs/guides/deploy.md");
+
 #[test]
 fn the_guides_for_docker_and_compose_work_as_written() {
+    follow_guides("guides", [include_str!("../../../../docs/guides/docker.md"), COMPOSE]);
+}
+
+#[test]
+fn the_guides_for_deploys_and_rules_work_as_written() {
+    follow_guides("guides-tables", [DEPLOY, include_str!("../../../../docs/guides/rules.md")]);
+}
+
+fn follow_guides(name: &str, pages: [&str; 2]) {
     process::need(&["dockerd", "docker", "docker-compose", "busybox", "iptables"]);
-    let pages = [
-        include_str!("../../../../docs/guides/docker.md"),
-        include_str!("../../../../docs/guides/compose.md"),
-    ];
-    let lab = Lab::new("guides");
+    let lab = Lab::new(name);
     let [a, b, c] =
         [("host-a", 1), ("host-b", 2), ("host-c", 3)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
-    let file = guide::file(pages[1], "compose.yaml");
+    let file = guide::file(COMPOSE, "compose.yaml");
+    let unit = "/etc/systemd/system/warren-forward.service";
+    a.run(&format!("cat >{unit} <<END\n{}\nEND", guide::file(DEPLOY, unit))).ok();
     for machine in [&a, &b, &c] {
         machine.run(GUIDE_IMAGES).ok();
         machine.run(&format!("mkdir /root/shop; cat >/root/shop/compose.yaml <<END\n{file}\nEND")).ok();

@@ -128,6 +128,37 @@ fn prefixed_names_reach_old_hosts(new: &Host, old: &Host, web: &Member) {
     new.warren(&["network", "rm", "ap-south"]).ok();
 }
 
+/// Old hosts get no stable addresses and enforce no rules, but the upgraded first host does both.
+#[track_caller]
+fn tables_work_beside_old_hosts(hosts: &[Host]) {
+    let (new, is_old) = (&hosts[0], std::env::var_os("WARREN_PREVIOUS_BIN").is_some());
+    let run = |line: &str| new.warren(&line.split(' ').collect::<Vec<_>>());
+    new.make_issuer();
+    run("network create mixed --balance on --rules enforce").ok();
+    run("allow --network mixed web db:8080").ok();
+    let [(db, to), (web, from), (job, _)] = [(0, "db"), (1, "web"), (2, "job")].map(|(at, app)| {
+        let container = hosts[at].container(&format!("mixed-{app}"));
+        let attached = container.join("mixed", app, "web");
+        (container, attached.address)
+    });
+    let _echoes = [db.echo(PORT), web.echo(PORT)];
+    eventually(seconds(10), "the rule allows web", || web.ask_tcp(to, PORT).map_err(|e| e.to_string()));
+    assert!(job.ask_tcp(to, PORT).is_err());
+    assert!(matches!(db.addresses("web")[..], [address] if address != from));
+    if is_old {
+        assert_eq!(web.addresses("db"), [to]);
+        run("network update mixed --rules enforce").refused(6, &["members on b, c", "upgrade"]);
+        let status = run("status").stdout;
+        assert!(
+            status.contains("on b, c accept all traffic") && status.contains("no stable addresses"),
+            "{status}"
+        );
+    }
+    for (host, container) in hosts.iter().zip([db, web, job]) {
+        host.warren(&["detach", "--network", "mixed", container.name()]).ok();
+    }
+}
+
 /// Pairs each member with the next, wrapping around.
 fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
     members.iter().zip(members.iter().cycle().skip(1))
@@ -187,6 +218,7 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
             host.warren(&["network", "update", NETWORK, "--domain", "shop.lan", "--ifname-prefix", "wgnet"])
                 .ok();
             prefixed_names_reach_old_hosts(host, &hosts[2], &webs[2]);
+            tables_work_beside_old_hosts(&hosts);
         }
         region_works(&hosts, &webs, &format!("agent{upgraded}"));
         host.kill_engine();

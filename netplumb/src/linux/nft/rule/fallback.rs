@@ -101,7 +101,7 @@ pub(super) fn around(mapped: Vec<Rule>, listener: SocketAddrV4, mapping: PortMap
         key(IPV4_HEADER),
         vec![lookup(DROPPED, NFT_LOOKUP_F_INV)],
         key(IPV4_HEADER),
-        vec![change_set(QUERIES, NFT_DYNSET_OP_UPDATE)],
+        vec![update_set(QUERIES)],
     ];
     // Rewrite the quoted port to 53: the client's socket ignores an ICMP error that quotes the listener's real port.
     // NAT does that by itself.
@@ -134,10 +134,7 @@ fn drop_copies(family: u8, header: u32) -> [Rule; 2] {
         vec![lookup(QUERIES, 0)],
     ]
     .concat();
-    [
-        [copy.clone(), key(header), vec![change_set(DROPPED, NFT_DYNSET_OP_UPDATE)]].concat(),
-        [copy, vec![verdict(NF_DROP)]].concat(),
-    ]
+    [[copy.clone(), key(header), vec![update_set(DROPPED)]].concat(), [copy, vec![verdict(NF_DROP)]].concat()]
 }
 
 fn lookup(set: &str, flags: u32) -> Vec<ExpressionAttribute> {
@@ -157,6 +154,11 @@ fn key(offset: u32) -> Rule {
         load(NETWORK_HEADER, offset + SOURCE_PORT, 2),
         load_into(Register::Reg32_01, NETWORK_HEADER, offset + DNS_ID, 2),
     ]
+}
+
+/// Adds the key in the first register to a set, or renews its timeout.
+pub(crate) fn update_set(set: &str) -> Vec<ExpressionAttribute> {
+    change_set(set, NFT_DYNSET_OP_UPDATE)
 }
 
 fn change_set(set: &str, operation: u32) -> Vec<ExpressionAttribute> {

@@ -86,10 +86,10 @@ fn zone(register: u16) -> Vec<ExpressionAttribute> {
     other("ct", vec![number(register, Register::Reg1.into()), number(NFTA_CT_KEY, NFT_CT_ZONE), direction])
 }
 
-fn number(kind: u16, value: u32) -> DefaultNla {
+pub(crate) fn number(kind: u16, value: u32) -> DefaultNla {
     DefaultNla::new(kind, value.to_be_bytes().to_vec())
 }
 
-fn other(name: &str, attributes: Vec<DefaultNla>) -> Vec<ExpressionAttribute> {
+pub(crate) fn other(name: &str, attributes: Vec<DefaultNla>) -> Vec<ExpressionAttribute> {
     expression(name, Expressions::Other { expression_type: name.to_owned(), attributes })
 }

@@ -1,0 +1,128 @@
+//! Expressions and sets that the balancer and the filter share. Pure.
+//!
+//! The numbers are from include/uapi/linux/netfilter/nf_tables.h.
+
+use netlink_packet_core::DefaultNla;
+use netlink_packet_netfilter::nftables::{
+    DataAttribute, ExpressionAttribute, Expressions, Lookup, MetaKey, NfTablesMessage, Operator, Register,
+    SetAttribute, SetFlags, SetMessage, Verdict, VerdictAttribute,
+};
+
+use crate::linux::nft::rule::nat::{number, other};
+use crate::linux::nft::rule::{Rule, TRANSPORT_HEADER, and, compare, expression, load, meta};
+
+pub(super) type Expression = Vec<ExpressionAttribute>;
+
+/// nft's type ids, which `nft list` needs.
+pub(super) const IPV4_ADDR: u32 = 7;
+pub(super) const IPV6_ADDR: u32 = 8;
+const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
+
+pub(super) const ICMP: u8 = 1;
+pub(super) const TCP: u8 = 6;
+pub(super) const UDP: u8 = 17;
+pub(super) const SYN: u8 = 0x02;
+pub(super) const RST: u8 = 0x04;
+pub(super) const ACK: u8 = 0x10;
+
+/// States of conntrack.
+pub(super) const INVALID: u32 = 1;
+pub(super) const ESTABLISHED: u32 = 2;
+pub(super) const RELATED: u32 = 4;
+
+/// A set with keys of this type and length, and further attributes.
+pub(super) fn set(
+    table: &str,
+    name: &str,
+    (key_type, key_bytes): (u32, u32),
+    more: Vec<SetAttribute>,
+) -> NfTablesMessage {
+    let attributes = vec![
+        SetAttribute::Table(table.to_owned()),
+        SetAttribute::Name(name.to_owned()),
+        SetAttribute::KeyType(key_type),
+        SetAttribute::KeyLen(key_bytes),
+        // The kernel requires an id, but rules refer to the name.
+        SetAttribute::Id(1),
+    ];
+    NfTablesMessage::NewSet(SetMessage { attributes: [attributes, more].concat() })
+}
+
+pub(super) fn verdict_map(table: &str, name: &str, key: (u32, u32)) -> NfTablesMessage {
+    set(table, name, key, vec![SetAttribute::Flags(SetFlags::Map), SetAttribute::DataType(NFT_DATA_VERDICT)])
+}
+
+/// A verdict as the value of a map.
+pub(super) fn verdict_value(code: Verdict, chain: Option<String>) -> DataAttribute {
+    DataAttribute::Verdict(
+        [VerdictAttribute::Code(code)].into_iter().chain(chain.map(VerdictAttribute::Chain)).collect(),
+    )
+}
+
+/// Looks up the key in the first register. A map's value goes to `destination`.
+pub(super) fn map(name: &str, destination: Register) -> Expression {
+    lookup(name, Lookup::DestinationRegister(destination))
+}
+
+/// Whether the key in the first register is in a set, or is missing from it.
+pub(super) fn is_in(name: &str, is_in: bool) -> Expression {
+    lookup(name, Lookup::Flags(u32::from(!is_in)))
+}
+
+fn lookup(name: &str, last: Lookup) -> Expression {
+    expression(
+        "lookup",
+        Expressions::Lookup(vec![Lookup::Set(name.to_owned()), Lookup::SourceRegister(Register::Reg1), last]),
+    )
+}
+
+pub(super) fn meta_is(key: MetaKey, value: Vec<u8>) -> Rule {
+    vec![meta(key), compare(Operator::Equal, value)]
+}
+
+pub(super) fn family(family: u8) -> Rule {
+    meta_is(MetaKey::Nfproto, vec![family])
+}
+
+pub(super) fn protocol(protocol: u8) -> Rule {
+    meta_is(MetaKey::L4Proto, vec![protocol])
+}
+
+/// `tcp flags & mask <operator> value`.
+pub(super) fn flags(mask: u8, operator: Operator, value: u8) -> Rule {
+    vec![load(TRANSPORT_HEADER, 13, 1), and(vec![mask]), compare(operator, vec![value])]
+}
+
+/// Loads a property of the packet's flow. Addresses are those of the original direction.
+pub(super) fn conntrack(key: ConntrackKey) -> Expression {
+    let mut attributes = vec![number(1, Register::Reg1.into()), number(2, key as u32)];
+    attributes.extend((key == ConntrackKey::Destination).then(|| DefaultNla::new(3, vec![0])));
+    other("ct", attributes)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ConntrackKey {
+    State = 0,
+    Direction = 1,
+    Protocol = 10,
+    Destination = 20,
+}
+
+pub(super) fn state(state: u32) -> Rule {
+    vec![
+        conntrack(ConntrackKey::State),
+        and(state.to_ne_bytes().to_vec()),
+        compare(Operator::NotEqual, vec![0; 4]),
+    ]
+}
+
+/// Rules that refuse the packets that match `condition` as a closed port does.
+pub(super) fn refusals(condition: &Rule) -> [Rule; 2] {
+    let reset = other("reject", vec![number(1, libc::NFT_REJECT_TCP_RST as u32)]);
+    let code = DefaultNla::new(2, vec![libc::NFT_REJECT_ICMPX_PORT_UNREACH as u8]);
+    let unreachable = other("reject", vec![number(1, libc::NFT_REJECT_ICMPX_UNREACH as u32), code]);
+    [
+        [condition.clone(), protocol(TCP), vec![reset]].concat(),
+        [condition.clone(), vec![unreachable]].concat(),
+    ]
+}

@@ -1,0 +1,140 @@
+//! Plans a member's balancer and filter. Pure.
+//!
+//! Both give addresses a meaning, so they change after the former holder of an address has been removed as a peer, and
+//! before the new holder is added.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use crate::model::observed::{ObservedContainer, PeerTable};
+use crate::model::op::ContainerChange;
+use crate::model::state::{Member, Peer, PublicKey};
+use crate::model::tables::{Installed, STABLE_RANGE, Tables};
+
+/// The existing peers that hold an address of a `changed` one.
+pub(super) fn evicted(existing: &PeerTable, changed: &BTreeMap<PublicKey, Peer>) -> BTreeSet<PublicKey> {
+    let holders: BTreeMap<IpAddr, &PublicKey> =
+        changed.iter().map(|(key, peer)| (IpAddr::V4(*peer.endpoint.ip()), key)).collect();
+    let losers = existing.iter().filter(|(key, peer)| {
+        peer.allowed_ips.iter().any(|address| holders.get(address).is_some_and(|holder| holder != key))
+    });
+    losers.map(|(key, _)| *key).collect()
+}
+
+/// With `may_keep`, an earlier agent's filter of the same version stays: it may list peers that the view still lacks.
+pub(super) fn filter(
+    current: &ObservedContainer,
+    id: &str,
+    tables: &Tables,
+    may_keep: bool,
+) -> Option<ContainerChange> {
+    let version = current.filter.as_ref().map(|installed| match installed {
+        Installed::Known(filter) => filter.version,
+        Installed::Unknown(version) => *version,
+    });
+    match (&current.filter, tables.filters.get(id)) {
+        _ if version > Some(tables.rules_version) => Some(ContainerChange::AwaitRules),
+        (Some(Installed::Known(is)), Some(filter)) if is == filter => None,
+        (Some(Installed::Unknown(version)), Some(filter)) if may_keep && *version == filter.version => None,
+        (_, Some(filter)) => Some(ContainerChange::Filter(filter.clone())),
+        (Some(_), None) => Some(ContainerChange::RemoveFilter),
+        (None, None) => None,
+    }
+}
+
+/// `routes` are those that the interface keeps.
+pub(super) fn balancer(
+    current: &ObservedContainer,
+    routes: &BTreeMap<IpNet, IpAddr>,
+    member: &Member,
+    tables: &Tables,
+) -> Option<ContainerChange> {
+    let Some(balancer) = &tables.balancer else {
+        return current.balancer.is_some().then_some(ContainerChange::RemoveBalancer);
+    };
+    // The address of a member that has lost it would lead back to that member.
+    let balancer = if member.address_conflict { Arc::default() } else { balancer.clone() };
+    let range = STABLE_RANGE.into();
+    let is_routed =
+        routes.get(&range) == Some(&member.address.into()) && current.unreachable.contains(&range);
+    let source = (!is_routed).then_some(member.address);
+    let is_current = matches!(&current.balancer, Some(Installed::Known(is)) if *is == balancer);
+    let is_first = current.balancer.is_none();
+    (!is_current || source.is_some()).then_some(ContainerChange::Balancer { balancer, source, is_first })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::MemoryKernel;
+    use crate::model::state::Network;
+    use crate::model::tables::{Balancer, Filter};
+    use crate::plan::Prune;
+    use crate::plan::fixtures::{
+        self, block_on, converge, first_container, member_id, one_network, two_members,
+    };
+
+    fn with_tables(mut network: Network, version: u128) -> Network {
+        let filter =
+            Filter { enforces: true, version, ula: "fd00::/64".parse().unwrap(), peers: BTreeMap::new() };
+        let destinations = [(Ipv4Addr::new(244, 0, 0, version as u8), Vec::new())].into();
+        let balancer = Balancer { destinations, may_be_incomplete: false };
+        let filters = [(member_id(0), Arc::new(filter))].into();
+        network.tables = Tables { balancer: Some(Arc::new(balancer)), filters, rules_version: version };
+        network
+    }
+
+    async fn kinds(kernel: &MemoryKernel, network: Network, prune: Prune) -> Vec<&'static str> {
+        let plan = fixtures::plan(kernel, &one_network(network), prune).await;
+        let is_shown =
+            |kind: &&str| ["peers", "filter", "balancer", "rules"].iter().any(|end| kind.ends_with(end));
+        plan.ops.iter().map(|op| op.kind()).filter(is_shown).collect()
+    }
+
+    #[test]
+    fn tables_change_between_the_old_holder_of_an_address_and_the_new_one() {
+        block_on(async {
+            let (kernel, mut network) = (fixtures::kernel(), two_members());
+            assert_eq!(
+                kinds(&kernel, with_tables(two_members(), 1), Prune::All).await,
+                ["filter", "balancer", "peers"]
+            );
+            converge(&kernel, &one_network(with_tables(two_members(), 1))).await;
+            let peer = network.peers.remove(&fixtures::key(0, 3, (1, 1, false)).public()).unwrap();
+            network.peers.insert(PublicKey([7; 32]), Peer { mac: fixtures::mac(0, 5), ..peer });
+            let kinds = kinds(&kernel, with_tables(network, 2), Prune::LocalOnly).await;
+            assert_eq!(kinds, ["evict-peers", "filter", "balancer", "peers"]);
+        });
+    }
+
+    #[test]
+    fn only_newer_rules_remove_a_filter() {
+        block_on(async {
+            let (kernel, mut network) = (fixtures::kernel(), two_members());
+            converge(&kernel, &one_network(with_tables(two_members(), 5))).await;
+            assert_eq!(kinds(&kernel, two_members(), Prune::All).await, ["await-rules", "remove-balancer"]);
+            assert_eq!(kinds(&kernel, with_tables(two_members(), 4), Prune::All).await[0], "await-rules");
+            network.tables.rules_version = 6;
+            converge(&kernel, &one_network(network)).await;
+            let container = first_container(&kernel);
+            assert_eq!((container.filter, container.balancer), (None, None));
+            assert!(container.routes.contains_key(&STABLE_RANGE.into()));
+        });
+    }
+
+    #[test]
+    fn a_runtime_gets_an_interface_without_peers_if_rules_are_enforced() {
+        block_on(async {
+            let (kernel, mut network) = (fixtures::kernel(), two_members());
+            network.members.values_mut().for_each(|member| member.awaiting_runtime = true);
+            assert_eq!(kinds(&kernel, with_tables(network.clone(), 1), Prune::All).await, [""; 0]);
+            converge(&kernel, &one_network(network.clone())).await;
+            assert_eq!(kinds(&kernel, with_tables(network, 1), Prune::All).await, ["evict-peers"]);
+        });
+    }
+}

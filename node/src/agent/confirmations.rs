@@ -1,0 +1,86 @@
+//! Finds out on which hosts of a network a change has reached the kernel.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use gossip::View;
+use gossip::id::{HostId, NetworkId};
+use gossip::liveness::Liveness;
+use gossip::record::MemberState;
+use gossip::view::Host;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::handle::Handle;
+use super::requests::HostRequest;
+use super::snapshot::AgentState;
+
+/// How long a host waits for a change and for its kernel.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// How long it waits for a pushed record before it pulls it. Eager push reaches a thousand hosts within 30 ms. With a
+/// shorter wait, every host of the network would send a needless request.
+pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_millis(60);
+
+/// For each host: whether it has applied a change, or why not.
+pub type Confirmations = BTreeMap<HostId, Result<(), String>>;
+
+/// The hosts with members of a network, live or not.
+pub(crate) fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = (&HostId, &Host)> {
+    view.hosts.iter().filter(move |(_, host)| {
+        host.records
+            .members
+            .iter()
+            .any(|((of, _), record)| *of == network && record.state != MemberState::Released)
+    })
+}
+
+/// Sends a request to the hosts of a network, including this one.
+pub(crate) async fn ask_network<T, R>(
+    handle: &Handle,
+    network: NetworkId,
+    request: &R,
+) -> BTreeMap<HostId, Result<T, String>>
+where
+    R: HostRequest<Response = Result<T, String>> + Sync,
+{
+    let view = handle.snapshot().view;
+    let hosts: Vec<_> =
+        hosts_of(&view, network).filter(|(_, host)| host.liveness != Liveness::Expired).collect();
+    let ask = |(id, host): (HostId, Host)| async move {
+        let response = match host.liveness {
+            Liveness::Dead | Liveness::Restarting => Err(format!("its agent is {}", host.liveness.as_str())),
+            _ if id != handle.host && host.predates_rules() => {
+                Err("its agent is too old; upgrade it".to_owned())
+            }
+            _ => handle.ask(&id, request, TIMEOUT + Duration::from_secs(1)).await.flatten(),
+        };
+        (id, response)
+    };
+    let asking: Vec<_> = hosts.into_iter().map(|(id, host)| ask((id.clone(), host.clone()))).collect();
+    join_all(asking).await.into_iter().collect()
+}
+
+/// Waits until a change of host `from` has arrived, and is in the kernel for the members of `network`.
+pub(crate) async fn confirm_change(
+    handle: &Handle,
+    from: &HostId,
+    network: NetworkId,
+    has_arrived: impl Fn(&AgentState) -> bool,
+) -> Result<(), String> {
+    let (deadline, mut states) = (Instant::now() + TIMEOUT, handle.state.clone());
+    if timeout(PUSH_TIMEOUT, states.wait_for(&has_arrived)).await.is_err() {
+        handle.gossip().inspect(|gossip| gossip.pull(from));
+    }
+    let arrived = timeout_at(deadline, states.wait_for(&has_arrived))
+        .await
+        .ok()
+        .and_then(|state| Some(state.ok()?.clone()));
+    let state = arrived.ok_or("the change has not arrived there; run `warren status` on it")?;
+    let kernel =
+        handle.wait_for_kernel(state.kernel_revision, deadline).await.map_err(|error| error.message)?;
+    let mut members = state.journal.live().filter(|entry| entry.network == network);
+    let failure = members.find_map(|entry| {
+        Some(format!("container {}: {}", entry.container, kernel.failed.get(&entry.member)?))
+    });
+    failure.map_or(Ok(()), Err)
+}

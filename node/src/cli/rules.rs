@@ -1,0 +1,267 @@
+//! `warren allow` and `warren rules`.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use gossip::id::{IdOrName, NetworkId};
+
+use super::confirmed;
+use super::output::{self, Output, note};
+use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
+use crate::client::Client;
+use crate::error::Error;
+use crate::host::policy::{AllowRule, RULES_MAX, RuleMode, parse_rules};
+use crate::rules::observed::{Suggestion, Suggestions};
+use crate::text::{count, duration};
+
+/// The longest file with rules.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  warren allow web db:5432\n  warren allow worker.api statsd:8125/udp\n  warren allow prometheus '*:9100-9110'\n\n\
+                  Rules take effect with `warren network update NETWORK --rules enforce`. Exits with 7 if a host has not confirmed the change."
+)]
+pub struct AllowArgs {
+    #[command(flatten)]
+    network: NetworkArg,
+    #[command(flatten)]
+    rule: RuleArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct NetworkArg {
+    /// The private network, by name or id [default: the only one with members]
+    #[arg(long, global = true)]
+    network: Option<IdOrName<NetworkId>>,
+}
+
+#[derive(Debug, clap::Args)]
+struct RuleArgs {
+    /// The clients: an app, TYPE.APP or *
+    from: String,
+    /// The servers and their ports, such as db:5432, dns:53/udp, api:80,443 or api:*
+    #[arg(value_name = "TO:PORT")]
+    to: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RulesArgs {
+    #[command(flatten)]
+    network: NetworkArg,
+    #[command(subcommand)]
+    command: Option<RulesCommand>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum RulesCommand {
+    /// List the rules of one network, or of all
+    Ls,
+    /// Withdraw a rule, and cut the connections that only it allows
+    Rm(RuleArgs),
+    /// Replace all rules of a network with those in a file
+    Apply {
+        /// One rule on each line, such as `web db:5432`; # starts a comment; - reads standard input
+        file: PathBuf,
+    },
+    /// Print the existing rules, and those that the observed traffic needs, as a file for `apply`
+    Suggest,
+}
+
+impl NetworkArg {
+    fn resolve(&self, client: &Client) -> Result<IdOrName<NetworkId>, Error> {
+        if let Some(network) = &self.network {
+            return Ok(network.clone());
+        }
+        let networks: Vec<NetworkRow> = client.get("/v1/networks")?;
+        let used = networks.iter().filter(|row| row.members > 0 || networks.len() == 1);
+        match &used.map(|row| IdOrName::new(row.network, row.name.clone())).collect::<Vec<_>>()[..] {
+            [network] => Ok(network.clone()),
+            used => Err(Error::invalid(format!("{} networks have members", used.len()))
+                .hint("choose one with --network; `warren networks` lists them")),
+        }
+    }
+}
+
+impl RuleArgs {
+    fn parse(&self) -> Result<BTreeSet<AllowRule>, Error> {
+        AllowRule::parse_list(&format!("{} {}", self.from, self.to))
+            .map(BTreeSet::from_iter)
+            .map_err(Error::invalid)
+    }
+}
+
+pub fn allow(client: &Client, args: &AllowArgs, out: &Output) -> Result<ExitCode, Error> {
+    let request = RulesRequest { allow: args.rule.parse()?, ..RulesRequest::default() };
+    Ok(report(&change(client, &args.network.resolve(client)?, &request)?, out))
+}
+
+pub fn run(client: &Client, args: &RulesArgs, out: &Output) -> Result<ExitCode, Error> {
+    let request = match &args.command {
+        None | Some(RulesCommand::Ls) => return list(client, args.network.network.as_ref(), out),
+        Some(RulesCommand::Suggest) => return suggest(client, &args.network.resolve(client)?, out),
+        Some(RulesCommand::Rm(rule)) => RulesRequest { withdraw: rule.parse()?, ..RulesRequest::default() },
+        Some(RulesCommand::Apply { file }) => {
+            RulesRequest { allow: read(file)?, replace: true, ..RulesRequest::default() }
+        }
+    };
+    Ok(report(&change(client, &args.network.resolve(client)?, &request)?, out))
+}
+
+/// Sets a network's mode. Unless `is_confirmed`, asks before it cuts observed traffic.
+pub fn set_mode(
+    client: &Client,
+    network: &IdOrName<NetworkId>,
+    mode: RuleMode,
+    is_confirmed: bool,
+) -> Result<ChangedRules, Error> {
+    if mode == RuleMode::Enforce && !is_confirmed {
+        let seen: Suggestions = client.get(&format!("{}/suggestions", path(network)))?;
+        let unknown = seen
+            .gaps
+            .iter()
+            .map(|gap| format!("the traffic of host {} is not known: {}", gap.host, gap.reason));
+        let risks: Vec<String> = seen
+            .missing
+            .iter()
+            .map(|missing| format!("no rule allows {}", line(missing)))
+            .chain(unknown)
+            .collect();
+        if seen.mode != RuleMode::Enforce && !risks.is_empty() {
+            risks.iter().for_each(|risk| note(risk));
+            let what = format!(
+                "enforcing the rules of {network} {} cut traffic",
+                if seen.missing.is_empty() { "may" } else { "would" }
+            );
+            if !output::ask(&what) {
+                return Err(Error::conflict(what).hint("allow that traffic first, or add --yes"));
+            }
+        }
+    }
+    change(client, network, &RulesRequest { mode: Some(mode), ..RulesRequest::default() })
+}
+
+fn change(
+    client: &Client,
+    network: &IdOrName<NetworkId>,
+    request: &RulesRequest,
+) -> Result<ChangedRules, Error> {
+    let changed: ChangedRules = client.patch(&path(network), request)?;
+    changed.warnings.iter().for_each(|warning| note(warning));
+    Ok(changed)
+}
+
+fn path(network: &IdOrName<NetworkId>) -> String {
+    format!("/v1/networks/{network}/rules")
+}
+
+/// Says where the rules are in force.
+pub fn summary(ChangedRules { list, confirmed, .. }: &ChangedRules) -> Vec<String> {
+    let (network, rules) =
+        (IdOrName::new(list.network, list.network_name.clone()), count(list.rules.len(), "rule"));
+    let how = match list.mode {
+        RuleMode::Off => "off",
+        RuleMode::Audit => "audited",
+        RuleMode::Enforce => "enforced",
+    };
+    confirmed::lines(&format!("{network}: {rules}, {how}"), confirmed)
+}
+
+fn report(changed: &ChangedRules, out: &Output) -> ExitCode {
+    let network = IdOrName::new(changed.list.network, changed.list.network_name.clone()).to_string();
+    out.one(changed, &network, || summary(changed));
+    if changed.list.mode == RuleMode::Off {
+        note(&format!("all traffic passes until `warren network update {network} --rules enforce`"));
+    }
+    confirmed::exit_code(&changed.confirmed)
+}
+
+fn list(client: &Client, network: Option<&IdOrName<NetworkId>>, out: &Output) -> Result<ExitCode, Error> {
+    let lists: Vec<RuleList> = match network {
+        Some(network) => vec![client.get(&path(network))?],
+        None => client.get("/v1/rules")?,
+    };
+    let rules = |list: &RuleList| Vec::from_iter(list.rules.iter().map(AllowRule::to_string));
+    let text = lists.iter().flat_map(|list| {
+        let (network, number) =
+            (IdOrName::new(list.network, list.network_name.clone()), count(list.rules.len(), "rule"));
+        [format!("# {network}: {number}, mode {}", list.mode)].into_iter().chain(rules(list))
+    });
+    let none = lists.is_empty().then(|| "# no network has rules".to_owned());
+    out.one(&lists, &lists.iter().flat_map(rules).collect::<Vec<_>>().join("\n"), || {
+        text.chain(none).collect()
+    });
+    Ok(ExitCode::SUCCESS)
+}
+
+fn suggest(client: &Client, network: &IdOrName<NetworkId>, out: &Output) -> Result<ExitCode, Error> {
+    let seen: Suggestions = client.get(&format!("{}/suggestions", path(network)))?;
+    let head = match seen.mode {
+        RuleMode::Off => format!(
+            "# {network}: rules are off, so this has only recent traffic; `--rules audit` keeps it for 35 days"
+        ),
+        mode => format!("# {network}: in mode {mode} for {}", ago(seen.mode_since_ms)),
+    };
+    let mut lines: Vec<String> =
+        [head].into_iter().chain(seen.rules.iter().map(AllowRule::to_string)).collect();
+    lines.extend((!seen.missing.is_empty()).then(|| "# New. Remove what should not be allowed:".to_owned()));
+    lines.extend(seen.missing.iter().map(|missing| match missing.rule.ports.are_ephemeral() {
+        true => format!("# {}; probably a client's port", line(missing)),
+        false => line(missing),
+    }));
+    seen.gaps.iter().for_each(|gap| note(&format!("incomplete: host {}: {}", gap.host, gap.reason)));
+    let rules = seen
+        .rules
+        .iter()
+        .chain(seen.missing.iter().map(|missing| &missing.rule).filter(|rule| !rule.ports.are_ephemeral()));
+    out.one(&seen, &rules.map(AllowRule::to_string).collect::<Vec<_>>().join("\n"), || lines);
+    Ok(ExitCode::from(if seen.gaps.is_empty() { 0 } else { 7 }))
+}
+
+fn line(Suggestion { rule, packets, last_ms }: &Suggestion) -> String {
+    match last_ms {
+        Some(last_ms) => {
+            format!("{rule}  # {}, last {} ago", count(*packets as usize, "attempt"), ago(*last_ms))
+        }
+        None => format!("{rule}  # in the map"),
+    }
+}
+
+fn ago(at_ms: u64) -> String {
+    duration((gossip::unix_ns() / 1_000_000).saturating_sub(at_ms) / 1000)
+}
+
+fn read(file: &Path) -> Result<BTreeSet<AllowRule>, Error> {
+    let (mut bytes, shown) = (Vec::new(), file.display());
+    let source = std::fs::File::open(if file == "-" { Path::new("/dev/stdin") } else { file });
+    source
+        .and_then(|source| source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(|error| Error::invalid(format!("cannot read {shown}: {error}")))?;
+    let refused = |why: String| Error::invalid(format!("{shown}: {why}; nothing was changed"));
+    // A redirection from a command that has failed leaves an empty file.
+    if bytes.is_empty() {
+        return Err(
+            refused("it is empty".to_owned()).hint("to withdraw all rules, apply a file with only a comment")
+        );
+    }
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(refused(format!("it is longer than {} MB", FILE_BYTES_MAX >> 20)));
+    }
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&Vec::from_iter(bytes.as_chunks().0.iter().copied().map(unit)))
+    };
+    let text = match bytes[..] {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
+        _ => String::from_utf8_lossy(&bytes).into_owned(),
+    };
+    match parse_rules(&text).map_err(refused)? {
+        rules if rules.len() > RULES_MAX => {
+            Err(refused(format!("it has {} rules, and the limit is {RULES_MAX}", rules.len()))
+                .hint("use port ranges, whole apps or *"))
+        }
+        rules => Ok(rules),
+    }
+}

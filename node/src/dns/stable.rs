@@ -1,0 +1,62 @@
+//! The stable addresses that containers can resolve. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use gossip::id::{MemberId, Name};
+use resolver::{Scope, StableZone};
+
+use crate::host::HostState;
+use crate::host::model::Entry;
+use crate::host::projection::StableZones;
+
+/// The stable addresses that are in the kernel. A client that learned one earlier would be refused.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct ReachableNames {
+    zones: Arc<StableZones>,
+    unbalanced: BTreeSet<MemberId>,
+}
+
+/// One container's part of the [`ReachableNames`].
+#[derive(Default, PartialEq, Eq)]
+pub struct StableScope {
+    zones: BTreeMap<String, Arc<StableZone>>,
+    own: BTreeSet<Name>,
+}
+
+impl ReachableNames {
+    pub(crate) fn of(local: &HostState) -> ReachableNames {
+        // Until the first reconciliation, containers have the tables of the previous agent.
+        let zones =
+            if local.kernel.revision == 0 { &local.desired.target.stable } else { &local.kernel.stable };
+        ReachableNames { zones: zones.clone(), unbalanced: local.kernel.unbalanced.clone() }
+    }
+}
+
+impl StableScope {
+    /// Adds the network of one of the container's members.
+    pub fn add(&mut self, entry: &Entry, reachable: &ReachableNames) {
+        if entry.claim.balances() {
+            let zone =
+                reachable.zones.get(&entry.network).filter(|_| !reachable.unbalanced.contains(&entry.member));
+            self.zones.insert(entry.network.to_string(), zone.cloned().unwrap_or_default());
+            let app = entry.app_name.iter().filter(|_| entry.process.as_str() == "web");
+            self.own.extend(
+                app.chain(
+                    entry.discovery.aliases.iter().filter(|alias| Some(*alias) != entry.app_name.as_ref()),
+                )
+                .cloned(),
+            );
+        }
+    }
+
+    /// The same for a container that has no names.
+    pub fn anonymous(self) -> StableScope {
+        StableScope { own: BTreeSet::new(), ..self }
+    }
+
+    /// Gives a scope these stable addresses.
+    pub fn apply(&self, scope: Scope) -> Scope {
+        scope.balancing(self.zones.clone(), self.own.iter().map(Name::as_str))
+    }
+}

@@ -1,0 +1,17 @@
+//! The rules between apps (docs/design/rules.md). Pure.
+//!
+//! A network's [`Policy`] is a set of [`AllowRule`]s with a mode. Hosts keep the signed policies in a [`Rulebook`].
+
+mod book;
+mod denials;
+mod progress;
+mod rule;
+mod set;
+#[cfg(test)]
+mod tests;
+
+pub use book::Rulebook;
+pub use denials::{DenialCount, Denials};
+pub use progress::FetchProgress;
+pub use rule::{AllowRule, AppSelector, RulePorts, parse_rules};
+pub use set::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode};

@@ -1,0 +1,78 @@
+//! The traffic that this host's members have denied, or would have. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use gossip::id::NetworkId;
+use serde::{Deserialize, Serialize};
+
+use super::rule::AllowRule;
+
+/// How long an entry is kept after its last packet. Covers monthly jobs.
+const KEPT_MS: u64 = 35 * 86_400_000;
+/// Limits on entries, so that a port scan cannot fill the disk or hide other clients.
+const PORTS_MAX: usize = 64;
+const ENTRIES_MAX: usize = 4096;
+
+/// Denied traffic by network, each as the narrowest rule that would allow it. Copies are cheap.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Denials(BTreeMap<NetworkId, Arc<NetworkDenials>>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct NetworkDenials {
+    counts: BTreeMap<AllowRule, DenialCount>,
+    /// When traffic was last left out because of a limit, in milliseconds since 1970.
+    overflow_ms: Option<u64>,
+}
+
+/// How often some traffic was denied.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DenialCount {
+    /// Attempts to connect, or datagrams.
+    pub packets: u64,
+    /// In milliseconds since 1970.
+    pub last_ms: u64,
+}
+
+impl DenialCount {
+    /// Adds another count of the same traffic.
+    pub fn add(&mut self, other: DenialCount) {
+        *self = DenialCount {
+            packets: self.packets.saturating_add(other.packets),
+            last_ms: self.last_ms.max(other.last_ms),
+        };
+    }
+}
+
+impl Denials {
+    /// Whether nothing was denied.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds traffic, and forgets what is too old.
+    pub fn add(&mut self, network: NetworkId, denied: Vec<(AllowRule, u64)>, now_ms: u64) {
+        let is_kept = |last_ms: u64| last_ms.saturating_add(KEPT_MS) > now_ms;
+        self.0.retain(|_, of| of.counts.values().any(|count| is_kept(count.last_ms)));
+        let NetworkDenials { counts, overflow_ms } = Arc::make_mut(self.0.entry(network).or_default());
+        counts.retain(|_, count| is_kept(count.last_ms));
+        overflow_ms.take_if(|at| !is_kept(*at));
+        for (traffic, packets) in denied {
+            let is_pair = |known: &&AllowRule| (&known.from, &known.to) == (&traffic.from, &traffic.to);
+            let ports = || {
+                counts.range(..&traffic).rev().map(|(known, _)| known).take_while(is_pair).count()
+                    + counts.range(&traffic..).map(|(known, _)| known).take_while(is_pair).count()
+            };
+            if counts.contains_key(&traffic) || (counts.len() < ENTRIES_MAX && ports() < PORTS_MAX) {
+                counts.entry(traffic).or_default().add(DenialCount { packets, last_ms: now_ms });
+            } else {
+                *overflow_ms = Some(now_ms);
+            }
+        }
+    }
+
+    /// A network's denied traffic, and whether some was left out.
+    pub fn of(&self, network: NetworkId) -> (BTreeMap<AllowRule, DenialCount>, bool) {
+        self.0.get(&network).map(|of| (of.counts.clone(), of.overflow_ms.is_some())).unwrap_or_default()
+    }
+}

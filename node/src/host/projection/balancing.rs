@@ -1,0 +1,290 @@
+//! The members behind each stable address. Pure.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::View;
+use gossip::id::{Name, NetworkId};
+use gossip::liveness::Liveness;
+use gossip::record::{MemberRecord, MemberState};
+use gossip::view::Host;
+use netplumb::tables::{Balancer, Destination};
+use resolver::StableZone;
+use tokio::time::Instant;
+
+use super::network::PeerRecords;
+use super::stable_name::StableName;
+use crate::host::allocation::MemberKey;
+
+/// How long connections wait for an app without containers, or for a new container to listen.
+pub const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The stable addresses in DNS, by network.
+pub type StableZones = BTreeMap<NetworkId, Arc<StableZone>>;
+
+/// The stable addresses of this host's networks.
+#[derive(Default)]
+pub struct Balancing {
+    networks: BTreeMap<NetworkId, BalancedNetwork>,
+    /// The networks of the names with each address. A container in two networks could not tell such names apart.
+    uses: BTreeMap<Ipv4Addr, Vec<NetworkId>>,
+    /// Until when each new member may not listen yet.
+    young: BTreeMap<MemberKey, Instant>,
+    zones: Arc<StableZones>,
+    /// The networks whose balancer has to be built again.
+    outdated: BTreeSet<NetworkId>,
+}
+
+#[derive(Default)]
+struct BalancedNetwork {
+    candidates: BTreeMap<Ipv4Addr, Backend>,
+    names: BTreeMap<StableName, BalancedName>,
+    balancer: Arc<Balancer>,
+    /// The names in DNS.
+    listed: Vec<Ipv4Addr>,
+    /// Until when the view may lack names that clients know, as after a restart of the agent.
+    complete_at: Option<Instant>,
+    /// When the balancer next changes by itself.
+    due: Option<Instant>,
+}
+
+struct Backend {
+    key: MemberKey,
+    record: MemberRecord,
+    readiness: Readiness,
+}
+
+/// How willing a member is to take connections. Those of the best kind get them all.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    Leaving,
+    Joining,
+    Doubtful,
+    Ready,
+}
+
+struct BalancedName {
+    address: Ipv4Addr,
+    app_name: Option<Name>,
+    members: BTreeSet<Ipv4Addr>,
+    /// When the name lost its last member that is not leaving.
+    vacant_since: Option<Instant>,
+}
+
+impl Readiness {
+    fn of(view: &View, host: &Host, record: &MemberRecord) -> Readiness {
+        let is_up = host.liveness.is_up() || (view.isolated && host.liveness == Liveness::Dead);
+        let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead);
+        match &record.discovery {
+            of if !is_up || host.records.host.draining || of.stopping || of.drained => Readiness::Leaving,
+            _ if record.state != MemberState::Ready => Readiness::Joining,
+            of if is_suspect || of.unhealthy || of.starting => Readiness::Doubtful,
+            _ => Readiness::Ready,
+        }
+    }
+}
+
+impl Balancing {
+    /// Notes members that have just appeared.
+    pub fn add_young(&mut self, members: impl IntoIterator<Item = MemberKey>, now: Instant) {
+        self.young.extend(members.into_iter().map(|member| (member, now + PATIENCE)));
+    }
+
+    /// Forgets what has timed out. Returns whether a balancer has to be built again.
+    pub fn tick(&mut self, now: Instant) -> bool {
+        self.young.retain(|_, until| *until > now);
+        let due = self.networks.iter().filter(|(_, network)| network.due.is_some_and(|due| due <= now));
+        self.outdated.extend(due.map(|(id, _)| *id));
+        self.is_outdated()
+    }
+
+    /// Whether [`settle`](Self::settle) has anything to do.
+    pub fn is_outdated(&self) -> bool {
+        !self.outdated.is_empty()
+    }
+
+    /// Takes in the changed members of a network.
+    pub fn update(&mut self, peers: &PeerRecords<'_>) {
+        let id = peers.id;
+        if !self.networks.contains_key(&id) {
+            self.outdated.insert(id);
+        }
+        let (network, mut added) = (self.networks.entry(id).or_default(), Vec::new());
+        for address in peers.changed(&network.candidates) {
+            let new = peers
+                .at(address)
+                .map(|(key, host, record)| (key, record, Readiness::of(peers.view, host, record)));
+            let old = network.candidates.get(&address).map(|old| (&old.key, &old.record, old.readiness));
+            if old != new.as_ref().map(|(key, record, readiness)| (key, *record, *readiness)) {
+                let new =
+                    new.map(|(key, record, readiness)| Backend { key, record: record.clone(), readiness });
+                added.extend(network.set(id, address, new));
+                self.outdated.insert(id);
+            }
+        }
+        for address in added {
+            let uses = self.uses.entry(address).or_default();
+            self.outdated.extend(uses.iter());
+            uses.push(id);
+        }
+    }
+
+    /// Forgets a network that has no stable addresses on this host.
+    pub fn remove(&mut self, id: NetworkId) {
+        if let Some(network) = self.networks.remove(&id) {
+            Arc::make_mut(&mut self.zones).remove(&id);
+            network.names.values().for_each(|name| self.release(id, name.address));
+        }
+    }
+
+    fn release(&mut self, id: NetworkId, address: Ipv4Addr) {
+        let mut uses = self.uses.remove(&address).unwrap_or_default();
+        uses.iter().position(|of| *of == id).map(|at| uses.swap_remove(at));
+        self.outdated.extend(&uses);
+        self.uses.extend((!uses.is_empty()).then_some((address, uses)));
+    }
+
+    /// Builds the outdated balancers and zones. Returns their networks.
+    pub fn settle(&mut self, now: Instant) -> BTreeSet<NetworkId> {
+        for id in self.outdated.clone() {
+            let ended = self.networks.get_mut(&id).map(|network| network.end_waits(now));
+            ended.into_iter().flatten().for_each(|address| self.release(id, address));
+        }
+        let outdated = std::mem::take(&mut self.outdated);
+        for id in &outdated {
+            let Some(network) = self.networks.get_mut(id) else { continue };
+            let is_unique = |address: &Ipv4Addr| self.uses.get(address).is_some_and(|uses| uses.len() == 1);
+            network.build_balancer(is_unique, &self.young, now);
+            if network.list() || !self.zones.contains_key(id) {
+                Arc::make_mut(&mut self.zones).insert(*id, Arc::new(network.zone()));
+            }
+        }
+        outdated
+    }
+
+    /// The balancer of a network's members.
+    pub fn balancer(&self, id: NetworkId) -> Option<Arc<Balancer>> {
+        self.networks.get(&id).map(|network| network.balancer.clone())
+    }
+
+    /// The names that the balancers serve.
+    pub fn zones(&self) -> &Arc<StableZones> {
+        &self.zones
+    }
+
+    /// The names with members that have no stable address, because another name has the same.
+    pub fn collisions(&self) -> impl Iterator<Item = (NetworkId, String)> {
+        self.networks
+            .iter()
+            .filter(|(_, network)| network.names.len() > network.balancer.destinations.len())
+            .flat_map(|(id, network)| {
+                let names = network
+                    .names
+                    .iter()
+                    .filter(|(_, of)| !network.balancer.destinations.contains_key(&of.address));
+                names.filter_map(|(name, of)| {
+                    Some((*id, name.written(&network.candidates.get(of.members.first()?)?.record)))
+                })
+            })
+    }
+}
+
+impl BalancedNetwork {
+    /// Replaces the member at an address. Returns the stable addresses of new names.
+    fn set(&mut self, id: NetworkId, address: Ipv4Addr, candidate: Option<Backend>) -> Vec<Ipv4Addr> {
+        for name in
+            self.candidates.remove(&address).iter().flat_map(|old| StableName::all_of(id, &old.record))
+        {
+            self.names.entry(name).and_modify(|name| _ = name.members.remove(&address));
+        }
+        let Some(candidate) = candidate else { return Vec::new() };
+        let mut added = Vec::new();
+        for name in StableName::all_of(id, &candidate.record)
+            .into_iter()
+            .filter(|_| candidate.readiness > Readiness::Leaving)
+        {
+            let name = self.names.entry(name).or_insert_with_key(|name| {
+                let (address, app_name) = (name.address(id), candidate.record.app_name.clone());
+                added.push(address);
+                BalancedName { address, app_name, members: BTreeSet::new(), vacant_since: None }
+            });
+            name.members.insert(address);
+            if name.app_name.is_none() && candidate.record.app_name.is_some() {
+                name.app_name.clone_from(&candidate.record.app_name);
+                self.listed.clear();
+            }
+        }
+        self.candidates.insert(address, candidate);
+        added
+    }
+
+    /// Removes the names that have been vacant for too long. Returns their addresses.
+    fn end_waits(&mut self, now: Instant) -> Vec<Ipv4Addr> {
+        let ended = self.names.extract_if(.., |_, name| {
+            name.vacant_since = name.members.is_empty().then(|| name.vacant_since.unwrap_or(now));
+            name.vacant_since.is_some_and(|since| since + PATIENCE <= now)
+        });
+        ended.map(|(_, name)| name.address).collect()
+    }
+
+    fn build_balancer(
+        &mut self,
+        is_unique: impl Fn(&Ipv4Addr) -> bool,
+        young: &BTreeMap<MemberKey, Instant>,
+        now: Instant,
+    ) {
+        let destinations = |name: &BalancedName| {
+            let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
+            let best = members.clone().map(|(_, of)| of.readiness).fold(Readiness::Doubtful, Ord::max);
+            let chosen = members.filter(|(_, of)| of.readiness == best);
+            chosen
+                .map(|(address, of)| Destination { address, is_young: young.contains_key(&of.key) })
+                .collect()
+        };
+        let names = self.names.values().filter(|name| is_unique(&name.address));
+        let destinations = names.map(|name| (name.address, destinations(name))).collect();
+        let complete_at = Some(*self.complete_at.get_or_insert(now + PATIENCE)).filter(|at| *at > now);
+        let balancer = Balancer { destinations, may_be_incomplete: complete_at.is_some() };
+        if *self.balancer != balancer {
+            self.balancer = Arc::new(balancer);
+        }
+        let waits =
+            self.names.values().filter_map(|name| Some(name.vacant_since? + PATIENCE)).chain(complete_at);
+        self.due = waits.chain(self.candidates.values().filter_map(|of| young.get(&of.key).copied())).min();
+    }
+
+    /// The names for DNS. Those of plain members stay in the balancer, because clients may have their addresses.
+    fn in_dns(&self) -> impl Iterator<Item = (&StableName, &BalancedName)> {
+        self.names.iter().filter(|(_, name)| {
+            let is_plain = name.members.iter().any(|address| self.candidates[address].record.discovery.plain);
+            !is_plain && self.balancer.destinations.contains_key(&name.address)
+        })
+    }
+
+    /// Returns whether the names for DNS have changed.
+    fn list(&mut self) -> bool {
+        let listed = self.in_dns().map(|(_, name)| name.address).collect();
+        std::mem::replace(&mut self.listed, listed) != self.listed
+    }
+
+    fn zone(&self) -> StableZone {
+        let mut zone = StableZone::default();
+        for (name, BalancedName { address, app_name, .. }) in self.in_dns() {
+            match name {
+                StableName::Short { name, project } => {
+                    zone.add_short(project.as_ref().map(Name::as_str), name.as_str(), *address)
+                }
+                StableName::Type { app, process } => {
+                    let apps = app_name.iter().map(Name::to_string).chain([app.to_string()]);
+                    apps.for_each(|app| zone.add_type(process.as_str(), &app, *address));
+                }
+            }
+        }
+        zone
+    }
+}

@@ -1,0 +1,130 @@
+use super::*;
+use crate::host::allocation::{ChangedMembers, Ledger};
+use crate::host::model::Entry;
+use crate::host::projection::desired;
+use crate::host::projection::fixtures::{entry, here, pn, view};
+
+fn member(last: u8, app: &str, change: fn(&mut Entry)) -> Entry {
+    let name: Name = app.parse().unwrap();
+    let mut entry = Entry {
+        app: gossip::id::AppId::of_name(pn(), &name),
+        app_name: Some(name),
+        ..entry(last, MemberState::Ready)
+    };
+    change(&mut entry);
+    entry
+}
+
+fn address(name: &str) -> Ipv4Addr {
+    StableName::Short { name: name.parse().unwrap(), project: None }.address(pn())
+}
+
+/// The last bytes of the destinations of `name`, after host b has come to have these members.
+fn after(
+    balancing: &mut Balancing,
+    (liveness, members): (Liveness, &[Entry]),
+    now: Instant,
+    name: &str,
+) -> Option<Vec<u8>> {
+    let own = [member(200, "client", |_| ())];
+    let view = view(&[("a", Liveness::Alive, &own), ("b", liveness, members)]);
+    let ledger = Ledger::from_view(&view);
+    let desired = desired(&view, &ledger, &here(), &own, |_| false);
+    let network = &desired.networks[&pn().to_string()];
+    balancing.tick(now);
+    balancing.update(&PeerRecords {
+        view: &view,
+        ledger: &ledger,
+        id: pn(),
+        network,
+        changed: &ChangedMembers::All,
+    });
+    balancing.settle(now);
+    Some(
+        balancing
+            .balancer(pn())?
+            .destinations
+            .get(&address(name))?
+            .iter()
+            .map(|to| to.address.octets()[3])
+            .collect(),
+    )
+}
+
+#[test]
+fn stable_addresses_never_change() {
+    assert_eq!(address("api").to_string(), "245.225.107.116");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_most_willing_members_get_the_connections() {
+    let members = [
+        member(1, "api", |e| e.discovery.stopping = true),
+        member(2, "api", |e| e.discovery.drained = true),
+        member(3, "api", |e| e.state = MemberState::Joining),
+        member(4, "api", |e| e.discovery.unhealthy = true),
+        member(5, "api", |e| e.discovery.starting = true),
+        member(6, "api", |_| ()),
+        member(7, "db", |_| ()),
+    ];
+    let of = |liveness, count| {
+        after(&mut Balancing::default(), (liveness, &members[..count]), Instant::now(), "api")
+    };
+    assert_eq!(of(Liveness::Alive, 7), Some(vec![6]));
+    assert_eq!(of(Liveness::Suspect, 7), Some(vec![4, 5, 6]));
+    assert_eq!(of(Liveness::Alive, 5), Some(vec![4, 5]));
+    assert_eq!(of(Liveness::Alive, 3), Some(vec![]));
+    assert_eq!(of(Liveness::Dead, 7), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_wait_for_a_limited_time_and_never_follow_a_reused_address() {
+    let (mut balancing, start) = (Balancing::default(), Instant::now());
+    let mut at = |seconds, app| {
+        after(
+            &mut balancing,
+            (Liveness::Alive, &[member(1, app, |_| ())]),
+            start + Duration::from_secs(seconds),
+            "api",
+        )
+    };
+    assert_eq!(
+        [at(0, "api"), at(10, "db"), at(39, "db"), at(40, "db"), at(41, "api")],
+        [Some(vec![1]), Some(vec![]), Some(vec![]), None, Some(vec![1])]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn names_with_the_same_address_both_go_without_it() {
+    let mut seen = BTreeMap::new();
+    let pair = (0..100_000)
+        .map(|n| format!("app{n}"))
+        .find_map(|name| Some([seen.insert(address(&name), name.clone())?, name]))
+        .unwrap();
+    let (mut balancing, now) = (Balancing::default(), Instant::now());
+    let members = [member(1, &pair[0], |_| ()), member(2, &pair[1], |_| ())];
+    assert_eq!(after(&mut balancing, (Liveness::Alive, &members), now, &pair[0]), None);
+    assert_eq!(
+        balancing.collisions().map(|(_, name)| name).collect::<BTreeSet<_>>(),
+        pair.iter().cloned().collect()
+    );
+    assert_eq!(
+        after(&mut balancing, (Liveness::Alive, &members[..1]), now, &pair[0]),
+        None,
+        "clients of the other may remain"
+    );
+    assert_eq!(
+        after(&mut balancing, (Liveness::Alive, &members[..1]), now + PATIENCE, &pair[0]),
+        Some(vec![1])
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_addresses_are_refused_only_after_the_view_had_time_to_arrive() {
+    let (mut balancing, start) = (Balancing::default(), Instant::now());
+    let waits = [0, 29, 30].map(|seconds| {
+        after(&mut balancing, (Liveness::Alive, &[]), start + Duration::from_secs(seconds), "api");
+        balancing.balancer(pn()).unwrap().may_be_incomplete
+    });
+    assert_eq!(waits, [true, true, false]);
+}

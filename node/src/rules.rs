@@ -1,0 +1,222 @@
+//! Rules between apps: signs edits, fetches the other hosts' statements, and collects the denied traffic.
+
+mod denied;
+mod fetch;
+pub(crate) mod observed;
+
+use std::sync::Arc;
+
+use blake2::Blake2b;
+use blake2::digest::{Digest as _, consts::U8};
+use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::trust::key::SigningKey;
+use gossip::trust::statement::Signed;
+use gossip::trust::{Trust, TrustStore};
+use netplumb::kernel::Kernel;
+use serde::{Deserialize, Serialize};
+
+use self::denied::DenialCollector;
+pub(crate) use self::denied::ReportDenied;
+use crate::agent::{
+    AgentState, Confirmations, Handle, HostRequest, Registry, TICK, ask_network, confirm_change, interval,
+    lost_at_restart,
+};
+use crate::certificates::Certificates;
+use crate::error::Error;
+use crate::host::model::ItemId;
+use crate::host::policy::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode, Rulebook};
+use crate::host::{EventKind, HostState};
+use crate::metrics::Samples;
+use crate::text::count;
+
+/// Maximum number of networks with rules. Their list has to fit into one response.
+const NETWORKS_MAX: usize = 10_000;
+
+/// Changes the rules of the region's networks.
+pub struct Rules {
+    handle: Handle,
+    trust: TrustStore,
+    certificates: Option<Certificates>,
+    collector: Arc<DenialCollector>,
+}
+
+/// Respond as soon as this edit is in your kernel.
+#[derive(Serialize, Deserialize)]
+struct ConfirmRules(NetworkId, EditStamp);
+
+impl HostRequest for ConfirmRules {
+    const NAME: &'static [&'static str] = &["rules", "confirm"];
+    type Response = Result<(), String>;
+}
+
+impl Rules {
+    pub(crate) fn start<K: Kernel>(
+        handle: &Handle,
+        registry: &mut Registry,
+        kernel: &Arc<K>,
+        trust: TrustStore,
+        certificates: Option<Certificates>,
+    ) -> Rules {
+        registry.answer(handle, confirm);
+        fetch::start(handle, registry, trust.clone(), accept);
+        if let Some(certificates) = &certificates {
+            registry.spawn(sign_again(handle.clone(), certificates.clone()));
+        }
+        Rules {
+            handle: handle.clone(),
+            trust,
+            certificates,
+            collector: DenialCollector::start(handle, registry, kernel),
+        }
+    }
+
+    /// The key with which this host signs rules.
+    pub(crate) fn signing_key(&self) -> Result<SigningKey, Error> {
+        let authority = self.certificates.as_ref().map(Certificates::authority).transpose()?.flatten();
+        authority.map(|authority| authority.key().clone()).ok_or_else(|| {
+            let (own, view) = (&self.handle.host, self.handle.snapshot().view);
+            let issuers = view.hosts_up().filter(|(_, host)| host.records.host.issues);
+            let hint = match issuers.map(|(host, _)| host.as_str()).collect::<Vec<_>>().join(" or ") {
+                none if none.is_empty() => "start an issuer's agent, or copy ca.key into this host's state directory".to_owned(),
+                issuers => format!("run the command on {issuers}, or run `warren region issuer add {own}` on the host with ca.key"),
+            };
+            Error::permission_denied(format!("only issuers can change rules, and host {own} is not one")).hint(hint)
+        })
+    }
+
+    /// Signs a change to a network's rules. Returns when the network's hosts have responded.
+    pub async fn edit(
+        &self,
+        network: IdOrName<NetworkId>,
+        edit: PolicyEdit,
+        key: SigningKey,
+    ) -> Result<Confirmations, Error> {
+        let (id, trust) = (network.id(&self.handle.region), self.trust.current());
+        // A run never reuses the stamps of an earlier one, whose edits may have been lost here.
+        let run =
+            Blake2b::<U8>::digest(format!("{}/{}", self.handle.host, self.handle.snapshot().generation));
+        let run = u64::from_be_bytes(run.into()) >> 16;
+        let stamp = self.handle.change(move |local| {
+            let (policy, stamp) = edited(local, &network, &edit, run)?;
+            sign(local, &policy, &key, &trust).map(|()| stamp)
+        });
+        let request = ConfirmRules(id, stamp.await??);
+        let (saved, confirmations) =
+            tokio::join!(self.handle.wait_for_disk(ItemId::Rules), ask_network(&self.handle, id, &request));
+        saved.map(|()| confirmations).map_err(lost_at_restart)
+    }
+
+    /// The networks whose rules new hosts cannot verify.
+    pub(crate) fn orphaned(&self, book: &Rulebook) -> Vec<IdOrName<NetworkId>> {
+        let trust = self.trust.current();
+        let is_orphaned = |policy: &&Arc<Policy>| {
+            book.statements(policy.network).any(|signed| !trust.is_authority(&signed.signer()))
+        };
+        book.policies().filter(is_orphaned).map(|policy| policy.written()).collect()
+    }
+
+    pub(crate) fn sample(&self, samples: &mut Samples) {
+        self.collector.sample(samples);
+    }
+}
+
+fn edited(
+    local: &HostState,
+    network: &IdOrName<NetworkId>,
+    edit: &PolicyEdit,
+    run: u64,
+) -> Result<(Policy, EditStamp), Error> {
+    let (id, book) = (network.id(&local.here.region), &local.journal.host.rules);
+    let awaited = local.rules.awaited(&local.gossiped, book, &local.here.host);
+    let awaited =
+        awaited.first().map(|(host, _)| format!("this host has not received the rules of host {host} yet"));
+    if let Some(reason) = local.not_joined().or(awaited) {
+        return Err(Error::unavailable(reason).hint("try again when `warren status` shows no problem"));
+    }
+    let new = Policy::new(&local.here.region, network);
+    let policy = book.policy(id).map_or(&new, |policy| policy);
+    if let Some(unknown) = edit.withdraw.difference(policy.rules()).next() {
+        let wider = policy.between(&unknown.from, &unknown.to).find(|rule| rule.ports.covers(&unknown.ports));
+        let hint = wider.map_or(format!("`warren rules --network {network}` lists them"), |rule| {
+            format!("the rule `{rule}` allows that; remove it, and allow what should remain")
+        });
+        return Err(Error::not_found(format!("{network} has no rule `{unknown}`")).hint(hint));
+    }
+    let (next, stamp) = policy.edited(edit, run, local.events.now_ms());
+    if next.rules().len() > RULES_MAX.max(policy.rules().len()) {
+        let message = format!("{network} would have {} rules; the limit is {RULES_MAX}", next.rules().len());
+        return Err(Error::invalid(message).hint("use port ranges, whole apps or *"));
+    }
+    if book.policy(id).is_none() && book.policies().count() >= NETWORKS_MAX {
+        return Err(Error::conflict(format!(
+            "the region has reached the limit of {NETWORKS_MAX} networks with rules"
+        ))
+        .hint("reuse the name of a removed network"));
+    }
+    Ok((next, stamp))
+}
+
+fn sign(local: &mut HostState, policy: &Policy, key: &SigningKey, trust: &Trust) -> Result<(), Error> {
+    let signed = Signed::new(policy, key);
+    let policy = Rulebook::verify(&signed, trust)
+        .map_err(|error| Error::failed(format!("cannot sign the rules: {error}")))?;
+    accept(local, signed, policy, trust);
+    Ok(())
+}
+
+/// Adds a verified statement, and reports what it changes.
+fn accept(local: &mut HostState, signed: Signed, policy: Policy, trust: &Trust) {
+    let (network, before) = (policy.network, local.journal.host.rules.policy(policy.network).cloned());
+    local.journal_mut().add_rules(signed, policy, trust);
+    let is_new = |now: &&Arc<Policy>| {
+        before.as_ref().is_none_or(|before| (before.mode(), before.rules()) != (now.mode(), now.rules()))
+    };
+    let is_of_interest = |_: &&Arc<Policy>| local.facts.issues || local.journal.networks().contains(&network);
+    if let Some(now) = local.journal.host.rules.policy(network).filter(is_new).filter(is_of_interest) {
+        let what =
+            format!("{} has {}, in mode {}", now.written(), count(now.rules().len(), "rule"), now.mode());
+        tracing::info!("{what}");
+        local.events.add(EventKind::RulesChanged, what);
+    }
+}
+
+async fn confirm(
+    handle: Handle,
+    from: HostId,
+    ConfirmRules(network, stamp): ConfirmRules,
+) -> Option<Result<(), String>> {
+    let has_arrived = |state: &AgentState| {
+        state.journal.host.rules.policy(network).is_some_and(|policy| policy.has_seen(stamp))
+    };
+    let confirmed = confirm_change(&handle, &from, network, has_arrived).await;
+    let state = handle.snapshot();
+    let is_open = state.here.guard.is_none() && state.journal.host.rules.mode(network) != RuleMode::Off;
+    Some(if is_open {
+        Err("it is unguarded, so its containers accept everything".to_owned())
+    } else {
+        confirmed
+    })
+}
+
+/// On an issuer, keeps all rules signed by an authority that stays.
+async fn sign_again(handle: Handle, certificates: Certificates) -> Result<(), Error> {
+    let mut tick = interval(TICK);
+    loop {
+        tick.tick().await;
+        let (book, trust) =
+            (handle.state.borrow().journal.host.rules.clone(), certificates.identity.trust.current());
+        if book.digest().is_none() || book.unsettled(&trust).is_empty() {
+            continue;
+        }
+        let Ok(Some(authority)) = certificates.authority() else { continue };
+        handle
+            .change(move |local| {
+                for policy in local.journal.host.rules.unsettled(&trust) {
+                    if let Err(error) = sign(local, &policy, authority.key(), &trust) {
+                        tracing::debug!(network = %policy.written(), "{error}");
+                    }
+                }
+            })
+            .await?;
+    }
+}

@@ -1,0 +1,166 @@
+//! HTTP requests at a steady rate, and a backend that stops as a well-behaved server does.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use socket2::{Domain, SockRef, Socket, Type};
+
+use crate::netns::Netns;
+use crate::wait::{clock, pause, seconds, timed};
+
+/// Longer than any connection waits for a backend.
+const TIMEOUT: Duration = seconds(45);
+
+/// What a load has seen.
+#[derive(Debug, Default)]
+pub struct LoadReport {
+    /// The number of requests.
+    pub sent: usize,
+    /// The error of each failed request.
+    pub failed: Vec<String>,
+    /// The time of the slowest request.
+    pub slowest: Duration,
+}
+
+/// Clients that send requests until they are stopped.
+pub struct Load {
+    stop: Arc<AtomicBool>,
+    clients: Vec<JoinHandle<LoadReport>>,
+}
+
+impl Load {
+    /// Starts a client for every ten requests per second. With `keep_alive`, each keeps its connection while the
+    /// server does, and never repeats a request.
+    pub fn start(netns: &Netns, to: SocketAddr, per_s: u32, keep_alive: bool) -> Load {
+        let (stop, count) = (Arc::<AtomicBool>::default(), per_s.div_ceil(10));
+        let period = seconds(1) * count / per_s;
+        let client = |number: u32| {
+            let (netns, stop) = (netns.clone(), stop.clone());
+            std::thread::spawn(move || {
+                netns.enter_permanently().expect("the namespace exists");
+                let (mut report, mut kept, mut next) =
+                    (LoadReport::default(), None, clock() + period * number / count);
+                while !stop.load(Relaxed) {
+                    pause(next.saturating_duration_since(clock()));
+                    let (result, took) = timed(|| request(to, &mut kept, keep_alive));
+                    report.failed.extend(result.err().map(|error| error.to_string()));
+                    (report.sent, report.slowest, next) =
+                        (report.sent + 1, report.slowest.max(took), clock().max(next + period));
+                }
+                report
+            })
+        };
+        Load { clients: (0..count).map(client).collect(), stop }
+    }
+
+    /// Waits for the open requests.
+    pub fn stop(mut self) -> LoadReport {
+        self.stop.store(true, Relaxed);
+        self.clients.drain(..).map(|client| client.join().expect("a client does not panic")).fold(
+            LoadReport::default(),
+            |all, one| LoadReport {
+                sent: all.sent + one.sent,
+                failed: [all.failed, one.failed].concat(),
+                slowest: all.slowest.max(one.slowest),
+            },
+        )
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.stop.store(true, Relaxed);
+    }
+}
+
+fn request(to: SocketAddr, kept: &mut Option<TcpStream>, keep_alive: bool) -> io::Result<()> {
+    // Like a pool, notice that the server has closed an idle connection.
+    let is_open = |stream: &TcpStream| {
+        let flags = rustix::net::RecvFlags::PEEK | rustix::net::RecvFlags::DONTWAIT;
+        rustix::net::recv(stream, &mut [0; 1], flags).is_err_and(|error| error == rustix::io::Errno::AGAIN)
+    };
+    let stream = kept.take().filter(is_open).map_or_else(|| TcpStream::connect_timeout(&to, TIMEOUT), Ok)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let connection = if keep_alive { "keep-alive" } else { "close" };
+    (&stream)
+        .write_all(format!("GET / HTTP/1.1\r\nHost: app\r\nConnection: {connection}\r\n\r\n").as_bytes())?;
+    let mut reader = BufReader::new(&stream);
+    let head = read_head(&mut reader)?;
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    io::copy(&mut reader.take(length.unwrap_or(u64::MAX)), &mut io::sink())?;
+    if head.split(' ').nth(1) != Some("200") {
+        return Err(io::Error::other(head.lines().next().unwrap_or_default()));
+    }
+    *kept = (keep_alive && !head.contains("connection: close")).then_some(stream);
+    Ok(())
+}
+
+/// The head of a message, in lower case.
+fn read_head(reader: &mut BufReader<&TcpStream>) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if reader.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head.to_ascii_lowercase())
+}
+
+/// An HTTP server. Dropping it closes the listener, and waits until it has answered what it has accepted.
+pub struct Backend {
+    listener: Arc<TcpListener>,
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Backend {
+    /// Listens on a port of all addresses.
+    #[track_caller]
+    pub fn start(netns: &Netns, port: u16) -> Backend {
+        let listen = || {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            socket.bind(&SocketAddr::from(([0; 4], port)).into())?;
+            socket.listen(1024).map(|()| TcpListener::from(socket))
+        };
+        let (listener, stop) =
+            (Arc::new(netns.enter(listen).expect("the port is free")), Arc::<AtomicBool>::default());
+        let (accepting, stopped) = (listener.clone(), stop.clone());
+        let thread = std::thread::spawn(move || {
+            std::thread::scope(|scope| {
+                for stream in accepting.incoming().map_while(Result::ok) {
+                    let stopped = &*stopped;
+                    scope.spawn(move || answer(&stream, stopped));
+                }
+            })
+        });
+        Backend { listener, stop, thread: Some(thread) }
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        self.stop.store(true, Relaxed);
+        let _ = SockRef::from(&*self.listener).shutdown(std::net::Shutdown::Read);
+        self.thread.take().map(JoinHandle::join);
+    }
+}
+
+fn answer(mut stream: &TcpStream, stop: &AtomicBool) -> io::Result<()> {
+    stream.set_read_timeout(Some(seconds(10)))?;
+    loop {
+        let head = read_head(&mut BufReader::new(stream))?;
+        let is_last = stop.load(Relaxed) || !head.contains("keep-alive");
+        let connection = if is_last { "close" } else { "keep-alive" };
+        stream.write_all(
+            format!("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nConnection: {connection}\r\n\r\nok\n")
+                .as_bytes(),
+        )?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}

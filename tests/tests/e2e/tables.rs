@@ -1,0 +1,9 @@
+//! Stable addresses, `warren forward`, and rules between apps.
+
+mod deploys;
+mod docker_deploys;
+mod forward;
+mod rules;
+mod shop;
+mod stable;
+mod verdicts;

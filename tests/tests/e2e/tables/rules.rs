@@ -1,0 +1,225 @@
+//! Rules between apps: from an open network to least privilege, and through restarts and new authorities.
+
+use std::fs;
+use std::net::{TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use tests::flow::Flow;
+use tests::wait::{clock, pause};
+use tests::{Host, Lab, Outcome, eventually, seconds, want};
+
+use super::shop::{App, PORT, assert_refused, prints, region, stable, warren};
+
+fn apply(host: &Host, text: impl AsRef<[u8]>) -> Outcome {
+    let file = host.dir().join("shop.rules");
+    fs::write(&file, text).unwrap();
+    warren(host, &format!("rules apply --network shop {}", file.display()))
+}
+
+#[test]
+fn a_network_goes_from_open_to_enforced() {
+    let lab = Lab::new("rules");
+    let [a, b] = &region(&lab, ["a", "b"], "--balance on");
+    let apps =
+        [App::start(a, "web", "web", ""), App::start(b, "db", "db", ""), App::start(a, "job", "job", "")];
+    let [web, db, job] = &apps;
+    assert!(!db.container.netns().run("nft list tables").contains("rules"));
+    let flow =
+        Flow::start(web.container.netns(), (db.attached.address, PORT).into(), 64, Duration::from_millis(20));
+    warren(b, "network update shop --rules audit").refused(5, &["only issuers", "run the command on a"]);
+    warren(a, "network update shop --rules audit").ok();
+    job.ask(db).unwrap();
+    prints(a, "map", "would be denied: job → db");
+    b.kill_agent();
+    b.restart_agent();
+    a.wait_hosts(2);
+    let suggested = prints(a, "rules suggest", "web db:3000").stdout;
+    assert!(suggested.contains("job db:3000  # 1 attempt"), "{suggested}");
+    warren(a, "network update shop --rules enforce").refused(6, &["no rule allows web db:3000", "--yes"]);
+    apply(a, suggested.replace("job db", "# job db")).ok();
+    assert!(
+        warren(a, "network update shop --rules enforce --yes")
+            .ok()
+            .stdout
+            .ends_with("shop: 1 rule, enforced on 2 of 2 hosts\n")
+    );
+
+    for to in [
+        db.attached.address.into(),
+        db.attached.address6.unwrap().into(),
+        std::net::IpAddr::from(stable(&web.container, "db")),
+    ] {
+        assert_eq!(web.container.ask_tcp(to, PORT).unwrap(), "db");
+        assert!(job.container.ask_tcp(to, PORT).is_err() && web.container.ask_udp(to, PORT, 64).is_err());
+    }
+    assert_refused(job.ask(db));
+    assert_refused(db.ask(web));
+    prints(a, "explain web db:3000", "allowed by: web db:3000").ok();
+    assert_eq!(prints(b, "explain job db:3000", "warren allow --network shop job db:3000").code, 7);
+    prints(a, "map", "\ndenied: job → db: no rule allows port 3000");
+    assert!(b.metric("warren_rules_denied_total", &["network=\"shop\"", "app=\"db\"", "enforce"]) >= 3.0);
+    assert!(a.get("/?network=shop").unwrap().body.contains("denied"));
+    assert!(!flow.has_failed());
+    warren(a, "rules rm web db:3000").ok();
+    eventually(seconds(5), "the open connection is cut", || want(flow.has_failed(), ()));
+    warren(a, "network update shop --rules off").ok();
+    assert!(job.ask(db).is_ok() && !db.container.netns().run("nft list tables").contains("rules"));
+    warren(a, "network update shop --rules audit").ok();
+    for app in apps {
+        app.container.detach("shop").ok();
+    }
+    lab.assert_clean();
+}
+
+#[test]
+fn bad_rules_change_nothing() {
+    let lab = Lab::new("rules-input");
+    let [a] = &region(&lab, ["a"], "--rules enforce");
+    let (web, db) = (App::start(a, "web", "web", ""), App::start(a, "db", "database", ""));
+    let rules = || warren(a, "rules -o name").ok().stdout.clone();
+    apply(a, "\u{feff}# ours\r\n\r\nweb\tdatabase:3000 # why\r\n").ok();
+    apply(a, "web db:1\nweb db\n").refused(2, &["line 2", "nothing was changed"]);
+    apply(a, "").refused(2, &["empty"]);
+    warren(a, "rules rm web database:1").refused(4, &["no rule `web database:1`"]);
+    warren(a, "allow web database:http").refused(2, &["not a port"]);
+    warren(a, "allow --network shpo web db:1").refused(4, &["shpo not found"]);
+    assert_eq!(rules(), "web database:3000\n");
+    assert!(warren(a, "allow web databse:1").ok().stderr.contains("the closest name is database"));
+
+    let many = |count: u16| (0..count).map(|n| format!("web database:{}\n", PORT - n)).collect::<String>();
+    apply(a, many(2001)).refused(2, &["the limit is 2000"]);
+    apply(
+        a,
+        many(2000)
+            .encode_utf16()
+            .fold(vec![0xff, 0xfe], |bytes, unit| [bytes, unit.to_le_bytes().into()].concat()),
+    )
+    .ok();
+    warren(a, "allow web database:1").refused(2, &["the limit is 2000"]);
+    assert_eq!((rules().lines().count(), web.ask(&db).unwrap()), (2000, "db".into()));
+}
+
+#[test]
+fn nothing_opens_by_accident() {
+    let lab = Lab::new("rules-closed");
+    let [a, b] = &region(&lab, ["a", "b"], "--subnet 10.9.0.0/24 --rules enforce");
+    warren(a, "allow --network shop web db:*").ok();
+    let job = App::start(a, "job", "job", "");
+
+    let (address, is_done) = (std::net::Ipv4Addr::new(10, 9, 0, 77), AtomicBool::new(false));
+    let server = b.container("db");
+    let (tcp, udp) = server
+        .netns()
+        .enter(|| (std::net::TcpListener::bind("0.0.0.0:1").unwrap(), UdpSocket::bind("0.0.0.0:1").unwrap()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            job.container.netns().enter(|| {
+                let (socket, until) = (UdpSocket::bind("0.0.0.0:0").unwrap(), clock() + seconds(180));
+                while !is_done.load(Relaxed) && clock() < until {
+                    let _ = TcpStream::connect_timeout(&(address, 1).into(), Duration::from_millis(10));
+                    // The longer datagram is sent in fragments.
+                    [10, 4000]
+                        .into_iter()
+                        .for_each(|bytes| _ = socket.send_to(&vec![0; bytes], (address, 1)));
+                    pause(Duration::from_millis(5));
+                }
+            })
+        });
+        server.attach("shop", "db", &["--address", "10.9.0.77"]).ok();
+        prints(a, "rules suggest", "job db:1/udp");
+        // The client's own tables do not matter.
+        job.container.netns().run("nft flush ruleset");
+        b.kill_agent();
+        b.restart_agent();
+        // Without its rules and without the other host, the agent keeps the filter.
+        a.kill_agent();
+        b.kill_agent();
+        fs::write(b.dir().join("state/rules.json"), "{").unwrap();
+        b.start_agent();
+        b.wait_serving();
+        prints(b, "status", "rules");
+        a.restart_agent();
+        prints(b, "rules", "web db:*");
+        is_done.store(true, Relaxed);
+    });
+    tcp.set_nonblocking(true).and_then(|()| udp.set_nonblocking(true)).unwrap();
+    assert!(tcp.accept().is_err() && udp.recv(&mut [0; 1]).is_err(), "a denied packet arrived");
+
+    let web = App::start(a, "web", "web", "--address 10.9.0.78");
+    web.container.netns().enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(&[0; 4000], (address, 1))).unwrap();
+    eventually(seconds(10), "allowed fragments arrive", || udp.recv(&mut [0; 1]).map_err(|e| e.to_string()));
+    web.container.detach("shop").ok();
+    let heir = a.container("heir");
+    eventually(seconds(20), "the address is free", || {
+        want(heir.attach("shop", "job", &["--address", "10.9.0.78", "--wait", "5000"]).code == 0, ())
+    });
+    assert_refused(heir.ask_tcp(address, 1));
+}
+
+#[test]
+fn rules_outlive_members_hosts_and_authorities() {
+    let lab = Lab::new("rules-lasting");
+    let [a, b, c] = &region(&lab, ["a", "b", "c"], "--rules enforce");
+    fs::copy(lab.dir().join("region/ca.pem"), a.dir().join("state/ca.pem")).unwrap();
+    warren(a, "region issuer add b").ok();
+    eventually(seconds(20), "b is an issuer", || {
+        want(warren(b, "allow --network shop web db:3000,1").code == 0, ())
+    });
+    let (web, db) = (App::start(a, "web", "web", ""), App::start(b, "db", "db", ""));
+    prints(a, "rules", "web db:1");
+    b.cut();
+    let unconfirmed = warren(a, "rules rm web db:1");
+    assert!(
+        unconfirmed.code == 7 && unconfirmed.stdout.contains("on 1 of 2 hosts\nnot on b: "),
+        "{unconfirmed:?}"
+    );
+    assert_eq!(warren(b, "allow job db:2").code, 7);
+    b.heal();
+    for host in [a, b, c] {
+        prints(host, "rules", "2 rules, mode enforce\njob db:2\nweb db:3000\n");
+        host.wait_hosts(3);
+    }
+    warren(b, "allow job db:3").ok();
+    warren(a, "region issuer rm b").ok();
+    warren(a, "region rotate").ok();
+    // A host without the rules has to verify them with the new CA.
+    c.kill_agent();
+    fs::remove_file(c.dir().join("state/rules.json")).unwrap();
+    c.restart_agent();
+    let new = App::start(c, "new", "db", "");
+    assert_eq!(web.ask(&new).unwrap(), "new");
+    assert_refused(db.ask(&new));
+    for host in [a, b, c] {
+        eventually(seconds(10), "the host has no problem", || {
+            let status = warren(host, "status");
+            want(status.code == 0, status.stdout)
+        });
+    }
+}
+
+#[test]
+fn the_rules_of_a_thousand_networks_reach_a_new_host() {
+    let lab = Lab::new("rules-many");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    [a, b].into_iter().for_each(Host::kill_agent);
+    let key = gossip::trust::key::SigningKey::from_pem_file(&lab.dir().join("region/ca.key")).unwrap();
+
+    let rules: String =
+        (1..=80).map(|port| format!("a-long-name-of-a-client a-long-name-of-a-server:{port}\n")).collect();
+    let edit = node::host::policy::PolicyEdit {
+        allow: node::host::policy::parse_rules(&rules).unwrap(),
+        ..Default::default()
+    };
+    let region = tests::lab::REGION.parse().unwrap();
+    let signed = (0..1000).map(|n| {
+        let policy = node::host::policy::Policy::new(&region, &format!("net{n}").parse().unwrap());
+        gossip::trust::statement::Signed::new(&policy.edited(&edit, 1, 1_800_000_000_000).0, &key)
+    });
+    let stored = serde_json::to_vec(&signed.collect::<Vec<_>>()).unwrap();
+    assert!(stored.len() > gossip::wire::RESPONSE_BYTES_MAX);
+    fs::write(a.dir().join("state/rules.json"), stored).unwrap();
+    [a, b].into_iter().for_each(Host::start_agent);
+    b.wait_serving();
+    eventually(seconds(60), "b has all rules", || want(warren(b, "rules -o json").rows().len() == 1000, ()));
+}
