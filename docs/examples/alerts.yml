@@ -60,6 +60,12 @@ groups:
         annotations:
           summary: "{{ $labels.network }}/{{ $labels.app }} refuses connections from {{ $labels.from_app }}."
           description: "Find the port with `warren map {{ $labels.network }}`, and check that the app listens on it."
+      - alert: WarrenTrafficDenied
+        expr: sum by (network, app, type) (increase(warren_rules_denied_total{mode="enforce"}[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The rules of {{ $labels.network }} deny traffic to {{ $labels.app }}."
+          description: "See which with `warren rules suggest --network {{ $labels.network }}`."
       - alert: WarrenRequestsFail
         expr: >-
           sum by (network, app, type) (rate(warren_app_requests_total{status=~"5xx|none"}[5m]))
