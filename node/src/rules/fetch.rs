@@ -121,7 +121,7 @@ impl Fetcher {
         let due: Vec<(u64, &HostId)> =
             due.filter_map(|(digest, hosts)| Some((*digest, *hosts.choose(&mut rand::rng())?))).collect();
         let (mut has_fetched, fetched) =
-            (false, join_all(due.iter().map(|(_, host)| self.fetch(host, book))).await);
+            (false, join_all(due.iter().map(|(digest, host)| self.fetch(host, *digest, book))).await);
         for ((digest, host), result) in due.into_iter().zip(fetched) {
             has_fetched |= result.is_ok();
             self.note(digest, host, result);
@@ -162,7 +162,7 @@ impl Fetcher {
     }
 
     /// Adds all of a host's statements at once. Returns the networks with statements that cannot be verified.
-    async fn fetch(&self, host: &HostId, book: &Rulebook) -> Result<Vec<NetworkId>, String> {
+    async fn fetch(&self, host: &HostId, digest: u64, book: &Rulebook) -> Result<Vec<NetworkId>, String> {
         let (own, theirs) = (book.fingerprints(), self.handle.ask(host, &ListRules, TIMEOUT).await?);
         let differing: Vec<NetworkId> = theirs
             .iter()
@@ -196,6 +196,10 @@ impl Fetcher {
                 verified.into_iter().for_each(|(signed, policy)| accept(local, signed, policy, &trust))
             };
             self.handle.change(add).await.map_err(|error| error.message)?;
+        }
+        // A host publishes its record a moment before it answers with the rules in it.
+        if Rulebook::digest_of(&theirs) != digest {
+            return Err("it has other rules than its record says".to_owned());
         }
         Ok(unverified)
     }

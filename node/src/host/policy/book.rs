@@ -42,6 +42,11 @@ impl Rulebook {
         (!self.networks.is_empty()).then_some(self.sum >> 16)
     }
 
+    /// The digest of a host with these [`fingerprints`](Self::fingerprints).
+    pub fn digest_of(fingerprints: &BTreeMap<NetworkId, u64>) -> u64 {
+        fingerprints.values().copied().fold(0, u64::wrapping_add) >> 16
+    }
+
     /// A network's rules, if it has ever had any.
     pub fn policy(&self, network: NetworkId) -> Option<&Arc<Policy>> {
         self.networks.get(&network).map(|of| &of.merged)

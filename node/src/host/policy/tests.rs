@@ -136,6 +136,7 @@ fn books_converge_in_any_order_and_refuse_other_signers() {
     assert!(books.iter().all(|book| *book == books[0] && book.statements(empty().network).count() == 2));
     let restored: Rulebook = serde_json::from_str(&serde_json::to_string(&books[0]).unwrap()).unwrap();
     assert_eq!((restored.digest(), restored.unsettled(&trust)[0].rules().len()), (books[0].digest(), 3));
+    assert_eq!(Some(Rulebook::digest_of(&restored.fingerprints())), restored.digest());
     assert_eq!(
         Rulebook::verify(&Signed::new(&policies[0], host.key()), &trust).unwrap_err(),
         InvalidStatement::Signer

@@ -27,8 +27,9 @@ fn forward(host: &Host, options: &str) -> Background {
 fn a_forwarded_port_survives_deploys_with_and_without_stable_addresses() {
     let lab = Lab::new("forward");
     let [a, b] = &region(&lab, ["a", "b"], "");
-    let outside =
-        || ["ip -o link", "ip route show table all", "nft list ruleset"].map(|line| a.netns().run(line));
+    // IPv6's local table changes by itself, when the detection of duplicate addresses ends.
+    let lines = ["ip -o link", "ip -4 route show table all", "ip -6 route", "nft list ruleset"];
+    let outside = || lines.map(|line| a.netns().run(line));
     let before = outside();
     let _forward = forward(a, "api:3000");
     assert_eq!(outside(), before);
