@@ -13,7 +13,7 @@ mod requests;
 mod snapshot;
 
 pub use confirmations::Confirmations;
-pub(crate) use confirmations::{PUSH_TIMEOUT, ask_network, confirm_change, hosts_of};
+pub(crate) use confirmations::{PUSH_TIMEOUT, ask_hosts, ask_network, confirm_change, hosts_of};
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
 pub use handle::Handle;
 pub(crate) use handle::{kernel_timeout, lost_at_restart, stopping};

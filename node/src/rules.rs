@@ -133,6 +133,13 @@ fn edited(
     if let Some(reason) = local.not_joined().or(awaited) {
         return Err(Error::unavailable(reason).hint("try again when `warren status` shows no problem"));
     }
+    if let (Some(host), None) = (local.rules.unverified.get(&id), edit.mode) {
+        let message = format!("host {host} has rules for {network} that this host cannot verify");
+        return Err(Error::conflict(message).hint(format!(
+            "save them there with `warren rules --network {network}`; then run `warren network update {network} --rules enforce` \
+             or `audit` here, and apply them again"
+        )));
+    }
     let new = Policy::new(&local.here.region, network);
     let policy = book.policy(id).map_or(&new, |policy| policy);
     if let Some(unknown) = edit.withdraw.difference(policy.rules()).next() {

@@ -113,9 +113,12 @@ impl Host {
     /// The version of its agent. The first two releases published none, but only the second sealed its records.
     pub fn release(&self) -> Option<&str> {
         let HostRecords { host, seal, .. } = &*self.records;
-        let has_room = host.removed_hosts.is_empty() && host.removed_networks.is_empty();
-        let guess = if seal.is_some() { has_room.then_some("0.2.0") } else { Some(FIRST_RELEASE) };
-        host.version.as_deref().or(guess)
+        let has_room = || {
+            let bare = HostRecord { stopped_services: Default::default(), ..host.clone() };
+            bare.with_version("10.10.10-rc.10").version.is_some()
+        };
+        let guess = || if seal.is_some() { has_room().then_some("0.2.0") } else { Some(FIRST_RELEASE) };
+        host.version.as_deref().or_else(guess)
     }
 
     /// Whether its agent knows neither stable addresses nor rules.

@@ -120,6 +120,24 @@ pub struct DeniedPackets {
     pub count: u64,
 }
 
+impl IpProtocol {
+    /// How many pairs of peer and port a filter can count between two readings.
+    pub const fn denials_max(self) -> u32 {
+        match self {
+            IpProtocol::Tcp => 768,
+            IpProtocol::Udp => 384,
+        }
+    }
+}
+
+impl DeniedPackets {
+    /// Whether a filter may have had no room for more than these.
+    pub fn fill_a_filter(read: &[DeniedPackets]) -> bool {
+        let count = |protocol| read.iter().filter(|packets| packets.protocol == protocol).count();
+        [IpProtocol::Tcp, IpProtocol::Udp].into_iter().any(|of| count(of) >= of.denials_max() as usize)
+    }
+}
+
 /// A table in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed<T> {

@@ -44,8 +44,19 @@ where
     R: HostRequest<Response = Result<T, String>> + Sync,
 {
     let view = handle.snapshot().view;
-    let hosts: Vec<_> =
-        hosts_of(&view, network).filter(|(_, host)| host.liveness != Liveness::Expired).collect();
+    ask_hosts(handle, hosts_of(&view, network).collect(), request).await
+}
+
+/// Sends a request to those of these hosts that have not expired.
+pub(crate) async fn ask_hosts<T, R>(
+    handle: &Handle,
+    mut hosts: BTreeMap<&HostId, &Host>,
+    request: &R,
+) -> BTreeMap<HostId, Result<T, String>>
+where
+    R: HostRequest<Response = Result<T, String>> + Sync,
+{
+    hosts.retain(|_, host| host.liveness != Liveness::Expired);
     let ask = |(id, host): (HostId, Host)| async move {
         let response = match host.liveness {
             Liveness::Dead | Liveness::Restarting => Err(format!("its agent is {}", host.liveness.as_str())),

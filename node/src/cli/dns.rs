@@ -46,6 +46,10 @@ pub fn run(client: &Client, command: DnsCommand, out: &Output) -> Result<ExitCod
         ("NOERROR", true) => {
             vec![format!("{}: this name has no records, but names below it do", lookup.name)]
         }
+                ("FORWARD", _) if lookup.name.trim_end_matches('.').ends_with(".internal") => {
+            let why = "not in a network with members on this host; the query is forwarded to the upstream name servers";
+            vec![format!("{}: {why}", lookup.name)]
+        }
         ("FORWARD", _) => {
             vec![format!(
                 "{}: not a private name; the query is forwarded to the upstream name servers",

@@ -131,7 +131,7 @@ fn row(edge: &Edge) -> Vec<String> {
 
 fn remarks(edge: &Edge) -> Vec<String> {
     let (pair, mut remarks) = (format!("{} → {}", edge.from, edge.to), Vec::new());
-    if edge.refused > 0 {
+    if edge.refused > 0 && (edge.denied_ports.is_empty() || !edge.refused_ports.is_empty()) {
         let lately = (!edge.refused_ports.is_empty())
             .then(|| format!(" (ports refused in the last minute: {})", ports(&edge.refused_ports)));
         remarks.push(format!(

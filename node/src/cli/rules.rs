@@ -13,8 +13,9 @@ use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
 use crate::client::Client;
 use crate::error::Error;
 use crate::host::policy::{AllowRule, RULES_MAX, RuleMode, parse_rules};
-use crate::rules::observed::{Suggestion, Suggestions};
+use crate::rules::observed::{self, Suggestion, Suggestions};
 use crate::text::{count, duration};
+use crate::traffic::TrafficMap;
 
 /// The longest file with rules.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -65,6 +66,9 @@ enum RulesCommand {
     Apply {
         /// One rule on each line, such as `web db:5432`; # starts a comment; - reads standard input
         file: PathBuf,
+        /// Do not ask before cutting traffic that is in the map
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Print the existing rules, and those that the observed traffic needs, as a file for `apply`
     Suggest,
@@ -103,11 +107,36 @@ pub fn run(client: &Client, args: &RulesArgs, out: &Output) -> Result<ExitCode, 
         None | Some(RulesCommand::Ls) => return list(client, args.network.network.as_ref(), out),
         Some(RulesCommand::Suggest) => return suggest(client, &args.network.resolve(client)?, out),
         Some(RulesCommand::Rm(rule)) => RulesRequest { withdraw: rule.parse()?, ..RulesRequest::default() },
-        Some(RulesCommand::Apply { file }) => {
-            RulesRequest { allow: read(file)?, replace: true, ..RulesRequest::default() }
+        Some(RulesCommand::Apply { file, yes }) => {
+            let allow = read(file)?;
+            if !yes {
+                confirm_cuts(client, &args.network.resolve(client)?, &allow)?;
+            }
+            RulesRequest { allow, replace: true, ..RulesRequest::default() }
         }
     };
     Ok(report(&change(client, &args.network.resolve(client)?, &request)?, out))
+}
+
+/// Asks before these rules replace enforced ones that are in use: a typo in a name is a valid rule.
+fn confirm_cuts(
+    client: &Client,
+    network: &IdOrName<NetworkId>,
+    rules: &BTreeSet<AllowRule>,
+) -> Result<(), Error> {
+    let before: RuleList = client.get(&path(network))?;
+    if before.mode != RuleMode::Enforce || before.rules.is_subset(rules) {
+        return Ok(());
+    }
+    let maps: Vec<TrafficMap> = client.get("/v1/map")?;
+    let map = maps.iter().find(|map| map.network == before.network);
+    let cut = map.map(|map| observed::cut(map, [&before.rules, rules])).unwrap_or_default();
+    cut.iter().for_each(|traffic| note(&format!("no rule in the file allows {traffic}, which is in use")));
+    let what = format!("applying the file would cut traffic in {network}");
+    if cut.is_empty() || output::ask(&what) {
+        return Ok(());
+    }
+    Err(Error::conflict(what).hint("correct the file, or add --yes"))
 }
 
 /// Sets a network's mode. Unless `is_confirmed`, asks before it cuts observed traffic.

@@ -183,7 +183,10 @@ impl DesiredKernel {
         let tables = Tables {
             balancer: self.balancing.balancer(id),
             filters: self.filtering.get(&id).map(Filtering::by_member).unwrap_or_default(),
-            rules_version: sources.journal.host.rules.policy(id).map_or(0, |policy| policy.version()),
+            // Rules that never had a mode replace lost ones, and must not remove their filters.
+            rules_version: (sources.journal.host.rules.policy(id))
+                .filter(|policy| policy.mode_since_ms() > 0)
+                .map_or(0, |policy| policy.version()),
         };
         let outdated =
             self.state.networks.get_mut(&id.to_string()).filter(|network| network.tables != tables);

@@ -12,6 +12,6 @@ mod tests;
 
 pub use book::Rulebook;
 pub use denials::{DenialCount, Denials};
-pub use progress::FetchProgress;
+pub use progress::{FetchProgress, is_source};
 pub use rule::{AllowRule, AppSelector, RulePorts, parse_rules};
 pub use set::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode};

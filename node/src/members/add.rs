@@ -168,7 +168,12 @@ pub(super) fn check_accepts_members(local: &HostState, network: NetworkId) -> Re
         ))
         .hint("start the container on another host, or remove `unguarded` from this host's configuration"));
     }
-    Ok(local.rules.obstacle(network, &local.gossiped, &local.journal.host.rules, &local.here.host))
+    let (view, book, own) = (&local.gossiped, &local.journal.host.rules, &local.here.host);
+    // A change to the rules waits only for the hosts that have members.
+    let is_first = || local.journal.live().all(|entry| entry.network != network);
+    let source = local.rules.fetching_from(view, book, own).filter(|_| is_first());
+    let fetching = source.map(|host| format!("this host is fetching the rules of host {host}"));
+    Ok(local.rules.obstacle(network, view, book, own).or(fetching))
 }
 
 /// Fails while this host is being drained.

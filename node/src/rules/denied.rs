@@ -1,6 +1,6 @@
 //! Moves the counts of denied packets from the members' filters into the journal and the metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
+use netplumb::tables::DeniedPackets;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
@@ -48,13 +49,9 @@ impl DenialCollector {
             async |(collector, handle, kernel): (Arc<Self>, Handle, Arc<K>), _, ReportDenied(network)| {
                 collector.collect(&handle, &*kernel, Some(network)).await.ok()?;
                 let state = handle.snapshot();
-                Some(
-                    state
-                        .here
-                        .guard
-                        .map(|_| state.journal.host.denials.of(network))
-                        .ok_or("it is unguarded, and counts nothing".to_owned()),
-                )
+                let is_blind = state.here.guard.is_none() && state.journal.networks().contains(&network);
+                let counts = (!is_blind).then(|| state.journal.host.denials.of(network));
+                Some(counts.ok_or("it is unguarded, and counts nothing".to_owned()))
             },
         );
         let (collector, handle, kernel) = context.clone();
@@ -76,14 +73,17 @@ impl DenialCollector {
         let _reading = self.reading.lock().await;
         let journal = handle.state.borrow().journal.clone();
         let (mut totals, mut denied) = (BTreeMap::new(), BTreeMap::<NetworkId, Vec<_>>::new());
+        let mut full = BTreeSet::new();
         let is_filtered = |entry: &&Entry| {
-            entry.state == MemberState::Ready && journal.host.rules.mode(entry.network) != RuleMode::Off
+            let is_known = entry.state == MemberState::Ready && entry.app != Entry::unidentified_app();
+            is_known && journal.host.rules.mode(entry.network) != RuleMode::Off
         };
         for entry in Vec::from_iter(journal.durable().filter(is_filtered)) {
             let total: &mut u64 =
                 totals.entry(labels(entry, journal.host.rules.mode(entry.network))).or_default();
             if only.is_none_or(|network| network == entry.network) {
                 let packets = kernel.take_denied(entry.member.as_str(), &entry.netns).await;
+                full.extend(DeniedPackets::fill_a_filter(&packets).then_some(entry.network));
                 *total += packets.iter().map(|packets| packets.count).sum::<u64>();
                 packets
                     .into_iter()
@@ -105,11 +105,14 @@ impl DenialCollector {
                         packets.count,
                     ))
                 });
-            let traffic: Vec<_> = traffic.collect();
+            let (traffic, is_full): (Vec<_>, _) = (traffic.collect(), full.contains(&network));
             handle
                 .change(move |local| {
                     let now_ms = local.events.now_ms();
                     local.journal_mut().host.denials.add(network, traffic, now_ms);
+                    if is_full {
+                        local.journal_mut().host.denials.note_overflow(network, now_ms);
+                    }
                 })
                 .await?;
         }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::id::{HostId, NetworkId};
-use gossip::liveness::Liveness;
+
 use gossip::trust::statement::Signed;
 use gossip::trust::{Trust, TrustStore};
-use gossip::view::RecordSource;
+
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::agent::{AgentState, Handle, HostRequest, Registry, stopping};
 use crate::error::Error;
 use crate::host::HostState;
-use crate::host::policy::{FetchProgress, Policy, Rulebook};
+use crate::host::policy::{FetchProgress, Policy, Rulebook, is_source};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial and maximum delay before a digest is tried again.
@@ -106,9 +106,7 @@ impl Fetcher {
         let mut holders: BTreeMap<u64, Vec<&HostId>> = BTreeMap::new();
         for (id, host) in view.hosts.iter().filter(|(id, _)| **id != self.handle.host) {
             let Some(digest) = host.records.host.rules else { continue };
-            let is_alive = matches!(host.liveness, Liveness::Alive | Liveness::Suspect)
-                && host.source != RecordSource::Disk;
-            holders.entry(digest).or_default().extend(is_alive.then_some(id));
+            holders.entry(digest).or_default().extend(is_source(host).then_some(id));
         }
         self.merged.retain(|digest| holders.contains_key(digest));
         self.merged.extend(book.digest());
@@ -135,10 +133,13 @@ impl Fetcher {
             .unverified
             .values()
             .flat_map(|(host, networks)| networks.iter().map(|network| (*network, host.clone())));
-        let progress = FetchProgress {
-            is_done: self.progress.is_done || is_current && (has_fetched || lacks_nothing()),
-            unverified: unverified.collect(),
-        };
+        // A host that does not send its rules must not block attaches for long.
+        let has_failed = self.failed.iter().filter(|(_, (_, delay))| *delay > BACKOFF.0);
+        let tried = has_failed.map(|(digest, _)| digest).chain(self.unverified.keys());
+        let settled: BTreeSet<u64> = self.merged.iter().chain(tried).copied().collect();
+        let is_settled = is_current && holders.keys().all(|digest| settled.contains(digest));
+        let is_done = self.progress.is_done || is_settled && (has_fetched || lacks_nothing());
+        let progress = FetchProgress { is_done, settled, unverified: unverified.collect() };
         if progress != self.progress {
             self.progress = progress.clone();
             self.handle.change(|local| local.set_rule_progress(progress)).await?;

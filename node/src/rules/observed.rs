@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use gossip::View;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use gossip::record::MemberState;
+use netplumb::tables::IpProtocol;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::host::policy::{AllowRule, AppSelector, DenialCount, Policy, RuleMode};
+use crate::host::policy::{AllowRule, AppSelector, DenialCount, Policy, RuleMode, RulePorts};
 use crate::traffic::{Edge, Gap, TrafficMap, Workload};
 
 /// How long the map shows a denied attempt.
@@ -97,8 +98,24 @@ pub fn mark(map: &mut TrafficMap, policy: &Policy, denied: BTreeMap<AllowRule, D
         );
         let edge = &mut map.edges[at];
         edge.denied_ports.extend((edge.denied_ports.len() < 16).then(|| ports.to_string()));
-        edge.failing |= map.rules == RuleMode::Enforce;
+        if map.rules == RuleMode::Enforce {
+            // The filter has refused these, not the server.
+            edge.refused_ports.retain(|port| ports != RulePorts::one(IpProtocol::Tcp, *port));
+            edge.failing = true;
+        }
     }
+}
+
+/// The map's traffic that the rules `before` allow, and those `after` do not.
+pub fn cut(map: &TrafficMap, [before, after]: [&BTreeSet<AllowRule>; 2]) -> BTreeSet<AllowRule> {
+    let allows = |rules: &BTreeSet<AllowRule>, traffic: &AllowRule| {
+        let mut rules = rules.iter().filter(|rule| rule.ports.covers(&traffic.ports));
+        rules.any(|rule| {
+            rule.from.covers(&traffic.from, map.network) && rule.to.covers(&traffic.to, map.network)
+        })
+    };
+    let traffic = map.edges.iter().flat_map(traffic_of);
+    traffic.filter(|traffic| allows(before, traffic) && !allows(after, traffic)).collect()
 }
 
 fn traffic_of(edge: &Edge) -> impl Iterator<Item = AllowRule> {
@@ -123,6 +140,7 @@ pub fn unknown_apps(
         let distance =
             |known: &String| if *known == swapped { 0 } else { strsim::damerau_levenshtein(known, &text) };
         let closest = whole.chain(apps.iter().cloned()).map(|app| app.to_string()).min_by_key(distance);
+        let closest = closest.filter(|known| 2 * distance(known) <= text.len() + 1);
         let closest = closest.map(|known| format!("; the closest name is {known}")).unwrap_or_default();
         format!("no container runs {end} now{closest}")
     };

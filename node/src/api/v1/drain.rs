@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::confirmed::Confirmed;
+use super::find;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
@@ -69,11 +70,19 @@ pub(crate) async fn drain_container(
 ) -> Result<Json<DrainedContainer>, Error> {
     let (draining, state) = (body.is_none_or(|Body(request)| request.draining), api.state.borrow().clone());
     let has_id = |e: &Entry| id.len() >= 12 && e.container_id().is_some_and(|own| own.starts_with(&id));
-    let is_it = |e: &&Entry| e.member.as_str() == id || e.container == id || has_id(e);
+    // Of the names that `find` takes, only that in `warren ps` is sure to mean one container.
+    let found = find::find(&state, &api.config.dns.zone, &id);
+    let is_listed = |e: &Entry| id.contains('/') && found.iter().any(|end| end.member == e.member);
+    let is_it = |e: &&Entry| e.member.as_str() == id || e.container == id || has_id(e) || is_listed(e);
     let entries: Vec<Entry> = state.journal.live().filter(is_it).cloned().collect();
     let missing = || {
-        Error::not_found(format!("container {id} is not attached on this host"))
-            .hint("run the command on its host; `warren ps --all` lists the containers")
+        let hint = match &found[..] {
+            [end] if end.host != state.here.host => {
+                format!("run `warren drain {}` on {}", end.member, end.host)
+            }
+            _ => "name one container, on its host; `warren ps` lists them".to_owned(),
+        };
+        Error::not_found(format!("container {id} is not attached on this host")).hint(hint)
     };
     let container = entries.first().ok_or_else(missing)?.container.clone();
     let notes = entries

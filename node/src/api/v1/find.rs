@@ -171,7 +171,16 @@ pub fn find_any(state: &AgentState, zone: &str, text: &str) -> Result<Vec<PathEn
     if ends.is_empty() {
         let detail =
             format!("{text:?} is not a member, a container on this host, an address or a private name");
-        return Err(Error::not_found(detail).hint("`warren ps -a` lists all members"));
+        // A short name means the type `web`, and the map writes a type after its app.
+        let meant = live(&state.view).find_map(|(.., record)| {
+            let (app, process) = (record.app_name.as_ref()?, &record.process_type);
+            (app.as_str() == text || format!("{app}.{process}") == text).then(|| format!("{process}.{app}"))
+        });
+        let hint =
+            meant.map(|name| format!("did you mean {name}? Only the type web has the app's short name"));
+        return Err(
+            Error::not_found(detail).hint(hint.unwrap_or("`warren ps -a` lists all members".to_owned()))
+        );
     }
     Ok(ends)
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 
-use crate::agent::{HostRequest, ask_network};
+use crate::agent::{HostRequest, ask_hosts, hosts_of};
 use crate::api::input::Query;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
@@ -63,7 +63,7 @@ pub(crate) async fn network_map(api: &ApiState, network: NetworkId) -> TrafficMa
     let Some(policy) = state.journal.host.rules.in_effect(network) else {
         return traffic_map(api, network).await;
     };
-    let (mut map, (denied, _)) = tokio::join!(traffic_map(api, network), denied(api, network));
+    let (mut map, (denied, _)) = tokio::join!(traffic_map(api, network), denied(api, network, false));
     observed::mark(&mut map, policy, denied, gossip::unix_ns() / 1_000_000);
     let directory = Directory::new(&state.view, network);
     for edge in map.edges.iter_mut().filter(|edge| edge.from_member.is_none()) {
@@ -72,13 +72,18 @@ pub(crate) async fn network_map(api: &ApiState, network: NetworkId) -> TrafficMa
     map
 }
 
-/// The traffic that the hosts of a network have counted as denied.
+/// The traffic that the hosts of a network have counted as denied. `is_complete` adds the hosts whose members have left.
 pub(super) async fn denied(
     api: &ApiState,
     network: NetworkId,
+    is_complete: bool,
 ) -> (BTreeMap<AllowRule, DenialCount>, Vec<Gap>) {
     let (mut all, mut gaps) = (BTreeMap::<AllowRule, DenialCount>::new(), Vec::new());
-    for (host, response) in ask_network(&api.agent.handle, network, &ReportDenied(network)).await {
+    let view = api.state.borrow().view.clone();
+    let former = view.hosts_up().filter(|(_, host)| is_complete && host.records.host.rules.is_some());
+    let former = former.filter(|(_, host)| host.liveness != Liveness::Restarting);
+    let hosts = hosts_of(&view, network).chain(former).collect();
+    for (host, response) in ask_hosts(&api.agent.handle, hosts, &ReportDenied(network)).await {
         let (counts, has_more) =
             response.inspect_err(|why| gaps.push(Gap::new(&host, why))).unwrap_or_default();
         gaps.extend(has_more.then(|| Gap::new(&host, "too many ports were denied to count them all")));

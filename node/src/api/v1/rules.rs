@@ -137,7 +137,7 @@ pub(crate) async fn suggest(
     let state = api.state.borrow().clone();
     let policy = policy(&state, &path.network)?;
     let (mut map, (denied, mut gaps)) =
-        tokio::join!(map::traffic_map(&api, policy.network), map::denied(&api, policy.network));
+        tokio::join!(map::traffic_map(&api, policy.network), map::denied(&api, policy.network, true));
     // Under enforcement, the map also has connections that a withdrawal has cut.
     map.edges.retain(|_| policy.mode() != RuleMode::Enforce);
     gaps.extend(

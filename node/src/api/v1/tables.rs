@@ -28,7 +28,7 @@ pub(super) fn problems(api: &ApiState, state: &AgentState, ledger: &Ledger) -> V
     }));
     problems.extend(state.rules.unverified.iter().take(10).map(|(network, host)| {
         let network = ledger.networks.written(*network);
-        format!("host {host} has rules for {network} that no issuer has signed: start an issuer's agent, or apply the rules again; if you do not trust {host}, revoke it")
+        format!("host {host} has rules for {network} that no issuer has signed: start an issuer's agent, or set the mode with `--rules` and apply the rules again; if you do not trust {host}, revoke it")
     }));
     problems.extend(api.agent.rules.orphaned(book).into_iter().take(10).map(|network| {
         format!("a former issuer or CA has signed the rules of {network}, so new hosts cannot join it: start an issuer's agent, or copy ca.key into a host's state directory")

@@ -74,7 +74,8 @@ impl Dialer {
                     }
                     Err(error) => {
                         why = format!(
-                            "{target} is not accepting connections ({error}); run `warren explain forward-{} {target}`",
+                            "{target} is not accepting connections, or a rule denies them ({error}); run `warren explain \
+                             forward-{} {target}`",
                             std::process::id()
                         )
                     }

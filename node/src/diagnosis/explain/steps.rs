@@ -41,7 +41,13 @@ pub fn check_path(
         steps.push(kernel(kind, path.from, path.near));
         steps.push(kernel(kind, path.to, path.far));
     }
-    steps.extend([path.underlay(), path.mtu(), path.handshake(), path.ping()]);
+    steps.extend([path.underlay(), path.mtu()]);
+    // Rules also deny the pings on which these steps rely.
+    let is_denied = steps.iter().any(|step| (step.step, step.state) == (StepKind::Rules, StepState::Failed));
+    steps.extend([path.handshake(), path.ping()].map(|step| match step.state {
+        StepState::Failed if is_denied => unknown(step.step, None, "no ping passes without a rule"),
+        _ => step,
+    }));
     let failed_step = steps.iter().find(|step| step.state == StepState::Failed).map(|step| step.step);
     Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }
 }

@@ -71,6 +71,11 @@ impl Denials {
         }
     }
 
+    /// Notes that a filter could not count all of a network's traffic.
+    pub fn note_overflow(&mut self, network: NetworkId, now_ms: u64) {
+        Arc::make_mut(self.0.entry(network).or_default()).overflow_ms = Some(now_ms);
+    }
+
     /// A network's denied traffic, and whether some was left out.
     pub fn of(&self, network: NetworkId) -> (BTreeMap<AllowRule, DenialCount>, bool) {
         self.0.get(&network).map(|of| (of.counts.clone(), of.overflow_ms.is_some())).unwrap_or_default()

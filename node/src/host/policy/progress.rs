@@ -1,6 +1,6 @@
 //! Whether this host may lack rules that others have. Until it has them, it opens nothing. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::View;
 use gossip::id::{HostId, NetworkId};
@@ -14,8 +14,15 @@ use super::book::Rulebook;
 pub struct FetchProgress {
     /// Whether it has compared its rules with the region's. Later changes apply when they arrive.
     pub is_done: bool,
+    /// The digests that it has merged, or has tried to fetch often enough.
+    pub settled: BTreeSet<u64>,
     /// Networks whose rules a host has sent, but no current authority has signed.
     pub unverified: BTreeMap<NetworkId, HostId>,
+}
+
+/// Whether a host can be asked for its rules.
+pub fn is_source(host: &Host) -> bool {
+    matches!(host.liveness, Liveness::Alive | Liveness::Suspect) && host.source != RecordSource::Disk
 }
 
 impl FetchProgress {
@@ -33,6 +40,13 @@ impl FetchProgress {
             Some(_) => host.liveness == Liveness::Alive && host.source != RecordSource::Disk,
         };
         others.filter(|(_, host)| counts(host)).collect()
+    }
+
+    /// A live host whose rules this host is about to fetch.
+    pub fn fetching_from<'v>(&self, view: &'v View, book: &Rulebook, own: &HostId) -> Option<&'v HostId> {
+        let is_new = |digest: u64| Some(digest) != book.digest() && !self.settled.contains(&digest);
+        let mut others = view.hosts.iter().filter(|(id, host)| *id != own && is_source(host));
+        others.find(|(_, host)| host.records.host.rules.is_some_and(is_new)).map(|(id, _)| id)
     }
 
     /// Whether members must get no new peers: this host has no rules, but could reach a host that has some.

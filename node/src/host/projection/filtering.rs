@@ -73,7 +73,10 @@ impl Filtering {
         };
         let unknown = Some(Entry::unidentified_app().into());
         let permit = |peer: &AppSelector| match (ports(peer, app), ports(app, peer)) {
-            _ if peer.app == unknown || app.app == unknown => Some(Arc::new(Permit::Pending)),
+            // In audit mode these packets are counted, and named when the app is known.
+            _ if peer.app == unknown || app.app == unknown => {
+                (policy.mode() == RuleMode::Enforce).then(|| Arc::new(Permit::Pending))
+            }
             (accepts, calls) if accepts.is_empty() && calls.is_empty() => None,
             (accepts, calls) => Some(Arc::new(Permit::Ports { accepts, calls })),
         };

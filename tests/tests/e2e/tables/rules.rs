@@ -59,7 +59,17 @@ fn a_network_goes_from_open_to_enforced() {
     assert_eq!(prints(b, "explain job db:3000", "warren allow --network shop job db:3000").code, 7);
     prints(a, "map", "\ndenied: job → db: no rule allows port 3000");
     assert!(b.metric("warren_rules_denied_total", &["network=\"shop\"", "app=\"db\"", "enforce"]) >= 3.0);
-    assert!(a.get("/?network=shop").unwrap().body.contains("denied"));
+    eventually(seconds(20), "the map has counted the refusals", || {
+        assert_refused(job.ask(db));
+        let edges = warren(a, "map -o json").json()[0]["edges"].clone();
+        want(edges.as_array().unwrap().iter().any(|edge| edge["refused"] != 0), edges)
+    });
+    assert!(!warren(a, "map").stdout.contains("refused: job"));
+    eventually(seconds(10), "the page blames the rules", || {
+        let page = a.get("/?network=shop").unwrap().body;
+        want(page.contains("✕ denied") && !page.contains("✕ refused"), page)
+    });
+    apply(a, "wbe db:3000\n").refused(6, &["allows web.web web.db:3000, which is in use", "--yes"]);
     assert!(!flow.has_failed());
     warren(a, "rules rm web db:3000").ok();
     eventually(seconds(5), "the open connection is cut", || want(flow.has_failed(), ()));
@@ -70,6 +80,35 @@ fn a_network_goes_from_open_to_enforced() {
         app.container.detach("shop").ok();
     }
     lab.assert_clean();
+}
+
+#[test]
+fn a_wide_rule_in_the_other_direction_keeps_no_connection_open() {
+    let lab = Lab::new("rules-reverse");
+    let [a] = &region(&lab, ["a"], "--rules enforce");
+    apply(a, "web db:*\ndb web:3000\n").ok();
+    let (web, db) = (App::start(a, "web", "web", ""), App::start(a, "db", "db", ""));
+    let [kept, cut] = [(&web, &db), (&db, &web)].map(|(from, to)| {
+        Flow::start(from.container.netns(), (to.attached.address, PORT).into(), 64, Duration::from_millis(20))
+    });
+    eventually(seconds(10), "both connections work", || want(kept.rounds().min(cut.rounds()) > 2, ()));
+    warren(a, "rules rm db web:3000").ok();
+    eventually(seconds(5), "the connection without a rule is cut", || want(cut.has_failed(), ()));
+    kept.stop().unwrap();
+}
+
+#[test]
+fn denials_are_suggested_after_their_server_has_left_its_host() {
+    let lab = Lab::new("rules-moved");
+    let [a, b] = &region(&lab, ["a", "b"], "--rules audit");
+    let (job, db) = (App::start(a, "job", "job", ""), App::start(b, "db", "db", ""));
+    job.ask(&db).unwrap();
+    prints(a, "rules suggest", "job db:3000  # 1 attempt");
+    db.container.detach("shop").ok();
+    eventually(seconds(10), "a knows that db has left", || {
+        want(job.container.addresses("db").is_empty(), ())
+    });
+    assert!(warren(a, "rules suggest").ok().stdout.contains("job db:3000  # 1 attempt"));
 }
 
 #[test]

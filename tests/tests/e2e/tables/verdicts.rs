@@ -40,7 +40,7 @@ fn the_kernel_agrees_with_the_evaluator() {
             .collect();
         let file = lab.dir().join("rules");
         std::fs::write(&file, &text).unwrap();
-        warren(&hosts[0], &format!("rules apply {}", file.display())).ok();
+        warren(&hosts[0], &format!("rules apply --yes {}", file.display())).ok();
         let edit = PolicyEdit { allow: parse_rules(&text).unwrap(), ..PolicyEdit::default() };
         let (policy, _) = Policy::new(&"lab".parse().unwrap(), &"shop".parse().unwrap()).edited(&edit, 1, 1);
         for ((from, _, client), (to, _, server)) in

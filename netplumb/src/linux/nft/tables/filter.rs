@@ -22,7 +22,7 @@ use crate::linux::nft::FILTER;
 use crate::linux::nft::flows::{FAMILIES, FlowSet, accept_unless};
 use crate::linux::nft::rule::{
     DESTINATION_PORT, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule, SOURCE_PORT,
-    SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, padded_name, verdict,
+    SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, meta, padded_name, verdict,
 };
 use crate::linux::nft::socket::{BatchEnd, NftSocket};
 use crate::model::tables::{DeniedPackets, Filter, IpProtocol, Permit, PortRange, RulesVersion};
@@ -34,17 +34,30 @@ const PEERS6: &str = "peers6";
 const DENIED: [(IpProtocol, FlowSet); 2] = [
     (
         IpProtocol::Tcp,
-        FlowSet { names: ["denied-tcp", "denied-tcp6"], has_port: true, size: 768, timeout_s: 30 * 86_400 },
+        FlowSet {
+            names: ["denied-tcp", "denied-tcp6"],
+            has_port: true,
+            size: IpProtocol::Tcp.denials_max(),
+            timeout_s: 30 * 86_400,
+        },
     ),
     (
         IpProtocol::Udp,
-        FlowSet { names: ["denied-udp", "denied-udp6"], has_port: true, size: 384, timeout_s: 30 * 86_400 },
+        FlowSet {
+            names: ["denied-udp", "denied-udp6"],
+            has_port: true,
+            size: IpProtocol::Udp.denials_max(),
+            timeout_s: 30 * 86_400,
+        },
     ),
 ];
 /// After reassembly and conntrack, and before the container's own NAT can send a packet elsewhere.
 const PRIORITY: i32 = -190;
 /// The protocols and types of echo requests and replies.
-const ECHOES: [(u8, u8); 4] = [(ICMP, 8), (ICMP, 0), (58, 128), (58, 129)];
+const ECHOES: [(u8, u8); 4] = [(ICMP, 8), (ICMP, 0), (ICMP6, 128), (ICMP6, 129)];
+const ICMP6: u8 = 58;
+/// Where Linux starts the range of clients' ports by default.
+const EPHEMERAL_PORTS_START: u16 = 32_768;
 
 impl Layout for Filter {
     const PREFIX: &str = FILTER;
@@ -75,8 +88,8 @@ impl Layout for Filter {
             accept([protocol(TCP), flags(RST, Operator::NotEqual, 0)].concat()),
             accept(state(RELATED)),
         ];
-        let is_request = vec![conntrack(ConntrackKey::Direction), compare(Operator::Equal, vec![0])];
-        let attempts = [[protocol(TCP), flags(SYN | ACK, Operator::Equal, SYN)], [protocol(UDP), is_request]];
+        let attempts =
+            [[protocol(TCP), flags(SYN | ACK, Operator::Equal, SYN)], [protocol(UDP), is_request()]];
         for ((_, set), attempt) in DENIED.iter().zip(attempts) {
             rules.extend(set.count(&attempt.concat(), [SOURCE4, SOURCE6], DESTINATION_PORT));
         }
@@ -90,24 +103,22 @@ impl Layout for Filter {
     }
 
     fn shared_chain(permit: &Arc<Permit>) -> NamedChain {
-        let mut rules = Vec::new();
+        let is_type = |kind: u8| vec![load(TRANSPORT_HEADER, 0, 1), compare(Operator::Equal, vec![kind])];
+        let mut rules =
+            Vec::from(ECHOES.map(|(icmp, kind)| accept([protocol(icmp), is_type(kind)].concat())));
         if let Permit::Ports { accepts, calls } = &**permit {
-            rules.extend(accepts.iter().map(|ports| has_port(DESTINATION_PORT, ports)));
-            rules.extend(calls.iter().map(|ports| {
+            let requests = accepts.iter().map(|ports| accept(has_port(DESTINATION_PORT, ports)));
+            let answers = calls.iter().map(|ports| {
                 let is_answer = match ports.protocol {
                     IpProtocol::Tcp => flags(SYN | ACK, Operator::NotEqual, SYN),
                     IpProtocol::Udp => state(ESTABLISHED),
                 };
-                [has_port(SOURCE_PORT, ports), is_answer].concat()
-            }));
+                accept([has_port(SOURCE_PORT, ports), is_answer].concat())
+            });
+            let is_ambiguous = calls.iter().any(|ports| ports.last >= EPHEMERAL_PORTS_START);
+            rules.splice(..0, requests.chain(is_ambiguous.then(leave_if_from_client)).chain(answers));
         }
-        let is_type = |kind: u8| vec![load(TRANSPORT_HEADER, 0, 1), compare(Operator::Equal, vec![kind])];
-        rules.extend(ECHOES.map(|(icmp, kind)| [protocol(icmp), is_type(kind)].concat()));
-        NamedChain {
-            name: chain_name(permit),
-            base: Vec::new(),
-            rules: rules.into_iter().map(accept).collect(),
-        }
+        NamedChain { name: chain_name(permit), base: Vec::new(), rules }
     }
 
     fn entries(&self) -> &BTreeMap<Ipv4Addr, Arc<Permit>> {
@@ -116,9 +127,7 @@ impl Layout for Filter {
 
     fn elements(&self, address: Ipv4Addr, permit: &Arc<Permit>) -> Vec<Element> {
         let verdict = match **permit {
-            Permit::Pending => {
-                verdict_value(Verdict::Other(if self.enforces { NF_DROP } else { NF_ACCEPT }), None)
-            }
+            Permit::Pending => verdict_value(Verdict::Other(NF_DROP), None),
             Permit::Ports { .. } => verdict_value(Verdict::Jump, Some(chain_name(permit))),
         };
         let address6 = self.ula.network().to_bits() | u128::from(address.to_bits());
@@ -129,6 +138,29 @@ impl Layout for Filter {
 
 fn accept(condition: Rule) -> Rule {
     [condition, vec![verdict(NF_ACCEPT)]].concat()
+}
+
+/// With a wide rule in the other direction, a client's packets would pass as answers. Conntrack tells them apart. It is
+/// asked only about ephemeral ports, because it guesses the direction of connections that are older than the filter.
+fn leave_if_from_client() -> Rule {
+    let first = EPHEMERAL_PORTS_START.to_be_bytes().to_vec();
+    let is_ephemeral =
+        vec![load(TRANSPORT_HEADER, SOURCE_PORT, 2), compare(Operator::GreatherThanEqual, first)];
+    let of_port = vec![meta(MetaKey::L4Proto), compare(Operator::NotEqual, vec![ICMP])];
+    let of_port6 = vec![compare(Operator::NotEqual, vec![ICMP6])];
+    [
+        of_port,
+        of_port6,
+        is_ephemeral,
+        state(ESTABLISHED),
+        is_request(),
+        vec![verdict(libc::NFT_RETURN as u32)],
+    ]
+    .concat()
+}
+
+fn is_request() -> Rule {
+    vec![conntrack(ConntrackKey::Direction), compare(Operator::Equal, vec![0])]
 }
 
 fn has_port(offset: u32, ports: &PortRange) -> Rule {
