@@ -453,6 +453,6 @@ fn wait_for_exit(child: &mut Child) -> Option<i32> {
     ended.map(|status| status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,15 +2,16 @@
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
 
+use crate::host::lock;
 use crate::netns::Netns;
-use crate::wait::{clock, pause, seconds, timed};
+use crate::wait::{paced, seconds, timed};
 
 /// Longer than any connection waits for a backend.
 const TIMEOUT: Duration = seconds(45);
@@ -22,52 +23,57 @@ pub struct LoadReport {
     pub sent: usize,
     /// The error of each failed request.
     pub failed: Vec<String>,
+    /// The number of requests that took a second or more.
+    pub waited: usize,
     /// The time of the slowest request.
     pub slowest: Duration,
 }
 
-/// Clients that send requests until they are stopped.
+/// A client that sends requests until it is stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
-    clients: Vec<JoinHandle<LoadReport>>,
+    client: Option<JoinHandle<LoadReport>>,
 }
 
 impl Load {
-    /// Starts a client for every ten requests per second. With `keep_alive`, each keeps its connection while the
-    /// server does, and never repeats a request.
+    /// Starts requests at this rate, also while earlier ones wait. With `keep_alive`, they share a pool of connections.
+    /// No request is repeated.
     pub fn start(netns: &Netns, to: SocketAddr, per_s: u32, keep_alive: bool) -> Load {
-        let (stop, count) = (Arc::<AtomicBool>::default(), per_s.div_ceil(10));
-        let period = seconds(1) * count / per_s;
-        let client = |number: u32| {
-            let (netns, stop) = (netns.clone(), stop.clone());
-            std::thread::spawn(move || {
-                netns.enter_permanently().expect("the namespace exists");
-                let (mut report, mut kept, mut next) =
-                    (LoadReport::default(), None, clock() + period * number / count);
-                while !stop.load(Relaxed) {
-                    pause(next.saturating_duration_since(clock()));
-                    let (result, took) = timed(|| request(to, &mut kept, keep_alive));
-                    report.failed.extend(result.err().map(|error| error.to_string()));
-                    (report.sent, report.slowest, next) =
-                        (report.sent + 1, report.slowest.max(took), clock().max(next + period));
-                }
-                report
-            })
-        };
-        Load { clients: (0..count).map(client).collect(), stop }
+        let (netns, stop) = (netns.clone(), Arc::<AtomicBool>::default());
+        let stopped = stop.clone();
+        let client = std::thread::spawn(move || {
+            netns.enter_permanently().expect("the namespace exists");
+            let (report, pool) = (Mutex::<LoadReport>::default(), Mutex::<Vec<TcpStream>>::default());
+            let send = || {
+                let mut kept = lock(&pool).pop();
+                let (result, took) = timed(|| request(to, &mut kept, keep_alive));
+                lock(&pool).extend(kept);
+                lock(&report).add(result, took);
+            };
+            std::thread::scope(|scope| {
+                paced(seconds(1) / per_s, || {
+                    scope.spawn(send);
+                    !stopped.load(Relaxed)
+                })
+            });
+            std::mem::take(&mut *lock(&report))
+        });
+        Load { client: Some(client), stop }
     }
 
     /// Waits for the open requests.
     pub fn stop(mut self) -> LoadReport {
         self.stop.store(true, Relaxed);
-        self.clients.drain(..).map(|client| client.join().expect("a client does not panic")).fold(
-            LoadReport::default(),
-            |all, one| LoadReport {
-                sent: all.sent + one.sent,
-                failed: [all.failed, one.failed].concat(),
-                slowest: all.slowest.max(one.slowest),
-            },
-        )
+        self.client.take().map(|client| client.join().expect("the client does not panic")).unwrap_or_default()
+    }
+}
+
+impl LoadReport {
+    fn add(&mut self, result: io::Result<()>, took: Duration) {
+        self.sent += 1;
+        self.failed.extend(result.err().map(|error| error.to_string()));
+        self.waited += usize::from(took >= seconds(1));
+        self.slowest = self.slowest.max(took);
     }
 }
 

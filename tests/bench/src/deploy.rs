@@ -117,7 +117,7 @@ impl Scene {
             "server {{ listen 80; location / {{ proxy_pass http://api:{PORT}; proxy_connect_timeout 5s; }} }}"
         );
         let main =
-            "daemon off; master_process off; user root; pid nginx.pid; events { worker_connections 900; }";
+            "daemon off; master_process off; user root; pid nginx.pid; events { worker_connections 9000; }";
         fs::write(dir.join("nginx.conf"), format!("{main} http {{ access_log off; {paths} {server} }}"))?;
         let _nginx = Background::start(
             self.run("--type web nginx -e /dev/null -c nginx.conf -p"),
@@ -154,11 +154,12 @@ impl Scene {
     }
 }
 
-fn rows(what: &str, report: &LoadReport) -> [Row; 2] {
+fn rows(what: &str, report: &LoadReport) -> [Row; 3] {
     report.failed.first().inspect(|error| eprintln!("{what}: first failure: {error}"));
     let failed =
         Row::figure(format!("{what}: failed, of {}", report.sent), "requests", report.failed.len() as f64);
-    [failed, Row::millis(format!("{what}: slowest request"), ms(report.slowest))]
+    let waited = Row::figure(format!("{what}: waited a second or more"), "requests", report.waited as f64);
+    [failed, waited, Row::millis(format!("{what}: slowest request"), ms(report.slowest))]
 }
 
 /// `DEPLOYS` sets the number of deploys.
@@ -166,11 +167,11 @@ pub fn measure() -> io::Result<Vec<Row>> {
     process::need(&["nginx", "javac"]);
     let deploys = env::var("DEPLOYS").map_or(Ok(100), |text| text.parse()).map_err(io::Error::other)?;
     let (mut all, mut scene) = (Vec::new(), Scene::new("on"));
-    let [failed, slowest] = rows(
+    let [failed, waited, slowest] = rows(
         &format!("{deploys} deploys with drain"),
         &scene.under_load(false, |scene| scene.deploy(deploys, true)),
     );
-    all.extend([failed.at_most(0.0), slowest]);
+    all.extend([failed.at_most(0.0), waited, slowest]);
     all.extend(rows(
         &format!("{deploys} deploys without drain"),
         &scene.under_load(false, |scene| scene.deploy(deploys, false)),

@@ -51,13 +51,16 @@ fn configure(host: &Host, networks: &[String; 3], app: &str) -> io::Result<()> {
 /// The median time of an attach in each kind of network. The other members are on stub hosts.
 fn attaches() -> io::Result<[f64; 3]> {
     let lab = Lab::new("bench-tables");
-    let [host, place] = ["a", "s"].map(|name| lab.host(name));
+    let host = lab.host("a");
+
     host.set("gossip.interval_ms", "500");
     let size = Size { hosts: 100, members: 10, networks: 3, interval: Duration::from_millis(500) };
     let networks = [0, 1, 2].map(stub_hosts::network);
     lab::start(std::slice::from_ref(&host));
     configure(&host, &networks, &stub_hosts::app(2))?;
     host.stop_agent();
+    // Only now, because the lab makes every host a seed.
+    let place = lab.host("s");
     let _stubs = StubHosts::start(&lab, &place, &host, size)?;
     host.set("gossip.seeds", &format!("[\"{}\"]", place.address()));
     host.restart_agent();

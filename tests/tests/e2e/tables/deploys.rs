@@ -41,7 +41,8 @@ fn no_request_through_nginx_fails_while_backends_are_replaced() {
         .concat();
     let server = format!("server {{ listen 80; location / {{ proxy_pass http://{upstream}:{PORT}; }} }}");
     let config = format!(
-        "daemon off; master_process off; user root; pid nginx.pid; events {{}} http {{ access_log off; {paths} {server} }}"
+        "daemon off; master_process off; user root; pid nginx.pid; events {{ worker_connections 900; }} \
+         http {{ access_log off; {paths} {server} }}"
     );
     fs::write(lab.dir().join("nginx.conf"), config).unwrap();
     let _nginx = Background::start(
