@@ -74,7 +74,8 @@ pub struct Host {
     pub revoked_at: Option<Instant>,
     /// The agent, which keeps running after the host is revoked.
     pub(super) revoked_agent: Option<RunningAgent>,
-    kernel_fails: bool,
+    /// Whether some kernel operations fail.
+    pub kernel_fails: bool,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
     pub(super) boots: usize,

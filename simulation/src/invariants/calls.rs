@@ -14,6 +14,8 @@ const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
 /// Time allowed for setting up a member: 250 ms to wait for other hosts, plus 500 ms to create the interfaces.
 /// Operations on an in-memory kernel take no time.
 const CREATION: Duration = Duration::from_millis(3 * 250);
+/// Time allowed for two attempts to fetch rules from a host that does not respond, and the pause between them.
+const RULES: Duration = Duration::from_millis(6_500);
 /// Time limit for a whole call while its host is joining or its kernel operations are failing.
 const WHOLE_CALL: Duration = Duration::from_secs(15);
 /// Number of journal writes that an attach waits for: the claim and the member, each queued behind one write in
@@ -50,7 +52,10 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     match joined {
         Some(joined) if !host.kernel_may_be_faulty(attach.began) => {
             let until_joined = joined.max(attach.began) - attach.began;
-            until_joined + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
+            let has_rules = !cluster.known_rules.by_version.is_empty();
+            let rules =
+                if has_rules && !was_undisturbed(cluster, attach.began) { RULES } else { Duration::ZERO };
+            until_joined + rules + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
         }
         _ => WHOLE_CALL + CREATION + written,
     }

@@ -144,10 +144,24 @@ pub fn check_one_holder(cluster: &Cluster) -> anyhow::Result<()> {
 /// All hosts have the same record of a network, and no two networks have the same VNI.
 fn check_networks(view: &View) -> anyhow::Result<()> {
     let mut records: BTreeMap<NetworkId, (&HostId, &NetworkRecord)> = BTreeMap::new();
-    let mut vnis: BTreeMap<u32, NetworkId> = BTreeMap::new();
+    let (mut vnis, mut balances) = (BTreeMap::<u32, NetworkId>::new(), BTreeMap::new());
+
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.liveness.is_up()) {
         for (network, record) in &host.records.networks {
             let (first, expected) = records.entry(*network).or_insert((id, record));
+            // A record that stays only for a cool-down gets no new settings.
+            let is_live = |((of, _), member): (&(NetworkId, MemberId), &MemberRecord)| {
+                of == network && member.state != MemberState::Released
+            };
+            if host.records.members.iter().any(is_live) {
+                let balance = *balances.entry(*network).or_insert(record.balance);
+                ensure!(
+                    balance == record.balance,
+                    "{id} has {:?} for {network}, not {balance:?}",
+                    record.balance
+                );
+            }
+            let record = &NetworkRecord { balance: expected.balance, ..record.clone() };
             ensure!(*expected == record, "{network} is {record:?} for {id}, but {expected:?} for {first}");
             let holder = *vnis.entry(record.vni).or_insert(*network);
             ensure!(holder == *network, "{network} and {holder} share VNI {}", record.vni);

@@ -323,6 +323,9 @@ impl Runner {
         for host in 0..self.cluster.hosts.len() {
             self.cluster.delay_host(host, Duration::ZERO);
             self.set_disk(host, Disk::Healthy);
+            if self.cluster.hosts[host].kernel_fails {
+                self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
+            }
             self.cluster.fail_kernel_ops(host, 0);
         }
         self.remove_clones();
