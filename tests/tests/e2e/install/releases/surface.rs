@@ -50,7 +50,8 @@ fn commands(host: &Host, path: &[&str], surface: &mut Surface) {
             continue;
         };
         let names = entry.trim_start().split("  ").next().unwrap();
-        let is_command = heading.ends_with(':') && !["Example:", "Arguments:"].contains(&heading);
+        let is_command =
+            heading.ends_with(':') && !["Example:", "Examples:", "Arguments:"].contains(&heading);
         if names.starts_with('-')
             && heading.to_lowercase().ends_with("options:")
             && line.len() - line.trim_start().len() <= 6
