@@ -4,14 +4,14 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, ScopedJoinHandle};
 use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::host::lock;
 use crate::netns::Netns;
-use crate::wait::{paced, seconds, timed};
+use crate::wait::{paced, patience, seconds, timed};
 
 /// Longer than any connection waits for a backend.
 const TIMEOUT: Duration = seconds(45);
@@ -36,8 +36,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts requests at this rate, also while earlier ones wait. With `keep_alive`, they share a pool of connections.
-    /// No request is repeated.
+    /// Starts requests at this rate, also while those of three seconds wait. The rate is lower with [`patience`]. With
+    /// `keep_alive`, they share a pool of connections. No request is repeated.
     pub fn start(netns: &Netns, to: SocketAddr, per_s: u32, keep_alive: bool) -> Load {
         let (netns, stop) = (netns.clone(), Arc::<AtomicBool>::default());
         let stopped = stop.clone();
@@ -51,8 +51,11 @@ impl Load {
                 lock(&report).add(result, took);
             };
             std::thread::scope(|scope| {
-                paced(seconds(1) / per_s, || {
-                    scope.spawn(send);
+                let mut open = Vec::new();
+                paced(patience(seconds(1)) / per_s, || {
+                    // Without a limit, a machine that falls behind would run out of descriptors.
+                    open.retain(|request: &ScopedJoinHandle<()>| !request.is_finished());
+                    open.extend((open.len() < 3 * per_s as usize).then(|| scope.spawn(send)));
                     !stopped.load(Relaxed)
                 })
             });

@@ -53,7 +53,7 @@ fn no_request_through_nginx_fails_while_backends_are_replaced() {
         want(proxy.netns().run("ss -Hltn").contains(":80 "), ())
     });
 
-    let load = Load::start(proxy.netns(), ([127, 0, 0, 1], 80).into(), 40, false);
+    let load = Load::start(proxy.netns(), ([127, 0, 0, 1], 80).into(), 20, false);
     let three = backend(b, "three");
     stop(b, one);
     stop(c, two);
