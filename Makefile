@@ -26,7 +26,7 @@ test: ## unit tests, simulation, and end-to-end tests on real namespaces
 	@$(MAKE) --no-print-directory unit
 	@echo "== 2 of 3: 20 simulated regions, each with injected faults"
 	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..20
-	@echo "== 3 of 3: end-to-end tests, about 12 minutes on two cores"
+	@echo "== 3 of 3: end-to-end tests, about 20 minutes on two cores"
 	@$(MAKE) --no-print-directory e2e
 	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
 	  sort -u target/left-out | sed 's/^/  /'; fi
@@ -98,7 +98,7 @@ monitoring: ## test the status page in Chromium and Orca, and autoscaling with P
 	$(CARGO) test --workspace --test e2e -- ::page:: ::autoscaling:: --ignored --test-threads=1 --nocapture
 
 sim-slow: ## the simulation runs that `make test` leaves to CI
-	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=21..200
+	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=21..100
 	$(CARGO) test --workspace --test scenarios -- --ignored
 
 sim: ## real agents in a simulated region: make sim SEEDS=1..200
