@@ -51,7 +51,11 @@ fn a_stable_address_spreads_connections_and_changes_no_other_name() {
         &format!("→ {}  2.web.api.shop.internal on b", two.attached.address),
     );
     for name in ["api", "any.web.api.shop.internal", &api.to_string()] {
-        prints(b, &format!("explain client {name}"), "leads to 2 containers").ok();
+        // For a moment after each change, `explain` finds the kernel behind.
+        eventually(seconds(20), "explain finds both containers", || {
+            let outcome = warren(b, &format!("explain client {name}"));
+            want(outcome.code == 0 && outcome.stdout.contains("leads to 2 containers"), outcome)
+        });
     }
     tests::map::edge(a, "shop", ["client", "api"], |edge| edge.connections > 0);
 
