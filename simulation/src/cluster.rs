@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
+use gossip::record::MemberState;
 use gossip::testing;
 use gossip::{Timings, Wire as _};
 use node::agent::AgentState;
@@ -24,7 +25,7 @@ use node::daemon::Environment;
 use node::dns::NoDnsSockets;
 use tokio::time::Instant;
 
-pub use host::{Choice, Host, HostState, REPAIR_TIME, SEEDS, address_of, sent_bytes};
+pub use host::{Choice, Host, HostState, SEEDS, address_of, sent_bytes};
 pub use network_conditions::NetworkConditions;
 #[cfg(test)]
 pub use reference_model::lock;
@@ -195,7 +196,13 @@ impl Cluster {
     /// Stops a host's agent gracefully.
     pub async fn stop(&mut self, host: usize) {
         self.trace.add(format_args!("{} stops", self.hosts[host].label()));
-        self.model.agent_ended(host);
+        // A stop saves members whose callers never get the answer. A runtime does not start such a container.
+        let (unanswered, state) = (self.model.agent_ended(host), self.hosts[host].agent_state());
+        let entries = state.iter().flat_map(|state| state.journal.live());
+        let ready = entries.filter(|entry| entry.state == MemberState::Ready).map(|entry| &entry.netns.path);
+        ready
+            .filter(|netns| unanswered.contains(netns))
+            .for_each(|netns| self.hosts[host].kernel.stop_container(netns));
         if let Some(agent) = self.hosts[host].agent.take() {
             agent.stop().await;
         }

@@ -126,7 +126,7 @@ impl Runner {
     }
 
     /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes, except to end a
-    /// wait.
+    /// wait, or to keep connections away from a suspect host.
     async fn settle(&mut self) -> anyhow::Result<()> {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);
@@ -145,12 +145,15 @@ impl Runner {
             self.check()?;
         }
         self.settled_after.push(self.disturbed_at.elapsed());
-        let before = self.changes_and_waits();
+        let (before, quiet_since) = (self.changes_and_waits(), Instant::now());
         sleep(QUIET_TIME).await;
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
-        let mut hosts = before.into_iter().zip(self.changes_and_waits());
-        let has_changed = hosts.any(|(before, after)| after.0 != before.0 && after.1 >= before.1);
+        let mut hosts = self.cluster.hosts.iter().zip(before.into_iter().zip(self.changes_and_waits()));
+        let has_changed = hosts.any(|(host, (before, after))| {
+            let has_suspected = self.cluster.model.last_suspicion(&host.label()) >= Some(quiet_since);
+            after.0 != before.0 && after.1 >= before.1 && !has_suspected
+        });
         if has_changed && self.repaired_by.is_none() {
             let error = anyhow::anyhow!("a kernel was changed in a quiet region");
             return Err(error.context(Invariant::KernelFollowsView));

@@ -47,7 +47,10 @@ scenarios! {
 #[test]
 #[ignore = "takes minutes: `make sim-slow`"]
 fn seeds_that_once_failed_pass() {
-    let eight = ["26", "71", "120", "243", "266", "392", "743", "926", "1126", "1265", "1319"];
+    let eight = [
+        "26", "71", "120", "243", "266", "392", "457", "566", "693", "743", "795", "926", "1126", "1265",
+        "1319",
+    ];
     let any = ["10", "124", "143", "249", "331", "571", "668", "1190", "1374", "1771"];
     std::thread::scope(|scope| {
         scope.spawn(|| any.map(|seed| assert_passes(&["--seed", seed])));

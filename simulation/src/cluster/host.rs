@@ -30,7 +30,7 @@ use super::{EXPIRY, RETENTION};
 /// MTU of every underlay, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
 /// Maximum time to repair a kernel after a fault: one audit of all networks, plus the longest backoff after an error.
-pub const REPAIR_TIME: Duration = Duration::from_secs(65);
+const REPAIR_TIME: Duration = Duration::from_secs(65);
 /// Number of seed hosts. The first machines are the seeds.
 pub const SEEDS: u16 = 2;
 
@@ -339,10 +339,23 @@ impl Host {
 
     /// Whether a fault may still have affected the kernel at `time`.
     pub fn kernel_may_be_faulty(&self, time: Instant) -> bool {
-        self.kernel_fails || self.kernel_fault_at.is_some_and(|at| at + REPAIR_TIME > time)
+        self.kernel_fails || self.awaits_repair(time)
+    }
+
+    /// Whether the agent may not have repaired the last fault by `time`.
+    pub fn awaits_repair(&self, time: Instant) -> bool {
+        // Nothing is repaired while the agent is down.
+        let time = match self.state {
+            HostState::Stopped(since) | HostState::Crashed(since) => time.min(since),
+            _ => time,
+        };
+        self.kernel_fault_at.is_some_and(|at| at + REPAIR_TIME > time)
     }
 
     pub(super) fn agent_started(&mut self, agent: RunningAgent) {
+        if self.awaits_repair(Instant::now()) {
+            self.kernel_fault_at = Some(Instant::now());
+        }
         if std::mem::take(&mut self.journal_torn) {
             self.state_lost_at = Some(Instant::now());
         }

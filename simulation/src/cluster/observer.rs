@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::liveness::Liveness;
 use node::agent::AgentState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -26,6 +27,7 @@ pub(super) async fn observe(
 ) {
     let mut last = 0;
     let mut hosts_up = BTreeSet::new();
+    let mut has_suspected = false;
     let mut known_members = BTreeSet::new();
     let mut served = ServedNames::default();
     let mut own_addresses = BTreeMap::new();
@@ -40,6 +42,10 @@ pub(super) async fn observe(
             lock(&observations).last_host_down = Some(Instant::now());
         }
         hosts_up = now;
+        let suspects = state.view.hosts.values().any(|host| host.liveness == Liveness::Suspect);
+        if std::mem::replace(&mut has_suspected, suspects) || suspects {
+            lock(&observations).last_suspicion.insert(host.clone(), Instant::now());
+        }
         let is_large = state.view.hosts.len() > SMALL_REGION;
         served.update(&state.zones, is_large);
         let current = fingerprint(&state.view, &served);

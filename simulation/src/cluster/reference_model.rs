@@ -120,6 +120,8 @@ pub struct Observations {
     pub(super) origins: BTreeMap<MemberId, Origin>,
     /// When an agent last saw a host go down.
     pub(super) last_host_down: Option<Instant>,
+    /// When each host's agent last suspected another host.
+    pub(super) last_suspicion: BTreeMap<String, Instant>,
     /// When each host's agent joined.
     pub(super) joined: BTreeMap<String, Instant>,
     /// Every address that was in conflict in any view, and every address that a member has given up for another.
@@ -263,6 +265,11 @@ impl ReferenceModel {
         lock(&self.observations).last_host_down
     }
 
+    /// When a host's agent last suspected another host.
+    pub fn last_suspicion(&self, label: &str) -> Option<Instant> {
+        lock(&self.observations).last_suspicion.get(label).copied()
+    }
+
     /// Returns and removes the first wrong zone that an observer has found, with its host.
     pub fn take_wrong_zone(&self) -> Option<(String, anyhow::Error)> {
         lock(&self.observations).wrong_zones.pop_first().map(|((_, host), error)| (host, error))
@@ -308,11 +315,18 @@ impl ReferenceModel {
         })
     }
 
-    /// Drops the pending calls of an agent that stopped, except those with a result.
-    pub(super) fn agent_ended(&mut self, host: usize) {
+    /// Drops the pending calls of an agent that stopped, except those with a result. Returns the namespaces of the
+    /// dropped attaches.
+    pub(super) fn agent_ended(&mut self, host: usize) -> Vec<PathBuf> {
         let finished: BTreeSet<u64> =
             lock(&self.observations).results.values().flatten().map(|(call, ..)| *call).collect();
-        self.pending.retain(|number, call| call.host() != host || finished.contains(number));
+        let dropped =
+            self.pending.extract_if(.., |number, call| call.host() == host && !finished.contains(number));
+        let netns = |(_, call)| match call {
+            PendingCall::Attach(attach) => Some(attach.netns),
+            PendingCall::Detach { .. } | PendingCall::RotateKeys { .. } => None,
+        };
+        dropped.filter_map(netns).collect()
     }
 
     /// Marks all members of a machine as ended.

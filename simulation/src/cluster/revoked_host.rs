@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use gossip::id::HostId;
 use gossip::testing;
+use node::agent::AgentState;
 use tokio::time::Instant;
 
 use super::{Cluster, EndReason, HostState, running_agent};
@@ -19,6 +20,24 @@ impl Cluster {
         self.model.end_all(host, EndReason::MachineDestroyed);
         self.conditions.disturb();
         self.publish_revocation(by, &self.hosts[host].id.clone()).await
+    }
+
+    /// Revokes a host again if the revocation was lost with the only machine that had it, as an operator would.
+    pub async fn repeat_lost_revocations(&mut self) -> anyhow::Result<()> {
+        for host in 0..self.hosts.len() {
+            let Some(revoked) = &self.hosts[host].revoked_agent else { continue };
+            let (id, key) = (self.hosts[host].id.clone(), revoked.identity.key().verifying_key());
+            let mut agents = self.hosts.iter().filter_map(|host| host.agent.as_ref());
+            let is_lost = !agents.any(|agent| agent.identity.trust.current().revoked().contains_key(&key));
+            let has_key =
+                |state: &AgentState| state.view.hosts.get(&id).is_some_and(|of| of.certificate().is_some());
+            let by = self.agents().find(|(.., state)| is_lost && has_key(state)).map(|(by, ..)| by);
+            if let Some(by) = by {
+                self.hosts[host].revoked_at = Some(Instant::now());
+                self.publish_revocation(by, &id).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives an agent the revocation of the host with this name.

@@ -8,7 +8,7 @@ use gossip::id::{MemberId, NetworkId};
 
 use super::CHECK_ALL_INTERVAL;
 use super::underlay::{Sender, Underlay};
-use crate::cluster::{Cluster, EXPIRY, ExpectedMember, REPAIR_TIME, SMALL_REGION};
+use crate::cluster::{Cluster, EXPIRY, ExpectedMember, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
 /// A packet is dropped, or reaches a container of the app and type that the sender's agent expects at that address.
@@ -134,7 +134,7 @@ fn members_by_network(cluster: &Cluster) -> BTreeMap<NetworkId, Vec<(&MemberId, 
 /// Whether all of a member's objects must currently exist.
 fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     let host = &cluster.hosts[member.host];
-    let may_be_faulty = host.kernel_fault_at.is_some_and(|at| at.elapsed() < REPAIR_TIME);
+    let may_be_faulty = host.awaits_repair(tokio::time::Instant::now());
     !member.leaving && member.moves == 0 && host.state_lost_at.is_none() && !may_be_faulty
 }
 

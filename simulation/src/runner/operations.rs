@@ -335,6 +335,7 @@ impl Runner {
                 self.cluster.start(host).await.context("failed to start an agent")?;
             }
         }
+        self.cluster.repeat_lost_revocations().await?;
         self.repeat_detaches()
     }
 
