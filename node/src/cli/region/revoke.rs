@@ -6,9 +6,9 @@ use gossip::id::HostId;
 use serde::Serialize;
 
 use super::signing;
-use crate::api::RegionDetail;
+use crate::api::{HostRow, RegionDetail};
 use crate::certificates::statements::{hosts_losing_trust, revoke};
-use crate::cli::output::Output;
+use crate::cli::output::{self, Output};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -57,6 +57,7 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
             region.host
         )));
     }
+    let hosts: Vec<HostRow> = client.get("/v1/hosts")?;
     signing::publish(client, &statements)?;
     let revoked = Revoked { revoked: host, hosts_to_rejoin: &hosts_to_rejoin };
     out.one(&revoked, host.as_str(), || {
@@ -65,5 +66,13 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
             .map(|other| format!("{other} must join again: {host} issued its certificate"));
         [format!("revoked {host}")].into_iter().chain(others).collect()
     });
+    let is_away = |other: &&HostRow| other.host != *host && !matches!(&*other.liveness, "alive" | "suspect");
+    let away = Vec::from_iter(hosts.iter().filter(is_away).map(|other| other.host.as_str()));
+    if !away.is_empty() {
+        output::note(&format!(
+            "hosts that are out of reach trust {host} until they connect to a host with the revocation: {}",
+            away.join(", ")
+        ));
+    }
     Ok(ExitCode::SUCCESS)
 }

@@ -88,7 +88,8 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
         Pulse::every(PERIOD, from, to),
         Pulse::every(PERIOD, members[2].0.netns(), SocketAddr::new(members[1].1.address.into(), PORT)),
     ];
-    revoke(a, "c").ok();
+    let note = revoke(a, "c").ok().stderr.clone();
+    assert!(note.contains("out of reach trust c") && note.ends_with(": d\n"), "{note}");
     pause(seconds(2));
     for stats in pulses.map(Pulse::stop) {
         let reached = PERIOD * (stats.sent - stats.lost) as u32;
