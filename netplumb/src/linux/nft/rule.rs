@@ -40,6 +40,8 @@ pub(super) const DESTINATION6: u32 = 24;
 pub(super) const SOURCE_PORT: u32 = 0;
 pub(super) const DESTINATION_PORT: u32 = 2;
 
+pub(super) const ICMP: u8 = 1;
+
 /// A protocol's number, and the offset of its checksum.
 pub(super) const UDP: (u8, u32) = (17, 6);
 pub(super) const TCP: (u8, u32) = (6, 16);

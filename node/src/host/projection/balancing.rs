@@ -241,8 +241,11 @@ impl BalancedNetwork {
         let destinations = |name: &BalancedName| {
             let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
             let best = members.clone().map(|(_, of)| of.readiness).fold(Readiness::Doubtful, Ord::max);
-            let chosen = members.filter(|(_, of)| of.readiness == best);
+            let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.readiness == best));
+            // The oldest first, so that a new member moves no other in the kernel's table.
+            chosen.sort_by_key(|(_, of)| of.record.counter);
             chosen
+                .into_iter()
                 .map(|(address, of)| Destination { address, is_young: young.contains_key(&of.key) })
                 .collect()
         };

@@ -12,7 +12,7 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::{
-    DESTINATION_PORT, DESTINATION4, DNS_PORT, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6,
+    DESTINATION_PORT, DESTINATION4, DNS_PORT, ICMP, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6,
     PortMapping, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare, expression, immediate, load,
     load_into, meta, packets, store, verdict,
 };
@@ -36,7 +36,7 @@ const DNS_ID: u32 = 8;
 /// Lengths of IP headers without options.
 const IPV4_HEADER: u32 = 20;
 const IPV6_HEADER: u32 = 40;
-const ICMP: u8 = 1;
+
 const ICMP_CHECKSUM: u32 = 2;
 /// ICMP type and code.
 const PORT_UNREACHABLE: [u8; 2] = [3, 3];

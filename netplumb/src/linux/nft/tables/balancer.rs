@@ -12,16 +12,17 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::expressions::{
-    ACK, ConntrackKey, Expression, ICMP, INVALID, IPV4_ADDR, RST, SYN, TCP, UDP, conntrack, family, flags,
-    is_in, map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value,
+    ACK, ConntrackKey, Expression, INVALID, IPV4_ADDR, RST, SYN, TCP, UDP, conntrack, family, flags, is_in,
+    map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value,
 };
 use super::{Element, Layout, NamedChain};
 use crate::linux::nft::BALANCER;
 use crate::linux::nft::rule::fallback::update_set;
 use crate::linux::nft::rule::nat::{number, other};
 use crate::linux::nft::rule::{
-    DESTINATION_PORT, DESTINATION4, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, Rule, SOURCE_PORT,
-    SOURCE4, TRANSPORT_HEADER, and, chain_of_type, compare, load, load_into, padded_name, verdict,
+    DESTINATION_PORT, DESTINATION4, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, Rule,
+    SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, and, chain_of_type, compare, load, load_into, padded_name,
+    verdict,
 };
 use crate::model::tables::{Balancer, Destination, RulesVersion, STABLE_RANGE};
 
@@ -167,17 +168,28 @@ impl Layout for Balancer {
         &self.destinations
     }
 
-    fn elements(&self, stable: Ipv4Addr, destinations: &Vec<Destination>) -> Vec<Element> {
-        let verdict = match destinations.len() {
-            0 => verdict_value(Verdict::Other(NF_DROP), None),
-            count => verdict_value(Verdict::Goto, Some(chain_name(count))),
-        };
+    fn elements(stable: Ipv4Addr, destinations: &Self::Entry, other: Option<&Self::Entry>) -> Vec<Element> {
         let key = |second: [u8; 4]| [stable.octets(), second].concat();
-        let mut elements = vec![Element { set: NAMES, key: stable.octets().to_vec(), data: Some(verdict) }];
-        for (index, Destination { address, is_young }) in (0_u32..).zip(destinations) {
-            let data = Some(DataAttribute::Value(address.octets().to_vec()));
-            elements.push(Element { set: DESTINATIONS, key: key(index.to_ne_bytes()), data });
-            elements.extend(is_young.then(|| Element { set: YOUNG, key: key(address.octets()), data: None }));
+        let mut elements = Vec::new();
+        if other.map(Vec::len) != Some(destinations.len()) {
+            let verdict = match destinations.len() {
+                0 => verdict_value(Verdict::Other(NF_DROP), None),
+                count => verdict_value(Verdict::Goto, Some(chain_name(count))),
+            };
+            elements.push(Element { set: NAMES, key: stable.octets().to_vec(), data: Some(verdict) });
+        }
+        let other = other.map_or(&[][..], Vec::as_slice);
+        for (index, to) in (0_u32..).zip(destinations) {
+            if other.get(index as usize).is_none_or(|other| other.address != to.address) {
+                let data = Some(DataAttribute::Value(to.address.octets().to_vec()));
+                elements.push(Element { set: DESTINATIONS, key: key(index.to_ne_bytes()), data });
+            }
+        }
+        let young = |all: &[Destination]| {
+            BTreeSet::from_iter(all.iter().filter(|to| to.is_young).map(|to| to.address))
+        };
+        for address in young(destinations).difference(&young(other)) {
+            elements.push(Element { set: YOUNG, key: key(address.octets()), data: None });
         }
         elements
     }
@@ -256,4 +268,38 @@ fn quick_timeout(table: &str) -> NfTablesMessage {
 
 fn text(kind: u16, text: &str) -> DefaultNla {
     DefaultNla::new(kind, [text.as_bytes(), b"\0"].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::seq::SliceRandom as _;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    fn elements(
+        of: &Vec<Destination>,
+        other: Option<&Vec<Destination>>,
+    ) -> BTreeMap<(&'static str, Vec<u8>), Option<DataAttribute>> {
+        let elements = Balancer::elements(STABLE_RANGE.network(), of, other).into_iter();
+        elements.map(|Element { set, key, data }| ((set, key), data)).collect()
+    }
+
+    #[test]
+    fn a_change_writes_exactly_the_elements_that_differ() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut destinations = || {
+            let mut all = [1, 2, 3, 4]
+                .map(|last| Destination { address: Ipv4Addr::new(10, 0, 0, last), is_young: rng.random() });
+            all.shuffle(&mut rng);
+            all[..rng.random_range(0..=4)].to_vec()
+        };
+        for _ in 0..500 {
+            let (old, new) = (destinations(), destinations());
+            let (before, mut added) = (elements(&old, None), elements(&new, None));
+            added.retain(|key, data| before.get(key) != Some(data));
+            assert_eq!(elements(&new, Some(&old)), added, "from {old:?} to {new:?}");
+        }
+    }
 }

@@ -78,6 +78,17 @@ async fn the_most_willing_members_get_the_connections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_member_comes_after_the_older_ones() {
+    let members = [
+        member(1, "api", |e| e.counter = 9),
+        member(2, "api", |e| e.counter = 3),
+        member(3, "api", |e| e.counter = 4),
+    ];
+    let order = after(&mut Balancing::default(), (Liveness::Alive, &members), Instant::now(), "api");
+    assert_eq!(order, Some(vec![2, 3, 1]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn connections_wait_for_a_limited_time_and_never_follow_a_reused_address() {
     let (mut balancing, start) = (Balancing::default(), Instant::now());
     let mut at = |seconds, app| {
