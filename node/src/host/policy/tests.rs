@@ -1,11 +1,15 @@
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use gossip::View;
 use gossip::id::{IdOrName, NetworkId, Region};
+use gossip::liveness::Liveness;
 use gossip::trust::statement::{InvalidStatement, Signed};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
+use crate::host::projection::fixtures::view;
 
 fn region() -> Region {
     "r".parse().unwrap()
@@ -161,4 +165,35 @@ fn a_port_scan_does_not_hide_other_clients_and_old_denials_expire() {
     assert_eq!((denials.of(network).0.len(), denials.of(network).1), (65, true));
     denials.add(network, Vec::new(), 35 * 86_400_000);
     assert_eq!((denials.of(network).0.len(), denials.of(network).1), (1, false));
+}
+
+#[test]
+fn attaches_wait_for_rules_that_another_host_has() {
+    let (own, network, book) = ("a".parse().unwrap(), empty().network, Rulebook::default());
+    let with_rules = |liveness| {
+        let mut view = view(&[("a", Liveness::Alive, &[]), ("b", liveness, &[])]);
+        let b = view.hosts.get_mut(&"b".parse::<gossip::id::HostId>().unwrap()).unwrap();
+        Arc::make_mut(&mut b.records).host.rules = Some(7);
+        view
+    };
+    let obstacle = |progress: &FetchProgress, view: &View| progress.obstacle(network, view, &book, &own);
+    let (alive, dead, mut progress) =
+        (with_rules(Liveness::Alive), with_rules(Liveness::Dead), FetchProgress::default());
+    for view in [&alive, &dead] {
+        assert!(obstacle(&progress, view).unwrap().contains("check the agent of host b"));
+    }
+    assert!(progress.holds_kernel(&alive, &book, &own) && !progress.holds_kernel(&dead, &book, &own));
+    assert_eq!(obstacle(&progress, &with_rules(Liveness::Expired)), None);
+
+    // Later rules delay only a first attach, and only while their host can be asked.
+    progress.is_done = true;
+    assert_eq!(obstacle(&progress, &alive), None);
+    let source = progress.fetching_from(&alive, &book, &own).unwrap().clone();
+    assert_eq!((source.as_str(), progress.fetching_from(&dead, &book, &own)), ("b", None));
+    progress.settled.insert(7);
+    assert_eq!(progress.fetching_from(&alive, &book, &own), None);
+
+    progress.unverified.insert(network, source);
+    assert!(obstacle(&progress, &alive).unwrap().contains("no issuer has signed"));
+    assert_eq!(progress.obstacle(NetworkId::random(), &alive, &book, &own), None);
 }

@@ -55,6 +55,7 @@ fn a_network_goes_from_open_to_enforced() {
     }
     assert_refused(job.ask(db));
     assert_refused(db.ask(web));
+    assert!(db.container.netns().run("nft list ruleset").contains("vmap @peers"));
     prints(a, "explain web db:3000", "allowed by: web db:3000").ok();
     assert_eq!(prints(b, "explain job db:3000", "warren allow --network shop job db:3000").code, 7);
     prints(a, "map", "\ndenied: job → db: no rule allows port 3000");
@@ -109,6 +110,26 @@ fn denials_are_suggested_after_their_server_has_left_its_host() {
         want(job.container.addresses("db").is_empty(), ())
     });
     assert!(warren(a, "rules suggest").ok().stdout.contains("job db:3000  # 1 attempt"));
+}
+
+#[test]
+fn suggestions_say_that_a_filter_had_no_room_for_more_counts() {
+    let lab = Lab::new("rules-full");
+    let [a] = &region(&lab, ["a"], "--rules audit");
+    let db = App::start(a, "db", "db", "");
+    let jobs = Vec::from_iter((0..7).map(|n| App::start(a, &format!("job{n}"), "job", "")));
+    jobs.iter().for_each(|job| _ = job.ask(&db).unwrap());
+    assert!(!prints(a, "rules suggest", "job db:3000").stderr.contains("incomplete"));
+    // 420 pairs of client and port fill the filter, but their 60 rules fit into the journal.
+    a.kill_agent();
+    for job in &jobs {
+        let socket = job.container.netns().enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+        (1..=60).for_each(|port| _ = socket.send_to(b"scan", (db.attached.address, port)).unwrap());
+        job.ask(&db).unwrap();
+    }
+    a.restart_agent();
+    let notes = prints(a, "rules suggest", "job db:60/udp").stderr;
+    assert!(notes.contains("incomplete: host a"), "{notes}");
 }
 
 #[test]
@@ -178,6 +199,16 @@ fn nothing_opens_by_accident() {
         b.start_agent();
         b.wait_serving();
         prints(b, "status", "rules");
+        // An edit starts from no rules, which are off. It is refused if the stored view has the digest of host a.
+        b.make_issuer();
+        eventually(seconds(20), "the edit reports the lost rules", || {
+            let edit = warren(b, "allow --network shop job db:2");
+            assert_ne!(edit.code, 0, "{edit:?}");
+            want(
+                edit.stdout.contains("keeps its filter") || edit.stderr.contains("not received the rules"),
+                edit,
+            )
+        });
         a.restart_agent();
         prints(b, "rules", "web db:*");
         is_done.store(true, Relaxed);
