@@ -102,10 +102,15 @@ pub fn duration(seconds: u64) -> String {
 
 /// Bytes per second, with a unit.
 pub fn rate(bytes: u64) -> String {
-    let units = [(1_000_000_000, "GB/s"), (1_000_000, "MB/s"), (1_000, "kB/s")];
+    format!("{}/s", size(bytes))
+}
+
+/// Bytes, with a unit.
+pub fn size(bytes: u64) -> String {
+    let units = [(1_000_000_000, "GB"), (1_000_000, "MB"), (1_000, "kB")];
     match units.iter().find(|(size, _)| bytes >= *size) {
         Some((size, unit)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
-        None => format!("{bytes} B/s"),
+        None => format!("{bytes} B"),
     }
 }
 

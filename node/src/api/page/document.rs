@@ -6,14 +6,14 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
 
-use super::markup::{Tone, escape, number, prose, section};
+use super::markup::{Tone, escape, prose, section};
 use super::network;
 use super::scene::{Scene, members, network_name};
 use crate::agent::AgentState;
 use crate::api::v1::status::Status;
 use crate::client::http::segment;
 use crate::paths::report::PathDetail;
-use crate::text::count;
+use crate::text::{count, size};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
@@ -127,8 +127,7 @@ fn hosts(state: &AgentState, paths: &HostPaths) -> String {
     let mut tiles: Vec<_> = tiles.collect();
     tiles.sort_by_key(|(tone, _)| *tone);
     let tiles: String = tiles.into_iter().map(|(_, tile)| tile).collect();
-    let relayed =
-        format!("<small>This host has relayed {} MB</small>", number(paths.relayed_bytes as f64 / 1e6));
+    let relayed = format!("<small>This host has relayed {}</small>", size(paths.relayed_bytes));
     section(
         "hosts",
         "Hosts",

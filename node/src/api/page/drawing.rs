@@ -105,9 +105,14 @@ impl Canvas {
         let title = escape(format_args!("{app}: {health} on {hosts}"));
         let detail =
             if self.is_vertical || tone == Tone::Warn { health } else { format!("{health} · {hosts}") };
+        // The width of a name depends on the viewer's fonts.
+        let fit = match app.to_string().chars().count() + 3 > self.name_max {
+            true => format!(" textLength={} lengthAdjust=spacingAndGlyphs", self.node_width - 22.0),
+            false => String::new(),
+        };
         format!(
             "<a id='{}/{}' class='node {}' {} aria-current={} transform='translate({:.0} {:.0})'><title>{title}</title>\
-             <g aria-hidden=true><rect width={} height={NODE_HEIGHT} rx=10 /><text class=name x=11 y=18>{}</text>\
+             <g aria-hidden=true><rect width={} height={NODE_HEIGHT} rx=10 /><text class=name x=11 y=18{fit}>{}</text>\
              <text class=detail x=11 y=37><tspan class=mark>{}</tspan> {}</text></g></a>",
             self.class,
             segment(&app.to_string()),
