@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use ipnet::Ipv4Net;
+use ipnet::{Ipv4Net, Ipv6Net};
 
 /// The range of stable addresses. It is reserved (RFC 1112), and never leaves a container.
 pub const STABLE_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(244, 0, 0, 0), 6);
@@ -48,7 +48,8 @@ pub struct Filter {
     pub enforces: bool,
     /// The version of the rules.
     pub version: RulesVersion,
-
+    /// The network's prefix. A peer's IPv6 address is its IPv4 address in this prefix.
+    pub ula: Ipv6Net,
     /// Peers that are not listed are denied.
     pub peers: BTreeMap<Ipv4Addr, Arc<Permit>>,
 }

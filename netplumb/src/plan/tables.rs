@@ -80,7 +80,8 @@ mod tests {
     };
 
     fn with_tables(mut network: Network, version: u128) -> Network {
-        let filter = Filter { enforces: true, version, peers: BTreeMap::new() };
+        let filter =
+            Filter { enforces: true, version, ula: "fd00::/64".parse().unwrap(), peers: BTreeMap::new() };
         let destinations = [(Ipv4Addr::new(244, 0, 0, version as u8), Vec::new())].into();
         let balancer = Balancer { destinations, may_be_incomplete: false };
         let filters = [(member_id(0), Arc::new(filter))].into();

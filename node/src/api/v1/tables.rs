@@ -9,6 +9,7 @@ use gossip::liveness::Liveness;
 use crate::agent::{AgentState, hosts_of};
 use crate::api::ApiState;
 use crate::host::allocation::Ledger;
+use crate::host::model::Entry;
 use crate::host::policy::RuleMode;
 
 /// The hosts of a network whose agents know neither rules nor stable addresses.
@@ -49,8 +50,10 @@ pub(super) fn problems(api: &ApiState, state: &AgentState, ledger: &Ledger) -> V
 
 /// A container whose table of connections is nearly full. Its new connections would be dropped.
 fn full_conntrack(state: &AgentState) -> Option<String> {
-    let mut tracked =
-        state.journal.durable().filter(|entry| entry.claim.balances() && !entry.is_awaiting_runtime());
+    let is_tracked = |entry: &&Entry| {
+        entry.claim.balances() || state.journal.host.rules.in_effect(entry.network).is_some()
+    };
+    let mut tracked = state.journal.durable().filter(is_tracked).filter(|entry| !entry.is_awaiting_runtime());
     tracked.find_map(|entry| {
         let (count, limit) = entry.netns.enter(netplumb::netns::tracked_connections).ok()??;
         let container = &entry.container;

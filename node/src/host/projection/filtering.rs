@@ -7,7 +7,7 @@ use std::sync::Arc;
 use netplumb::tables::{Filter, Permit, PortRange};
 
 use super::network::PeerRecords;
-
+use super::ula;
 use crate::host::model::Entry;
 use crate::host::policy::{AllowRule, AppSelector, Policy, RuleMode};
 
@@ -41,8 +41,8 @@ impl Filtering {
             let filter = match former.remove(app).filter(|filter| filter.version == version) {
                 Some(filter) => self.patched(filter, policy, app, &changed),
                 None => {
-                    let enforces = policy.mode() == RuleMode::Enforce;
-                    let empty = Arc::new(Filter { enforces, version, peers: BTreeMap::new() });
+                    let (enforces, ula) = (policy.mode() == RuleMode::Enforce, ula(peers.id));
+                    let empty = Arc::new(Filter { enforces, version, ula, peers: BTreeMap::new() });
                     self.patched(empty, policy, app, &Vec::from_iter(self.peers.keys().copied()))
                 }
             };

@@ -14,24 +14,22 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::expressions::{
-    ACK, ConntrackKey, ESTABLISHED, IPV4_ADDR, RELATED, RST, SYN, TCP, UDP, conntrack, family, flags, map,
-    protocol, refusals, state, verdict_map, verdict_value,
+    ACK, ConntrackKey, ESTABLISHED, ICMP, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, conntrack,
+    family, flags, map, protocol, refusals, state, verdict_map, verdict_value,
 };
 use super::{Element, Layout, NamedChain, element_messages};
 use crate::linux::nft::FILTER;
 use crate::linux::nft::flows::{FAMILIES, FlowSet, accept_unless};
 use crate::linux::nft::rule::{
-    DESTINATION_PORT, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
-    SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, meta, padded_name,
-    verdict,
+    DESTINATION_PORT, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule, SOURCE_PORT,
+    SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, meta, padded_name, verdict,
 };
 use crate::linux::nft::socket::{BatchEnd, NftSocket};
 use crate::model::tables::{DeniedPackets, Filter, IpProtocol, Permit, PortRange, RulesVersion};
 
-/// A peer's IPv4 address → the chain of its permit. WireGuard admits one IPv6 address of a peer, which ends with these
-/// four bytes.
+/// A peer's address → the chain of its permit.
 const PEERS: &str = "peers";
-
+const PEERS6: &str = "peers6";
 /// The agent empties these sets every few seconds. They keep their counts while it is down.
 const DENIED: [(IpProtocol, FlowSet); 2] = [
     (
@@ -64,7 +62,7 @@ const EPHEMERAL_PORTS_START: u16 = 32_768;
 impl Layout for Filter {
     const PREFIX: &str = FILTER;
     const NEEDS: [&str; 2] = ["rules between apps", "nft_ct and nft_reject_inet"];
-    const SETS: &[&str] = &[PEERS];
+    const SETS: &[&str] = &[PEERS, PEERS6];
     type Entry = Arc<Permit>;
     type Shared = Arc<Permit>;
 
@@ -73,9 +71,10 @@ impl Layout for Filter {
     }
 
     fn declarations(table: &str) -> Vec<NfTablesMessage> {
+        let peers = [verdict_map(table, PEERS, (IPV4_ADDR, 4)), verdict_map(table, PEERS6, (IPV6_ADDR, 16))];
         let denied =
             DENIED.iter().flat_map(|(_, set)| FAMILIES.iter().map(|family| set.create(table, family, 1)));
-        [verdict_map(table, PEERS, (IPV4_ADDR, 4))].into_iter().chain(denied).collect()
+        peers.into_iter().chain(denied).collect()
     }
 
     fn fixed_chains(&self, ifname: &str) -> Vec<NamedChain> {
@@ -83,11 +82,8 @@ impl Layout for Filter {
             accept_unless(MetaKey::Iifname, padded_name(ifname)),
             [family(NFPROTO_IPV4), vec![load(NETWORK_HEADER, SOURCE4, 4), map(PEERS, Register::Verdict)]]
                 .concat(),
-            [
-                family(NFPROTO_IPV6),
-                vec![load(NETWORK_HEADER, SOURCE6 + 12, 4), map(PEERS, Register::Verdict)],
-            ]
-            .concat(),
+            [family(NFPROTO_IPV6), vec![load(NETWORK_HEADER, SOURCE6, 16), map(PEERS6, Register::Verdict)]]
+                .concat(),
             // Refusals have to reach the client.
             accept([protocol(TCP), flags(RST, Operator::NotEqual, 0)].concat()),
             accept(state(RELATED)),
@@ -103,10 +99,7 @@ impl Layout for Filter {
     }
 
     fn shared(&self) -> BTreeSet<Arc<Permit>> {
-        // Peers of one app mostly share their permit, and pointers are cheaper to compare than ports.
-        let mut seen = BTreeSet::new();
-        let permits = self.peers.values().filter(|permit| seen.insert(Arc::as_ptr(permit)));
-        permits.filter(|permit| ***permit != Permit::Pending).cloned().collect()
+        self.peers.values().filter(|permit| ***permit != Permit::Pending).cloned().collect()
     }
 
     fn shared_chain(permit: &Arc<Permit>) -> NamedChain {
@@ -132,12 +125,14 @@ impl Layout for Filter {
         &self.peers
     }
 
-    fn elements(address: Ipv4Addr, permit: &Arc<Permit>, _: Option<&Arc<Permit>>) -> Vec<Element> {
+    fn elements(&self, address: Ipv4Addr, permit: &Arc<Permit>) -> Vec<Element> {
         let verdict = match **permit {
             Permit::Pending => verdict_value(Verdict::Other(NF_DROP), None),
             Permit::Ports { .. } => verdict_value(Verdict::Jump, Some(chain_name(permit))),
         };
-        vec![Element { set: PEERS, key: address.octets().to_vec(), data: Some(verdict) }]
+        let address6 = self.ula.network().to_bits() | u128::from(address.to_bits());
+        let keys = [(PEERS, address.octets().to_vec()), (PEERS6, address6.to_be_bytes().to_vec())];
+        keys.map(|(set, key)| Element { set, key, data: Some(verdict.clone()) }).into()
     }
 }
 
