@@ -54,7 +54,7 @@ trait Layout {
     fn shared_chain(shared: &Self::Shared) -> NamedChain;
     fn entries(&self) -> &BTreeMap<Ipv4Addr, Self::Entry>;
     /// The elements of an entry that `other`, a different entry for the same address, does not have.
-    fn elements(address: Ipv4Addr, entry: &Self::Entry, other: Option<&Self::Entry>) -> Vec<Element>;
+    fn elements(&self, address: Ipv4Addr, entry: &Self::Entry, other: Option<&Self::Entry>) -> Vec<Element>;
 }
 
 struct NamedChain {
@@ -231,7 +231,8 @@ fn is_intact<T: Layout>(socket: &NftSocket, table: &str, content: &T) -> io::Res
         return Ok(false);
     }
     let found = T::SETS.iter().map(|set| keys(socket, table, set).map(|keys| keys.len()));
-    let expected = content.entries().iter().map(|(address, entry)| T::elements(*address, entry, None).len());
+    let expected =
+        content.entries().iter().map(|(address, entry)| content.elements(*address, entry, None).len());
     Ok(found.sum::<io::Result<usize>>()? == expected.sum::<usize>())
 }
 
@@ -244,11 +245,12 @@ fn own_chains<T: Layout>(content: &T, ifname: &str) -> Vec<NamedChain> {
 /// The batch that turns the shared chains and the elements of `old` into those of `new`.
 fn changes<T: Layout>(table: &str, old: Option<&T>, new: &T) -> Vec<NfTablesMessage> {
     let differing = |of: Option<&T>, other: Option<&T>| -> Vec<Element> {
-        let entries = of.into_iter().flat_map(T::entries);
+        let Some(of) = of else { return Vec::new() };
+        let entries = of.entries().iter();
         let entries = entries
             .map(|(address, entry)| (*address, entry, other.and_then(|other| other.entries().get(address))));
         let entries = entries.filter(|(_, entry, other)| *other != Some(entry));
-        entries.flat_map(|(address, entry, other)| T::elements(address, entry, other)).collect()
+        entries.flat_map(|(address, entry, other)| of.elements(address, entry, other)).collect()
     };
     let (before, after) = (old.map(T::shared).unwrap_or_default(), new.shared());
     let removed = differing(old, Some(new)).into_iter().map(|element| Element { data: None, ..element });

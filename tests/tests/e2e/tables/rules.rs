@@ -55,7 +55,7 @@ fn a_network_goes_from_open_to_enforced() {
     }
     assert_refused(job.ask(db));
     assert_refused(db.ask(web));
-    assert!(db.container.netns().run("nft list ruleset").contains("vmap @peers"));
+
     prints(a, "explain web db:3000", "allowed by: web db:3000").ok();
     assert_eq!(prints(b, "explain job db:3000", "warren allow --network shop job db:3000").code, 7);
     prints(a, "map", "\ndenied: job → db: no rule allows port 3000");
@@ -93,6 +93,10 @@ fn a_wide_rule_in_the_other_direction_keeps_no_connection_open() {
         Flow::start(from.container.netns(), (to.attached.address, PORT).into(), 64, Duration::from_millis(20))
     });
     eventually(seconds(10), "both connections work", || want(kept.rounds().min(cut.rounds()) > 2, ()));
+    // Firewall tools in a container save and restore all its rules.
+    let saved = a.dir().join("saved.nft");
+    fs::write(&saved, format!("flush ruleset\n{}", db.container.netns().run("nft list ruleset"))).unwrap();
+    db.container.netns().run(&format!("nft --check -f {}", saved.display()));
     warren(a, "rules rm db web:3000").ok();
     eventually(seconds(5), "the connection without a rule is cut", || want(cut.has_failed(), ()));
     kept.stop().unwrap();

@@ -36,7 +36,6 @@ const DNS_ID: u32 = 8;
 /// Lengths of IP headers without options.
 const IPV4_HEADER: u32 = 20;
 const IPV6_HEADER: u32 = 40;
-
 const ICMP_CHECKSUM: u32 = 2;
 /// ICMP type and code.
 const PORT_UNREACHABLE: [u8; 2] = [3, 3];

@@ -168,7 +168,12 @@ impl Layout for Balancer {
         &self.destinations
     }
 
-    fn elements(stable: Ipv4Addr, destinations: &Self::Entry, other: Option<&Self::Entry>) -> Vec<Element> {
+    fn elements(
+        &self,
+        stable: Ipv4Addr,
+        destinations: &Self::Entry,
+        other: Option<&Self::Entry>,
+    ) -> Vec<Element> {
         let key = |second: [u8; 4]| [stable.octets(), second].concat();
         let mut elements = Vec::new();
         if other.map(Vec::len) != Some(destinations.len()) {
@@ -282,7 +287,7 @@ mod tests {
         of: &Vec<Destination>,
         other: Option<&Vec<Destination>>,
     ) -> BTreeMap<(&'static str, Vec<u8>), Option<DataAttribute>> {
-        let elements = Balancer::elements(STABLE_RANGE.network(), of, other).into_iter();
+        let elements = Balancer::default().elements(STABLE_RANGE.network(), of, other).into_iter();
         elements.map(|Element { set, key, data }| ((set, key), data)).collect()
     }
 

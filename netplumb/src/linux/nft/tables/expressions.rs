@@ -18,7 +18,6 @@ pub(super) const IPV4_ADDR: u32 = 7;
 pub(super) const IPV6_ADDR: u32 = 8;
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 
-pub(super) const ICMP: u8 = 1;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 pub(super) const SYN: u8 = 0x02;

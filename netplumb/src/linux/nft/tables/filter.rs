@@ -14,20 +14,21 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::expressions::{
-    ACK, ConntrackKey, ESTABLISHED, ICMP, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, conntrack,
-    family, flags, map, protocol, refusals, state, verdict_map, verdict_value,
+    ACK, ConntrackKey, ESTABLISHED, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, conntrack, family,
+    flags, map, protocol, refusals, state, verdict_map, verdict_value,
 };
 use super::{Element, Layout, NamedChain, element_messages};
 use crate::linux::nft::FILTER;
 use crate::linux::nft::flows::{FAMILIES, FlowSet, accept_unless};
 use crate::linux::nft::rule::{
-    DESTINATION_PORT, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule, SOURCE_PORT,
-    SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, meta, padded_name, verdict,
+    DESTINATION_PORT, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
+    SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, meta, padded_name,
+    verdict,
 };
 use crate::linux::nft::socket::{BatchEnd, NftSocket};
 use crate::model::tables::{DeniedPackets, Filter, IpProtocol, Permit, PortRange, RulesVersion};
 
-/// A peer's address → the chain of its permit.
+/// A peer's address → the chain of its permit. With one map for both families, `nft` could not reload its listing.
 const PEERS: &str = "peers";
 const PEERS6: &str = "peers6";
 /// The agent empties these sets every few seconds. They keep their counts while it is down.
@@ -99,7 +100,10 @@ impl Layout for Filter {
     }
 
     fn shared(&self) -> BTreeSet<Arc<Permit>> {
-        self.peers.values().filter(|permit| ***permit != Permit::Pending).cloned().collect()
+        // Peers of one app mostly share their permit, and pointers are cheaper to compare than ports.
+        let mut seen = BTreeSet::new();
+        let permits = self.peers.values().filter(|permit| seen.insert(Arc::as_ptr(permit)));
+        permits.filter(|permit| ***permit != Permit::Pending).cloned().collect()
     }
 
     fn shared_chain(permit: &Arc<Permit>) -> NamedChain {
@@ -125,7 +129,7 @@ impl Layout for Filter {
         &self.peers
     }
 
-    fn elements(&self, address: Ipv4Addr, permit: &Arc<Permit>) -> Vec<Element> {
+    fn elements(&self, address: Ipv4Addr, permit: &Arc<Permit>, _: Option<&Arc<Permit>>) -> Vec<Element> {
         let verdict = match **permit {
             Permit::Pending => verdict_value(Verdict::Other(NF_DROP), None),
             Permit::Ports { .. } => verdict_value(Verdict::Jump, Some(chain_name(permit))),
