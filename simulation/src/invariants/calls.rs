@@ -14,9 +14,7 @@ const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
 /// Time allowed for setting up a member: 250 ms to wait for other hosts, plus 500 ms to create the interfaces.
 /// Operations on an in-memory kernel take no time.
 const CREATION: Duration = Duration::from_millis(3 * 250);
-/// Time allowed for two attempts to fetch rules from a host that does not respond, and the pause between them.
-const RULES: Duration = Duration::from_millis(6_500);
-/// Time limit for a whole call while its host is joining or its kernel operations are failing.
+/// Time limit for a whole call while its host is joining, waits for rules, or has failing kernel operations.
 const WHOLE_CALL: Duration = Duration::from_secs(15);
 /// Number of journal writes that an attach waits for: the claim and the member, each queued behind one write in
 /// progress.
@@ -49,13 +47,13 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     let host = &cluster.hosts[attach.host];
     let written = WRITES * host.slowest_write(attach.began);
     let joined = cluster.model.joined(&host.label()).filter(|joined| *joined <= attach.began + WHOLE_CALL);
+    // Each version of the rules that the host has heard of gets its own attempts.
+    let may_fetch_rules =
+        !cluster.known_rules.by_version.is_empty() && !was_undisturbed(cluster, attach.began);
     match joined {
-        Some(joined) if !host.kernel_may_be_faulty(attach.began) => {
+        Some(joined) if !host.kernel_may_be_faulty(attach.began) && !may_fetch_rules => {
             let until_joined = joined.max(attach.began) - attach.began;
-            let has_rules = !cluster.known_rules.by_version.is_empty();
-            let rules =
-                if has_rules && !was_undisturbed(cluster, attach.began) { RULES } else { Duration::ZERO };
-            until_joined + rules + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
+            until_joined + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
         }
         _ => WHOLE_CALL + CREATION + written,
     }
