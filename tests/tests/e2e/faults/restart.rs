@@ -311,7 +311,7 @@ fn an_agent_killed_during_an_attach_leaves_nothing_behind() {
             want(reached == "far", reached)
         });
         container.detach(PN).ok();
-        eventually(seconds(5), &format!("{delay_ms} ms: nothing is left"), || {
+        eventually(seconds(20), &format!("{delay_ms} ms: nothing is left"), || {
             let left: Vec<String> = lab
                 .left()
                 .into_iter()

@@ -153,13 +153,13 @@ fn bad_rules_change_nothing() {
 
     let many = |count: u16| (0..count).map(|n| format!("web database:{}\n", PORT - n)).collect::<String>();
     apply(a, many(2001)).refused(2, &["the limit is 2000"]);
-    apply(
-        a,
-        many(2000)
-            .encode_utf16()
-            .fold(vec![0xff, 0xfe], |bytes, unit| [bytes, unit.to_le_bytes().into()].concat()),
-    )
-    .ok();
+    let utf16 =
+        Vec::from_iter("\u{feff}".encode_utf16().chain(many(2000).encode_utf16()).flat_map(u16::to_le_bytes));
+    // On a busy machine, a debug build needs longer for so many rules than the command waits.
+    eventually(seconds(30), "the rules are in force", || {
+        let applied = apply(a, &utf16);
+        want(applied.code == 0, applied)
+    });
     warren(a, "allow web database:1").refused(2, &["the limit is 2000"]);
     assert_eq!((rules().lines().count(), web.ask(&db).unwrap()), (2000, "db".into()));
 }

@@ -155,6 +155,8 @@ fn waits_end_after_half_a_minute() {
         App::start(a, "gone", "gone", ""),
     );
     let targets = [(stable(&client, "api"), 1), (stable(&client, "gone"), PORT)];
+    // A detach returns before the client's table has changed.
+    warren(a, "drain gone").ok();
     gone.container.detach("shop").ok();
     let connect = |to: (Ipv4Addr, u16)| {
         timed(|| {
