@@ -7,11 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, ScopedJoinHandle};
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::host::lock;
 use crate::netns::Netns;
-use crate::wait::{paced, patience, seconds, timed};
+use crate::wait::{clock, paced, patience, pause, seconds, timed};
 
 /// Longer than any connection waits for a backend.
 const TIMEOUT: Duration = seconds(45);
@@ -119,7 +120,7 @@ fn read_head(reader: &mut BufReader<&TcpStream>) -> io::Result<String> {
     Ok(head.to_ascii_lowercase())
 }
 
-/// An HTTP server. Dropping it closes the listener, and waits until it has answered what it has accepted.
+/// An HTTP server. Dropping it empties and closes the listener, and waits until it has answered what it has accepted.
 pub struct Backend {
     listener: Arc<TcpListener>,
     stop: Arc<AtomicBool>,
@@ -133,7 +134,8 @@ impl Backend {
         let listen = || {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from(([0; 4], port)).into())?;
-            socket.listen(1024).map(|()| TcpListener::from(socket))
+            // Connections that have waited arrive together.
+            socket.listen(4096).map(|()| TcpListener::from(socket))
         };
         let (listener, stop) =
             (Arc::new(netns.enter(listen).expect("the port is free")), Arc::<AtomicBool>::default());
@@ -153,6 +155,11 @@ impl Backend {
 impl Drop for Backend {
     fn drop(&mut self) {
         self.stop.store(true, Relaxed);
+        // Closing the listener would reset the connections in its queue.
+        let (mut queue, until) = ([PollFd::new(&*self.listener, PollFlags::IN)], clock() + seconds(5));
+        while poll(&mut queue, Some(&Timespec::default())).is_ok_and(|ready| ready > 0) && clock() < until {
+            pause(Duration::from_millis(1));
+        }
         let _ = SockRef::from(&*self.listener).shutdown(std::net::Shutdown::Read);
         self.thread.take().map(JoinHandle::join);
     }
