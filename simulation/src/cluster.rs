@@ -196,7 +196,7 @@ impl Cluster {
     /// Stops a host's agent gracefully.
     pub async fn stop(&mut self, host: usize) {
         self.trace.add(format_args!("{} stops", self.hosts[host].label()));
-        // A stop saves members whose callers never get the answer. A runtime does not start such a container.
+        // A stop saves ready members whose attach has not returned. Their runtime sees a failure, and ends them.
         let (unanswered, state) = (self.model.agent_ended(host), self.hosts[host].agent_state());
         let entries = state.iter().flat_map(|state| state.journal.live());
         let ready = entries.filter(|entry| entry.state == MemberState::Ready).map(|entry| &entry.netns.path);

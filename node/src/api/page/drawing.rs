@@ -105,7 +105,7 @@ impl Canvas {
         let title = escape(format_args!("{app}: {health} on {hosts}"));
         let detail =
             if self.is_vertical || tone == Tone::Warn { health } else { format!("{health} · {hosts}") };
-        // The width of a name depends on the viewer's fonts.
+        // Scale a long name to the node's width: with a wide font, it would run over the edge.
         let fit = match app.to_string().chars().count() + 3 > self.name_max {
             true => format!(" textLength={} lengthAdjust=spacingAndGlyphs", self.node_width - 22.0),
             false => String::new(),

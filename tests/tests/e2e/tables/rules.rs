@@ -55,7 +55,6 @@ fn a_network_goes_from_open_to_enforced() {
     }
     assert_refused(job.ask(db));
     assert_refused(db.ask(web));
-
     prints(a, "explain web db:3000", "allowed by: web db:3000").ok();
     assert_eq!(prints(b, "explain job db:3000", "warren allow --network shop job db:3000").code, 7);
     prints(a, "map", "\ndenied: job → db: no rule allows port 3000");

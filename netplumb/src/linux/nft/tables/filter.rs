@@ -100,10 +100,7 @@ impl Layout for Filter {
     }
 
     fn shared(&self) -> BTreeSet<Arc<Permit>> {
-        // Peers of one app mostly share their permit, and pointers are cheaper to compare than ports.
-        let mut seen = BTreeSet::new();
-        let permits = self.peers.values().filter(|permit| seen.insert(Arc::as_ptr(permit)));
-        permits.filter(|permit| ***permit != Permit::Pending).cloned().collect()
+        self.peers.values().filter(|permit| ***permit != Permit::Pending).cloned().collect()
     }
 
     fn shared_chain(permit: &Arc<Permit>) -> NamedChain {
