@@ -13,7 +13,7 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
 use crate::netns::Netns;
-use crate::wait;
+use crate::wait::{self, patience, seconds};
 
 /// The name server that containers use.
 pub const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 240, 0, 53), 53);
@@ -86,7 +86,7 @@ impl Poll {
             netns.enter_permanently().expect("the container exists");
             let mut answers = Vec::new();
             wait::paced(Duration::from_millis(40), || {
-                let answer = lookup(&name, RecordType::A, Duration::from_secs(2));
+                let answer = lookup(&name, RecordType::A, patience(seconds(2)));
                 answers.push(answer.map_err(|e| e.to_string()));
                 !stopped.load(Ordering::Relaxed)
             });
@@ -102,7 +102,7 @@ impl Poll {
         let stopped = stop.clone();
         let ask = move || {
             netns.enter_permanently().map_err(|e| e.to_string())?;
-            lookup(&name, RecordType::A, Duration::from_secs(10)).map_err(|e| e.to_string())
+            lookup(&name, RecordType::A, patience(seconds(10))).map_err(|e| e.to_string())
         };
         let thread = std::thread::spawn(move || {
             let (mut asking, mut answers) = (VecDeque::new(), Vec::new());

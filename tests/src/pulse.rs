@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::netns::Netns;
 use crate::traffic::enlarge_receive_buffer;
-use crate::wait::{clock, paced, seconds};
+use crate::wait::{clock, paced, patience, seconds};
 
 /// The default interval between datagrams.
 pub const PERIOD: Duration = Duration::from_millis(10);
@@ -76,9 +76,9 @@ fn run(
     socket: &UdpSocket,
     stopped: &AtomicBool,
 ) -> io::Result<(PulseStats, Vec<Range<Instant>>)> {
-    let done = AtomicBool::new(false);
+    let end = OnceLock::new();
     std::thread::scope(|scope| {
-        let listener = scope.spawn(|| listen(socket, &done));
+        let listener = scope.spawn(|| listen(socket, &end));
         let mut sent = 0_u64;
         paced(period, || {
             let mut datagram = [0; BYTES];
@@ -88,19 +88,22 @@ fn run(
             sent += 1;
             !stopped.load(Ordering::Relaxed)
         });
-        done.store(true, Ordering::Relaxed);
+        end.get_or_init(|| (sent - 1, clock()));
         let (received, gap, pauses) = listener.join().expect("the thread does not panic")?;
         let sent = sent as usize;
         Ok((PulseStats { sent, lost: sent - received, gap }, pauses))
     })
 }
 
-/// Receives echoes until the sender is done and the last echoes have had time to arrive. Returns the number of distinct
-/// echoes, the longest gap, and all gaps of at least a second.
-fn listen(socket: &UdpSocket, done: &AtomicBool) -> io::Result<(usize, Duration, Vec<Range<Instant>>)> {
+/// Receives echoes until the last ones have had time to arrive. The sender sets `end` to its last number and the time.
+/// Returns the number of distinct echoes, the longest gap, and all gaps of at least a second.
+fn listen(
+    socket: &UdpSocket,
+    end: &OnceLock<(u64, Instant)>,
+) -> io::Result<(usize, Duration, Vec<Range<Instant>>)> {
     socket.set_read_timeout(Some(PERIOD))?;
     let (mut numbers, mut gap, mut pauses) = (BTreeSet::new(), Duration::ZERO, Vec::new());
-    let (mut last, mut ended) = (clock(), None);
+    let mut last = clock();
     loop {
         let mut datagram = [0; BYTES];
         match socket.recv(&mut datagram) {
@@ -119,12 +122,41 @@ fn listen(socket: &UdpSocket, done: &AtomicBool) -> io::Result<(usize, Duration,
             // An ICMP error, a duplicate or a timeout.
             _ => {}
         }
-        let all = |ended: &Instant| ended.elapsed() >= TIMEOUT || last.elapsed() > seconds(1);
-        if ended.as_ref().is_some_and(all) {
+        // Silence alone is not the end: the server or an engine may be waiting for a core.
+        let is_over = |(number, ended): &(u64, Instant)| {
+            (numbers.contains(number) && last.elapsed() > seconds(1)) || ended.elapsed() >= patience(TIMEOUT)
+        };
+        if end.get().is_some_and(is_over) {
             return Ok((numbers.len(), gap, pauses));
         }
-        if done.load(Ordering::Relaxed) {
-            ended.get_or_insert_with(clock);
-        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wait::pause;
+
+    #[test]
+    fn late_echoes_are_not_lost() {
+        let [client, server] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        client.connect(server.local_addr().unwrap()).unwrap();
+        server.connect(client.local_addr().unwrap()).unwrap();
+        server.set_read_timeout(Some(patience(TIMEOUT))).unwrap();
+        let stopped = AtomicBool::new(false);
+        let stats = std::thread::scope(|scope| {
+            let pulse = scope.spawn(|| run(PERIOD, &client, &stopped).unwrap().0);
+            // The server drops the first datagram, and stalls with the second.
+            let mut datagram = [0; BYTES];
+            server.recv(&mut datagram).and_then(|_| server.peek(&mut datagram)).unwrap();
+            stopped.store(true, Ordering::Relaxed);
+            pause(seconds(2));
+            server.set_nonblocking(true).unwrap();
+            while server.recv(&mut datagram).is_ok() {
+                server.send(&datagram).unwrap();
+            }
+            pulse.join().unwrap()
+        });
+        assert_eq!(stats.lost, 1, "{stats:?}");
     }
 }
