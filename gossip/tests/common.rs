@@ -99,7 +99,7 @@ pub async fn bind(at: SocketAddr, identity: &Identity) -> Quic {
     loop {
         match Quic::bind(at, at, identity).await {
             Ok(wire) => return wire,
-            Err(QuicError::Bind { .. }) if started.elapsed() < Duration::from_secs(5) => {
+            Err(QuicError::Bind { .. }) if started.elapsed() < patience(Duration::from_secs(5)) => {
                 sleep(Duration::from_millis(10)).await;
             }
             Err(error) => panic!("{error}"),

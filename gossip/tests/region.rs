@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::common::{
     Authority, INTERVAL, Node, an_hour, anywhere, bind, config, eventually, host_id, host_record, member,
+    patience,
 };
 use gossip::record::Key;
 use gossip::{
@@ -40,7 +41,7 @@ async fn published_records_reach_all_hosts() {
     assert_eq!(members(&nodes[1].view()), 5, "the local view updates at once");
     let published = Instant::now();
     eventually("all hosts see the members", || nodes.iter().all(|node| members(&node.view()) == 5)).await;
-    assert!(published.elapsed() < Duration::from_secs(3));
+    assert!(published.elapsed() < patience(Duration::from_secs(3)));
 
     let many: Vec<Change> = (100..612).map(|n| Change::Put(member(n))).collect();
     assert_eq!(nodes[2].gossip.publish(many).await, Ok(()));
@@ -141,7 +142,7 @@ fn a_restarted_host_stays_up_and_a_crashed_one_does_not() {
         nodes.iter().all(|node| node.liveness("x") == Some(Liveness::Dead))
     }));
     // The detection time, doubled for a busy machine.
-    assert!(killed.elapsed() < 24 * INTERVAL, "{:?}", killed.elapsed());
+    assert!(killed.elapsed() < patience(24 * INTERVAL), "{:?}", killed.elapsed());
     assert!(nodes.iter().all(|node| node.view().hosts.contains_key(&x)), "x's records are kept");
 }
 
@@ -185,11 +186,11 @@ async fn a_host_that_leaves_is_restarting_or_dead_at_once() {
         let name = if away.is_some() { "d" } else { "c" };
         let started = Instant::now();
         leaving.gossip.leave(away).await;
-        assert!(started.elapsed() < Duration::from_millis(1200), "{:?}", started.elapsed());
+        assert!(started.elapsed() < patience(Duration::from_millis(1200)), "{:?}", started.elapsed());
         let announced = Instant::now();
         eventually(name, || nodes.iter().all(|node| node.liveness(name) == Some(expected))).await;
         assert!(
-            announced.elapsed() < Duration::from_secs(1),
+            announced.elapsed() < patience(Duration::from_secs(1)),
             "the announcement arrives before failure detection triggers: {:?}",
             announced.elapsed()
         );
@@ -297,7 +298,7 @@ fn a_crashed_host_returns_at_another_address() {
         nodes.iter().all(|node| has(&node.view())) && back.answering() == 4
     }));
     // Allow for the detection time of 1.2 s, the stabilization period and the probes, plus a margin for a busy machine.
-    assert!(crashed.elapsed() < Duration::from_secs(10), "{:?}", crashed.elapsed());
+    assert!(crashed.elapsed() < patience(Duration::from_secs(10)), "{:?}", crashed.elapsed());
     assert!(nodes.iter().all(|node| node.view().duplicate_host.is_none()));
 }
 
@@ -309,7 +310,7 @@ async fn a_seed_may_start_later() {
     drop(reserved);
     let started = Instant::now();
     let node = Node::start(&authority.identity("a"), &[later]).await;
-    assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
+    assert!(started.elapsed() < patience(Duration::from_secs(4)), "{:?}", started.elapsed());
     assert!(node.view().complete && node.answering() == 1, "a lone host has a complete view");
     assert!(node.view().seeds_unreachable, "the host has not reached its seed's region");
     let seed = Node::join(&authority.identity("b"), later, &[], Vec::new()).await.unwrap();
@@ -378,7 +379,7 @@ async fn a_new_generation_is_higher_than_all_previous_ones() {
     let (second, _asks) = loop {
         match join(17).await {
             Ok(joined) => break joined,
-            Err(JoinError::DuplicateHost { .. }) if started.elapsed() < Duration::from_secs(10) => {
+            Err(JoinError::DuplicateHost { .. }) if started.elapsed() < patience(Duration::from_secs(10)) => {
                 sleep(INTERVAL).await
             }
             Err(error) => panic!("{error}"),
@@ -406,7 +407,7 @@ async fn a_single_host_answers_its_own_requests() {
     let own = host_id("a");
     let (answer, ask) = tokio::join!(
         node.gossip.request(&own, vec![1], Duration::from_secs(1)),
-        timeout(Duration::from_secs(1), async {
+        timeout(patience(Duration::from_secs(1)), async {
             let ask = node.asks.recv().await.unwrap();
             ask.reply.send(vec![2]).unwrap();
         })

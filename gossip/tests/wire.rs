@@ -211,7 +211,7 @@ async fn an_unreachable_host_does_not_block_others(network: &mut impl Network) {
         a.send(unreachable, envelope("lost"));
     }
     a.send(b.advertise(), envelope("found"));
-    let received = timeout(Duration::from_secs(2), b.recv()).await.unwrap().unwrap();
+    let received = timeout(patience(Duration::from_secs(2)), b.recv()).await.unwrap().unwrap();
     assert_eq!(text_of(received), "found");
     assert!(timeout(Duration::from_millis(200), a.request(unreachable, vec![1])).await.is_err());
 }
@@ -301,7 +301,7 @@ fn a_killed_agent_responds_as_soon_as_it_is_back() {
         (runtime, address)
     };
     let ask = |address| {
-        asker.block_on(async { timeout(Duration::from_secs(2), a.request(address, vec![1])).await })
+        asker.block_on(async { timeout(patience(Duration::from_secs(2)), a.request(address, vec![1])).await })
     };
     let (killed, address) = serve(anywhere());
     assert_eq!(ask(address).unwrap(), Ok(vec![1]));

@@ -156,7 +156,8 @@ impl Drop for Backend {
     fn drop(&mut self) {
         self.stop.store(true, Relaxed);
         // Closing the listener would reset the connections in its queue.
-        let (mut queue, until) = ([PollFd::new(&*self.listener, PollFlags::IN)], clock() + seconds(5));
+        let (mut queue, until) =
+            ([PollFd::new(&*self.listener, PollFlags::IN)], clock() + patience(seconds(5)));
         while poll(&mut queue, Some(&Timespec::default())).is_ok_and(|ready| ready > 0) && clock() < until {
             pause(Duration::from_millis(1));
         }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::wait::{clock, pause, seconds};
+use crate::wait::{clock, patience, pause, seconds};
 
 /// Where systemd tracks processes, and how `/proc/self/cgroup` names each hierarchy.
 const HIERARCHIES: [(&str, &str); 3] = [
@@ -40,7 +40,7 @@ impl Cgroup {
 impl Drop for Cgroup {
     fn drop(&mut self) {
         // The machine's processes take a moment to end.
-        let deadline = clock() + seconds(5);
+        let deadline = clock() + patience(seconds(5));
         while !self.0.iter().all(|dir| remove(dir)) && clock() < deadline {
             pause(seconds(1) / 50);
         }
