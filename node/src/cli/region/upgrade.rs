@@ -10,7 +10,7 @@ use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{first_release_name, from_pem_file};
 
 use super::HOST_DAYS;
-use crate::certificates::ca_files;
+use crate::certificates::{CA_KEY, ca_files};
 use crate::cli::output::Output;
 use crate::error::Error;
 use crate::store::gone;
@@ -34,11 +34,7 @@ pub struct UpgradeArgs {
 
 pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, Error> {
     let name_in = |path: &Path| first_release_name(&from_pem_file(path).ok()?);
-    let Some(region) = name_in(&dir.join("ca.pem")).and_then(|name| name.parse::<Region>().ok()) else {
-        let message = format!("{} is not a CA of warren 0.1.0", dir.join("ca.pem").display());
-        return Err(Error::conflict(message)
-            .hint("pass the directory of `warren region init`; a newer CA needs no upgrade"));
-    };
+    let region = old_region(dir)?;
     let (old, new) = (dir.join(OLD), dir.join(NEW));
     let failed = |error: io::Error| {
         Error::failed(format!("cannot change {}: {error}", dir.display())).hint("run this again")
@@ -68,12 +64,32 @@ pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, 
     files.iter().try_for_each(|file| fs::rename(new.join(file), dir.join(file))).map_err(failed)?;
     fs::remove_dir(&new).map_err(failed)?;
     out.one(&serde_json::json!({ "region": region, "hosts": upgraded }), &upgraded.join("\n"), || {
+        let hosts = if upgraded.is_empty() { "no host".to_owned() } else { upgraded.join(", ") };
         vec![
-            format!("wrote a new CA for {region}, and certificates for: {}", upgraded.join(", ")),
+            format!("wrote a new CA for {region}, and certificates for: {hosts}"),
             "Copy ca.pem, HOST.pem and HOST.key to each host. `warren region issue` adds hosts that are missing.".to_owned(),
         ]
     });
     Ok(ExitCode::SUCCESS)
+}
+
+/// The region of the CA that is to be replaced.
+fn old_region(dir: &Path) -> Result<Region, Error> {
+    let (certificate, key) = (dir.join("ca.pem"), dir.join(CA_KEY));
+    let hint = "pass the directory of `warren region init`, which has ca.pem and ca.key";
+    let unusable =
+        |path: &Path, why: String| Error::failed(format!("cannot use {}: {why}", path.display())).hint(hint);
+    let ca = from_pem_file(&certificate).map_err(|why| unusable(&certificate, why))?;
+    let Some(region) = first_release_name(&ca).and_then(|name| name.parse().ok()) else {
+        let message = format!("{} is not a CA of warren 0.1.0", certificate.display());
+        return Err(Error::conflict(message).hint(match dir.join(OLD).is_dir() {
+            true => "it has been upgraded already: copy ca.pem, HOST.pem and HOST.key to each host",
+            false => "a newer CA needs no upgrade",
+        }));
+    };
+    // Every host has a copy of ca.pem. Replacing those copies would give each host a CA of its own.
+    fs::metadata(&key).map_err(|why| unusable(&key, why.to_string()))?;
+    Ok(region)
 }
 
 /// The names of the certificates and keys in a directory.
