@@ -121,6 +121,11 @@ impl Host {
         host.version.as_deref().or_else(guess)
     }
 
+    /// Whether it last ran [`FIRST_RELEASE`], and has not been heard from since.
+    pub fn is_outdated(&self) -> bool {
+        self.source == RecordSource::Disk && self.release() == Some(FIRST_RELEASE)
+    }
+
     /// Whether its agent knows neither stable addresses nor rules.
     pub fn predates_rules(&self) -> bool {
         self.records.host.rules.is_none() && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0"))

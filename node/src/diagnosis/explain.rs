@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::text::schema;
 
 pub use state::PathInputs;
-pub use steps::check_path;
+pub use steps::{check_path, outdated_host};
 pub use tables::{balance_step, rules_step};
 
 /// One end of the path: a member.

@@ -9,6 +9,7 @@ use axum::Json;
 use axum::extract::State;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
+use gossip::view::Host;
 use rand::seq::IteratorRandom as _;
 use schemars::JsonSchema;
 
@@ -21,7 +22,7 @@ use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::diagnosis::explain::{
     Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, balance_step,
-    check_path, probe_targets, rules_step,
+    check_path, outdated_host, probe_targets, rules_step,
 };
 use crate::diagnosis::ping as ping_from;
 use crate::diagnosis::port_probe::PortProbe;
@@ -77,6 +78,10 @@ pub(crate) async fn explain_path(
     stable: Option<Ipv4Addr>,
     ports: Option<RulePorts>,
 ) -> Explanation {
+    let is_outdated = |host: &HostId| api.state.borrow().view.hosts.get(host).is_some_and(Host::is_outdated);
+    if let Some(host) = [from.host.clone(), to.host.clone()].into_iter().find(is_outdated) {
+        return outdated_host(from, to, &host);
+    }
     let path = async {
         let request = DescribePath(Some(to.host.clone()).filter(|host| *host != from.host)?);
         api.agent.handle.ask(&from.host, &request, STATE_TIMEOUT).await.ok()
@@ -176,7 +181,8 @@ pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
     let drift = api.agent.handle.ask(here, &ListDrift, PROBE_TIMEOUT).await;
     let drift = drift.unwrap_or_else(|why| vec![why]);
     let state = api.state.borrow().clone();
-    let others = state.view.remaining_hosts().filter(|(host, _)| *host != here);
+    // The status names outdated hosts. Their silence would look like a firewall.
+    let others = state.view.remaining_hosts().filter(|(host, h)| *host != here && !h.is_outdated());
     let others = others.filter(|(_, h)| !matches!(h.liveness, Liveness::Expired | Liveness::Restarting));
     let mut probes: BTreeMap<&HostId, ProbeRequest> =
         probe_targets(&state.view, here).map(|(host, _, probe)| (host, probe)).collect();

@@ -4,7 +4,7 @@ use gossip::View;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::trust::certificate::HostCertificate;
-use gossip::view::{FIRST_RELEASE, RecordSource};
+use gossip::view::FIRST_RELEASE;
 
 use crate::agent::AgentState;
 use crate::api::ApiState;
@@ -18,7 +18,8 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, now: i64) -> (Vec<String>,
     let explains_all = refused.is_some() || (named > 0 && named + 1 == view.remaining_hosts().count());
     let versions = (!outdated.is_empty()).then(|| {
         format!(
-            "these hosts last ran warren {FIRST_RELEASE}, which cannot talk to this version: {}. Upgrade them now",
+            "these hosts last ran warren {FIRST_RELEASE}, which cannot talk to this version: {}. Their containers \
+             cannot reach those here. Upgrade them now",
             outdated.join(", ")
         )
     });
@@ -27,8 +28,7 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, now: i64) -> (Vec<String>,
 }
 
 fn outdated_hosts(view: &View) -> Vec<&str> {
-    let hosts = view.remaining_hosts().filter(|(_, host)| host.source == RecordSource::Disk);
-    hosts.filter(|(_, host)| host.release() == Some(FIRST_RELEASE)).map(|(host, _)| host.as_str()).collect()
+    view.remaining_hosts().filter(|(_, host)| host.is_outdated()).map(|(host, _)| host.as_str()).collect()
 }
 
 /// Why other hosts refuse this one.

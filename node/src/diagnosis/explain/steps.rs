@@ -2,6 +2,7 @@
 
 use gossip::id::HostId;
 use gossip::record::MemberState;
+use gossip::view::FIRST_RELEASE;
 
 use super::{
     Comparison, Explanation, HostSide, KernelPath, LinkState, LocalMember, PathEnd, PathState, PingResult,
@@ -50,6 +51,13 @@ pub fn check_path(
     }));
     let failed_step = steps.iter().find(|step| step.state == StepState::Failed).map(|step| step.step);
     Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }
+}
+
+/// The explanation for a path with a host that this version cannot talk to. Every other step would fail as a result.
+pub fn outdated_host(from: PathEnd, to: PathEnd, host: &HostId) -> Explanation {
+    let detail = format!("it last ran warren {FIRST_RELEASE}, which cannot talk to this version");
+    let steps = vec![failed(StepKind::Agent, Some(host), detail, format!("upgrade warren on {host}"))];
+    Explanation { ok: false, failed_step: Some(StepKind::Agent), steps, from, to }
 }
 
 pub(super) fn ok(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> Step {

@@ -104,7 +104,16 @@ fn the_state_of_every_release_opens_whole() {
         };
         if release.ends_with("1085ec1") {
             issue().refused(1, &["from warren 0.1.0", "warren region upgrade"]);
-            warren(&["region", "upgrade", "--dir", region.to_str().unwrap()]).ok();
+            let upgrade = |dir: &Path| warren(&["region", "upgrade", "--dir", dir.to_str().unwrap()]);
+            let of_host = dir.path().join("etc");
+            upgrade(&of_host).refused(1, &["ca.pem: No such file", "warren region init"]);
+            copy(&region, &of_host);
+            fs::remove_file(of_host.join("ca.key")).unwrap();
+            let before = files(&of_host);
+            upgrade(&of_host).refused(1, &["ca.key: No such file", "warren region init"]);
+            assert_eq!(files(&of_host), before);
+            upgrade(&region).ok();
+            upgrade(&region).refused(6, &["upgraded already"]);
             assert_eq!(
                 fs::read(region.join("0.1.0/ca.key")).unwrap(),
                 fs::read(release.join("region/ca.key")).unwrap()
@@ -184,6 +193,12 @@ fn hosts_of_the_first_release_are_upgraded_in_place() {
             status,
         )
     });
+    let doctor = a.warren(&["doctor"]).stdout;
+    assert!(doctor.contains("last ran warren 0.1.0") && !doctor.contains("allow UDP"), "{doctor}");
+    let remote =
+        b.warren(&["ps", "-o", "json"]).rows().into_iter().find(|row| row["container"] == "c1").unwrap();
+    let explained = a.warren(&["explain", "c0", remote["address"].as_str().unwrap()]);
+    assert!(explained.code == 7 && explained.stdout.contains("upgrade warren on b"), "{explained:?}");
     b.stop_agent();
     b.install(&current);
     b.restart_agent();
