@@ -74,6 +74,13 @@ impl<K: Kernel, S: Store + Clone, W: Wire + Clone> Joiner<K, S, W> {
                 "the agent started several times within a minute: joining later, containers on this host keep running"
             );
         }
+        if !self.delay.is_zero() {
+            let why = format!(
+                "the agent started several times within a minute, and waits {} s",
+                self.delay.as_secs()
+            );
+            handle.change(|local| local.set_standing(Standing::Joining(why))).await.ok()?;
+        }
         let (mut pause, mut reported) = (self.delay, String::new());
         let (gossip, requests) = loop {
             if !pause.is_zero() {

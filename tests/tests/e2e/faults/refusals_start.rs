@@ -299,6 +299,10 @@ fn a_crash_looping_agent_does_not_disturb_the_region() {
         let log = hosts[0].log();
         want(log.contains("joining later, containers on this host keep running"), log)
     });
+    eventually(seconds(2), "the status explains the delay", || {
+        let status = hosts[0].warren(&["status"]).stdout;
+        want(status.contains("started several times within a minute, and waits"), status)
+    });
     assert_eq!(hosts[0].get("/readyz").unwrap().status, 503);
     eventually(seconds(3), "the agent still serves local members", || {
         let found = container.addresses(&member.names[0]);
