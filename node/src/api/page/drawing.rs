@@ -102,7 +102,8 @@ impl Canvas {
     fn node(&self, scene: &Scene, app: &Workload, slot: Slot) -> String {
         let (x, y) = self.turn(self.along(slot.layer), slot.at);
         let ((tone, health), hosts) = (scene.health(app), scene.hosts(app));
-        let title = escape(format_args!("{app}: {health} on {hosts}"));
+        let place = if scene.apps.contains_key(app) { format!(" on {hosts}") } else { String::new() };
+        let title = escape(format_args!("{app}: {health}{place}"));
         let detail =
             if self.is_vertical || tone == Tone::Warn { health } else { format!("{health} · {hosts}") };
         // Scale a long name to the node's width: with a wide font, it would run over the edge.

@@ -74,6 +74,12 @@ fn a_large_network_shows_failing_and_busy_edges_and_counts_the_rest() {
 }
 
 #[test]
+fn an_app_without_members_is_on_no_host() {
+    let html = network::render(&Scene::new(&View::default(), &map(vec![edge("a", "b")]), None));
+    assert!(html.contains("a: no members") && !html.contains("0 hosts"), "{html}");
+}
+
+#[test]
 fn a_scanner_does_not_displace_the_other_edges() {
     let scans = (0..100).map(|n| Edge { failing: true, ..edge("scanner", &format!("s{n}")) });
     let map = map(scans.chain([edge("web", "api"), Edge { failing: true, ..edge("web", "db") }]).collect());
