@@ -103,6 +103,19 @@ fn totals_neither_jump_after_a_restart_nor_fall_when_counters_start_again() {
 }
 
 #[test]
+fn counters_that_were_replaced_between_readings_count_from_zero_and_are_marked() {
+    let mut counting = Counting::new(None);
+    let mut read = |table, connections| {
+        let edge = counting.read(Some(Flows { table: Some(table), ..flows(connections) }), 1);
+        (edge.connections, edge.approximate)
+    };
+    assert_eq!(read(7, 3), (3, false));
+    assert_eq!(read(7, 4), (4, false));
+    assert_eq!(read(9, 5), (9, true));
+    assert_eq!(read(9, 6), (10, true));
+}
+
+#[test]
 fn wireguard_totals_grow_only_by_new_bytes() {
     let Counting { mut tally, api, now } = Counting::new(Some(Flows::default()));
     let mut read = |peers: &[(u8, u64)]| {

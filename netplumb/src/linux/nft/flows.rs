@@ -9,11 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use netlink_packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED};
 use netlink_packet_netfilter::nftables::{
     ExpressionAttribute, Expressions, InetHookNumber, MetaKey, NfTablesMessage, Operator, Register,
-    SetAttribute, SetDescription, SetElementList, SetElementMessage, SetFlags, SetMessage,
+    SetAttribute, SetDescription, SetElementList, SetElementMessage, SetFlags, SetMessage, TableAttribute,
+    TableMessage,
 };
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use super::rule::{
     DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6,
@@ -80,6 +80,8 @@ pub type FlowCounts = BTreeMap<SocketAddr, u64>;
 /// The flow counters of a member. Idle counters expire.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Flows {
+    /// The table's handle. A table that is installed again has a new one, and its counters start from 0.
+    pub table: Option<u64>,
     /// Accepted TCP connections.
     pub accepted: FlowCounts,
     /// Refused TCP connections, all with port 0.
@@ -256,14 +258,30 @@ impl FlowSet {
 }
 
 fn read_table(table: &str) -> io::Result<Flows> {
-    let socket = Socket::new(NETLINK_NETFILTER)?;
+    let mut socket = NftSocket::open()?;
+    let handle = handle(&mut socket, table)?;
     let read = |set: FlowSet| -> io::Result<FlowCounts> {
-        let [four, six] = FAMILIES.map(|family| set.read(&socket, table, &family));
+        let [four, six] = FAMILIES.map(|family| set.read(socket.inner(), table, &family));
         Ok(four?.into_iter().chain(six?).collect())
     };
     let (accepted, refused, datagrams) = (read(ACCEPTED)?, read(REFUSED)?, read(DATAGRAMS)?);
     let is_full = ACCEPTED.is_full(&accepted) || REFUSED.is_full(&refused) || DATAGRAMS.is_full(&datagrams);
-    Ok(Flows { accepted, refused, refused_ports: read(REFUSED_PORTS)?, datagrams, is_full })
+    Ok(Flows { table: handle, accepted, refused, refused_ports: read(REFUSED_PORTS)?, datagrams, is_full })
+}
+
+fn handle(socket: &mut NftSocket, table: &str) -> io::Result<Option<u64>> {
+    let name = TableAttribute::Name(table.to_owned());
+    let tables = socket.dump(&NfTablesMessage::GetTable(TableMessage { attributes: vec![] }))?;
+    let attributes = tables.into_iter().find_map(|found| match found {
+        NfTablesMessage::NewTable(TableMessage { attributes }) if attributes.contains(&name) => {
+            Some(attributes)
+        }
+        _ => None,
+    });
+    Ok(attributes.into_iter().flatten().find_map(|attribute| match attribute {
+        TableAttribute::Handle(handle) => Some(handle),
+        _ => None,
+    }))
 }
 
 fn parse_element(element: &[u8]) -> Option<(SocketAddr, u64)> {

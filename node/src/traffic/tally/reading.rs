@@ -97,7 +97,12 @@ impl Tally {
         let (directory, own) = (self.directory.clone(), member.party.clone());
         member.counter_problem = reading.flows.as_ref().err().cloned();
         if let Ok(flows) = reading.flows {
-            if flows.as_ref().is_none_or(|flows| flows.is_full) {
+            let table = flows.as_ref().and_then(|flows| flows.table);
+            let is_replaced = member.flows.table.is_some_and(|before| table != Some(before));
+            if is_replaced {
+                member.flows = Flows::default();
+            }
+            if is_replaced || flows.as_ref().is_none_or(|flows| flows.is_full) {
                 self.server(&own).loss_at = Some(now);
                 member.loss_at = Some(now);
             }
