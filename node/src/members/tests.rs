@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use gossip::id::NetworkId;
 use gossip::testing::MemoryNetwork;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::agent::TICK;
 use crate::daemon::fixtures::{agent, agent_with, call, config, kernel};
@@ -49,6 +49,16 @@ async fn a_confirming_host_pulls_the_record_only_if_it_is_late() {
         let requests = || counters.get("gossip_messages_total", &[("direction", "out"), ("kind", "request")]);
         let (mut sent, mut confirmed) = (0, 0);
         for name in 0..10 {
+            // The periodic comparison of statements is a request too, so attach between two of them.
+            let idle = requests();
+            let compared = async {
+                while requests() == idle {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            timeout(Duration::from_secs(5), compared).await.unwrap();
+            // Vary the start, so that gossip rounds do not deliver every record.
+            sleep(Duration::from_millis(50) * name).await;
             let before = requests();
             let (_, propagation) =
                 host.members.clone().attach(call(&kernels[0], private, &format!("c{name}"))).await.unwrap();
