@@ -318,10 +318,19 @@ fn agent_killed(region: &mut Region) -> ((), String) {
     let poll = dns::Poll::start(&web.job.netns(), "shop.private.internal");
     region.agents.pop();
     assert!(connects(&shop.job.netns(), web.address), "packets need the agent");
-    region.agents.push(start_agent(&region.hosts[2], ""));
+    // Restart it as a supervisor does. `warren up` would first read the whole debug binary, and after 4 s of silence
+    // the other hosts rightly drop the names.
+    let host = &region.hosts[2];
+    let agent = host.spawn("warren agent");
+    let ((), took) = timed(|| {
+        eventually(seconds(30), &format!("the agent on {} is ready", host.name), || {
+            want(host.run("curl -fs http://127.0.0.1:9479/readyz").code == 0, agent.errors())
+        });
+    });
+    region.agents.push(agent);
     let answers = poll.stop();
     let good = answers.iter().flatten().filter(|reply| reply.addresses == [shop.address]).count();
-    assert_eq!(good, answers.len(), "a lookup failed while an agent was restarting: {answers:?}");
+    assert_eq!(good, answers.len(), "a lookup failed during a restart of {took:.1?}: {answers:?}");
     ((), format!("packets flow meanwhile; {good} of {good} lookups on another host answered"))
 }
 
