@@ -247,6 +247,8 @@ fn observation_survives_restarts_and_ends_with_the_container() {
     edge(host, "shop", WEB_TO_API, |edge| edge.connections == 1 && !edge.approximate);
 
     shop.api.netns().run(&format!("nft delete table inet warren-flows-{}", shop.server.member));
+    // The kernel does not report changes to nftables. A change to a link starts the repair before the next audit.
+    shop.api.netns().run("ip link set wg0 txqueuelen 999");
     // No reading sees that the table is missing.
     wait_observed(shop.api.netns(), 1, 1);
     edge(host, "shop", WEB_TO_API, |edge| edge.approximate);
