@@ -13,7 +13,7 @@ use tests::traffic::{Echo, ask_tcp, ask_udp};
 use tests::wait::{eventually, patience, seconds, timed, want};
 use tests::{Lab, Netns, dns, lab};
 
-use crate::host::{DemoHost, Job};
+use crate::host::{DemoHost, HTTP_PORT, Job};
 use crate::reporter::Reporter;
 
 /// A marker that is sent through the private network and must not appear on the underlay.
@@ -318,13 +318,13 @@ fn agent_killed(region: &mut Region) -> ((), String) {
     let poll = dns::Poll::start(&web.job.netns(), "shop.private.internal");
     region.agents.pop();
     assert!(connects(&shop.job.netns(), web.address), "packets need the agent");
-    // Restart it as a supervisor does. `warren up` would first read the whole debug binary, and after 4 s of silence
-    // the other hosts rightly drop the names.
+    // Restart it as a supervisor does. `warren up` first reads the whole debug binary. On a busy machine, the other
+    // hosts could declare this one dead meanwhile.
     let host = &region.hosts[2];
     let agent = host.spawn("warren agent");
     let ((), took) = timed(|| {
         eventually(seconds(30), &format!("the agent on {} is ready", host.name), || {
-            want(host.run("curl -fs http://127.0.0.1:9479/readyz").code == 0, agent.errors())
+            want(host.run(&format!("curl -fs http://127.0.0.1:{HTTP_PORT}/readyz")).code == 0, agent.errors())
         });
     });
     region.agents.push(agent);
