@@ -25,8 +25,8 @@ use crate::wait::{eventually, patience, seconds, want};
 
 /// The agents' gossip port.
 pub const GOSSIP_PORT: u16 = 7946;
-/// The address that serves metrics and health checks, in the host's namespace.
-const HTTP: &str = "127.0.0.1:9479";
+/// The address that serves the status page, metrics and health checks, in the host's namespace.
+pub const HTTP: &str = "127.0.0.1:9479";
 /// Gossip interval of the lab's regions.
 const INTERVAL: Duration = Duration::from_millis(200);
 

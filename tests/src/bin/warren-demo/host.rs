@@ -21,8 +21,6 @@ use crate::hello;
 pub const BOOT: &str = "boot";
 /// Marks the first process of a host that `warren-demo shell` may enter.
 pub const KEPT: &str = "kept";
-/// The port of an agent's status page and health checks.
-pub const HTTP_PORT: u16 = 9479;
 /// A host's directory for `warren` and `hello`. It is created last.
 const PROGRAMS: &str = "/run/bin";
 

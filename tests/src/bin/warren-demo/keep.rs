@@ -8,14 +8,14 @@ use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 
 use rustix::io::{FdFlags, fcntl_setfd};
+use tests::host::HTTP;
 
-use crate::host::{self, DemoHost, HTTP_PORT};
+use crate::host::{self, DemoHost};
 use crate::story::{CURL, HOSTS};
 
 /// Opens the listener before the demo leaves this machine's network. Returns the descriptor for [`inherit`].
 pub fn listen() -> io::Result<String> {
-    let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    let listener = bind(HTTP_PORT).or_else(|_| bind(0))?;
+    let listener = TcpListener::bind(HTTP).or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
     fcntl_setfd(&listener, FdFlags::empty())?;
     Ok(listener.into_raw_fd().to_string())
 }
@@ -42,7 +42,7 @@ pub fn serve(hosts: &[DemoHost], listener: &TcpListener) -> io::Result<()> {
         "The hosts have no Docker and no internet, so `warren doctor` warns that public names do not resolve."
     );
     for browser in listener.incoming().flatten() {
-        let Ok(page) = hosts[0].netns().enter(|| TcpStream::connect((Ipv4Addr::LOCALHOST, HTTP_PORT))) else {
+        let Ok(page) = hosts[0].netns().enter(|| TcpStream::connect(HTTP)) else {
             continue;
         };
         for (mut from, mut to) in [(browser.try_clone()?, page.try_clone()?), (page, browser)] {

@@ -7,13 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tests::host::HTTP;
 use tests::sniffer::{Kind, Sniffer};
 use tests::topology::{Nat, Switch, router};
 use tests::traffic::{Echo, ask_tcp, ask_udp};
 use tests::wait::{eventually, patience, seconds, timed, want};
 use tests::{Lab, Netns, dns, lab};
 
-use crate::host::{DemoHost, HTTP_PORT, Job};
+use crate::host::{DemoHost, Job};
 use crate::reporter::Reporter;
 
 /// A marker that is sent through the private network and must not appear on the underlay.
@@ -324,7 +325,7 @@ fn agent_killed(region: &mut Region) -> ((), String) {
     let agent = host.spawn("warren agent");
     let ((), took) = timed(|| {
         eventually(seconds(30), &format!("the agent on {} is ready", host.name), || {
-            want(host.run(&format!("curl -fs http://127.0.0.1:{HTTP_PORT}/readyz")).code == 0, agent.errors())
+            want(host.run(&format!("curl -fs http://{HTTP}/readyz")).code == 0, agent.errors())
         });
     });
     region.agents.push(agent);
