@@ -115,25 +115,26 @@ fn the_guide_has_the_commands_of_the_readme() {
 
 const COMPOSE: &str = include_str!("../../../../docs/guides/compose.md");
 const DEPLOY: &str = include_str!("../../../../docs/guides/deploy.md");
+const FORWARD: &str = include_str!("../../../../docs/guides/forward.md");
 
 #[test]
 fn the_guides_for_docker_and_compose_work_as_written() {
-    follow_guides("guides", [include_str!("../../../../docs/guides/docker.md"), COMPOSE]);
+    follow_guides("guides", &[include_str!("../../../../docs/guides/docker.md"), COMPOSE]);
 }
 
 #[test]
 fn the_guides_for_deploys_and_rules_work_as_written() {
-    follow_guides("guides-tables", [DEPLOY, include_str!("../../../../docs/guides/rules.md")]);
+    follow_guides("guides-tables", &[DEPLOY, include_str!("../../../../docs/guides/rules.md"), FORWARD]);
 }
 
-fn follow_guides(name: &str, pages: [&str; 2]) {
+fn follow_guides(name: &str, pages: &[&str]) {
     process::need(&["dockerd", "docker", "docker-compose", "busybox", "iptables"]);
     let lab = Lab::new(name);
     let [a, b, c] =
         [("host-a", 1), ("host-b", 2), ("host-c", 3)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
     let file = guide::file(COMPOSE, "compose.yaml");
     let unit = "/etc/systemd/system/warren-forward.service";
-    a.run(&format!("cat >{unit} <<END\n{}\nEND", guide::file(DEPLOY, unit))).ok();
+    a.run(&format!("cat >{unit} <<END\n{}\nEND", guide::file(FORWARD, unit))).ok();
     for machine in [&a, &b, &c] {
         machine.run(GUIDE_IMAGES).ok();
         machine.run(&format!("mkdir /root/shop; cat >/root/shop/compose.yaml <<END\n{file}\nEND")).ok();
@@ -145,7 +146,7 @@ fn follow_guides(name: &str, pages: [&str; 2]) {
     let printed = a.run("warren invite").ok().stdout.clone();
     c.run(printed.lines().find(|line| line.contains("wr1.")).unwrap()).ok();
     assert!(pages.iter().all(|page| !page.contains("```sh")), "commands without a prompt are not run");
-    for Step { host, command, output } in pages.into_iter().flat_map(steps) {
+    for Step { host, command, output } in pages.iter().copied().flat_map(steps) {
         let machine = match host.as_str() {
             "host-a" => &a,
             "host-b" => &b,
