@@ -148,15 +148,16 @@ fn every_statement_about_an_attacker_names_a_test_that_exists() {
 }
 
 #[test]
-fn the_table_of_setups_lists_exactly_their_tests() {
+fn every_option_in_the_table_of_setups_has_a_test() {
     let read =
         |file| fs::read_to_string(root().join("tests/tests/e2e/region").join(file)).expect("a source file");
-    let sources = ["setups.rs", "remote_joins.rs"].map(|file| syn::parse_file(&read(file)).expect("Rust"));
-    let tests: BTreeSet<String> =
-        sources.iter().flat_map(|source| &source.items).flat_map(tests_in).collect();
-    let page = &documents()[Path::new("docs/operations.md")];
+    let tests = ["setups.rs", "remote_joins.rs"].map(read).concat();
+    let page = &documents()[Path::new("docs/guides/anywhere.md")];
     let section =
-        page.split("\n## ").find(|section| section.starts_with("Networks between")).expect("the section");
-    let listed = section.lines().filter_map(|row| row.strip_suffix("` |")?.rsplit('`').next());
-    assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), tests);
+        page.split("\n## ").find(|section| section.starts_with("Choose the options")).expect("the section");
+    let options: Vec<&str> = section.split([' ', '`']).filter(|word| word.starts_with("--")).collect();
+    assert!(!options.is_empty(), "the section names no options");
+    for option in options {
+        assert!(tests.contains(option), "no test of a set-up uses {option}");
+    }
 }

@@ -1,5 +1,5 @@
-//! `warren up` on hosts that the region cannot dial, or that cannot dial the region. `docs/operations.md` lists these
-//! tests by name.
+//! `warren up` on hosts that the region cannot dial, or that cannot dial the region. The set-ups are those of
+//! `docs/guides/anywhere.md`.
 
 use tests::machine::{Init, Machine};
 use tests::topology::{Nat, Switch, deny_by_default, router};

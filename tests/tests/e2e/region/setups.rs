@@ -1,5 +1,5 @@
-//! `warren up` and the command that it prints, on the networks that rented hosts have. `docs/operations.md` lists these
-//! tests by name.
+//! `warren up` and the command that it prints, on the networks that rented hosts have. The set-ups are those of
+//! `docs/guides/anywhere.md`.
 
 use tests::machine::{Foreground, Init, Machine, WARREN};
 use tests::topology::{Nat, Switch, deny_by_default, router};
