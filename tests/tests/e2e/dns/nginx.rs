@@ -1,21 +1,21 @@
-//! A typical deployment: nginx has a published port, and its backend on another host has none. The test uses the
-//! configuration from the guide.
+//! A typical deployment: nginx has a published port, and its backend on another host has none. The tests use the
+//! commands and the configuration of the guide.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use tests::docker::{Docker, IMAGE, image_of};
 use tests::ids::{AP, PN, name};
 use tests::traffic::ask_tcp;
 use tests::{Host, Lab, Netns, eventually, guide, http, patience, process, seconds, want};
 
-const GUIDE: &str = include_str!("../../../../docs/guides/nginx.md");
+const GUIDE: &str = include_str!("../../../../docs/guides/proxies.md");
 const MODULE: &str = "/usr/lib/nginx/modules/ngx_http_modsecurity_module.so";
-const NGINX: &str = "nginx:lab";
+const NGINX: &str = "nginx";
 /// The host port that Docker publishes for nginx.
-const PUBLISHED: u16 = 8080;
+const PUBLISHED: u16 = 80;
 
 /// Builds a Docker image from the nginx that is installed on this machine.
 fn import_nginx_image(docker: &Docker, dir: &Path) {
@@ -33,31 +33,40 @@ fn import_nginx_image(docker: &Docker, dir: &Path) {
     docker.run(&["import", "--change", command, &tar.display().to_string(), NGINX]).ok();
 }
 
-/// Writes a file into the host's directory, for a container to mount.
-fn write_file(host: &Host, name: &str, text: &str) -> PathBuf {
-    let path = host.dir().join(name);
-    fs::write(&path, text).unwrap();
-    path
+/// The command of a guide that contains `part`.
+fn command(page: &str, part: &str) -> String {
+    let step = guide::steps(page).into_iter().find(|step| step.command.contains(part));
+    step.unwrap_or_else(|| panic!("the guide has no command with {part}")).command
 }
 
-fn start_nginx(host: &Host, docker: &Docker, template: &str) {
-    docker.run(&["network", "create", "front"]).ok();
-    let configuration = template.replace("${AP}", AP).replace("${PN}", PN);
-    let configuration = write_file(host, "nginx.conf", &configuration);
-    let mount = |file: &Path, target: &str| format!("{}:/etc/nginx/{target}:ro", file.display());
-    let configuration = mount(&configuration, "nginx.conf");
-    let rules = mount(
-        &write_file(host, "modsecurity.conf", guide::file(GUIDE, "modsecurity.conf")),
-        "rules.d/modsecurity.conf",
-    );
-    let app = format!("warren.app={AP}");
-    let published = format!("{PUBLISHED}:80");
-    let create = ["create", "--name", "nginx", "--network", "front", "-p", &published, "--label", &app];
-    let volumes = ["--label", "warren.type=web", "-v", &configuration];
-    let rules = if has_modsecurity() { vec!["-v", &rules] } else { Vec::new() };
-    docker.run(&[&create[..], &volumes, &rules, &[NGINX]].concat()).ok();
-    docker.run(&["network", "connect", "pn1", "nginx"]).ok();
-    docker.run(&["start", "nginx"]).ok();
+fn arguments(command: &str) -> Vec<&str> {
+    command.split_whitespace().skip(1).collect()
+}
+
+/// Creates the guide's network, and waits until every Docker has it.
+fn create_network(page: &str, host: &Host, dockers: &[Docker]) {
+    let create = command(page, "network create");
+    host.warren(&arguments(&create)).ok();
+    for docker in dockers {
+        if create.ends_with(PN) {
+            docker.network(PN, PN, &[]);
+        } else {
+            eventually(seconds(20), "Docker has the network", || {
+                want(docker.run(&["network", "inspect", "shop"]).code == 0, ())
+            });
+        }
+    }
+}
+
+fn start_nginx(page: &str, host: &Host, docker: &Docker, configuration: &str) {
+    fs::write(host.dir().join("nginx.conf"), configuration).unwrap();
+    let mut run = command(page, "--name proxy");
+    if has_modsecurity() {
+        fs::write(host.dir().join("modsecurity.conf"), guide::file(page, "modsecurity.conf")).unwrap();
+        let mount = page.split('`').find(|code| code.starts_with("-v $PWD/modsecurity.conf")).unwrap();
+        run = run.replace(" -v ", &format!(" {mount} -v "));
+    }
+    docker.run(&arguments(&run.replace("$PWD", host.dir().to_str().unwrap()))).ok();
 }
 
 /// Whether nginx's ModSecurity module is installed. Not every distribution packages it.
@@ -70,12 +79,10 @@ fn has_modsecurity() -> bool {
 }
 
 /// Starts a backend that responds with its container name.
-fn start_backend(docker: &Docker, container: &str) {
-    let app = format!("warren.app={AP}");
+fn start_backend(page: &str, docker: &Docker, container: &str) {
+    let run = command(page, "your-backend").replace("api-1", container).replace("your-backend", IMAGE);
     let serve = format!("mkdir /www; echo {container} > /www/index.html; busybox httpd -f -p 3000 -h /www");
-    let run = ["run", "-d", "--name", container, "--network", "pn1", "--label", &app];
-    let command = ["--label", "warren.type=myappbackend", IMAGE, "sh", "-c", &serve];
-    docker.run(&[&run[..], &command].concat()).ok();
+    docker.run(&[arguments(&run), vec!["sh", "-c", &serve]].concat()).ok();
 }
 
 /// Requests `path` from nginx's published port. Returns the status and the body.
@@ -107,10 +114,10 @@ fn nginx_follows_a_private_backend() {
     tests::lab::start(&hosts);
     let ([a, b], [front, back]) = (&hosts, &dockers);
     import_nginx_image(front, a.dir());
-    dockers.iter().for_each(|docker| docker.network("pn1", PN, &[]));
+    create_network(GUIDE, a, &dockers);
 
-    start_backend(back, "back-1");
-    start_nginx(a, front, guide::file(GUIDE, "nginx.conf.template"));
+    start_backend(GUIDE, back, "back-1");
+    start_nginx(GUIDE, a, front, guide::file(GUIDE, "nginx.conf"));
     let outside = b.netns();
     wait_for_backends(outside, a.address(), &["back-1"]);
     if has_modsecurity() {
@@ -118,7 +125,7 @@ fn nginx_follows_a_private_backend() {
         assert_eq!(attack.map(|(status, _)| status), Some(403));
     }
 
-    start_backend(back, "back-2");
+    start_backend(GUIDE, back, "back-2");
     wait_for_backends(outside, a.address(), &["back-1", "back-2"]);
     back.run(&["rm", "-f", "back-1"]).ok();
     wait_for_backends(outside, a.address(), &["back-2"]);
@@ -131,34 +138,47 @@ fn nginx_follows_a_private_backend() {
     let get = |from: &Netns| from.enter(|| ask_tcp((private, 3000).into(), b"GET / HTTP/1.0\r\n\r\n"));
     assert!(get(&back.container("outsider")).is_err());
     assert!(get(outside).is_err(), "the host cannot reach the backend either");
-    let lookup = back.run(&["exec", "outsider", "nslookup", &name(&format!("myappbackend.{AP}"), PN)]);
+    let lookup = back.run(&["exec", "outsider", "nslookup", "api.shop.internal"]);
     assert!(!lookup.stdout.contains(&private.to_string()), "{}", lookup.stdout);
 
-    front.run(&["rm", "-f", "nginx"]).ok();
-    front.run(&["network", "rm", "front"]).ok();
+    front.run(&["rm", "-f", "proxy"]).ok();
     back.run(&["rm", "-f", "back-2", "outsider"]).ok();
     lab.assert_clean();
 }
 
 #[test]
 fn a_plain_proxy_pass_survives_a_rolling_deploy_and_hides_its_backend() {
-    let lab = Lab::new("nginx-deploy");
+    deploy_and_hide("nginx-deploy", GUIDE, "shop", "web.api.shop.internal");
+}
+
+#[test]
+fn a_plain_proxy_pass_works_with_ids_in_place_of_names() {
+    let backends = name(&format!("web.{AP}"), PN);
+    let page = GUIDE
+        .replace("api.shop.internal", &format!("any.{backends}"))
+        .replace("shop", PN)
+        .replace("app=api", &format!("app={AP}"))
+        .replace(" api:", &format!(" {AP}:"));
+    deploy_and_hide("nginx-ids", &page, PN, &backends);
+}
+
+/// `backends` is the DNS name that lists the containers of the backend.
+fn deploy_and_hide(lab: &str, page: &str, network: &str, backends: &str) {
+    let lab = Lab::new(lab);
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
     let dockers = hosts.each_ref().map(Docker::start);
     hosts[0].make_issuer();
     tests::lab::start(&hosts);
     let ([a, b, _], [front, ..]) = (&hosts, &dockers);
     import_nginx_image(front, a.dir());
-    dockers.iter().for_each(|docker| docker.network("pn1", PN, &[]));
-    [1, 2].into_iter().for_each(|at| start_backend(&dockers[at], &format!("old-{at}")));
-    let commands =
-        guide::steps(GUIDE).into_iter().map(|step| step.command.replace("$AP", AP).replace("$PN", PN));
-    let run = |host: &Host, line: &str| _ = host.warren(&line.split(' ').skip(1).collect::<Vec<_>>()).ok();
-    let commands: Vec<String> = commands.collect();
-    run(b, &commands[0]);
+    create_network(page, a, &dockers);
+    [1, 2].into_iter().for_each(|at| start_backend(page, &dockers[at], &format!("old-{at}")));
+    let run = |host: &Host, line: &str| _ = host.warren(&arguments(line)).ok();
+    run(a, &command(page, "--balance on"));
 
-    let location = guide::file(GUIDE, "in place of the location above");
+    let location = guide::file(page, "in place of the location above");
     start_nginx(
+        page,
         a,
         front,
         &format!("pid /tmp/pid; events {{}} http {{ access_log off; server {{ listen 80;\n{location} }} }}"),
@@ -166,9 +186,10 @@ fn a_plain_proxy_pass_survives_a_rolling_deploy_and_hides_its_backend() {
     wait_for_backends(b.netns(), a.address(), &["old-1", "old-2"]);
 
     let load = tests::load::Load::start(b.netns(), (a.address(), PUBLISHED).into(), 30, false);
-    commands[1..].iter().for_each(|command| run(a, command));
+    run(a, &command(page, "warren allow"));
+    run(a, &command(page, "--rules enforce"));
     for at in [1, 2] {
-        start_backend(&dockers[at], &format!("new-{at}"));
+        start_backend(page, &dockers[at], &format!("new-{at}"));
         run(&hosts[at], &format!("warren drain old-{at}"));
         dockers[at].run(&["stop", "-t", "2", &format!("old-{at}")]).ok();
     }
@@ -176,8 +197,8 @@ fn a_plain_proxy_pass_survives_a_rolling_deploy_and_hides_its_backend() {
     let report = load.stop();
     assert!(report.sent > 60 && report.failed.is_empty(), "{report:?}");
 
-    let (member, backends) = (b.container("member"), name(&format!("myappbackend.{AP}"), PN));
-    member.join(PN, "other", "web");
-    let refused = member.ask_tcp(member.addresses(&backends)[0], 3000).unwrap_err();
+    let member = b.container("member");
+    member.join(network, "other", "web");
+    let refused = member.ask_tcp(member.addresses(backends)[0], 3000).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
 }
