@@ -45,8 +45,8 @@ const visits = {
   async shop(page) {
     await page.goto(`${PAGE}?network=shop`);
     await audit(page, 'shop');
-    const { y, height } = await (await page.$('#traffic')).boundingBox();
-    await page.screenshot({ path: 'map.png', clip: { x: 0, y: 0, width: 1280, height: y + height + 14 } });
+    const { x, y, width, height } = await (await page.$('#map')).boundingBox();
+    await page.screenshot({ path: 'map.png', clip: { x: x - 8, y: y - 8, width: width + 16, height: height + 16 } });
 
     const tree = flatten(await page.accessibility.snapshot());
     const edge = 'button: Explain worker to mailer: failing, refused';
