@@ -11,7 +11,7 @@ use std::time::Duration;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::listener::{HostListener, ListenAddress};
+use self::listener::{HostListener, ListenAddress, ListenOption};
 use self::target::{Dialer, ForwardTarget};
 use super::output::{Output, note};
 use super::run::unshare;
@@ -37,8 +37,8 @@ pub struct ForwardArgs {
     target: ForwardTarget,
     /// A port, an address with a port, or the path of a Unix socket [default: the same port on 127.0.0.1]
     #[arg(long, value_name = "ADDRESS")]
-    listen: Option<ListenAddress>,
-    /// Allow an address that other machines can reach
+    listen: Option<ListenOption>,
+    /// Allow an address that other machines can reach; `--listen :PORT` then means all IPv4 addresses
     #[arg(long)]
     public: bool,
     /// The app that servers and rules see as the client
@@ -49,10 +49,13 @@ pub struct ForwardArgs {
 /// Opens the listener, enters a new network namespace, attaches itself, and copies bytes between the two.
 pub fn run(client: &Client, args: ForwardArgs, out: &Output) -> Result<ExitCode, Error> {
     let ForwardArgs { network, target, listen, public, app } = args;
-    let listen = listen.unwrap_or(ListenAddress::on_loopback(target.port));
+    let listen = listen.map_or(ListenAddress::on_loopback(target.port), |listen| listen.address(public));
     if listen.is_public() && !public {
         return Err(Error::invalid(format!("other machines could reach {target} through {listen}"))
             .hint("listen on 127.0.0.1, or add --public"));
+    }
+    if public && !listen.is_public() {
+        note(&format!("other machines cannot reach {listen}; for them, use `--listen :PORT --public`"));
     }
     // An attach would create a mistyped network.
     client.get::<NetworkDetail>(&format!("/v1/networks/{network}"))?;

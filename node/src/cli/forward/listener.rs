@@ -11,7 +11,7 @@ use std::{fmt, fs, io};
 use axum::serve::Listener;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::target::Dialer;
+use super::target::{Dialer, without_protocol};
 use crate::cli::output::note;
 use crate::error::Error;
 
@@ -32,20 +32,54 @@ impl ListenAddress {
     }
 }
 
-impl FromStr for ListenAddress {
+/// The value of `--listen`.
+#[derive(Debug, Clone)]
+pub enum ListenOption {
+    Exact(ListenAddress),
+    /// `:8080`, which means all addresses in most programs. Here that also takes `--public`.
+    AnyAddress(u16),
+}
+
+impl ListenOption {
+    pub fn address(self, is_public: bool) -> ListenAddress {
+        match self {
+            ListenOption::Exact(address) => address,
+            ListenOption::AnyAddress(port) if is_public => {
+                ListenAddress::Tcp((Ipv4Addr::UNSPECIFIED, port).into())
+            }
+            ListenOption::AnyAddress(port) => ListenAddress::on_loopback(port),
+        }
+    }
+}
+
+impl FromStr for ListenOption {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.contains('/') {
-            return Ok(ListenAddress::Unix(text.trim_start_matches("unix:").into()));
+        const FORMS: &str = "use a port, an address such as 127.0.0.1:8080, or a path such as /run/api.sock";
+        if let Some(path) = socket_path(text) {
+            return Ok(ListenOption::Exact(ListenAddress::Unix(path.into())));
         }
-        let port = text
-            .trim_start_matches("localhost")
-            .trim_start_matches(':')
-            .parse()
-            .map(ListenAddress::on_loopback);
-        port.or_else(|_| text.parse().map(ListenAddress::Tcp))
-            .map_err(|_| "use a port, an address such as 127.0.0.1:8080, or a path such as /run/api.sock")
+        let text = without_protocol(text)?;
+        if let Some(port) = text.strip_prefix(':') {
+            return port.parse().map(ListenOption::AnyAddress).map_err(|_| FORMS);
+        }
+        let address = match text.strip_prefix("localhost:").unwrap_or(text).parse() {
+            Ok(port) => ListenAddress::on_loopback(port),
+            Err(_) => ListenAddress::Tcp(text.parse().map_err(|_| FORMS)?),
+        };
+        Ok(ListenOption::Exact(address))
     }
+}
+
+/// The path, if `text` is one. A slash alone does not say so: `8080/tcp`, `tcp/8080` and URLs have one too.
+fn socket_path(text: &str) -> Option<&str> {
+    if let Some(path) = text.strip_prefix("unix://").or(text.strip_prefix("unix:")) {
+        return Some(path).filter(|path| !path.is_empty());
+    }
+    let (first, rest) = text.split_once('/')?;
+    let is_address = first.contains(':') || first.parse::<u64>().is_ok() || first.parse::<Ipv4Addr>().is_ok();
+    let is_port = ["tcp", "udp"].contains(&first) && rest.parse::<u64>().is_ok();
+    if is_address || is_port { None } else { Some(text) }
 }
 
 impl fmt::Display for ListenAddress {

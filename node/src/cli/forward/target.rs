@@ -1,6 +1,7 @@
 //! The private network's end of `warren forward`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
 use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -29,17 +30,39 @@ pub struct ForwardTarget {
 impl FromStr for ForwardTarget {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.ends_with("/udp") {
-            return Err("only TCP can be forwarded; for UDP, use `warren run`");
+        const FORM: &str =
+            "use a container's name and its port, such as api:3000; --listen sets the host's port";
+        let (name, port) = without_protocol(text)?.split_once(':').ok_or(FORM)?;
+        let port = port.parse::<NonZeroU16>().map_err(|_| FORM)?.get();
+        if !can_be_container(name) {
+            return Err(FORM);
         }
-        let parts = text.trim_end_matches("/tcp").split_once(':');
-        let parts = parts.filter(|(name, _)| !name.is_empty() && Name::from_ascii(name).is_ok());
-        let target = parts
-            .and_then(|(name, port)| Some(ForwardTarget { name: name.to_owned(), port: port.parse().ok()? }));
-        target
-            .filter(|target| target.port > 0)
-            .ok_or("use a name and a port, such as api:3000; --listen sets the host's port")
+        Ok(ForwardTarget { name: name.to_owned(), port })
     }
+}
+
+/// False for the host's side of Docker's `8080:80`, and for names of this process itself.
+fn can_be_container(name: &str) -> bool {
+    if let Ok(address) = name.parse::<Ipv4Addr>() {
+        return !(address.is_loopback()
+            || address.is_unspecified()
+            || address.is_multicast()
+            || address.is_broadcast());
+    }
+    let is_number = name.chars().all(|c| c.is_ascii_digit() || c == '.');
+    !is_number && name != "*" && !name.eq_ignore_ascii_case("localhost") && Name::from_ascii(name).is_ok()
+}
+
+/// Removes the protocol from `8080/tcp`, `tcp/8080` and `tcp://api:3000`.
+pub fn without_protocol(text: &str) -> Result<&str, &'static str> {
+    if text.ends_with("/udp") || text.starts_with("udp/") || text.starts_with("udp://") {
+        return Err("only TCP can be forwarded; for UDP, use `warren run`");
+    }
+    Ok(text
+        .strip_suffix("/tcp")
+        .or(text.strip_prefix("tcp://"))
+        .or(text.strip_prefix("tcp/"))
+        .unwrap_or(text))
 }
 
 impl fmt::Display for ForwardTarget {

@@ -1,6 +1,7 @@
 //! `warren forward`.
 
 use std::io::Read as _;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
 use tests::load::{Backend, Load};
@@ -81,4 +82,37 @@ fn forward_obeys_rules_and_refuses_what_it_cannot_do() {
     run("--network shop dns:53/udp").refused(2, &["only TCP"]);
     warren(a, &format!("detach --network shop forward-{}", tcp.pid())).ok();
     eventually(seconds(10), "it has exited", || want(!a.netns().run("ss -Hltn").contains(":8080"), ()));
+}
+
+#[test]
+fn forward_understands_the_forms_of_other_tools_or_names_its_own() {
+    let lab = Lab::new("forward-forms");
+    let [a] = &region(&lab, ["a"], "");
+    let _api = App::start(a, "one", "api", "");
+    for (listen, port, is_public) in [
+        ("8080/tcp", 8080, false),
+        ("tcp/8081", 8081, false),
+        ("tcp://localhost:8082", 8082, false),
+        (":8083", 8083, false),
+        (":8084 --public", 8084, true),
+        ("8085 --public", 8085, false),
+    ] {
+        let _forward = forward(a, &format!("api:3000/tcp --listen {listen}"));
+        let ask = |address: IpAddr| a.netns().enter(|| ask_tcp((address, port).into(), b"x"));
+        eventually(seconds(10), listen, || ask([127, 0, 0, 1].into()).map_err(|error| error.to_string()));
+        assert_eq!(ask(a.address()).is_ok(), is_public, "{listen}");
+    }
+    // Without a network, a form that is accepted by mistake ends with another error instead of running on.
+    let run = |options: &str| warren(a, &format!("forward --network missing {options}"));
+    for target in
+        ["8080:80", "8080:api:80", "localhost:80", "127.0.0.1:80", "0.0.0.0:80", "10.240.0:80", ":80"]
+    {
+        run(target).refused(2, &["api:3000", "--listen"]);
+    }
+    for listen in
+        ["8080:80", "8080/http", "http://localhost:8080", "127.0.0.1/8080", "::8080", "70000/tcp", "unix:"]
+    {
+        run(&format!("api:3000 --listen {listen}")).refused(2, &["127.0.0.1:8080", "/run/api.sock"]);
+    }
+    run("api:3000 --listen 8080/udp").refused(2, &["only TCP"]);
 }
