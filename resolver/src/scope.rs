@@ -141,7 +141,8 @@ impl Scope {
             let named = self
                 .short_lookup(name)
                 .or_else(|| self.dotted_lookup(name))
-                .or_else(|| self.named_lookup(name));
+                .or_else(|| self.named_lookup(name))
+                .or_else(|| self.qualified_lookup(name));
             return named.or_else(|| self.reverse_lookup(name)).unwrap_or(Lookup::Outside);
         };
         let inside = |content| Lookup::inside(self.authority(name), None, content);
@@ -160,18 +161,40 @@ impl Scope {
     /// network in alphabetical order wins; unnamed networks come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
         let label = name.single_label().filter(|label| *label != LOCALHOST_LABEL)?;
+        self.label_lookup(label, |_| true)
+    }
+
+    /// Looks up Docker's `<short name>.<network name>`. Other names in that domain are forwarded.
+    fn qualified_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
+        if name.labels() != 2 {
+            return None;
+        }
+        let domain = name.label_from_right(0)?;
+        self.label_lookup(&name.wire()[..name.start_of_last(1)?], |zone| zone.has_domain(domain))
+    }
+
+    /// Looks up a short name in some of the zones, in the container's own project first.
+    fn label_lookup(&self, label: &[u8], is_searched: impl Fn(&Zone) -> bool) -> Option<Lookup<'_>> {
         let below = |prefix: &[u8]| {
             self.first(|zone| {
+                if !is_searched(zone) {
+                    return None;
+                }
                 self.stable_short(zone, prefix, label)
                     .or_else(|| addresses(zone, zone.records_below_app(prefix, label)))
             })
         };
-        self.project_prefix.as_deref().and_then(below).or_else(|| match self.zones().first() {
-            // Answer here, because Docker's resolver would return the other project's container.
-            Some(zone) if self.hidden.contains(&label[1..]) => {
-                Some(Lookup::inside(Authority::outside_suffix(0, zone), Some(0), Content::Missing))
+        let (index, zone) = self.zones().iter().enumerate().find(|(_, zone)| is_searched(zone))?;
+        self.project_prefix.as_deref().and_then(below).or_else(|| {
+            if self.hidden.contains(&label[1..]) {
+                // Answer here, because Docker's resolver would return the other project's container.
+                return Some(Lookup::inside(
+                    Authority::outside_suffix(0, zone),
+                    Some(index),
+                    Content::Missing,
+                ));
             }
-            _ => below(&[]),
+            below(&[])
         })
     }
 

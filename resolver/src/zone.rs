@@ -95,6 +95,8 @@ pub enum ZoneError {
 pub struct Zone {
     network: String,
     name: Option<NetworkName>,
+    /// Whether `<short name>.<network name>` resolves.
+    name_is_domain: bool,
     app_names: AppNames,
     suffix: Suffix,
     ttl_s: u32,
@@ -195,6 +197,11 @@ impl Zone {
             addresses: addresses.map(Ipv4Addr::from).collect(),
             addresses6: addresses6.map(Ipv6Addr::from).collect(),
         }
+    }
+
+    /// Whether short names also resolve in this top-level domain.
+    pub(crate) fn has_domain(&self, label: &[u8]) -> bool {
+        self.name_is_domain && self.name.as_ref().is_some_and(|name| name.text.as_bytes() == label)
     }
 
     pub(crate) fn suffix(&self) -> &Suffix {

@@ -52,7 +52,8 @@ enum NetworkCommand {
         /// Publish IPv6 addresses in DNS too; the network's apps must then listen on IPv6
         #[arg(long)]
         ipv6: bool,
-        /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host; repeatable
+        /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host. The network's own name
+        /// gives Docker's NAME.NETWORK; repeatable
         #[arg(long = "domain", value_name = "DOMAIN")]
         domains: Vec<String>,
         /// Name the private interface of new containers PREFIX0; `eth` gives eth0 [default: unchanged, or wg for a new network]
@@ -84,7 +85,8 @@ enum NetworkCommand {
         /// Enforce rules even if that cuts observed traffic
         #[arg(short, long, requires = "rules")]
         yes: bool,
-        /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host; repeatable
+        /// Resolve the containers' names in this domain, such as kafka1.example.lan, on every host. The network's own name
+        /// gives Docker's NAME.NETWORK; repeatable
         #[arg(long = "domain", value_name = "DOMAIN", group = "settings")]
         domains: Vec<String>,
         /// Remove a domain that --domain added; repeatable

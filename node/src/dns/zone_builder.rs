@@ -47,12 +47,13 @@ impl ZoneBuilder {
         self.zone.configure(ttl_s, subnet)
     }
 
-    /// Sets the network's name. Returns whether that changed the zone.
-    pub(super) fn set_name(&mut self, name: Option<&Name>) -> bool {
-        self.zone.set_name(name.map(Name::as_str)).unwrap_or_else(|error| {
+    /// Sets the network's name, and whether it is one of its domains. Returns whether that changed the zone.
+    pub(super) fn set_name(&mut self, name: Option<&Name>, is_domain: bool) -> bool {
+        let is_renamed = self.zone.set_name(name.map(Name::as_str)).unwrap_or_else(|error| {
             tracing::error!(network = %self.network, "cannot add the network's name to DNS: {error}");
             false
-        })
+        });
+        self.zone.set_name_is_domain(is_domain) || is_renamed
     }
 
     pub(super) fn build(&mut self) -> Zone {

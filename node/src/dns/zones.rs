@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gossip::View;
 use gossip::id::NetworkId;
+use gossip::record::NetworkRecord;
 use resolver::Zone;
 use tokio::time::Instant;
 
@@ -95,6 +96,7 @@ impl Zones {
     ) -> Option<Zone> {
         let own = || journal.live().find(|e| e.network == network).map(|e| e.claim.clone());
         let record = ledger.networks.get(network).or_else(own);
+        let name_is_domain = record.as_ref().is_some_and(lists_own_name);
         let (subnet, name) = record.map_or((DEFAULT_SUBNET, None), |record| (record.subnet, record.name));
         let existing = self.builders.remove(&network);
         let is_new = existing.is_none();
@@ -108,7 +110,7 @@ impl Zones {
             .ok()?;
         let changed = if is_new { Some(&ChangedMembers::All) } else { changed };
         let has_changed = changed.is_some_and(|changed| builder.update(view, ledger, changed)) || is_new;
-        let has_changed = builder.set_name(name.as_ref()) || has_changed;
+        let has_changed = builder.set_name(name.as_ref(), name_is_domain) || has_changed;
         if has_changed {
             self.recent.insert(network, Instant::now() + RECENT);
         }
@@ -118,4 +120,8 @@ impl Zones {
         self.builders.insert(network, builder);
         zone
     }
+}
+
+fn lists_own_name(network: &NetworkRecord) -> bool {
+    network.name.as_ref().is_some_and(|name| network.domains().any(|domain| domain.as_str() == name.as_str()))
 }

@@ -24,6 +24,7 @@ const DEFAULT_PROCESS_TYPE: &str = "web";
 pub struct MutableZone {
     network: String,
     name: Option<NetworkName>,
+    name_is_domain: bool,
     app_names: AppNames,
     suffix: Suffix,
     ttl_s: u32,
@@ -88,6 +89,7 @@ impl MutableZone {
         Ok(MutableZone {
             network: network.to_owned(),
             name: None,
+            name_is_domain: false,
             app_names: AppNames::default(),
             suffix,
             ttl_s,
@@ -127,6 +129,11 @@ impl MutableZone {
         self.changed.extend(self.uses.keys().cloned());
         self.rebuild_reverse(self.subnet);
         Ok(true)
+    }
+
+    /// Sets whether `<short name>.<network name>` resolves, as in Docker. Returns whether that is different from before.
+    pub fn set_name_is_domain(&mut self, is_domain: bool) -> bool {
+        std::mem::replace(&mut self.name_is_domain, is_domain) != is_domain
     }
 
     fn rebuild_reverse(&mut self, subnet: Ipv4Net) {
@@ -206,6 +213,7 @@ impl MutableZone {
         Zone {
             network: self.network.clone(),
             name: self.name.clone(),
+            name_is_domain: self.name_is_domain,
             app_names: self.app_names.clone(),
             suffix: self.suffix.clone(),
             ttl_s: self.ttl_s,

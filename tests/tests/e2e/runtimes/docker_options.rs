@@ -55,6 +55,35 @@ fn names_with_dots_resolve_on_every_host_in_the_domains_of_the_network() {
 }
 
 #[test]
+fn a_name_with_its_network_resolves_on_every_host_if_the_network_is_its_own_domain() {
+    let lab = Lab::new("own-domain");
+    let shop = Shop::start(&lab, &[]);
+    let address = shop.start_container("one", "--network-alias first");
+    let is_forwarded =
+        |name: &str| shop.other.warren(&["dns", "lookup", name, "-o", "json"]).stdout.contains("FORWARD");
+    resolves(shop.client.netns(), false, "first", &[address]);
+    assert!(is_forwarded("one.shop"), "shop is a public domain too");
+
+    shop.other.warren(&words("network update shop --domain shop")).ok();
+    for name in ["one.shop", "First.SHOP"] {
+        resolves(shop.client.netns(), false, name, &[address]);
+    }
+    let client = shop.client.addresses("client")[0].to_string().parse().unwrap();
+    resolves(&shop.docker.container("one"), true, "client.shop", &[client]);
+    for name in ["two.shop", "www.one.shop", "one.test"] {
+        assert!(is_forwarded(name), "{name}");
+    }
+
+    shop.other.warren(&words("network update shop --balance on")).ok();
+    eventually(seconds(10), "both names have the stable address", || {
+        let [short, long] = ["one", "one.shop"].map(|name| shop.client.addresses(name));
+        want(short == long && short.len() == 1 && short[0] != address, (short, long))
+    });
+    shop.other.warren(&words("network update shop --remove-domain shop")).ok();
+    eventually(seconds(10), "the name is public again", || want(is_forwarded("one.shop"), ()));
+}
+
+#[test]
 fn the_private_interface_gets_the_name_that_the_network_or_docker_asks_for() {
     let lab = Lab::new("ifnames");
     let shop = Shop::start(&lab, &[]);
