@@ -109,6 +109,8 @@ impl Client {
             _ => serde_json::to_vec(body).map_err(|e| Error::failed(e.to_string()))?,
         };
         let body = self.send(method, path, body.into())?;
+        // A response without content reads as `()`.
+        let body = if body.is_empty() { Bytes::from_static(b"null") } else { body };
         serde_json::from_slice(&body).map_err(|e| {
             Error::failed(format!("cannot read the agent's response: {e}"))
                 .hint("use the same version of warren for the agent and this command")

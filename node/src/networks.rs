@@ -34,10 +34,12 @@ impl NetworkAdmin {
         network: IdOrName<NetworkId>,
         subnet: Option<Ipv4Net>,
         ipv6: bool,
+        change: NetworkChange,
     ) -> Result<(), Error> {
         check_network_name(&network.to_string())?;
-        let written = network.clone();
+        let (written, settings) = (network.clone(), change.clone());
         run_rounds(&self.handle, move |local, attempt| {
+            settings.domains(local.resources.ledger.networks.get(written.id(&local.here.region)).as_ref())?;
             records::create_network(local, written, subnet, ipv6, attempt)
         })
         .await?;
@@ -45,8 +47,9 @@ impl NetworkAdmin {
         if saved.is_err() {
             // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
             let _ = self.handle.change(move |local| records::remove_network(local, &network)).await?;
+            return saved;
         }
-        saved
+        if change == NetworkChange::default() { Ok(()) } else { self.update(network, change).await }
     }
 
     /// Removes a network that was created on this host.
@@ -54,6 +57,17 @@ impl NetworkAdmin {
         let item = ItemId::Network(network.id(&self.handle.region));
         self.handle.change(move |local| records::remove_network(local, &network)).await??;
         self.handle.wait_for_disk(item).await.map_err(lost_at_restart)
+    }
+
+    /// Fails if [`update`](Self::update) would refuse this change.
+    pub async fn check_update(
+        &self,
+        network: IdOrName<NetworkId>,
+        change: NetworkChange,
+    ) -> Result<(), Error> {
+        self.handle
+            .change(move |local| change.domains(Some(&records::own_record(local, &network)?)).map(drop))
+            .await?
     }
 
     /// Changes the settings of a network.

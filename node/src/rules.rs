@@ -22,11 +22,12 @@ use crate::agent::{
     lost_at_restart,
 };
 use crate::certificates::Certificates;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::host::model::ItemId;
 use crate::host::policy::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode, Rulebook};
 use crate::host::{EventKind, HostState};
 use crate::metrics::Samples;
+use crate::networks::allocate::{Blocked, run_rounds};
 use crate::text::count;
 
 /// Maximum number of networks with rules. Their list has to fit into one response.
@@ -104,6 +105,18 @@ impl Rules {
         let (saved, confirmations) =
             tokio::join!(self.handle.wait_for_disk(ItemId::Rules), ask_network(&self.handle, id, &request));
         saved.map(|()| confirmations).map_err(lost_at_restart)
+    }
+
+    /// Fails if this host could not set the mode of a network, which need not exist yet. Waits for the host to join.
+    pub(crate) async fn check_mode(&self, network: IdOrName<NetworkId>, mode: RuleMode) -> Result<(), Error> {
+        self.signing_key()?;
+        let edit = PolicyEdit { mode: Some(mode), ..PolicyEdit::default() };
+        run_rounds(&self.handle, move |local, _| match edited(local, &network, &edit, 0) {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind == ErrorKind::Unavailable => Err(Blocked::retry(local, error.message)),
+            Err(error) => Err(error.into()),
+        })
+        .await
     }
 
     /// The networks whose rules new hosts cannot verify.

@@ -113,6 +113,17 @@ fn network_routes() -> ApiRouter<ApiState> {
                 ),
             ),
         )
+        .api_route(
+            "/v1/networks/{network}/check",
+            post_with(
+                networks::check,
+                operation(
+                    "checkNetwork",
+                    "Fails if a change of the settings or the mode would be refused. Changes nothing.",
+                    &[NotFound, Conflict, PermissionDenied, Unavailable, Timeout, Failed],
+                ),
+            ),
+        )
 }
 
 fn rule_routes() -> ApiRouter<ApiState> {

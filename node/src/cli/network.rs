@@ -8,7 +8,9 @@ use ipnet::Ipv4Net;
 
 use super::output::{Output, note};
 use super::{confirmed, rules};
-use crate::api::{ChangedRules, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
+use crate::api::{
+    ChangedRules, NetworkCheck, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings,
+};
 use crate::client::Client;
 use crate::error::Error;
 use crate::host::allocation;
@@ -133,10 +135,7 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
                 add_domains: domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
             };
-            let detail = client.put(&path(network), &request)?;
-            let Some(mode) = rules else { return Ok(show(&detail, None, out)) };
-            let changed = rules::set_mode(client, network, *mode, *yes)?;
-            return Ok(show(&client.get(&path(network))?, Some(changed), out));
+            return create(client, network, &request, *rules, *yes, out);
         }
         Some(NetworkCommand::Inspect { network }) => {
             return Ok(show(&client.get(&path(network))?, None, out));
@@ -162,12 +161,7 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
                 remove_domains: remove_domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
             };
-            let changed = rules.map(|mode| rules::set_mode(client, network, mode, *yes)).transpose()?;
-            // An issuer can set the mode without having members.
-            let is_only_mode = changed.is_some() && change == NetworkSettings::default();
-            let detail =
-                if is_only_mode { client.get(&path(network)) } else { client.patch(&path(network), &change) };
-            return Ok(show(&detail?, changed, out));
+            return update(client, network, &change, *rules, *yes, out);
         }
         Some(NetworkCommand::Rm { network }) => {
             client.delete(&path(network))?;
@@ -176,6 +170,52 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn create(
+    client: &Client,
+    network: &IdOrName<NetworkId>,
+    request: &NetworkRequest,
+    mode: Option<RuleMode>,
+    yes: bool,
+    out: &Output,
+) -> Result<ExitCode, Error> {
+    let Some(mode) = mode else { return Ok(show(&client.put(&path(network), request)?, None, out)) };
+    check(client, network, &NetworkCheck { settings: None, rules: Some(mode) })?;
+    rules::confirm_mode(client, network, mode, yes)?;
+    client.put::<NetworkDetail>(&path(network), request)?;
+    let changed = rules::set_mode(client, network, mode)?;
+    Ok(show(&client.get(&path(network))?, Some(changed), out))
+}
+
+fn update(
+    client: &Client,
+    network: &IdOrName<NetworkId>,
+    settings: &NetworkSettings,
+    mode: Option<RuleMode>,
+    yes: bool,
+    out: &Output,
+) -> Result<ExitCode, Error> {
+    let Some(mode) = mode else { return Ok(show(&client.patch(&path(network), settings)?, None, out)) };
+    // An issuer can set the mode without having members.
+    let is_only_mode = *settings == NetworkSettings::default();
+    if !is_only_mode {
+        check(client, network, &NetworkCheck { settings: Some(settings.clone()), rules: None })?;
+    }
+    rules::confirm_mode(client, network, mode, yes)?;
+    let changed = rules::set_mode(client, network, mode)?;
+    let detail =
+        if is_only_mode { client.get(&path(network)) } else { client.patch(&path(network), settings) };
+    Ok(show(&detail?, Some(changed), out))
+}
+
+/// The settings and the mode take a request each. This checks the second one before the first changes anything.
+fn check(client: &Client, network: &IdOrName<NetworkId>, second: &NetworkCheck) -> Result<(), Error> {
+    match client.post(&format!("{}/check", path(network)), second) {
+        // During an upgrade, the previous release's agent may still run.
+        Err(error) if error.message == "this path does not exist" => Ok(()),
+        checked => checked,
+    }
 }
 
 fn path(network: &IdOrName<NetworkId>) -> String {

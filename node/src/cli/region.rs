@@ -108,6 +108,11 @@ fn issue(args: &Issue) -> Result<Written, Error> {
     }
     let ca = ca_files::open_ca(&args.dir)?;
     let [path, key_path] = ["pem", "key"].map(|end| args.dir.join(format!("{}.{end}", args.host)));
+    // A new key would not match the certificate that stays.
+    if path.exists() && !args.force {
+        return Err(Error::conflict(format!("{} already exists", path.display()))
+            .hint("replace a host's certificate with `warren region issue --force`"));
+    }
     // With `--force`, keep the existing key, so that a running agent can use the new certificate immediately.
     let key = if args.force { ca_files::key_at(&key_path) } else { ca_files::new_key(&key_path) }?;
     let lifetime = Duration::from_secs(u64::from(args.days) * 86_400);

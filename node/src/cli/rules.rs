@@ -11,7 +11,7 @@ use super::confirmed;
 use super::output::{self, Output, note};
 use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::host::policy::{AllowRule, RULES_MAX, RuleMode, parse_rules};
 use crate::rules::observed::{self, Suggestion, Suggestions};
 use crate::text::{count, duration};
@@ -139,15 +139,19 @@ fn confirm_cuts(
     Err(Error::conflict(what).hint("correct the file, or add --yes"))
 }
 
-/// Sets a network's mode. Unless `is_confirmed`, asks before it cuts observed traffic.
-pub fn set_mode(
+/// Unless `is_confirmed`, asks whether a new mode may cut observed traffic.
+pub fn confirm_mode(
     client: &Client,
     network: &IdOrName<NetworkId>,
     mode: RuleMode,
     is_confirmed: bool,
-) -> Result<ChangedRules, Error> {
+) -> Result<(), Error> {
     if mode == RuleMode::Enforce && !is_confirmed {
-        let seen: Suggestions = client.get(&format!("{}/suggestions", path(network)))?;
+        let seen: Suggestions = match client.get(&format!("{}/suggestions", path(network))) {
+            // A network that is yet to be created has no traffic.
+            Err(error) if error.kind == ErrorKind::NotFound => return Ok(()),
+            seen => seen?,
+        };
         let unknown = seen
             .gaps
             .iter()
@@ -169,6 +173,14 @@ pub fn set_mode(
             }
         }
     }
+    Ok(())
+}
+
+pub fn set_mode(
+    client: &Client,
+    network: &IdOrName<NetworkId>,
+    mode: RuleMode,
+) -> Result<ChangedRules, Error> {
     change(client, network, &RulesRequest { mode: Some(mode), ..RulesRequest::default() })
 }
 

@@ -1,7 +1,7 @@
 //! `warren run`: runs a command in its own network namespace, attached to a private network.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
@@ -37,6 +37,10 @@ pub struct RunArgs {
 /// This process enters new network and mount namespaces, attaches itself, runs the command there
 /// and detaches. It exits with the command's exit code.
 pub fn run(client: &Client, args: RunArgs) -> Result<ExitCode, Error> {
+    // An attach can create a network and change its settings.
+    if let Err(error) = check_program(&args.command[0]) {
+        return Ok(cannot_run(&args.command[0], &error).into());
+    }
     enter_namespaces()?;
     let (network, pid) = (args.what.network.clone(), std::process::id());
     let id = format!("run-{pid}");
@@ -45,6 +49,24 @@ pub fn run(client: &Client, args: RunArgs) -> Result<ExitCode, Error> {
     let ended = use_resolver(&attached.dns).and_then(|()| wait_for(&args.command, &attached.env));
     client.delete_if_exists(&member_path(&network, &id))?;
     Ok(ExitCode::from(ended?))
+}
+
+/// Fails if the program is missing, or is given by a path and is not executable.
+fn check_program(program: &OsStr) -> io::Result<()> {
+    if program.as_encoded_bytes().contains(&b'/') {
+        return Ok(rustix::fs::access(program, rustix::fs::Access::EXEC_OK)?);
+    }
+    let Some(path) = std::env::var_os("PATH") else { return Ok(()) };
+    if std::env::split_paths(&path).any(|directory| directory.join(program).exists()) {
+        return Ok(());
+    }
+    Err(rustix::io::Errno::NOENT.into())
+}
+
+/// Prints the error, and returns the exit code that a shell has for it.
+fn cannot_run(program: &OsStr, error: &io::Error) -> u8 {
+    output::error(&Error::failed(format!("cannot run {}: {error}", program.display())));
+    if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }
 }
 
 /// Moves this process into new namespaces. Call it before any thread starts.
@@ -99,10 +121,7 @@ fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, 
         let spawned = tokio::process::Command::new(&command[0]).args(&command[1..]).envs(env).spawn();
         let mut child = match spawned {
             Ok(child) => child,
-            Err(e) => {
-                output::error(&Error::failed(format!("cannot run {}: {e}", command[0].display())));
-                return Ok(if e.kind() == io::ErrorKind::NotFound { 127 } else { 126 });
-            }
+            Err(error) => return Ok(cannot_run(&command[0], &error)),
         };
         loop {
             tokio::select! {

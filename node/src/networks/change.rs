@@ -11,7 +11,7 @@ use crate::error::Error;
 const DOMAINS_BYTES_MAX: usize = 500;
 
 /// A change to the settings of a network. What it omits stays as it is.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct NetworkChange {
     /// Whether queries for public names are forwarded.
     pub forward: Option<bool>,
@@ -28,13 +28,10 @@ pub struct NetworkChange {
 }
 
 impl NetworkChange {
-    /// The record with the new domains and interface prefix. Changed settings get `counter`.
-    pub(super) fn apply_names(
-        &self,
-        mut record: NetworkRecord,
-        counter: u64,
-    ) -> Result<NetworkRecord, Error> {
-        let before: BTreeSet<DomainName> = record.domains().cloned().collect();
+    /// The domains that a network has after the change. `record` is None for a new network.
+    pub(super) fn domains(&self, record: Option<&NetworkRecord>) -> Result<BTreeSet<DomainName>, Error> {
+        let before: BTreeSet<DomainName> =
+            record.into_iter().flat_map(NetworkRecord::domains).cloned().collect();
         if let Some(unknown) = self.remove_domains.difference(&before).next() {
             let error = Error::not_found(format!("the network has no domain {unknown}"));
             return Err(error.hint("`warren network inspect` lists its domains"));
@@ -45,7 +42,17 @@ impl NetworkChange {
                 format!("the domains of a network are limited to {DOMAINS_BYTES_MAX} characters in all");
             return Err(Error::invalid(message).hint("list a parent domain instead, or remove unused ones"));
         }
-        if value != before {
+        Ok(value)
+    }
+
+    /// The record with the new domains and interface prefix. Changed settings get `counter`.
+    pub(super) fn apply_names(
+        &self,
+        mut record: NetworkRecord,
+        counter: u64,
+    ) -> Result<NetworkRecord, Error> {
+        let value = self.domains(Some(&record))?;
+        if !record.domains().eq(&value) {
             record.domains = Some(Setting { counter, value });
         }
         if let Some(value) = self.ifname_prefix.clone().filter(|new| new.as_str() != record.ifname_prefix()) {

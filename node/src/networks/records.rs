@@ -1,4 +1,4 @@
-//! Changes to the records of networks. Pure.
+//! Changes to the records of networks. No I/O.
 
 use std::iter;
 
@@ -109,6 +109,17 @@ fn hosts_that_created(local: &HostState, network: NetworkId) -> Vec<HostId> {
     local.view.hosts.iter().filter(has_created).map(|(host, _)| host.clone()).collect()
 }
 
+/// This host's record of a network that was created here or has members here.
+pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Result<NetworkRecord, Error> {
+    let network = written.id(&local.here.region);
+    let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
+    own.or(local.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
+        Error::not_found(format!("{written} has no members on this host")).hint(
+            "run the command on a host with a member of this network (see `warren ps --all`), or on the host that created it",
+        )
+    })
+}
+
 /// Changes the settings of a network that was created here or has members here.
 pub(super) fn update_network(
     local: &mut HostState,
@@ -116,13 +127,7 @@ pub(super) fn update_network(
     change: &NetworkChange,
 ) -> Result<(), Error> {
     let network = written.id(&local.here.region);
-    let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
-    let record = own.or(local.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
-        Error::not_found(format!("{written} has no members on this host")).hint(
-            "run the command on a host with a member of this network (see `warren ps --all`), or on the host that created it",
-        )
-    })?;
-    let record = change.apply_names(record, local.resources.ledger.next_counter())?;
+    let record = change.apply_names(own_record(local, written)?, local.resources.ledger.next_counter())?;
     let mut record = with_forwarding(local, network, record, change.forward);
     if let Some(observe) = change.requests.filter(|observe| *observe != record.observes_requests()) {
         record.requests = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !observe });

@@ -4,6 +4,7 @@ mod chaos;
 mod drift;
 mod input;
 mod refusals_attach;
+mod refusals_commands;
 mod refusals_start;
 mod restart;
 mod survival;

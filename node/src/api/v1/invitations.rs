@@ -1,5 +1,6 @@
 //! `POST /v1/invitations`.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Json;
@@ -91,8 +92,9 @@ fn callable(api: &ApiState, to: &str) -> Result<String, Error> {
     if !api.config.underlay.links {
         return Err(Error::conflict("this host cannot call another one").hint("turn on `underlay.links`"));
     }
-    seed(to.trim(), GOSSIP_PORT).ok_or_else(|| {
-        Error::invalid(format!("{to:?} is not an address or a name"))
+    let is_no_host = |at: SocketAddr| at.ip().is_unspecified() || at.ip().is_multicast();
+    seed(to.trim(), GOSSIP_PORT).filter(|seed| !seed.parse().is_ok_and(is_no_host)).ok_or_else(|| {
+        Error::invalid(format!("{to:?} is not an address or a name of a host"))
             .hint("give the new host's public address, with `:port` unless that is 7946")
     })
 }

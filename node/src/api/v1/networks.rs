@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::NetworkClaims;
+use super::tables;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
@@ -107,7 +108,7 @@ pub struct NetworkRequest {
 }
 
 /// The settings of a network to update.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSettings {
     /// Whether the network's containers can resolve public names. Default: unchanged.
@@ -129,6 +130,31 @@ pub struct NetworkSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub ifname_prefix: Option<IfnamePrefix>,
+}
+
+impl NetworkSettings {
+    fn change(self) -> Result<NetworkChange, Error> {
+        Ok(NetworkChange {
+            forward: self.forward,
+            requests: self.requests,
+            balance: self.balance,
+            add_domains: domains(&self.add_domains)?,
+            remove_domains: domains(&self.remove_domains)?,
+            ifname_prefix: checked_prefix(self.ifname_prefix)?,
+        })
+    }
+}
+
+/// Changes to a network that are only to be checked.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkCheck {
+    /// An update of the network's settings.
+    #[serde(default)]
+    pub settings: Option<NetworkSettings>,
+    /// A new mode for its rules. The network need not exist yet.
+    #[serde(default)]
+    pub rules: Option<RuleMode>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -191,10 +217,7 @@ pub(crate) async fn create(
         ifname_prefix: checked_prefix(request.ifname_prefix)?,
         ..NetworkChange::default()
     };
-    api.agent.networks.create(network.clone(), subnet, request.ipv6).await?;
-    if change != NetworkChange::default() {
-        api.agent.networks.update(network.clone(), change).await?;
-    }
+    api.agent.networks.create(network.clone(), subnet, request.ipv6, change).await?;
     api.runtime_networks.update().await;
     Ok(Json(detail(&api, &network)?))
 }
@@ -204,14 +227,33 @@ pub(crate) async fn update(
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
 ) -> Result<Json<NetworkDetail>, Error> {
-    let NetworkSettings { forward, requests, balance, add_domains, remove_domains, ifname_prefix } = update;
-    let (add_domains, remove_domains) = (domains(&add_domains)?, domains(&remove_domains)?);
-    let ifname_prefix = checked_prefix(ifname_prefix)?;
+    let change = update.change()?;
     // Tell a mistyped name from a network without members here.
     detail(&api, &network)?;
-    let change = NetworkChange { forward, requests, balance, add_domains, remove_domains, ifname_prefix };
     api.agent.networks.update(network.clone(), change).await?;
     Ok(Json(detail(&api, &network)?))
+}
+
+pub(crate) async fn check(
+    State(api): State<ApiState>,
+    Path(NetworkPath { network }): Path<NetworkPath>,
+    Body(request): Body<NetworkCheck>,
+) -> Result<NoContent, Error> {
+    if let Some(settings) = request.settings {
+        let change = settings.change()?;
+        detail(&api, &network)?;
+        api.agent.networks.check_update(network.clone(), change).await?;
+    }
+    if let Some(mode) = request.rules {
+        api.agent.rules.check_mode(network.clone(), mode).await?;
+        let old_hosts = tables::old_hosts(&api.state.borrow().view, network.id(&api.config.region));
+        if let (RuleMode::Enforce, Some(hosts)) = (mode, old_hosts) {
+            let message =
+                format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");
+            return Err(Error::conflict(message).hint("upgrade warren there first"));
+        }
+    }
+    Ok(NoContent)
 }
 
 /// Refuses a whole name such as `eth0`, which would become `eth00`.

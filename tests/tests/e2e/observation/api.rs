@@ -156,6 +156,7 @@ fn responses_match_the_openapi_description() {
         ("GET", &unknown, Value::Null, 404),
         ("PUT", &network, json!({ "subnet": "10.241.0.0/22", "forward": true }), 200),
         ("PATCH", &network, json!({ "forward": false }), 200),
+        ("POST", &format!("{network}/check"), json!({ "settings": {}, "rules": "audit" }), 204),
         ("DELETE", &network, Value::Null, 204),
         ("DELETE", &"/v1/hosts/b".to_owned(), Value::Null, 409),
         ("POST", &"/v1/invitations".to_owned(), json!({ "uses": 2 }), 200),
