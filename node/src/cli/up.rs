@@ -42,11 +42,17 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     require_root()?;
     let token = args.choices.token.as_deref().map(join::read_token).transpose()?;
     let mut progress = Progress::new(output::note);
-    systemd::stop_failing(&mut progress)?;
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     let mut config = choose(&args.choices, &mut settings)?;
+    let files = InstalledFiles::new(&config.state_dir);
+    if systemd::is_running() && !systemd::is_packaged(&files) {
+        program::check(&files)?;
+    }
+    systemd::stop_failing(&mut progress)?;
     if !is_agent_running(&config) {
-        check_gossip_port(&config)?;
+        check_gossip_port(&config, None)?;
+    } else if args.choices.port.is_some() {
+        check_gossip_port(&config, Membership::read(&config)?.agent_pid())?;
     }
     let is_new_region = token.is_none() && !config.tls.ca.exists();
     let mut has_joined = false;
@@ -63,7 +69,6 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let running = Membership::read(&config)?;
     let has_changed = settings.save()? || is_certified || running.is_outdated();
     let report = Report { config: config.clone(), has_joined: has_joined || args.joined, is_new_region, out };
-    let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() {
         let is_installed = systemd::install(&files, &mut progress)?;
         systemd::start(has_changed || is_installed, &mut progress)?;

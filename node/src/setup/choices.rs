@@ -25,10 +25,10 @@ pub struct Choices {
     #[arg(long)]
     host: Option<HostId>,
     /// Address of this host that warren uses [default: the one with a route to the region]
-    #[arg(long)]
+    #[arg(long, value_parser = host_address)]
     address: Option<IpAddr>,
     /// Address at which other hosts reach this one, if 1:1 NAT maps it to this host
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = public_address)]
     public: Option<IpAddr>,
     /// Address or name at which this host reaches the region, if the token does not have it. On a remote host, without a
     /// token: the new address of its relay
@@ -45,10 +45,26 @@ pub struct Choices {
     relay: Vec<String>,
     /// UDP port of the agent [default: 7946]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
-    port: Option<u16>,
+    pub port: Option<u16>,
     /// UDP port for VXLAN [default: the inviting host's, or 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) vxlan_port: Option<u16>,
+}
+
+fn host_address(text: &str) -> Result<IpAddr, &'static str> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    bare.parse().map_err(|_| "use an IP address alone, such as 203.0.113.1; --port sets the port")
+}
+
+fn public_address(text: &str) -> Result<IpAddr, &'static str> {
+    let address = host_address(text)?;
+    if !netplumb::netlink::is_reachable(address) || address.is_multicast() || address == Ipv4Addr::BROADCAST {
+        return Err(
+            "other hosts cannot reach this one there; use the address that NAT maps to this host, such as \
+                    203.0.113.1, or leave out --public",
+        );
+    }
+    Ok(address)
 }
 
 /// Fills in missing settings and applies the arguments.
@@ -144,9 +160,14 @@ fn port_in_use(port: u16, owner: &PortOwner, flag: &str) -> Error {
         .hint(format!("stop that program, or choose another port with {flag}"))
 }
 
-pub fn check_gossip_port(config: &Config) -> Result<(), Error> {
+/// `agent` is the process id of a running agent, which may have the port.
+pub fn check_gossip_port(config: &Config, agent: Option<u32>) -> Result<(), Error> {
     let port = config.gossip.listen.port();
-    port_owners(port).first().map_or(Ok(()), |owner| Err(port_in_use(port, owner, "--port")))
+    let owners = port_owners(port);
+    if owners.iter().any(|owner| matches!(owner, PortOwner::Process { pid, .. } if Some(*pid) == agent)) {
+        return Ok(());
+    }
+    owners.first().map_or(Ok(()), |owner| Err(port_in_use(port, owner, "--port")))
 }
 
 /// A socket without a process is the kernel's, and probably serves this host's own VXLAN devices.

@@ -60,6 +60,11 @@ impl Membership {
         Ok(Membership { members, other_hosts: known.len(), other_issuers, agent: None })
     }
 
+    /// The process id of the agent, if it is running.
+    pub fn agent_pid(&self) -> Option<u32> {
+        self.agent.as_ref().map(|agent| agent.pid)
+    }
+
     /// Whether the agent's binary or its configuration has changed since the agent started.
     pub fn is_outdated(&self) -> bool {
         self.agent.as_ref().is_some_and(|agent| {

@@ -16,21 +16,33 @@ const PROGRAM_COPY: &str = "/usr/local/bin/warren";
 /// # Errors
 /// The copy cannot be written, or another version of warren is in its place.
 pub fn install(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
+    let (program, content) = choose(files)?;
+    let Some(bytes) = content else { return Ok((program, false)) };
+    let is_new = files.write(&program, &bytes, 0o755).map_err(|error| {
+        Error::failed(format!("cannot write {PROGRAM_COPY}: {error}"))
+            .hint("install warren in a system binary directory, and run `warren up` with that copy")
+    })?;
+    Ok((program, is_new))
+}
+
+/// Fails if another version of warren is in the way of [`install`].
+pub fn check(files: &InstalledFiles) -> Result<(), Error> {
+    choose(files).map(drop)
+}
+
+/// The path of the binary to run, with its content if it is a copy that `warren up` maintains.
+fn choose(files: &InstalledFiles) -> Result<(PathBuf, Option<Vec<u8>>), Error> {
     let failed = |error| Error::failed(format!("cannot read the warren binary: {error}"));
     let own = std::env::current_exe().map_err(failed)?;
     if PROGRAMS.iter().any(|dir| own.starts_with(dir)) {
-        return Ok((own, false));
+        return Ok((own, None));
     }
     let (copy, bytes) = (PathBuf::from(PROGRAM_COPY), fs::read("/proc/self/exe").map_err(failed)?);
     if !files.is_foreign(&copy) {
-        let is_new = files.write(&copy, &bytes, 0o755).map_err(|error| {
-            Error::failed(format!("cannot write {PROGRAM_COPY}: {error}"))
-                .hint("install warren in a system binary directory, and run `warren up` with that copy")
-        })?;
-        return Ok((copy, is_new));
+        return Ok((copy, Some(bytes)));
     }
     if fs::read(&copy).is_ok_and(|there| there == bytes) {
-        return Ok((copy, false));
+        return Ok((copy, None));
     }
     let message = format!("{PROGRAM_COPY} and {} are different versions of warren", own.display());
     Err(Error::conflict(message).hint(format!("run `{PROGRAM_COPY} up`, or remove that file first")))

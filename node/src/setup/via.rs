@@ -19,8 +19,10 @@ impl Via {
     pub fn read(text: &str, port: Option<u16>) -> Result<Via, Error> {
         let hint = "give the public address or name of a host in the region, such as 203.0.113.1 or vps.example.com:7946";
         let seed = seed(text.trim(), port.unwrap_or(GOSSIP_PORT));
-        let seed = seed.ok_or_else(|| {
-            Error::invalid(format!("--via is {text:?}, which is not an address or a name")).hint(hint)
+        let is_no_host = |at: SocketAddr| at.ip().is_unspecified() || at.ip().is_multicast();
+        let seed = seed.filter(|seed| !seed.parse().is_ok_and(is_no_host)).ok_or_else(|| {
+            Error::invalid(format!("--via is {text:?}, which is not an address or a name of a host"))
+                .hint(hint)
         })?;
         let addresses = seed
             .to_socket_addrs()

@@ -31,6 +31,10 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
     // A second run restarts nothing.
     let agent = host.main_pid("warren");
     host.run("warren up").ok();
+    // Nor does one that is refused.
+    let _taken = host.netns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 7950)).unwrap());
+    host.run("warren up --port 7950").refused(6, &["UDP port 7950 is in use"]);
+    host.run("warren up --port 7946").ok();
     assert_eq!(host.main_pid("warren"), agent);
 
     // `warren up` restores the missing certificate and unit, keeps the host's key, and restarts the agent.
@@ -92,6 +96,12 @@ fn up_failures_include_a_hint() {
     up("").refused(2, &["no default route", "underlay.address"]);
     host.connect(&lab, 1);
     up("--address 192.0.2.9").refused(1, &["192.0.2.9", "--public"]);
+    for address in ["127.0.0.1", "::1", "0.0.0.0", "255.255.255.255", "224.0.0.1"] {
+        up(&format!("--public {address}")).refused(2, &["cannot reach", "203.0.113.1"]);
+    }
+    for option in ["--public 192.0.2.1:7946", "--public host.example", "--address 192.0.2.1/24"] {
+        up(option).refused(2, &["an IP address alone", "--port"]);
+    }
     up("wr1.k7QfZ").refused(2, &["mistyped"]);
     host.run(&format!("echo wr9.k7QfZ | {WARREN} up -")).refused(2, &["another version"]);
     host.run(&format!("setpriv --reuid 65534 --clear-groups {WARREN} up --region lab"))
@@ -103,6 +113,7 @@ fn up_failures_include_a_hint() {
 
     host.run("cp /bin/true /usr/local/bin/warren").ok();
     up("").refused(6, &["/usr/local/bin/warren and", "different versions", "remove that file"]);
+    assert_eq!(left(&host), "/usr/local/bin/warren\n", "no region was created");
     host.run("rm /usr/local/bin/warren && mkdir -p /etc/warren && echo 'region = [' >/etc/warren/agent.toml")
         .ok();
     up("").refused(2, &["agent.toml is not valid TOML", "correct the file"]);
