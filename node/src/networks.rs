@@ -72,9 +72,14 @@ impl NetworkAdmin {
 
     /// Changes the settings of a network.
     pub async fn update(&self, network: IdOrName<NetworkId>, change: NetworkChange) -> Result<(), Error> {
-        let item = ItemId::Network(network.id(&self.handle.region));
+        let id = network.id(&self.handle.region);
         self.handle.change(move |local| records::update_network(local, &network, &change)).await??;
-        self.handle.wait_for_disk(item).await.map_err(lost_at_restart)
+        // Each member is stored with the settings of its network.
+        let journal = self.handle.snapshot().journal;
+        for entry in journal.live().filter(|entry| entry.network == id) {
+            self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await.map_err(lost_at_restart)?;
+        }
+        self.handle.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)
     }
 }
 

@@ -15,13 +15,15 @@ use std::time::Duration;
 use gossip::id::HostId;
 use gossip::{Identity, Wire};
 use netplumb::kernel::Kernel;
-use tokio::time::sleep;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 
 pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
 pub(crate) use revocation::expel;
 
 use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
+use crate::certificates::HostNames;
 use crate::error::Error;
 use crate::host::model::ItemId;
 use crate::host::{EventKind, HostState};
@@ -30,6 +32,8 @@ use crate::text::count;
 
 /// How often to repeat the warning that no other host is responding.
 const ISOLATION_WARNING: Duration = Duration::from_secs(60);
+/// How long a published removal may take to appear in this host's own view.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This host's place in its region. Clones share their state.
 #[derive(Clone)]
@@ -38,6 +42,8 @@ pub struct Presence {
     identity: Arc<Identity>,
     /// Whether this host leaves the region when this agent stops.
     is_leaving: Arc<AtomicBool>,
+    /// Held while the other hosts' records are read and written, so that older ones never replace newer ones.
+    saving_hosts: Arc<Mutex<()>>,
 }
 
 impl Presence {
@@ -48,9 +54,18 @@ impl Presence {
         joiner: Joiner<K, S, W>,
     ) -> Presence {
         let gossip::Config { identity, timings, .. } = joiner.config.clone();
-        let presence =
-            Presence { handle: handle.clone(), identity: identity.clone(), is_leaving: Arc::default() };
-        registry.spawn(saved_hosts::keep_saved(handle.clone(), joiner.store.clone(), timings));
+        let presence = Presence {
+            handle: handle.clone(),
+            identity: identity.clone(),
+            is_leaving: Arc::default(),
+            saving_hosts: Arc::default(),
+        };
+        registry.spawn(saved_hosts::keep_saved(
+            handle.clone(),
+            presence.saving_hosts.clone(),
+            joiner.store.clone(),
+            timings,
+        ));
         registry.spawn(presence.clone().expire_removals());
         if !joiner.seeds.is_empty() {
             registry.spawn(warn_if_isolated(handle.clone(), joiner.seeds.join(", "), timings.stabilization));
@@ -88,6 +103,29 @@ impl Presence {
         self.handle.wait_for_disk(ItemId::RemovedHosts).await.map_err(lost_at_restart)
     }
 
+    /// Saves what follows from the removal of a host, which the timers would do only later: its members are gone, and its
+    /// name is free.
+    pub(crate) async fn save_removal(&self, host: &HostId, store: &impl Store) -> Result<(), Error> {
+        let mut states = self.handle.state.clone();
+        let is_gone =
+            states.wait_for(|state| state.gossiped.remaining_hosts().all(|(other, _)| other != host));
+        if timeout(REMOVAL_TIMEOUT, is_gone).await.is_err() {
+            return Err(Error::conflict(format!("host {host} is still in the region"))
+                .hint("it may have returned; see `warren hosts`"));
+        }
+        let (identity, _turn) = (self.identity.clone(), self.saving_hosts.lock().await);
+        let release = move |local: &mut HostState| {
+            HostNames { local, identity: &identity }.release_names();
+            saved_hosts::worth_saving(local)
+        };
+        let view = self.handle.change(release).await?;
+        self.handle.wait_for_disk(ItemId::Invitations).await.map_err(lost_at_restart)?;
+        store.set_known_hosts(&self.handle.host, view).await.map_err(|error| {
+            Error::failed(format!("host {host} is removed, but that is not completely saved: {error}"))
+                .hint("free up space in state_dir, and run this again")
+        })
+    }
+
     /// Publishes this host's own removal, which takes effect once the agent has stopped. A later start undoes the
     /// removal, because it uses a higher generation.
     pub async fn leave(&self) -> Result<(), Error> {
@@ -107,6 +145,7 @@ impl Presence {
         let Some(gossip) = self.handle.replace_gossip(None) else { return };
         let restart_window_s = local.settings.timings.restart_window_max.as_secs() as u32;
         gossip.leave((!self.is_leaving.load(Ordering::Relaxed)).then_some(restart_window_s)).await;
+        let _turn = self.saving_hosts.lock().await;
         if let Err(error) = store.set_known_hosts(&local.here.host, saved_hosts::worth_saving(local)).await {
             tracing::warn!("failed to save the hosts' records: {error}");
         }

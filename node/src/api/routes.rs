@@ -180,7 +180,7 @@ fn region_routes() -> ApiRouter<ApiState> {
                 operation(
                     "removeHost",
                     "Removes a dead host from the region, and releases the addresses and ordinals of its members.",
-                    &[NotFound, Conflict, Unavailable],
+                    &[NotFound, Conflict, Unavailable, Failed],
                 ),
             ),
         )

@@ -31,7 +31,7 @@ impl HostNames<'_> {
     }
 
     /// Stores which names are free, because the view forgets their hosts after a day.
-    pub(super) fn release_names(&mut self) {
+    pub(crate) fn release_names(&mut self) {
         let invitations = &self.local.journal.host.invitations;
         let is_gone = |host: &HostId, key: &VerifyingKey| self.last_key(host) == Some(*key);
         let owners = || invitations.owners().iter();

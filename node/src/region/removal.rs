@@ -63,6 +63,10 @@ pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &Hos
 
 /// Stops publishing removals of hosts that have returned or that are no longer in the view.
 pub(super) fn expire_removed_hosts(local: &mut HostState, is_leaving: bool) {
+    // Until then, a host may only be missing from the stored view.
+    if !local.is_joined() {
+        return;
+    }
     let view = &local.gossiped;
     let own = is_leaving.then(|| local.here.host.node_id());
     let is_needed = |node_id: &String, newest: u64| {

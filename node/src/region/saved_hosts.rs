@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gossip::Timings;
 use gossip::view::Host;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::agent::{Handle, TICK, interval};
@@ -47,7 +48,12 @@ impl SavedHost {
 }
 
 /// Saves the hosts whenever they have changed.
-pub(super) async fn keep_saved(handle: Handle, store: impl Store, timings: Timings) -> Result<(), Error> {
+pub(super) async fn keep_saved(
+    handle: Handle,
+    writing: Arc<Mutex<()>>,
+    store: impl Store,
+    timings: Timings,
+) -> Result<(), Error> {
     let (mut tick, mut records_due) = (interval(TICK), Instant::now());
     let (mut saved, mut compared) = (Vec::<SavedHost>::new(), Weak::new());
     loop {
@@ -61,6 +67,7 @@ pub(super) async fn keep_saved(handle: Handle, store: impl Store, timings: Timin
         if is_due {
             records_due = now + RECORDS_INTERVAL;
         }
+        let turn = writing.lock().await;
         let Some(view) = handle.change(|local| local.is_joined().then(|| worth_saving(local))).await? else {
             continue;
         };
@@ -76,6 +83,7 @@ pub(super) async fn keep_saved(handle: Handle, store: impl Store, timings: Timin
         if let Err(error) = store.set_known_hosts(&handle.host, view).await {
             tracing::warn!("failed to save the other hosts' records, will retry: {error}");
         }
+        drop(turn);
         sleep_until(now + INTERVAL_PER_HOST * saved.len() as u32).await;
     }
 }

@@ -7,7 +7,7 @@ use toml_edit::{DocumentMut, Item, Value, table};
 
 use crate::config::{Config, FindAddress, not_toml};
 use crate::error::{Error, ErrorKind};
-use crate::store::{if_found, write_whole};
+use crate::store::{create_directories, if_found, sync_name, write_whole};
 
 /// The comment after each value that `warren up` has set, so that `warren down` removes only those values.
 const MARK: &str = " # set by `warren up`";
@@ -109,9 +109,12 @@ impl ConfigDocument {
         let directory = self.path.parent().unwrap_or(Path::new("/"));
         let written = if text.trim().is_empty() {
             // The directory stays if it contains other files.
-            fs::remove_file(&self.path).inspect(|()| drop(fs::remove_dir(directory)))
+            fs::remove_file(&self.path)
+                .inspect(|()| drop(fs::remove_dir(directory)))
+                .and_then(|()| sync_name(&self.path))
         } else {
-            fs::create_dir_all(directory).and_then(|()| write_whole(&self.path, text.as_bytes(), 0o600, true))
+            create_directories(directory, 0o755)
+                .and_then(|()| write_whole(&self.path, text.as_bytes(), 0o600, true))
         };
         written.map_err(|error| Error::failed(format!("cannot write {}: {error}", self.path.display())))?;
         self.saved = Some(text);

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::store::{create_directory, gone, write_whole};
+use crate::store::{create_directories, create_directory, gone, sync_name, write_whole};
 
 /// A list of paths, one per line.
 pub struct InstalledFiles {
@@ -48,7 +48,8 @@ impl InstalledFiles {
         }
         self.claim(path)?;
         gone(fs::remove_file(path))?;
-        symlink(target, path)
+        symlink(target, path)?;
+        sync_name(path)
     }
 
     /// Adds a path to the list before the file is created, so that a crash cannot leave an unlisted file behind.
@@ -59,15 +60,16 @@ impl InstalledFiles {
             let mut list = File::options().append(true).create(true).open(&self.list)?;
             writeln!(list, "{}", path.display())?;
             list.sync_all()?;
+            sync_name(&self.list)?;
         }
-        path.parent().map_or(Ok(()), fs::create_dir_all)
+        path.parent().map_or(Ok(()), |directory| create_directories(directory, 0o755))
     }
 
     /// Removes all listed files, and then the list itself.
     pub fn remove_all(&self) -> io::Result<()> {
         // On a read-only file system, even the removal of a missing file fails.
         for path in self.paths().iter().chain([&self.list]).filter(|path| path.symlink_metadata().is_ok()) {
-            let removed = gone(fs::remove_file(path));
+            let removed = gone(fs::remove_file(path)).and_then(|()| sync_name(path));
             removed.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
         }
         Ok(())

@@ -16,7 +16,7 @@ use crate::daemon::engine;
 use crate::daemon::log::LogArgs;
 use crate::error::Error;
 use crate::host::projection;
-use crate::store::{self, DirStore, Store as _, gone};
+use crate::store::{self, DirStore, Store as _, gone, sync_name};
 
 /// Removes everything the agent created on this host.
 ///
@@ -66,7 +66,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
     }
     clear(&config.run_dir)?;
     for file in config.cdi.iter().chain(&config.docker.plugin) {
-        gone(std::fs::remove_file(file))?;
+        gone(std::fs::remove_file(file).and_then(|()| sync_name(file)))?;
     }
     tracing::info!(members = stored.entries.len(), "removed everything the agent created");
     Ok(())
@@ -90,10 +90,12 @@ pub fn remove_state(config: &Config) -> Result<(), Error> {
     let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);
     for file in [ca, dir.join(CA_KEY), dir.join(NEXT_CA_KEY), cert, key] {
         gone(std::fs::remove_file(&file))
+            .and_then(|()| sync_name(&file))
             .map_err(|e| Error::failed(format!("cannot remove {}: {e}", file.display())))?;
     }
     if dir == Path::new(DEFAULT_STATE_DIR) {
         gone(std::fs::remove_dir_all(dir))
+            .and_then(|()| sync_name(dir))
             .map_err(|e| Error::failed(format!("cannot remove {}: {e}", dir.display())))?;
     }
     Ok(())

@@ -9,6 +9,7 @@ use super::pause;
 use super::progress::Progress;
 use super::{program, runtimes};
 use crate::error::Error;
+use crate::store::sync_name;
 
 /// The unit files from `node/dist`. The packages install the same files.
 const UNITS: [(&str, &str); 4] = [
@@ -78,6 +79,7 @@ fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result
 /// The agent fails to start. The error is the one that the agent logged.
 pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
+    sync_links()?;
     let verb = if restart { "restart" } else { "start" };
     systemctl(&[verb, "warren.service"], progress, STARTING).map_err(|error| last_error().unwrap_or(error))
 }
@@ -100,9 +102,21 @@ pub fn stop(progress: &mut Progress) -> Result<(), Error> {
 /// A systemctl command fails, or a file cannot be removed.
 pub fn uninstall(files: &InstalledFiles, progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["disable", "--quiet", "--now", "warren.service"], progress, STOPPING)?;
+    sync_links()?;
     systemctl(&["stop", "warren-engine.socket"], progress, STOPPING)?;
     files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
     systemctl(&["daemon-reload"], progress, STOPPING)
+}
+
+/// Syncs the links that start the units at boot. `systemctl enable` and `disable` do not.
+fn sync_links() -> Result<(), Error> {
+    for link in ["multi-user.target.wants/warren.service", "sockets.target.wants/warren.socket"] {
+        let link = Path::new(OWN_UNITS).join(link);
+        // The link's directory may be new too.
+        let synced = link.ancestors().take(2).try_for_each(sync_name);
+        synced.map_err(|error| Error::failed(format!("cannot write {}: {error}", link.display())))?;
+    }
+    Ok(())
 }
 
 /// Runs systemctl; `what` is the progress message.

@@ -21,20 +21,21 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::rename(&new, path)
 }
 
-/// Writes a file atomically. Replaces an existing file only if `replace` is set.
+/// Writes a file atomically and durably. Replaces an existing file only if `replace` is set.
 ///
 /// # Errors
 /// The file cannot be written. `AlreadyExists` if the file exists and `replace` is false.
 pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::Result<()> {
     let new = path.with_added_extension("new");
     // Remove any temporary file left by a crash instead of reusing it, because its permissions may differ from `mode`.
-    remove(&new)?;
+    gone(fs::remove_file(&new))?;
     let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
     let write = || {
         let mut file = File::options().write(true).mode(mode).create_new(true).open(&new)?;
         file.write_all(bytes)?;
         file.sync_data()?;
-        Ok(renameat_with(CWD, &new, CWD, path, flags)?)
+        renameat_with(CWD, &new, CWD, path, flags)?;
+        sync_name(path)
     };
     write().inspect_err(|_| drop(fs::remove_file(&new)))
 }
@@ -56,7 +57,22 @@ const IN_PLACE_BYTES_MAX: usize = 4096;
 
 /// Creates a directory that only its owner can read, unless it exists.
 pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)
+    create_directories(directory, 0o700)
+}
+
+/// Creates a directory and its missing parents, durably.
+pub(crate) fn create_directories(directory: &Path, mode: u32) -> io::Result<()> {
+    let missing: Vec<&Path> = directory.ancestors().take_while(|path| !path.exists()).collect();
+    DirBuilder::new().recursive(true).mode(mode).create(directory)?;
+    missing.into_iter().try_for_each(sync_name)
+}
+
+/// Makes the creation, renaming or removal of `path` survive a power failure. Syncing a file does not do that: its name
+/// is a part of its directory (fsync(2)).
+pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+    // The directory may have been removed too.
+    let directory = path.ancestors().skip(1).find(|directory| directory.exists());
+    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// Whether a write failed for lack of space.
@@ -106,9 +122,10 @@ fn write_in_place(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Removes a file. A missing file is not an error.
+/// Removes a file, durably. A missing file is not an error.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     gone(fs::remove_file(path))
+        .and_then(|()| sync_name(path))
         .map_err(|e| io::Error::new(e.kind(), format!("cannot remove {}: {e}", path.display())))
 }
 

@@ -3,6 +3,7 @@
 mod chaos;
 mod drift;
 mod input;
+mod power_cut;
 mod refusals_attach;
 mod refusals_commands;
 mod refusals_start;

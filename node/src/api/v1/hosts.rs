@@ -76,6 +76,7 @@ pub(crate) async fn remove(
     State(api): State<ApiState>,
     Path(HostPath { host }): Path<HostPath>,
 ) -> Result<NoContent, Error> {
-    api.agent.region.remove_host(host).await?;
+    api.agent.region.remove_host(host.clone()).await?;
+    api.agent.region.save_removal(&host, &api.agent.store).await?;
     Ok(NoContent)
 }

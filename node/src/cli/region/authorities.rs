@@ -23,6 +23,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::setup::pause;
 use crate::setup::progress::Progress;
+use crate::store::sync_name;
 use crate::text::count;
 
 /// How often to check whether the hosts have renewed their certificates.
@@ -170,7 +171,7 @@ fn update_files(dir: &Path, trust: &Trust) -> Result<(), Error> {
     let next = dir.join(NEXT_CA_KEY);
     let is_listed = SigningKey::from_pem_file(&next).is_ok_and(|key| trust.is_ca(&key.verifying_key()));
     if is_listed && !trust.authorities().is_rotating() {
-        fs::rename(&next, dir.join(CA_KEY)).map_err(|error| {
+        fs::rename(&next, dir.join(CA_KEY)).and_then(|()| sync_name(&next)).map_err(|error| {
             Error::failed(format!("cannot rename {} to {CA_KEY}: {error}", next.display()))
         })?;
     }

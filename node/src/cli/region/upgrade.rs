@@ -13,7 +13,7 @@ use super::HOST_DAYS;
 use crate::certificates::{CA_KEY, ca_files};
 use crate::cli::output::Output;
 use crate::error::Error;
-use crate::store::gone;
+use crate::store::{gone, sync_name};
 
 /// The subdirectory that keeps the old files.
 const OLD: &str = "0.1.0";
@@ -43,6 +43,7 @@ pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, 
     for file in pem_files(dir).map_err(failed)?.iter().filter(|file| !old.join(file).exists()) {
         fs::hard_link(dir.join(file), old.join(file)).map_err(failed)?;
     }
+    sync_name(&old.join(CA_KEY)).map_err(failed)?;
     gone(fs::remove_dir_all(&new)).map_err(failed)?;
     ca_files::create_ca(&new, &region)?;
     let ca = ca_files::open_ca(&new)?;
@@ -62,7 +63,7 @@ pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, 
     let mut files = pem_files(&new).map_err(failed)?;
     files.sort_by_key(|file| file == Path::new("ca.pem"));
     files.iter().try_for_each(|file| fs::rename(new.join(file), dir.join(file))).map_err(failed)?;
-    fs::remove_dir(&new).map_err(failed)?;
+    fs::remove_dir(&new).and_then(|()| sync_name(&new)).map_err(failed)?;
     out.one(&serde_json::json!({ "region": region, "hosts": upgraded }), &upgraded.join("\n"), || {
         let hosts = if upgraded.is_empty() { "no host".to_owned() } else { upgraded.join(", ") };
         vec![

@@ -1,0 +1,116 @@
+//! What a command has reported survives a power cut. The files are on ext4 on a loop device, whose image has only what
+//! the kernel has written out.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{UnmountFlags, unmount};
+use tests::machine::{Init, Machine};
+use tests::process::{self, Place};
+use tests::{Host, Lab, Outcome, eventually, lab, seconds, want};
+
+fn shell(line: &str) -> Outcome {
+    Outcome::of(line.to_owned(), &process::command("sh", Place::Here).args(["-c", line]).output().unwrap())
+}
+
+fn warren(host: &Host, line: &str) -> Outcome {
+    host.warren(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// A mounted file system.
+struct Disk {
+    image: PathBuf,
+    dir: PathBuf,
+}
+
+impl Disk {
+    fn new(dir: &Path) -> Disk {
+        process::need(&["mkfs.ext4", "mount"]);
+        let image = dir.with_extension("image");
+        File::create(&image).unwrap().set_len(16 << 20).unwrap();
+        shell(&format!("mkfs.ext4 -q {}", image.display())).ok();
+        Disk::mount(image, dir)
+    }
+
+    /// The options turn off what ext4 does for programs that forget to sync.
+    fn mount(image: PathBuf, dir: &Path) -> Disk {
+        fs::create_dir_all(dir).unwrap();
+        shell(&format!("mount -o loop,commit=600,noauto_da_alloc {} {}", image.display(), dir.display()))
+            .ok();
+        Disk { image, dir: dir.to_owned() }
+    }
+
+    /// The image that a power cut at this moment would leave.
+    fn cut(&self) -> PathBuf {
+        let bytes = eventually(seconds(20), "no write overlaps the copy", || {
+            let bytes = fs::read(&self.image).unwrap();
+            want(bytes == fs::read(&self.image).unwrap(), ()).map(|()| bytes)
+        });
+        let copy = self.image.with_added_extension("cut");
+        fs::write(&copy, bytes).unwrap();
+        copy
+    }
+
+    /// How the files would differ after a power cut.
+    fn lost(&self) -> String {
+        let after = Disk::mount(self.cut(), &self.dir.with_extension("after"));
+        let diff =
+            shell(&format!("diff -rq --no-dereference {} {}", self.dir.display(), after.dir.display()));
+        diff.stdout + &diff.stderr
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = unmount(&self.dir, UnmountFlags::DETACH);
+        let _ = fs::remove_file(&self.image);
+    }
+}
+
+#[test]
+fn certificates_survive_a_power_cut() {
+    let lab = Lab::new("cut-ca");
+    let disk = Disk::new(&lab.dir().join("disk"));
+    let dir = disk.dir.join("new/ca").display().to_string();
+    for line in ["init --region lab", "issue --host a", "issue --host a --force --days 9"] {
+        lab::warren(&format!("region {line} --dir {dir}").split(' ').collect::<Vec<_>>()).ok();
+        assert_eq!(disk.lost(), "", "{line}");
+    }
+}
+
+#[test]
+fn the_files_of_up_and_down_survive_a_power_cut() {
+    let lab = Lab::new("cut-up");
+    // Each has a disk of its own, because on ext4, syncing one file also saves the names of others.
+    let places = ["/var/lib", "/etc/warren", "/etc/systemd/system", "/opt/cni/bin", "/usr/share/containers"];
+    let disks = places.map(|place| Disk::new(&lab.dir().join(&place.replace('/', "-")[1..])));
+    let binary = process::warren();
+    let mut binds: Vec<(&Path, &str)> = disks.iter().map(|disk| disk.dir.as_path()).zip(places).collect();
+    binds.push((&binary, "/usr/bin/warren"));
+    // The mount point of every machine's tmpfs for Docker.
+    fs::create_dir(disks[0].dir.join("docker")).unwrap();
+    let host = Machine::start(Init::Systemd, "host-a", |_| (), &binds);
+    host.connect(&lab, 1);
+    host.run("mkdir -p /etc/containers").ok();
+    for place in places {
+        host.run(&format!("mount -o remount,bind,rw {place} && sync -f {place}")).ok();
+    }
+
+    host.run("/usr/bin/warren up --region lab").ok();
+    // The running agent goes on writing to the first disk.
+    let state = Disk::mount(disks[0].cut(), &lab.dir().join("state"));
+    for disk in &disks[1..] {
+        assert_eq!(disk.lost(), "");
+        assert!(fs::read_dir(&disk.dir).unwrap().count() > 1, "nothing is in {}", disk.dir.display());
+    }
+    for file in ["ca.pem", "ca.key", "host.pem", "host.key", "installed", "networks"] {
+        let [now, after] = [&disks[0], &state].map(|disk| disk.dir.join("warren").join(file));
+        shell(&format!("diff -rq {} {}", now.display(), after.display())).ok();
+    }
+    drop(state);
+
+    host.run("/usr/bin/warren down").ok();
+    for disk in &disks {
+        assert_eq!(disk.lost(), "");
+    }
+}
