@@ -17,6 +17,7 @@ pub(crate) mod runtime_networks;
 pub(crate) mod v1;
 
 use std::convert::Infallible;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -95,6 +96,7 @@ pub struct ApiState {
 /// An agent's API server. It stops when dropped.
 pub struct Api {
     tasks: Vec<JoinHandle<Infallible>>,
+    socket: OwnedFd,
 }
 
 impl Drop for Api {
@@ -124,12 +126,18 @@ impl Api {
             Some(socket) => adopt(socket)?,
             None => bind(&api.config.socket())?,
         };
+        let kept = socket.as_fd().try_clone_to_owned()?;
         let (on_socket, on_tcp) = (private(api.clone()), public(api));
         let tasks = vec![
             tokio::spawn(connections::serve(socket, on_socket, Limit::Wait(SOCKET_CONNECTIONS_MAX))),
             tokio::spawn(connections::serve(tcp, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX))),
         ];
-        Ok(Api { tasks })
+        Ok(Api { tasks, socket: kept })
+    }
+
+    /// Stops serving, but keeps the Unix socket open for the next agent.
+    pub fn into_socket(self) -> std::io::Result<OwnedFd> {
+        self.socket.try_clone()
     }
 }
 

@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use gossip::id::{IdOrName, NetworkId};
-use hyper::Method;
 use hyper::body::Bytes;
+use hyper::{Method, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
 
 use self::http::{RequestError, segment};
 use crate::error::{Error, ErrorKind, Problem};
@@ -18,6 +19,11 @@ use crate::members::attach::{AttachOptions, AttachResponse};
 
 /// How long a request may take. Every timeout inside the agent is shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an interrupted request waits for a new agent to listen. The agent may have been stopped for good.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+const RESTART_POLL: Duration = Duration::from_millis(100);
+/// How often a request is repeated. The request itself may be what ends the agent.
+const REPEATS_MAX: usize = 3;
 
 /// How a warning about published ports ends. The agent lists such a warning only while the container has no default
 /// route, because Podman does not tell a plugin about the container's other networks.
@@ -120,14 +126,40 @@ impl Client {
     fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
         let timeout = || Error::timeout(format!("the agent did not respond within {} s", TIMEOUT.as_secs()));
         block_on(async {
-            let response = tokio::time::timeout(TIMEOUT, self.exchange(method, path, body)).await;
+            let response = tokio::time::timeout(TIMEOUT, self.across_restarts(method, path, body)).await;
             response.unwrap_or_else(|_| Err(timeout()))
         })?
     }
 
+    /// Sends a request. If the agent stops meanwhile, repeats it with the next agent, provided that is harmless.
+    async fn across_restarts(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
+        let (mut repeats, mut absent_until) = (0, Instant::now());
+        loop {
+            let response = http::request(&self.socket, method.clone(), path, body.clone()).await;
+            let is_broken = matches!(response, Err(RequestError::Broken(_)));
+            let error = match self.read(response) {
+                Ok(body) => return Ok(body),
+                Err(error) => error,
+            };
+            if is_broken || error == Error::stopping() {
+                if !method.is_idempotent() || repeats == REPEATS_MAX {
+                    return Err(error);
+                }
+                repeats += 1;
+                absent_until = Instant::now() + RESTART_TIMEOUT;
+            } else if error.kind != ErrorKind::NoAgent || Instant::now() >= absent_until {
+                return Err(error);
+            }
+            sleep(RESTART_POLL).await;
+        }
+    }
+
     /// Sends a request from async code, without a time limit.
     pub async fn exchange(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
-        let response = http::request(&self.socket, method, path, body).await;
+        self.read(http::request(&self.socket, method, path, body).await)
+    }
+
+    fn read(&self, response: Result<Response<Bytes>, RequestError>) -> Result<Bytes, Error> {
         let response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();
         let body = response.into_body();

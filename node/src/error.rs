@@ -115,6 +115,11 @@ impl Error {
         Error { kind, message: printable(&quotable(&message.into())).into_owned(), hint: None }
     }
 
+    /// The agent stopped before it could finish. Clients recognise this error, and ask the next agent.
+    pub fn stopping() -> Error {
+        Error::unavailable("the agent is stopping")
+    }
+
     /// The request is invalid.
     pub fn invalid(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Invalid, message)

@@ -164,7 +164,7 @@ impl Handle {
 }
 
 pub(crate) fn stopping() -> Error {
-    Error::unavailable("the agent is stopping")
+    Error::stopping()
 }
 
 pub(crate) fn kernel_timeout() -> Error {

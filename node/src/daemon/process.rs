@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,9 +63,9 @@ pub fn start(
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
     runtime.spawn(heap::return_free_memory());
-    if let Some(address) = runtime.block_on(serve(config, certificates, inherited, log))? {
+    if let Some((address, sockets)) = runtime.block_on(serve(config, certificates, inherited, log))? {
         tracing::warn!("restarting at {address}, the address at which this host reaches the region");
-        return Err(service::restart(&again));
+        return Err(service::restart(&again, &sockets));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -86,13 +87,13 @@ pub fn check_underlay(config: &Config) -> Result<u32, Error> {
     }
 }
 
-/// Returns the address to move to, if that is why the agent has stopped.
+/// Returns the address to move to and the listening sockets, if that is why the agent has stopped.
 async fn serve(
     config: Arc<Config>,
     certificates: Certificates,
     mut inherited: Inherited,
     log: &LogArgs,
-) -> anyhow::Result<Option<IpAddr>> {
+) -> anyhow::Result<Option<(IpAddr, Vec<OwnedFd>)>> {
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("cannot create run_dir {}", config.run_dir.display()))?;
     // Lock the directory: a second agent would remove the namespaces that this agent keeps there.
@@ -133,7 +134,7 @@ async fn serve(
         identity: certificates.identity.clone(),
         wireguard,
     };
-    let (plugin, mut tasks) = start_integrations(&api, &mut inherited);
+    let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
     tasks.spawn(follow_networks);
     tasks.spawn(carry_packets(agent.handle.clone(), agent.kernel.clone(), wire.links()));
     let mut joins = JoinSet::new();
@@ -147,17 +148,30 @@ async fn serve(
         _ = stop.recv() => None,
         _ = interrupt.recv() => None,
         () = run_watchdog(&agent.handle) => None,
-        Some(Ok(Some(reached))) = joins.join_next() => Some(reached),
-        moved = next_address(&config, agent.handle.state.clone()) => Some(moved?),
+        Some(Ok(Some(reached))) = joins.join_next() => Some(Ok(reached)),
+        moved = next_address(&config, agent.handle.state.clone()) => Some(moved),
     };
     tracing::info!("stopping");
     service::stopping();
-    drop((api, plugin, tasks, joins));
+    let mut sockets = vec![api.into_socket()?];
+    if let Some(plugin) = &mut plugin {
+        plugin.stop().await;
+    }
+    // Unless a new agent follows, callers must not wait at these sockets.
+    if moved.is_none() {
+        (sockets, plugin) = (Vec::new(), None);
+    }
+    drop((tasks, joins));
+    let moved = moved.transpose()?;
     agent.stop().await;
+    if let Some(address) = moved {
+        sockets.extend(plugin.map(Plugin::into_socket).transpose()?);
+        return Ok(Some((address, sockets)));
+    }
     if !is_inherited {
         let _ = std::fs::remove_file(config.socket());
     }
-    Ok(moved)
+    Ok(None)
 }
 
 async fn open_transport(config: &Config, certificates: &Certificates) -> anyhow::Result<Quic> {

@@ -2,6 +2,8 @@
 //! exit when any part of the process panics.
 
 use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -9,6 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use listenfd::ListenFd;
+use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use sd_notify::NotifyState;
 
 use crate::error::Error;
@@ -60,19 +63,50 @@ pub fn alive() {
     notify(&[NotifyState::Watchdog]);
 }
 
-/// Starts the agent again with [`exec`]. Under a service manager, which holds the sockets, this returns an error to exit
-/// with instead.
-pub fn restart(arguments: &[OsString]) -> Error {
+/// Starts the agent again in this process. It inherits the listening `sockets`, so callers wait for it instead of
+/// failing. Under a service manager, which holds the sockets, this returns an error to exit with instead.
+pub fn restart(arguments: &[OsString], sockets: &[OwnedFd]) -> Error {
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
         return Error::failed("the agent has to restart").hint("the service manager starts it again");
     }
-    exec(arguments)
+    let copies = match inheritable(sockets) {
+        Ok(copies) => copies,
+        Err(error) => return cannot_restart(&error),
+    };
+    let variables = [
+        ("LISTEN_PID", std::process::id().to_string()),
+        ("LISTEN_FDS", copies.len().to_string()),
+        // An extension of the crate `listenfd`. The usual descriptor 3 is in use.
+        ("LISTEN_FDS_FIRST_FD", copies.first().map_or(0, AsRawFd::as_raw_fd).to_string()),
+    ];
+    exec_with(arguments, &variables)
+}
+
+/// Copies of descriptors that stay open across an exec, with consecutive numbers.
+fn inheritable(sockets: &[OwnedFd]) -> io::Result<Vec<OwnedFd>> {
+    let mut lowest = 3;
+    loop {
+        let copies = sockets.iter().map(|socket| fcntl_dupfd_cloexec(socket, lowest));
+        let copies = copies.collect::<Result<Vec<_>, _>>()?;
+        if copies.windows(2).all(|pair| pair[0].as_raw_fd() + 1 == pair[1].as_raw_fd()) {
+            copies.iter().try_for_each(|copy| fcntl_setfd(copy, FdFlags::empty()))?;
+            return Ok(copies);
+        }
+        lowest = copies[0].as_raw_fd() + 1;
+    }
 }
 
 /// Replaces this process with a new run of the program. Returns only if that fails.
 pub fn exec(arguments: &[OsString]) -> Error {
-    let error = std::env::current_exe()
-        .map_or_else(|error| error, |program| Command::new(program).args(arguments).exec());
+    exec_with(arguments, &[])
+}
+
+fn exec_with(arguments: &[OsString], variables: &[(&str, String)]) -> Error {
+    let run = |program| Command::new(program).args(arguments).envs(variables.iter().cloned()).exec();
+    cannot_restart(&std::env::current_exe().map_or_else(|error| error, run))
+}
+
+fn cannot_restart(error: &io::Error) -> Error {
     Error::failed(format!("cannot restart warren: {error}")).hint("run the command again")
 }
 

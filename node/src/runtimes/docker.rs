@@ -13,8 +13,10 @@ mod requester;
 mod wire;
 
 use std::collections::BTreeMap;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use axum::body::Bytes;
@@ -27,6 +29,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
 use crate::api::connections::{Limit, serve};
 use crate::api::{self, ApiState};
@@ -37,6 +40,8 @@ use requester::Requesters;
 
 /// How many calls the plugin serves at a time.
 const CONNECTIONS_MAX: usize = 4096;
+/// How long a stopping agent lets calls finish before it leaves them to the next agent.
+const GRACE: Duration = Duration::from_secs(2);
 /// The media type of responses, with the protocol's version.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
@@ -45,6 +50,8 @@ pub struct Plugin {
     serving: JoinHandle<()>,
     /// The socket's file, if this process created it.
     file: Option<PathBuf>,
+    socket: OwnedFd,
+    stopping: watch::Sender<bool>,
 }
 
 impl Drop for Plugin {
@@ -64,6 +71,8 @@ struct Driver {
     requesters: Requesters,
     /// The endpoints that have not joined yet, by id.
     created: watch::Sender<BTreeMap<String, CreatedEndpoint>>,
+    /// Whether the agent is stopping. Each call in progress holds a receiver.
+    stopping: watch::Sender<bool>,
 }
 
 impl Plugin {
@@ -78,17 +87,33 @@ impl Plugin {
             Some(listener) => api::adopt(listener)?,
             None => Plugin::bind(socket)?,
         };
+        let (socket, stopping) = (listener.as_fd().try_clone_to_owned()?, watch::Sender::new(false));
         let engine = Engine::new(&api.config.docker.socket);
         let driver = Driver {
             api,
             requesters: Requesters::new(engine.clone()),
             engine,
             created: watch::Sender::default(),
+            stopping: stopping.clone(),
         };
-        let routes = Router::new().route("/{method}", post(call)).with_state(driver);
+        let routes = Router::new().route("/{method}", post(call_or_redirect)).with_state(driver);
         let serving =
             tokio::spawn(async move { _ = serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)).await });
-        Ok(Plugin { serving, file })
+        Ok(Plugin { serving, file, socket, stopping })
+    }
+
+    /// Accepts no more calls, and waits until those in progress have a response.
+    pub async fn stop(&mut self) {
+        self.serving.abort();
+        let _ = (&mut self.serving).await;
+        self.stopping.send_replace(true);
+        let _ = timeout(2 * GRACE, self.stopping.closed()).await;
+    }
+
+    /// Keeps the socket open for the next agent.
+    pub fn into_socket(mut self) -> std::io::Result<OwnedFd> {
+        self.file = None;
+        self.socket.try_clone()
     }
 
     fn bind(socket: &Path) -> anyhow::Result<tokio::net::UnixListener> {
@@ -103,8 +128,30 @@ impl Plugin {
     }
 }
 
+/// Leaves the calls that a stopping agent cannot finish to the next one. Docker gives up after an error, and repeats a
+/// broken call without its body. But it follows a redirect, on a new connection that waits for the next agent.
+async fn call_or_redirect(
+    State(driver): State<Driver>,
+    UrlPath(method): UrlPath<String>,
+    body: Bytes,
+) -> Response {
+    let (mut stopping, again) = (driver.stopping.subscribe(), format!("/{method}"));
+    if !*stopping.borrow() {
+        let grace_ends = async {
+            let _ = stopping.changed().await;
+            sleep(GRACE).await;
+        };
+        tokio::select! {
+            response = call(driver, method, body) => return response,
+            () = grace_ends => {}
+        }
+    }
+    (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, again.as_str()), (header::CONNECTION, "close")])
+        .into_response()
+}
+
 /// Handles a call from Docker. Responds with 404 to methods from later protocol versions, as the protocol allows.
-async fn call(State(driver): State<Driver>, UrlPath(method): UrlPath<String>, body: Bytes) -> Response {
+async fn call(driver: Driver, method: String, body: Bytes) -> Response {
     let nothing = || Ok(json!({}));
     let answer = match method.as_str() {
         "Plugin.Activate" => Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })),

@@ -3,6 +3,7 @@
 mod chaos;
 mod drift;
 mod input;
+mod moving;
 mod power_cut;
 mod refusals_attach;
 mod refusals_commands;
