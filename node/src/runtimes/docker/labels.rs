@@ -8,6 +8,7 @@ use gossip::record::Discovery;
 use crate::error::Error;
 use crate::host::model::RuntimeLabels;
 use crate::members::attach::{MemberSpec, app_of_container, parse_balance};
+use crate::runtimes::spelling;
 
 /// The label with a container's replica number in its Compose service.
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
@@ -28,6 +29,14 @@ const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
 pub(crate) fn is_read(key: &str) -> bool {
     key.starts_with("warren.")
         || [COMPOSE_NUMBER, COMPOSE_SERVICE, COMPOSE_PROJECT, COMPOSE_ONE_OFF, COMPOSE_HASH].contains(&key)
+}
+
+/// Warnings about labels that look like warren's, but are not. The caller must remove the image's labels first.
+pub(crate) fn unknown(container: &str, labels: &RuntimeLabels) -> Vec<String> {
+    let known =
+        ["warren.network", "warren.app", "warren.type", "warren.ordinal", "warren.publish", "warren.balance"];
+    let unknown = spelling::unknown("label", labels.keys(), "warren.", &known);
+    unknown.into_iter().map(|text| format!("container {container}: {text}")).collect()
 }
 
 /// The labels of a container without those of its image. Runtimes merge both, but an image's author must not decide

@@ -66,6 +66,9 @@ impl Survey {
         let mut findings = Findings::default();
         let surveyed = self.containers.values();
         findings.problems.extend(surveyed.filter_map(|surveyed| self.unknown_image(surveyed)));
+        for running in self.containers.values().filter(|surveyed| surveyed.container.state.pid != 0) {
+            findings.warnings.extend(labels::unknown(running.container.name(), &running.own_labels()));
+        }
         if !is_docker {
             return findings;
         }

@@ -142,7 +142,10 @@ fn options_that_cannot_work_are_refused_or_reported() {
     let published =
         shop.host.netns().enter(|| tests::traffic::ask_tcp("127.0.0.1:8080".parse().unwrap(), b"ping"));
     assert_eq!(published.unwrap(), "db");
-    shop.start_container("linked", "--link db:database");
+    shop.start_container(
+        "linked",
+        "--link db:database -l warren.balance=off -l warren.publish=80 -l other.app=x",
+    );
     resolves(&shop.docker.container("linked"), true, "database", &[address]);
     shop.reports_no("warnings");
 
@@ -153,6 +156,12 @@ fn options_that_cannot_work_are_refused_or_reported() {
     shop.run("network connect --driver-opt colour=red --alias 2048 shop odd").ok();
     shop.reports("warnings", "no option colour");
     shop.reports("warnings", "alias \"2048\"");
+    shop.start_container("misspelt", "--label warren.balence=off --label warren.apps=x");
+    assert!(
+        shop.reports("warnings", "misspelt: the label warren.balence is ignored").contains("warren.balance")
+    );
+    shop.reports("warnings", "misspelt: the label warren.apps is ignored");
+    shop.run("stop misspelt").ok();
     let aliases: String = (0..40).map(|n| format!("--network-alias a-rather-long-alias-{n} ")).collect();
     shop.start_container("famous", &aliases);
     shop.reports("warnings", "container famous has too many names");

@@ -135,7 +135,12 @@ fn labelled_podman_containers_join() {
     podman.run(&run_args("late", &[&network, &app])).ok();
     wait_for_members(&host, &["early", "late"]);
     assert_has_interface(&podman.netns("late"));
-    podman.run(&["rm", "-f", "-t", "0", "early", "late"]).ok();
+    podman.run(&run_args("misspelt", &["warren.netwrok=shop"])).ok();
+    eventually(seconds(10), "the status says why a container has not joined", || {
+        let status = host.warren(&["status", "-o", "json"]);
+        want(status.stdout.contains("misspelt: the label warren.netwrok is ignored"), status)
+    });
+    podman.run(&["rm", "-f", "-t", "0", "early", "late", "misspelt"]).ok();
     wait_for_members(&host, &[]);
     drop(podman);
     lab.assert_clean();
