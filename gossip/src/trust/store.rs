@@ -93,6 +93,20 @@ impl TrustStore {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Writes the current statements to disk. [`merge`](Self::merge) does that too, but only logs a failure.
+    ///
+    /// # Errors
+    /// They cannot be written.
+    pub fn save(&self) -> io::Result<()> {
+        let mut saved = Ok(());
+        // Takes the same lock as a merge.
+        self.trust.send_if_modified(|trust| {
+            saved = self.save.get().map_or(Ok(()), |save| save(&trust.stored_statements()));
+            false
+        });
+        saved
+    }
+
     /// Adds statements, and saves them to disk before notifying subscribers. Returns whether any were new.
     ///
     /// # Errors

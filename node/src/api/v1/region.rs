@@ -241,9 +241,13 @@ pub(crate) async fn add_statements(
 ) -> Result<Json<RegionDetail>, Error> {
     // The statements are written to disk before they are sent to other hosts.
     let trust = api.identity.trust.clone();
-    let merged = tokio::task::spawn_blocking(move || trust.merge(&statements)).await;
+    let merged = tokio::task::spawn_blocking(move || trust.merge(&statements).map(|_| trust.save())).await;
     merged
         .map_err(|error| Error::failed(error.to_string()))?
-        .map_err(|error| Error::permission_denied(format!("the statements were rejected: {error}")))?;
+        .map_err(|error| Error::permission_denied(format!("the statements were rejected: {error}")))?
+        .map_err(|error| {
+            Error::failed(format!("the change is in force, but this host has not saved it: {error}"))
+                .hint("free up space in state_dir, or make it writable")
+        })?;
     Ok(Json(detail(&api)))
 }

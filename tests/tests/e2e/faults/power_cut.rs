@@ -114,3 +114,14 @@ fn the_files_of_up_and_down_survive_a_power_cut() {
         assert_eq!(disk.lost(), "");
     }
 }
+
+#[test]
+fn a_revocation_that_cannot_be_saved_is_not_reported_as_done() {
+    let lab = Lab::new("cut-revoke");
+    let hosts = ["a", "b"].map(|name| lab.host(name));
+    hosts[0].make_issuer();
+    lab::start(&hosts);
+    // No file can take the place of a directory.
+    fs::create_dir(hosts[0].dir().join("state/statements.json")).unwrap();
+    warren(&hosts[0], "region revoke b").refused(1, &["in force", "has not saved it"]);
+}
