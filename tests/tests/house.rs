@@ -128,31 +128,45 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     }
 }
 
-/// Pure files are marked in their module documentation.
-#[test]
-fn pure_files_do_no_io() {
-    let files = ["gossip", "netplumb", "node", "resolver"].map(|name| files(&root().join(name).join("src")));
-    let is_pure = |text: &str| {
-        let header = text.lines().take_while(|line| line.starts_with("//!"));
-        header.flat_map(str::split_whitespace).any(|word| ["Pure.", "Pure:"].contains(&word))
-    };
-    let pure: Vec<_> = files.iter().flatten().filter(|(_, text)| is_pure(text)).collect();
-    assert!(pure.len() > 30, "too few pure files: {}", pure.len());
-    for (path, text) in pure {
-        let text = production(text);
-        for word in [
-            "async fn",
-            ".await;",
-            ".await?",
-            "std::fs",
-            "TcpStream",
-            "UdpSocket",
-            "tokio::spawn",
-            "Instant::now",
-        ] {
-            assert!(!text.contains(word), "{path} is marked pure but uses {word}");
+/// The product's files that have one of these marks in their module documentation, without tests and comments.
+fn marked(marks: &[&str]) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for name in ["gossip", "netplumb", "node", "resolver"] {
+        for (path, text) in files(&root().join(name).join("src")) {
+            let header: String = text.lines().map_while(|line| line.strip_prefix("//!")).collect();
+            if marks.iter().any(|mark| header.contains(mark)) {
+                found.push((path, production(&text)));
+            }
         }
     }
+    assert!(found.len() > 30, "too few files are marked {marks:?}: {}", found.len());
+    found
+}
+
+/// Describes each use of one of the words.
+fn uses(files: &[(String, String)], words: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    for (path, text) in files {
+        let used = words.iter().filter(|word| text.contains(**word));
+        found.extend(used.map(|word| format!("{path}: {word}")));
+    }
+    found
+}
+
+#[test]
+fn pure_files_do_no_io() {
+    let io = ["async fn", ".await;", ".await?", "std::fs", "TcpStream", "UdpSocket", "tokio::spawn", "::now"];
+    let found = uses(&marked(&["Pure.", "Pure:", "No I/O."]), &io);
+    assert!(found.is_empty(), "these files are marked as doing no I/O: {found:#?}");
+}
+
+#[test]
+fn pure_files_get_time_and_randomness_as_arguments() {
+    let clocks = [".elapsed()", "now_ms()", "unix_ns", "unix_s(", "WallClock"];
+    // The function `allocate` creates its own random number generator.
+    let randomness = ["::rng(", "::random", "::generate", "Uuid::new_v4", "allocate(local"];
+    let found = uses(&marked(&["Pure.", "Pure:"]), &[clocks, randomness].concat());
+    assert!(found.is_empty(), "pass these in, or mark the file \"No I/O.\" instead of \"Pure.\": {found:#?}");
 }
 
 /// Parses the libraries and the larger programs. Returns each with the path of its root file.

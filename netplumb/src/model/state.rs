@@ -1,4 +1,4 @@
-//! The desired state of a host's kernel, and which kernel objects the agent owns. Pure.
+//! The desired state of a host's kernel, and which kernel objects the agent owns. No I/O.
 
 mod small_set;
 

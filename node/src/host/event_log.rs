@@ -1,4 +1,4 @@
-//! The most recent events on this host. Their numbering continues after a restart. Pure.
+//! The most recent events on this host. Their numbering continues after a restart. No I/O.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

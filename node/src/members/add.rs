@@ -1,4 +1,4 @@
-//! The first step of an attach: allocates a member's resources, and adds it to the journal as joining. Pure.
+//! The first step of an attach: allocates a member's resources, and adds it to the journal as joining. No I/O.
 
 use std::net::Ipv4Addr;
 

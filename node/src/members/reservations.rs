@@ -1,4 +1,4 @@
-//! The journal entry of a member whose runtime requests an address first, and names the container later. Pure.
+//! The journal entry of a member whose runtime requests an address first, and names the container later. No I/O.
 
 use std::time::Duration;
 

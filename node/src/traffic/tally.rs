@@ -1,5 +1,5 @@
 //! Everything that this host has counted in one network. Connections, bytes and requests are counted on the server's
-//! host only. Pure.
+//! host only. No I/O.
 
 mod reading;
 mod samples;

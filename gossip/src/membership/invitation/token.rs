@@ -1,4 +1,4 @@
-//! The token that people copy to a new host. Pure.
+//! The token that people copy to a new host. No I/O.
 
 use std::fmt;
 use std::net::SocketAddr;
