@@ -2,7 +2,7 @@
 //!
 //! The protocol comes from `boringtun::noise::Tunn`, which does no I/O. This module adds what boringtun
 //! lacks: finding the peer of a message, checking source addresses (cryptokey routing), fast handshake
-//! retries, padding, ICMP errors, and some limits. See docs/decisions/0007-own-packet-io.md.
+//! retries, padding, ICMP errors, and some limits. See docs/design/engine.md.
 //!
 //! The engine does not read the kernel's routes or addresses, and endpoints never roam.
 //!
