@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
-use gossip::record::MemberState;
 use gossip::testing;
 use gossip::{Timings, Wire as _};
 use node::agent::AgentState;
@@ -189,6 +188,7 @@ impl Cluster {
     pub fn crash(&mut self, host: usize) {
         self.trace.add(format_args!("{} crashes", self.hosts[host].label()));
         self.hosts[host].agent_ended(HostState::Crashed(Instant::now()));
+        self.model.complete_saved_attaches(host, &self.trace, &self.hosts);
         self.model.agent_ended(host);
         self.conditions.disturb();
     }
@@ -196,13 +196,7 @@ impl Cluster {
     /// Stops a host's agent gracefully.
     pub async fn stop(&mut self, host: usize) {
         self.trace.add(format_args!("{} stops", self.hosts[host].label()));
-        // A stop saves ready members whose attach has not returned. Their runtime sees a failure, and ends them.
-        let (unanswered, state) = (self.model.agent_ended(host), self.hosts[host].agent_state());
-        let entries = state.iter().flat_map(|state| state.journal.live());
-        let ready = entries.filter(|entry| entry.state == MemberState::Ready).map(|entry| &entry.netns.path);
-        ready
-            .filter(|netns| unanswered.contains(netns))
-            .for_each(|netns| self.hosts[host].kernel.stop_container(netns));
+        self.model.agent_ended(host);
         if let Some(agent) = self.hosts[host].agent.take() {
             agent.stop().await;
         }

@@ -70,9 +70,10 @@ impl<K, S> Deref for Agent<K, S> {
     }
 }
 
-impl<K, S: Store> Agent<K, S> {
+impl<K: Kernel, S: Store> Agent<K, S> {
     /// Stops gracefully: the region learns that this agent is restarting, and containers keep running.
     pub async fn stop(mut self) {
+        self.members.stop().await;
         self.tasks.shutdown().await;
         if let Some((local, _dns)) = self.event_loop.stop().await {
             // Tell the region first, because the disk may hang.

@@ -30,6 +30,8 @@ const NAME_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of members built together. A larger group delays its first members, because all become ready
 /// together. Smaller groups cost more, because each group updates every member of the network.
 const GROUP: usize = 6;
+/// How long a stopping agent waits until its attaches are undone. The disk may hang.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<K: Kernel> Members<K> {
     /// Attaches a container. The member is ready, on disk and in the kernel when this returns.
@@ -46,8 +48,19 @@ impl<K: Kernel> Members<K> {
     ) -> Result<(Entry, Propagation), Error> {
         let pending = self.pending.begin(request.network.id(&self.handle.region), &request.container);
         let _disconnected = pending.cancel_on_drop();
-        let attached = tokio::spawn(self.run_attach(request, pending)).await;
-        attached.unwrap_or_else(|e| Err(Error::failed(format!("the attach task failed: {e}"))))
+        match tokio::spawn(self.run_attach(request, pending)).await {
+            Ok(attached) => attached,
+            Err(error) if error.is_cancelled() => Err(stopping()),
+            Err(error) => Err(Error::failed(format!("the attach task failed: {error}"))),
+        }
+    }
+
+    /// Undoes the attaches in progress, and refuses new ones. Otherwise the next agent would keep a ready member whose
+    /// caller has seen an error.
+    pub(crate) async fn stop(&self) {
+        if timeout_at(Instant::now() + STOP_TIMEOUT, self.pending.stop()).await.is_err() {
+            tracing::warn!("an interrupted attach was not undone in time: its container may stay attached");
+        }
     }
 
     async fn run_attach(
@@ -73,12 +86,17 @@ impl<K: Kernel> Members<K> {
         };
         let ready = async {
             pending.check()?;
-            self.mark_ready(&entry.member).await
+            let entry = self.mark_ready(&entry.member).await?;
+            pending.check().map(|()| entry)
         };
         match ready.await {
             Ok(entry) => Ok((entry, Propagation { delay, ..propagation })),
             Err(error) => {
-                self.undo(entry.member).await;
+                self.undo(entry.member.clone()).await;
+                if pending.check().is_err() {
+                    // The disk may have the member as ready, and the agent may be about to stop.
+                    let _ = self.handle.wait_for_disk(ItemId::Member(entry.member)).await;
+                }
                 Err(error)
             }
         }
@@ -296,6 +314,7 @@ struct Attaches {
     last: u64,
     /// Whether each attach is cancelled.
     cancelled: BTreeMap<Key, bool>,
+    is_stopping: bool,
 }
 
 /// One attach in progress. It ends when dropped.
@@ -319,9 +338,19 @@ impl PendingAttaches {
         self.0.send_modify(|attaches| {
             attaches.last += 1;
             key.2 = attaches.last;
-            attaches.cancelled.insert(key.clone(), false);
+            attaches.cancelled.insert(key.clone(), attaches.is_stopping);
         });
         PendingAttach { all: self.clone(), key }
+    }
+
+    /// Cancels all attaches, later ones included, and waits until none is in progress.
+    async fn stop(&self) {
+        self.0.send_modify(|attaches| {
+            attaches.is_stopping = true;
+            attaches.cancelled.values_mut().for_each(|cancelled| *cancelled = true);
+        });
+        // `self` owns the sender, so this cannot fail.
+        let _ = self.0.subscribe().wait_for(|now| now.cancelled.is_empty()).await;
     }
 
     /// Cancels the attaches of a container, and waits until each has either completed or been undone.
@@ -351,6 +380,9 @@ impl PendingAttach {
     }
 
     fn error(&self) -> Error {
+        if self.all.0.borrow().is_stopping {
+            return stopping();
+        }
         let message = format!("container {} was detached while it was being attached", self.key.1);
         Error::unavailable(message).hint("attach it again")
     }

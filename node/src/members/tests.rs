@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use gossip::id::NetworkId;
+use gossip::record::MemberState;
 use gossip::testing::MemoryNetwork;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::TICK;
 use crate::daemon::fixtures::{agent, agent_with, call, config, kernel};
 use crate::host::HostState;
-use crate::store::MemoryStore;
+use crate::store::{MemoryStore, Store as _};
 
 #[tokio::test(start_paused = true)]
 async fn waiting_members_are_built_in_groups_and_not_during_a_pause() {
@@ -102,4 +103,27 @@ async fn a_deferred_change_reaches_the_snapshot_with_the_next_tick() {
     assert_eq!(name(), "old");
     sleep(TICK).await;
     assert_eq!(name(), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attach_is_undone_if_its_agent_or_its_caller_ends_during_the_last_write() {
+    for agent_stops in [true, false] {
+        let (network, kernel, store) = (MemoryNetwork::new(), kernel(1), MemoryStore::default());
+        let agent = agent(&network, 1, &kernel, store.clone(), gossip::unix_ns).await;
+        store.slow_writes(Duration::from_millis(200));
+        let request = call(&kernel, NetworkId::random(), "c");
+        let attach = tokio::spawn(agent.members.clone().attach_cancellable(request));
+        let mut states = agent.handle.state.clone();
+        let ready = states.wait_for(|state| state.journal.live().any(|e| e.state == MemberState::Ready));
+        timeout(60 * TICK, ready).await.unwrap().unwrap();
+        if agent_stops {
+            agent.stop().await;
+            assert_eq!(attach.await.unwrap().unwrap_err().message, crate::agent::stopping().message);
+        } else {
+            attach.abort();
+            sleep(TICK).await;
+        }
+        assert_eq!(store.load().unwrap().entries[0].state, MemberState::Released);
+        assert!(kernel.state().networks.values().all(|network| network.fabric.is_none()));
+    }
 }

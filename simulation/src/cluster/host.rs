@@ -175,11 +175,11 @@ impl RunningAgent {
         RunningAgent { agent, identity, counters, calls: JoinSet::new(), _observer: AbortOnDrop(observer) }
     }
 
-    /// Aborts all calls, then stops the agent gracefully.
+    /// Stops the agent gracefully. Its calls go on meanwhile, as those of the API do.
     pub(super) async fn stop(self) {
         let RunningAgent { agent, mut calls, .. } = self;
-        calls.shutdown().await;
         agent.stop().await;
+        calls.shutdown().await;
     }
 }
 

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gossip::id::{AppId, MemberId, NetworkId, ProcessType};
-use gossip::record::PublicKey;
+use gossip::record::{MemberState, PublicKey};
 use node::error::Error;
-use node::host::model::Entry;
+use node::host::model::{Entry, Item};
 use node::members::attach::AttachRequest;
 use tokio::time::Instant;
 
@@ -315,18 +315,30 @@ impl ReferenceModel {
         })
     }
 
-    /// Drops the pending calls of an agent that stopped, except those with a result. Returns the namespaces of the
-    /// dropped attaches.
-    pub(super) fn agent_ended(&mut self, host: usize) -> Vec<PathBuf> {
+    /// Completes the attaches that a crashed agent has saved as ready, but not answered. No agent can undo those, and a
+    /// caller that repeats the attach gets this member.
+    pub(super) fn complete_saved_attaches(&mut self, host: usize, trace: &Trace, hosts: &[Host]) {
+        self.collect(trace, hosts);
+        for item in hosts[host].store.items().into_values() {
+            let Item::Member(entry) = item else { continue };
+            let is_saved = |attach: &AttachCall| {
+                attach.host == host && attach.netns == entry.netns.path && entry.state == MemberState::Ready
+            };
+            let saved = self
+                .pending
+                .extract_if(.., |_, call| matches!(call, PendingCall::Attach(attach) if is_saved(attach)))
+                .next();
+            if let Some((_, PendingCall::Attach(attach))) = saved {
+                self.attached(*attach, Instant::now(), Ok(entry), trace, hosts);
+            }
+        }
+    }
+
+    /// Drops the pending calls of an agent that stopped, except those with a result.
+    pub(super) fn agent_ended(&mut self, host: usize) {
         let finished: BTreeSet<u64> =
             lock(&self.observations).results.values().flatten().map(|(call, ..)| *call).collect();
-        let dropped =
-            self.pending.extract_if(.., |number, call| call.host() == host && !finished.contains(number));
-        let netns = |(_, call)| match call {
-            PendingCall::Attach(attach) => Some(attach.netns),
-            PendingCall::Detach { .. } | PendingCall::RotateKeys { .. } => None,
-        };
-        dropped.filter_map(netns).collect()
+        self.pending.retain(|number, call| call.host() != host || finished.contains(number));
     }
 
     /// Marks all members of a machine as ended.
@@ -409,7 +421,6 @@ impl ReferenceModel {
             }
             Err(error) => {
                 trace.add(format_args!("{label} failed an attach: {error}"));
-                hosts[host].kernel.stop_container(&netns);
                 self.failed_attaches.push((host, error, took));
             }
         }
