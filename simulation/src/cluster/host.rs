@@ -62,6 +62,10 @@ pub struct Host {
     pub kernel_fault_at: Option<Instant>,
     /// The periods in which the disk was slow: the delay per write, and when the period ended.
     pub(super) slow_disk: Vec<(Duration, Option<Instant>)>,
+    /// Whether the disk is full.
+    pub disk_is_full: bool,
+    /// Whether the disk has been full since the agent's start.
+    pub disk_was_full: bool,
     /// When the state directory was last lost.
     pub state_lost_at: Option<Instant>,
     /// Whether the journal may be damaged. The next start counts as a loss of the state directory.
@@ -214,6 +218,8 @@ impl Host {
             has_duplicate: false,
             kernel_fault_at: None,
             slow_disk: Vec::new(),
+            disk_is_full: false,
+            disk_was_full: false,
             state_lost_at: None,
             journal_torn: false,
             draining: false,
@@ -320,6 +326,13 @@ impl Host {
         });
     }
 
+    /// Fills the disk, or frees it.
+    pub fn set_disk_full(&mut self, is_full: bool) {
+        self.store.set_full(is_full);
+        self.disk_is_full = is_full;
+        self.disk_was_full |= is_full;
+    }
+
     /// Delays each journal write by `time`.
     pub fn slow_writes(&mut self, time: Duration) {
         self.store.slow_writes(time);
@@ -361,6 +374,7 @@ impl Host {
         }
         self.agent = Some(agent);
         self.knows_region = false;
+        self.disk_was_full = self.disk_is_full;
         self.state = HostState::Running(Instant::now());
         self.starts.push(Instant::now());
     }

@@ -155,8 +155,8 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
         // On a full disk, the agent deletes the entry of a released member instead of writing it, and cannot create the
         // file of former addresses.
         let may_be_missing = |item: &Item| match item {
-            Item::Member(entry) => entry.state == MemberState::Released,
-            item => matches!(item, Item::FormerAddresses(_)),
+            Item::Member(entry) => host.disk_was_full && entry.state == MemberState::Released,
+            item => host.disk_is_full && matches!(item, Item::FormerAddresses(_)),
         };
         changed.retain(|item| !may_be_missing(item) || stored.contains_key(&item.id()));
         let is_written = changed.is_empty() && removed.is_empty();

@@ -303,10 +303,10 @@ impl Runner {
         let host = &mut self.cluster.hosts[host];
         match disk {
             Disk::Healthy => {
-                host.store.set_full(false);
+                host.set_disk_full(false);
                 host.slow_writes(Duration::ZERO);
             }
-            Disk::Full => host.store.set_full(true),
+            Disk::Full => host.set_disk_full(true),
             Disk::TearsWrite => {
                 host.store.tear_next();
                 host.journal_torn = true;
