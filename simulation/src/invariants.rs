@@ -12,6 +12,7 @@ mod kernels;
 mod liveness;
 mod members;
 mod packets;
+mod quiet_kernels;
 mod revocations;
 mod tables;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use tokio::runtime::Handle;
 
 pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
+pub use self::quiet_kernels::QuietKernels;
 pub use self::tables::{PORTS, have_newest_rules, waits};
 use crate::cluster::{Cluster, Host, SMALL_REGION};
 

@@ -13,7 +13,7 @@ use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{COOL_DOWN, Cluster};
-use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant};
+use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, QuietKernels};
 use crate::operation::Operation;
 use crate::progress::Progress;
 use crate::run_log::RunLog;
@@ -125,8 +125,7 @@ impl Runner {
         invariants::check_all(&mut self.cluster)
     }
 
-    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes, except to end a
-    /// wait, or to keep connections away from a suspect host.
+    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes.
     async fn settle(&mut self) -> anyhow::Result<()> {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);
@@ -145,19 +144,11 @@ impl Runner {
             self.check()?;
         }
         self.settled_after.push(self.disturbed_at.elapsed());
-        let (before, quiet_since) = (self.changes_and_waits(), Instant::now());
+        let kernels = QuietKernels::watch(&self.cluster);
         sleep(QUIET_TIME).await;
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
-        let mut hosts = self.cluster.hosts.iter().zip(before.into_iter().zip(self.changes_and_waits()));
-        let has_changed = hosts.any(|(host, (before, after))| {
-            let has_suspected = self.cluster.model.last_suspicion(&host.label()) >= Some(quiet_since);
-            after.0 != before.0 && after.1 >= before.1 && !has_suspected
-        });
-        if has_changed && self.repaired_by.is_none() {
-            let error = anyhow::anyhow!("a kernel was changed in a quiet region");
-            return Err(error.context(Invariant::KernelFollowsView));
-        }
+        kernels.check(&self.cluster).context(Invariant::KernelFollowsView)?;
         self.cluster.trace.add("the region is quiet, and all invariants hold");
         Ok(())
     }
@@ -178,12 +169,6 @@ impl Runner {
             return Err(anyhow::anyhow!("calls still pending: {pending}").context(Invariant::CallsEnd));
         }
         invariants::check_quiet(&mut self.cluster)
-    }
-
-    /// For each kernel, the changes so far and the waits that have yet to time out.
-    fn changes_and_waits(&self) -> Vec<(usize, usize)> {
-        let kernels = self.cluster.hosts.iter().map(|host| &host.kernel);
-        kernels.map(|kernel| (kernel.applied(), invariants::waits(&kernel.state()))).collect()
     }
 
     /// How long the region may take to settle after the last fault: hosts find each other and are detected as alive,
@@ -215,7 +200,9 @@ impl Runner {
 
     fn host_with_waits(&self) -> Option<String> {
         let mut running = self.cluster.hosts.iter().filter(|host| host.is_running());
-        running.find(|host| invariants::waits(&host.kernel.state()) > 0).map(|host| host.label().to_string())
+        running
+            .find(|host| host.kernel.state().networks.values().any(|network| invariants::waits(network) > 0))
+            .map(|host| host.label().to_string())
     }
 
     async fn cool_down(&mut self) -> anyhow::Result<()> {

@@ -27,7 +27,7 @@ pub(super) async fn observe(
 ) {
     let mut last = 0;
     let mut hosts_up = BTreeSet::new();
-    let mut has_suspected = false;
+    let mut suspected = BTreeSet::new();
     let mut known_members = BTreeSet::new();
     let mut served = ServedNames::default();
     let mut own_addresses = BTreeMap::new();
@@ -42,9 +42,10 @@ pub(super) async fn observe(
             lock(&observations).last_host_down = Some(Instant::now());
         }
         hosts_up = now;
-        let suspects = state.view.hosts.values().any(|host| host.liveness == Liveness::Suspect);
-        if std::mem::replace(&mut has_suspected, suspects) || suspects {
-            lock(&observations).last_suspicion.insert(host.clone(), Instant::now());
+        // The end of a suspicion counts too.
+        let before = std::mem::replace(&mut suspected, networks_of_suspects(&state.view));
+        for network in before.union(&suspected) {
+            lock(&observations).last_suspicion.insert((host.clone(), *network), Instant::now());
         }
         let is_large = state.view.hosts.len() > SMALL_REGION;
         served.update(&state.zones, is_large);
@@ -66,6 +67,11 @@ pub(super) async fn observe(
             return;
         }
     }
+}
+
+fn networks_of_suspects(view: &View) -> BTreeSet<NetworkId> {
+    let suspects = view.hosts.values().filter(|host| host.liveness == Liveness::Suspect);
+    suspects.flat_map(|host| host.records.members.keys()).map(|(network, _)| *network).collect()
 }
 
 /// Checks that the zones match the view. Agents often have equal views, which are checked only once.

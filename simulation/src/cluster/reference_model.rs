@@ -120,8 +120,8 @@ pub struct Observations {
     pub(super) origins: BTreeMap<MemberId, Origin>,
     /// When an agent last saw a host go down.
     pub(super) last_host_down: Option<Instant>,
-    /// When each host's agent last suspected another host.
-    pub(super) last_suspicion: BTreeMap<String, Instant>,
+    /// When each host's agent last suspected a host with members in each network.
+    pub(super) last_suspicion: BTreeMap<(String, NetworkId), Instant>,
     /// When each host's agent joined.
     pub(super) joined: BTreeMap<String, Instant>,
     /// Every address that was in conflict in any view, and every address that a member has given up for another.
@@ -265,9 +265,9 @@ impl ReferenceModel {
         lock(&self.observations).last_host_down
     }
 
-    /// When a host's agent last suspected another host.
-    pub fn last_suspicion(&self, label: &str) -> Option<Instant> {
-        lock(&self.observations).last_suspicion.get(label).copied()
+    /// When a host's agent last suspected a host with members in this network.
+    pub fn last_suspicion(&self, label: String, network: NetworkId) -> Option<Instant> {
+        lock(&self.observations).last_suspicion.get(&(label, network)).copied()
     }
 
     /// Returns and removes the first wrong zone that an observer has found, with its host.

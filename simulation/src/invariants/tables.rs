@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use gossip::id::NetworkId;
-use netplumb::observed::{Observed, ObservedContainer};
+use netplumb::observed::{Observed, ObservedContainer, ObservedNetwork};
 use netplumb::state::PublicKey;
 use netplumb::tables::{Balancer, Filter, Installed, IpProtocol};
 use node::host::allocation::networks::Networks;
@@ -253,16 +253,17 @@ pub fn have_newest_rules(cluster: &Cluster) -> bool {
     check_each(cluster, |member| has_newest(member).then_some(()).context("outdated")).is_ok()
 }
 
-/// How many entries of a host's balancers make connections wait. Each times out, which changes the kernel.
-pub fn waits(kernel: &Observed) -> usize {
-    let members = kernel.networks.values().flat_map(|network| network.members.values());
-    let waits = members.map(|member| match member.container.as_ref().and_then(|of| of.balancer.as_ref()) {
-        Some(Installed::Known(balancer)) => {
-            let young = balancer.destinations.values().flatten().filter(|to| to.is_young).count();
-            let vacant = balancer.destinations.values().filter(|all| all.is_empty()).count();
-            young + vacant + usize::from(balancer.may_be_incomplete)
+/// How many entries of a network's balancers make connections wait. Each times out, which changes the kernel.
+pub fn waits(network: &ObservedNetwork) -> usize {
+    let waits = network.members.values().map(|member| {
+        match member.container.as_ref().and_then(|of| of.balancer.as_ref()) {
+            Some(Installed::Known(balancer)) => {
+                let young = balancer.destinations.values().flatten().filter(|to| to.is_young).count();
+                let vacant = balancer.destinations.values().filter(|all| all.is_empty()).count();
+                young + vacant + usize::from(balancer.may_be_incomplete)
+            }
+            _ => 0,
         }
-        _ => 0,
     });
     waits.sum()
 }

@@ -1,0 +1,58 @@
+//! Checks that agents leave their kernels alone in a quiet region.
+
+use std::sync::{Arc, mpsc};
+
+use anyhow::ensure;
+use netplumb::observed::Observed;
+use netplumb::op::{ContainerChange, Op};
+use tokio::time::Instant;
+
+use super::tables::waits;
+use crate::cluster::Cluster;
+
+/// Records the operations on all kernels, except on those that may still be under repair.
+pub struct QuietKernels {
+    since: Instant,
+    /// For each host, its kernel at the start and the operations since then.
+    watched: Vec<(usize, Arc<Observed>, mpsc::Receiver<Op>)>,
+}
+
+impl QuietKernels {
+    pub fn watch(cluster: &Cluster) -> QuietKernels {
+        let (since, mut watched) = (Instant::now(), Vec::new());
+        for (number, host) in cluster.hosts.iter().enumerate() {
+            if host.kernel_may_be_faulty(since) {
+                continue;
+            }
+            let (sender, ops) = mpsc::channel();
+            // The hook for faults sees every operation. This one fails none.
+            host.kernel.set_fault(move |op| {
+                let _ = sender.send(op.clone());
+                None
+            });
+            watched.push((number, host.kernel.state(), ops));
+        }
+        QuietKernels { since, watched }
+    }
+
+    /// Only a balancer may have changed: to end a wait, or because a host with members in its network was suspected.
+    pub fn check(self, cluster: &Cluster) -> anyhow::Result<()> {
+        for (number, before, ops) in self.watched {
+            let host = &cluster.hosts[number];
+            host.kernel.clear_fault();
+            for op in ops.try_iter() {
+                let is_balancer =
+                    matches!(op, Op::Container { change: ContainerChange::Balancer { .. }, .. });
+                let waits_in = |kernel: &Observed| kernel.networks.get(op.network()).map(waits);
+                let has_ended_wait = waits_in(&host.kernel.state()) < waits_in(&before);
+                let suspected_at = cluster.model.last_suspicion(host.label(), op.network().parse()?);
+                ensure!(
+                    is_balancer && (has_ended_wait || suspected_at >= Some(self.since)),
+                    "{} changed its kernel in a quiet region: {op:?}",
+                    host.label()
+                );
+            }
+        }
+        Ok(())
+    }
+}
