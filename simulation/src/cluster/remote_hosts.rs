@@ -17,18 +17,24 @@ impl Cluster {
         self.trace.add(format_args!("{} is remote", host.label()));
     }
 
+    /// Whether both machines reach one running relay, which may be one of them.
+    pub fn is_relayed(&self, a: usize, b: usize) -> bool {
+        let reaches = |host: usize, relay: usize| host == relay || !self.conditions.has_fault(host, relay);
+        let mut hosts = self.hosts.iter().enumerate();
+        hosts.any(|(relay, host)| {
+            host.is_relay() && host.is_running() && reaches(a, relay) && reaches(b, relay)
+        })
+    }
+
     /// Cuts off the pairs that no relay connects now, and reconnects the others.
     pub fn update_relayed_pairs(&mut self) {
         if !self.hosts[0].is_relay() {
             return;
         }
         let running = || self.hosts.iter().enumerate().filter(|(_, host)| host.is_running());
-        let reaches = |host: usize, relay: usize| host == relay || !self.conditions.has_fault(host, relay);
-        let is_relayed =
-            |a, b| running().any(|(relay, host)| host.is_relay() && reaches(a, relay) && reaches(b, relay));
         let pairs = running().flat_map(|a| running().map(move |b| (a, b)));
         let cut = pairs.filter(|((a, one), (b, other))| {
-            a != b && (one.is_remote() || other.is_remote()) && !is_relayed(*a, *b)
+            a != b && (one.is_remote() || other.is_remote()) && !self.is_relayed(*a, *b)
         });
         let cut = cut.map(|((a, one), (b, other))| ((a, b), (one.address, other.address))).collect();
         self.conditions.set_unrelayed(cut);

@@ -48,7 +48,9 @@ impl Invariant {
             Invariant::LiveHostsInDns => "A live host that can be reached stays in DNS.",
             Invariant::DeadHostsLeaveDns => "A dead host leaves DNS within the detection time.",
             Invariant::ZonesFollowView => "An agent serves exactly the names derived from its view.",
-            Invariant::PathsStay => "Connectivity between two members is never lost.",
+            Invariant::PathsStay => {
+                "Connectivity between two members is never lost, except that a link pauses without its agents or a relay."
+            }
             Invariant::AllHostsKnown => {
                 "In a quiet region, every agent has joined and knows which hosts are up."
             }

@@ -70,6 +70,11 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether the agents of two hosts have been running and connected for long enough to know each other.
+pub fn are_in_contact(cluster: &Cluster, a: usize, b: usize) -> bool {
+    must_know(cluster, a, b) && !cluster.conditions.were_lossy_within(discovery_time(cluster))
+}
+
 /// Whether `observer` has had time to find `other`, and is still connected to it.
 fn must_know(cluster: &Cluster, observer: usize, other: usize) -> bool {
     let (observing, observed) = (&cluster.hosts[observer], &cluster.hosts[other]);

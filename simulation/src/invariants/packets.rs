@@ -7,7 +7,8 @@ use gossip::View;
 use gossip::id::{MemberId, NetworkId};
 
 use super::CHECK_ALL_INTERVAL;
-use super::underlay::{Sender, Underlay};
+use super::liveness::are_in_contact;
+use super::underlay::{Links, Sender, Underlay};
 use crate::cluster::{Cluster, EXPIRY, ExpectedMember, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
@@ -26,7 +27,9 @@ pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
         let holders = address_holders(&state.view, |network| networks.contains_key(network));
         for ((network, address), holder) in holders {
             for sender in &senders[&network] {
-                let (from, Some(receiver)) = (sender.member, sender.send(address)) else { continue };
+                let (from, Some(receiver)) = (sender.member, sender.send(address, Links::Ideal)) else {
+                    continue;
+                };
                 // During a conflict, the sender may still have this address itself, so the packet stays local.
                 if receiver == from || receiver == holder.id.as_str() {
                     continue;
@@ -54,8 +57,11 @@ fn is_sampled(cluster: &Cluster, host: usize) -> bool {
     host % turns == usize::try_from(now).unwrap_or_default() % turns
 }
 
-/// A member that has reached another one keeps reaching it, whatever happens to agents and links. Exceptions: one of
+/// A member that has reached another one keeps reaching it, whatever happens to agents and gossip. Exceptions: one of
 /// the two changes its address or is removed, the receiver's host expires, or a kernel fault is injected.
+///
+/// A link pauses without its agents or a relay. The kernels must keep the path meanwhile, and the link must carry it
+/// again once the agents are in contact.
 pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
     let underlay = Underlay::of(cluster);
     let mut paths = BTreeMap::new();
@@ -73,7 +79,12 @@ pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
                     continue;
                 }
                 let (pair, address) = (((*from).clone(), (*to).clone()), receiver.entry.address);
-                if sends.as_ref().and_then(|sends| sends.send(address)) == Some(to.as_str()) {
+                let links = if are_in_contact(cluster, sender.host, receiver.host) {
+                    Links::Real
+                } else {
+                    Links::Ideal
+                };
+                if sends.as_ref().and_then(|sends| sends.send(address, links)) == Some(to.as_str()) {
                     paths.insert(pair, address);
                     continue;
                 }
@@ -176,7 +187,7 @@ pub fn check_all_reachable(cluster: &Cluster) -> anyhow::Result<()> {
             let sends = underlay.sender(sender.host, &name, from.as_str());
             for (to, receiver) in running() {
                 let address = receiver.entry.address;
-                let reached = sends.as_ref().and_then(|sends| sends.send(address));
+                let reached = sends.as_ref().and_then(|sends| sends.send(address, Links::Real));
                 ensure!(
                     reached == Some(to.as_str()),
                     "{from} on {} sends to {address}, which is {to} on {}, but {} receives it",

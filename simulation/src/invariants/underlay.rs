@@ -1,24 +1,40 @@
 //! Traces packets between kernels by following routes, neighbours, FDB entries and keys. Tracing does not use any
-//! agent's view, so it finds a wrong entry even if all agents agree on it.
+//! agent's view, so it finds a wrong entry even if all agents agree on it. Links also need both agents, their
+//! forwarding tables, and a relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
+use gossip::stand_in::LinkId;
 use netplumb::MemoryKernel;
 use netplumb::observed::{Observed, ObservedFabric, ObservedMember, TAP, port_name};
-use netplumb::state::{Mac, PublicKey};
+use netplumb::state::{Desired, Mac, PublicKey};
 
-use crate::cluster::{Cluster, HostState};
+use crate::cluster::{Cluster, Host, HostState};
 
 /// The kernels of all machines.
-pub struct Underlay {
+pub struct Underlay<'c> {
+    cluster: &'c Cluster,
     machines: Vec<Option<Machine>>,
     by_address: BTreeMap<IpAddr, usize>,
 }
 
+/// How a trace treats a frame for a link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Links {
+    /// It arrives only if the agents and a relay carry it now.
+    Real,
+    /// It arrives at every machine, so only the kernels decide.
+    Ideal,
+}
+
 /// One machine's kernel.
 pub struct Machine {
+    number: usize,
+    link: LinkId,
+    /// The state from which its agent forwards frames. `None` if no agent is running.
+    forwarding: Option<Arc<Desired>>,
     kernel: MemoryKernel,
     state: Arc<Observed>,
     /// Networks by VNI and UDP port.
@@ -31,7 +47,7 @@ pub struct Machine {
 pub struct Sender<'u> {
     /// The container's member.
     pub member: &'u str,
-    underlay: &'u Underlay,
+    underlay: &'u Underlay<'u>,
     machine: &'u Machine,
     network: &'u str,
     own_addresses: BTreeSet<IpAddr>,
@@ -53,14 +69,14 @@ struct Frame<'k> {
     address: Ipv4Addr,
 }
 
-impl Underlay {
-    pub fn of(cluster: &Cluster) -> Underlay {
+impl Underlay<'_> {
+    pub fn of(cluster: &Cluster) -> Underlay<'_> {
         let hosts = cluster.hosts.iter();
         let exists = |state: HostState| !matches!(state, HostState::Destroyed(_));
-        let machine =
-            |host: &crate::cluster::Host| exists(host.state).then(|| Machine::of(host.kernel.clone()));
+        let machine = |(number, host): (usize, &Host)| exists(host.state).then(|| Machine::of(number, host));
         Underlay {
-            machines: hosts.clone().map(machine).collect(),
+            cluster,
+            machines: hosts.clone().enumerate().map(machine).collect(),
             by_address: hosts.enumerate().map(|(number, host)| (host.vtep(), number)).collect(),
         }
     }
@@ -95,7 +111,7 @@ impl Underlay {
 
 impl<'u> Sender<'u> {
     /// The member that receives a packet to `address`. `None` if the packet is dropped.
-    pub fn send(&self, address: Ipv4Addr) -> Option<&'u str> {
+    pub fn send(&self, address: Ipv4Addr, links: Links) -> Option<&'u str> {
         let destination = IpAddr::V4(address);
         if self.own_addresses.contains(&destination) {
             return Some(self.member);
@@ -115,6 +131,7 @@ impl<'u> Sender<'u> {
                 .iter()
                 .flatten()
                 .filter(has_tap)
+                .filter(|machine| links == Links::Ideal || self.is_carried(mac, machine))
                 .find_map(|machine| machine.receive(self.network, &frame));
         }
         if fabric.local_fdb.contains_key(mac) {
@@ -127,6 +144,20 @@ impl<'u> Sender<'u> {
             remote.receive(network, &frame)
         })
     }
+
+    /// Whether a link carries the frames for `mac` to this machine.
+    fn is_carried(&self, mac: &Mac, to: &Machine) -> bool {
+        let [Some(here), Some(there)] =
+            [self.machine, to].map(|machine| machine.forwarding.as_ref()?.networks.get(self.network))
+        else {
+            return false;
+        };
+        // An agent opens the TAP device only of a network that uses links.
+        let is_received = !there.fabric.linked.is_empty() && there.fabric.vni == here.fabric.vni;
+        here.fabric.linked.get(mac) == Some(&to.link.0)
+            && is_received
+            && self.underlay.cluster.is_relayed(self.machine.number, to.number)
+    }
 }
 
 /// The VNI of a network whose TAP device works.
@@ -136,8 +167,8 @@ fn tap_vni(fabric: &ObservedFabric) -> Option<u32> {
 }
 
 impl Machine {
-    fn of(kernel: MemoryKernel) -> Machine {
-        let state = kernel.state();
+    fn of(number: usize, host: &Host) -> Machine {
+        let (kernel, state) = (host.kernel.clone(), host.kernel.state());
         let (mut tunnels, mut ports) = (BTreeMap::new(), BTreeMap::new());
         for (name, network) in &state.networks {
             let vxlan = network.fabric.as_ref().and_then(|fabric| fabric.vxlan);
@@ -147,7 +178,8 @@ impl Machine {
             let by_port = network.members.keys().map(|member| (port_name(member), member.clone())).collect();
             ports.insert(name.clone(), by_port);
         }
-        Machine { kernel, state, tunnels, ports }
+        let forwarding = host.agent_state().map(|state| state.desired);
+        Machine { number, link: LinkId::of(&host.id), forwarding, kernel, state, tunnels, ports }
     }
 
     /// Names of the networks in the kernel.
