@@ -1,6 +1,8 @@
 //! A region of simulated hosts: real agents on an in-memory network, kernel, disk and wall clock.
 
 mod byzantine_host;
+#[cfg(test)]
+mod faulty_agent;
 mod host;
 mod network_conditions;
 mod observer;

@@ -22,6 +22,7 @@ use node::host::projection::{LinkUse, LocalHost};
 use node::members::attach::{AttachOptions, AttachRequest, Netns};
 use node::paths::plan::{PlanSettings, plan};
 use node::store::MemoryStore;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -153,6 +154,8 @@ impl Clock {
 /// A running agent.
 pub struct RunningAgent {
     pub(super) agent: Agent<MemoryKernel, MemoryStore>,
+    /// What the checks see of the agent.
+    pub(super) state: watch::Receiver<AgentState>,
     pub(super) identity: Arc<Identity>,
     pub(super) counters: Arc<Counters>,
     /// Pending attaches and detaches. They are aborted when the agent stops.
@@ -176,7 +179,15 @@ impl RunningAgent {
         counters: Arc<Counters>,
         observer: AbortHandle,
     ) -> RunningAgent {
-        RunningAgent { agent, identity, counters, calls: JoinSet::new(), _observer: AbortOnDrop(observer) }
+        let state = agent.handle.state.clone();
+        RunningAgent {
+            agent,
+            state,
+            identity,
+            counters,
+            calls: JoinSet::new(),
+            _observer: AbortOnDrop(observer),
+        }
     }
 
     /// Stops the agent gracefully. Its calls go on meanwhile, as those of the API do.
@@ -285,7 +296,7 @@ impl Host {
 
     /// The state of the agent. `None` if no agent is running.
     pub fn agent_state(&self) -> Option<AgentState> {
-        self.agent.as_ref().map(|running| running.agent.handle.state.borrow().clone())
+        self.agent.as_ref().map(|running| running.state.borrow().clone())
     }
 
     /// How long a new agent may wait before it joins: after three starts within a minute it waits 5 s, then 10 s and so

@@ -121,7 +121,7 @@ pub struct Observations {
     /// When an agent last saw a host go down.
     pub(super) last_host_down: Option<Instant>,
     /// When each host's agent last suspected a host with members in each network.
-    pub(super) last_suspicion: BTreeMap<(String, NetworkId), Instant>,
+    pub(crate) last_suspicion: BTreeMap<(String, NetworkId), Instant>,
     /// When each host's agent joined.
     pub(super) joined: BTreeMap<String, Instant>,
     /// Every address that was in conflict in any view, and every address that a member has given up for another.

@@ -1,0 +1,18 @@
+//! Plants faults in an agent's state, for the tests of the checks.
+
+use node::agent::AgentState;
+use tokio::sync::watch;
+
+use super::{Cluster, observer};
+
+impl Cluster {
+    /// From now on, the checks see this agent with its current state, changed by `fault`.
+    pub(crate) async fn falsify(&mut self, host: usize, fault: impl FnOnce(&mut AgentState)) {
+        let host = &mut self.hosts[host];
+        let mut state = host.agent_state().unwrap();
+        fault(&mut state);
+        let (_, states) = watch::channel(state);
+        host.agent.as_mut().unwrap().state = states.clone();
+        observer::observe(host.label(), states, self.trace.clone(), self.model.observations.clone()).await;
+    }
+}

@@ -1,0 +1,131 @@
+//! Faults in kernels. Each function plants one, and returns the result of the checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::id::NetworkId;
+use netplumb::kernel::Kernel as _;
+use netplumb::observed::{ObservedContainer, ObservedFabric, ObservedMember, ObservedNetwork, port_name};
+use netplumb::op::{FabricChange, Op};
+use netplumb::state::Vtep;
+use netplumb::tables::Installed;
+use node::host::projection;
+use tokio::time::{Instant, sleep};
+
+use super::{check, member, use_tables};
+use crate::cluster::{Cluster, lock};
+use crate::invariants::{check_quiet, kernels, packets};
+use crate::operation::{KernelFault, Operation};
+use crate::runner::Runner;
+
+/// Changes the only network of host 1.
+fn edit_network(cluster: &Cluster, edit: impl FnOnce(&mut ObservedNetwork)) {
+    cluster.hosts[1].kernel.edit(|kernel| edit(kernel.networks.values_mut().next().unwrap()));
+}
+
+/// Changes the only container of host 1.
+fn edit_container(cluster: &Cluster, edit: impl FnOnce(&mut ObservedContainer)) {
+    edit_network(cluster, |network| {
+        edit(network.members.values_mut().next().unwrap().container.as_mut().unwrap())
+    });
+}
+
+/// Another app's container has the key, the MAC address and the IP address of the intended receiver.
+pub async fn a_packet_to_the_wrong_container(mut cluster: Cluster) -> anyhow::Result<()> {
+    let receiver = member(&mut cluster, 1).entry.clone();
+    let network = receiver.network.to_string();
+    let mac = projection::mac(&cluster.hosts[1].id, &receiver.member);
+    cluster.hosts[0].kernel.edit(|kernel| {
+        let fabric = kernel.networks.get_mut(&network).unwrap().fabric.as_mut().unwrap();
+        let vteps = fabric.fdb.get_mut(&mac).unwrap();
+        *vteps = vteps.iter().map(|vtep| Vtep { address: cluster.hosts[2].vtep(), ..*vtep }).collect();
+    });
+    let copied = cluster.hosts[1].kernel.state().networks[&network].members[receiver.member.as_str()].clone();
+    cluster.hosts[2].kernel.edit(|kernel| {
+        let network = kernel.networks.get_mut(&network).unwrap();
+        let wrong = network.members.keys().next().unwrap().clone();
+        let mac = copied.binding.as_ref().unwrap().ethernet.as_ref().unwrap().mac;
+        network.fabric.as_mut().unwrap().local_fdb.insert(mac, port_name(&wrong));
+        network.members.insert(wrong, copied);
+    });
+    // The other container has lost its own key, which would be found first.
+    member(&mut cluster, 2).leaving = true;
+    check(&mut cluster)
+}
+
+pub async fn a_missing_interface(mut cluster: Cluster) -> anyhow::Result<()> {
+    edit_container(&cluster, |container| container.interface = None);
+    check(&mut cluster)
+}
+
+pub async fn a_path_that_loses_its_fdb_entry(mut cluster: Cluster) -> anyhow::Result<()> {
+    edit_network(&cluster, |network| network.fabric.as_mut().unwrap().fdb.clear());
+    check(&mut cluster)
+}
+
+/// The records, the packets and the plan each show this fault.
+pub async fn missing_fdb_entries(mut cluster: Cluster) -> anyhow::Result<()> {
+    edit_network(&cluster, |network| network.fabric.as_mut().unwrap().fdb.clear());
+    let error = kernels::check_entries(&cluster).unwrap_err();
+    assert!(format!("{error:#}").contains("the FDB has"), "{error:#}");
+    let error = packets::check_all_reachable(&cluster).unwrap_err();
+    assert!(error.to_string().contains("no member receives it"), "{error:#}");
+    check_quiet(&mut cluster)
+}
+
+/// Lets a quiet region settle, while host 1 applies an operation that leaves its kernel as it is.
+async fn settle_with_needless_change(mut runner: Runner) -> anyhow::Result<()> {
+    let network = member(&mut runner.cluster, 1).entry.network.to_string();
+    let (kernel, op) =
+        (runner.cluster.hosts[1].kernel.clone(), Op::Fabric { network, change: FabricChange::VxlanPort });
+    tokio::spawn(async move {
+        sleep(Duration::from_secs(1)).await;
+        kernel.apply(&op).await.unwrap();
+    });
+    runner.run(&Operation::Settle).await
+}
+
+pub async fn a_needless_change_after_a_repair(cluster: Cluster) -> anyhow::Result<()> {
+    let mut runner = Runner::new(cluster);
+    let fault = Operation::ChangeKernel(1, KernelFault::RemoveFdbEntries);
+    runner.run_all([fault, Operation::Wait(Duration::from_secs(65)), Operation::Settle]).await.unwrap();
+    settle_with_needless_change(runner).await
+}
+
+pub async fn a_needless_change_during_a_suspicion(mut cluster: Cluster) -> anyhow::Result<()> {
+    let suspicion = (cluster.hosts[1].label(), member(&mut cluster, 1).entry.network);
+    lock(&cluster.model.observations).last_suspicion.insert(suspicion, Instant::now());
+    settle_with_needless_change(Runner::new(cluster)).await
+}
+
+pub async fn the_namespace_of_a_former_network(mut cluster: Cluster) -> anyhow::Result<()> {
+    let left = ObservedNetwork { fabric: Some(ObservedFabric::default()), ..ObservedNetwork::default() };
+    cluster.hosts[1].kernel.edit(|kernel| _ = kernel.networks.insert(NetworkId::random().to_string(), left));
+    check(&mut cluster)
+}
+
+pub async fn the_interface_of_a_former_member(mut cluster: Cluster) -> anyhow::Result<()> {
+    let mut container = ObservedContainer::default();
+    edit_container(&cluster, |existing| container.clone_from(existing));
+    container.interface.as_mut().unwrap().peers.clear();
+    let member = ObservedMember { binding: None, container: Some(container) };
+    let left = ObservedNetwork { fabric: None, members: [("00000000000000aa".to_owned(), member)].into() };
+    cluster.hosts[1].kernel.edit(|kernel| _ = kernel.networks.insert(NetworkId::random().to_string(), left));
+    check(&mut cluster)
+}
+
+pub async fn a_stable_address_that_leads_to_another_app(mut cluster: Cluster) -> anyhow::Result<()> {
+    use_tables(&mut cluster).await;
+    edit_container(&cluster, |container| {
+        let Some(Installed::Known(balancer)) = &mut container.balancer else { panic!("no balancer") };
+        let first = balancer.destinations.values().next().unwrap().clone();
+        Arc::make_mut(balancer).destinations.values_mut().for_each(|to| to.clone_from(&first));
+    });
+    check(&mut cluster)
+}
+
+pub async fn a_missing_filter(mut cluster: Cluster) -> anyhow::Result<()> {
+    use_tables(&mut cluster).await;
+    edit_container(&cluster, |container| container.filter = None);
+    check(&mut cluster)
+}
