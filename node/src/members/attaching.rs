@@ -76,7 +76,13 @@ impl<K: Kernel> Members<K> {
         let mut delay = AllocationDelay::default();
         let entry = match self.add_member(&request, deadline, &pending, &mut delay).await? {
             (entry, true) => entry,
-            (entry, false) => return Ok((entry, Propagation { delay, ..Propagation::default() })),
+            (entry, false) => {
+                // This is the only setting that a repeated attach changes.
+                if options.forward.is_some() {
+                    self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await?;
+                }
+                return Ok((entry, Propagation { delay, ..Propagation::default() }));
+            }
         };
         let timeout = options.wait_ms.map_or(CONFIRMATION_TIMEOUT, Duration::from_millis);
         let propagation = tokio::select! {
