@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{WallClock, generation_max};
-use crate::records::interner::Interner;
 use crate::records::liveness::Timings;
 use crate::records::view::KnownHost;
 use crate::trust::identity::Identity;
@@ -32,9 +31,6 @@ pub struct Config {
     pub timings: Timings,
     /// Pushes changes at once. If false, changes wait for a gossip round; the simulation compares the two modes.
     pub eager_push: bool,
-    /// Shares parsed records between the agents of a simulation, which each get a clone of one [`Interner::shared`]. A
-    /// real agent uses the default, which shares nothing.
-    pub interner: Interner,
     /// The wall clock, used for generations only: [`unix_ns`] outside of simulations.
     pub now_ns: WallClock,
 }

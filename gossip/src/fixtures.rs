@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::config::Config;
 use crate::id::MemberId;
-use crate::records::interner::Interner;
 use crate::records::liveness::Timings;
 use crate::records::record::{HostRecord, MemberRecord, MemberState, PublicKey, Record};
 use crate::records::seal::SealVerifier;
@@ -50,7 +49,7 @@ pub(crate) fn identity(name: &str) -> Arc<Identity> {
 
 /// A verifier that trusts every host created by [`identity`].
 pub(crate) fn verifier() -> SealVerifier {
-    SealVerifier::new(identity("a").trust.clone(), Arc::new(|| 1000), Interner::default())
+    SealVerifier::new(identity("a").trust.clone(), Arc::new(|| 1000))
 }
 
 /// The configuration of a host at 192.0.2.1 without seeds or known hosts.
@@ -66,7 +65,6 @@ pub(crate) fn config(name: &str) -> Config {
         generation_floor: 0,
         timings: Timings::of(interval),
         eager_push: true,
-        interner: Interner::default(),
         now_ns: Arc::new(|| 1000),
     }
 }

@@ -5,6 +5,7 @@
 
 mod delivery;
 mod identity;
+mod interner;
 mod link;
 
 mod shard;
@@ -35,6 +36,8 @@ use crate::transport::wire::{
 use crate::trust::identity::Identity;
 use crate::trust::statement::Revocation;
 pub use identity::{authority, identity};
+pub(crate) use interner::INTERNER;
+pub use interner::share_between_agents;
 use link::{Arrivals, Links, Transfer};
 pub use link::{Delay, Link};
 

@@ -149,7 +149,6 @@ pub fn config(host: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Config {
         generation_floor: 0,
         timings: Timings::of(INTERVAL),
         eager_push: true,
-        interner: Default::default(),
         now_ns: std::sync::Arc::new(gossip::unix_ns),
     }
 }

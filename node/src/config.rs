@@ -100,13 +100,11 @@ pub struct Thresholds {
     pub cool_down: Option<Duration>,
     /// Whether changes are pushed at once, instead of only with the next gossip round.
     pub eager: bool,
-    /// Parsed records, shared by all agents in the process.
-    pub parsed: gossip::Interner,
 }
 
 impl Default for Thresholds {
     fn default() -> Thresholds {
-        Thresholds { timings: None, cool_down: None, eager: true, parsed: gossip::Interner::default() }
+        Thresholds { timings: None, cool_down: None, eager: true }
     }
 }
 

@@ -107,6 +107,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates a region of machines without running agents. Wall clocks start at `epoch_ns` (nanoseconds since 1970).
     pub fn new(hosts: u16, epoch_ns: u64, trace: Trace) -> anyhow::Result<Cluster> {
+        testing::share_between_agents();
         let interval = gossip_interval(hosts.into());
         let timings = timings(interval);
         let threads = if usize::from(hosts) > SMALL_REGION { SHARDS } else { 0 };
@@ -390,11 +391,10 @@ fn running_agent(hosts: &mut [Host], host: usize) -> anyhow::Result<&mut Running
     hosts[host].agent.as_mut().with_context(|| format!("host {host} is not running"))
 }
 
-/// Settings for tests. All agents share one interner, which saves memory.
+/// Settings for tests.
 fn thresholds(timings: Timings) -> Thresholds {
     let cool_down = Some(COOL_DOWN);
-    let parsed = gossip::Interner::shared();
-    Thresholds { timings: Some(timings), cool_down, parsed, ..Thresholds::default() }
+    Thresholds { timings: Some(timings), cool_down, ..Thresholds::default() }
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl JoinAttempt {
         let now = Instant::now();
         let mut builder = ViewBuilder::new(&config, wire.counters(), now);
         builder.set_has_seeds(seeds.borrow().any());
-        let mut seals = SealVerifier::new(trust, config.now_ns.clone(), config.interner.clone());
+        let mut seals = SealVerifier::new(trust, config.now_ns.clone());
         if let Some(snapshot) = &snapshot
             && let Err(error) = snapshot.restore(&mut builder, &mut seals, now)
         {
@@ -121,7 +121,7 @@ impl Config {
         let mut builder = ViewBuilder::new(self, Arc::default(), Instant::now());
         let trust = &self.identity.trust;
         if !trust.current().revoked().is_empty() {
-            let mut seals = SealVerifier::new(trust.clone(), self.now_ns.clone(), self.interner.clone());
+            let mut seals = SealVerifier::new(trust.clone(), self.now_ns.clone());
             builder.expel(|node_id, certificate| seals.is_trusted(node_id, certificate));
         }
         builder.build();

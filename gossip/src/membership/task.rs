@@ -20,7 +20,7 @@ use super::seeds::Seeds;
 use crate::config::Config;
 use crate::error::{JoinError, PublishErrors};
 use crate::id::HostId;
-use crate::records::owner::Owner;
+use crate::records::owner::{Owner, shared_node_id};
 use crate::records::record::{HostRecord, Record};
 use crate::records::seal::SealVerifier;
 use crate::records::view::{RecordSource, View};
@@ -72,8 +72,7 @@ impl Context {
         records: &OwnRecords,
     ) -> anyhow::Result<Replica> {
         let Self { config, wire, .. } = self;
-        let own =
-            Owner::new(config.interner.text(&config.identity.host.node_id()), generation, config.advertise);
+        let own = Owner::new(shared_node_id(&config.identity.host.node_id()), generation, config.advertise);
         let records = records.initial(&own);
         Replica::start(config, wire, rounds, own, records).await
     }
@@ -137,7 +136,7 @@ impl GossipTask {
         (context.persist)(generation).map_err(JoinError::Persist)?;
         let (rounds, repairs) = Rounds::new();
         let replica = context.start_replica(&rounds, generation, &own).await.map_err(JoinError::Start)?;
-        let eager = EagerPush::new(config.interval, config.interner.clone());
+        let eager = EagerPush::new(config.interval);
         let trust = config.identity.trust.current();
         let mut task = Self {
             context,
@@ -167,8 +166,7 @@ impl GossipTask {
             certificate,
         };
         if let Some(snapshot) = snapshot {
-            let (names, seals) = (task.context.config.interner.clone(), &mut task.seals);
-            snapshot.apply(&mut task.replica.lock().await, seals, &names);
+            snapshot.apply(&mut task.replica.lock().await, &mut task.seals);
         }
         task.begin_generation(generation).await;
         Ok(task)

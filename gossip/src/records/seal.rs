@@ -13,15 +13,15 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::digest::{Context, SHA256};
 use rustls::pki_types::CertificateDer;
 
-use super::interner::{Interner, VerifiedCertificate};
 use super::owner::Owner;
 use super::record::{CERTIFICATE_KEY, SEAL_KEY, Seal};
+use super::shared::shared;
 use crate::clock::{WallClock, generation_max};
 use crate::id::{HostId, Region};
 use crate::trust::certificate::HostCertificate;
 use crate::trust::identity::Identity;
 use crate::trust::key::{Purpose, Signature, VerifyingKey};
-use crate::trust::{Trust, TrustStore, Untrusted};
+use crate::trust::{AuthoritiesVersion, Trust, TrustStore, Untrusted};
 
 impl Seal {
     /// The host's certificate.
@@ -115,6 +115,17 @@ pub(crate) fn certificate_value(identity: &Identity) -> String {
     BASE64.encode(&identity.certificate().chain[0])
 }
 
+/// A host's certificate that has been verified.
+struct VerifiedCertificate {
+    /// The certificate as its host publishes it.
+    text: String,
+    key: VerifyingKey,
+    /// The start of its validity, in seconds since 1970.
+    since: i64,
+    /// The authorities that it was verified with.
+    authorities: AuthoritiesVersion,
+}
+
 /// The cached result of a host's last verification. Caching saves work because a host's certificate rarely changes, and
 /// the same records may arrive several times.
 struct VerifiedHost {
@@ -128,7 +139,6 @@ pub(crate) struct SealVerifier {
     trust: TrustStore,
     now_ns: WallClock,
     hosts: BTreeMap<String, VerifiedHost>,
-    interner: Interner,
 }
 
 impl fmt::Debug for SealVerifier {
@@ -138,8 +148,8 @@ impl fmt::Debug for SealVerifier {
 }
 
 impl SealVerifier {
-    pub(crate) fn new(trust: TrustStore, now_ns: WallClock, interner: Interner) -> Self {
-        Self { trust, now_ns, hosts: BTreeMap::new(), interner }
+    pub(crate) fn new(trust: TrustStore, now_ns: WallClock) -> Self {
+        Self { trust, now_ns, hosts: BTreeMap::new() }
     }
 
     /// The highest generation that another host may currently have.
@@ -157,22 +167,19 @@ impl SealVerifier {
         let certificate = records.key_values.get(CERTIFICATE_KEY).ok_or(InvalidSeal::Missing)?;
         let seal = *records.key_values.get(SEAL_KEY).ok_or(InvalidSeal::Missing)?;
         let trust = self.trust.current();
-        let interner = self.interner.clone();
         let host = self.verified(&trust, records.node_id, certificate)?;
-        let is_valid = interner.sealed(records, || {
+        let verify = || {
             let message = records.message(trust.region());
-            if host.last.0 == message && host.last.1 == seal {
-                return true;
-            }
-            let signature = Signature::try_from(seal.to_owned());
-            let verifies = |signature| host.certificate.key.verifies(Purpose::Records, &message, &signature);
-            let is_valid = signature.is_ok_and(verifies);
-            if is_valid {
+            if host.last.0 != message || host.last.1 != seal {
+                let signature = Signature::try_from(seal.to_owned()).map_err(|_| InvalidSeal::Signature)?;
+                if !host.certificate.key.verifies(Purpose::Records, &message, &signature) {
+                    return Err(InvalidSeal::Signature);
+                }
                 host.last = (message, seal.to_owned());
             }
-            is_valid
-        });
-        if is_valid { Ok(()) } else { Err(InvalidSeal::Signature) }
+            Ok(Arc::new(()))
+        };
+        shared([records], verify).map(drop)
     }
 
     /// Verifies a host's certificate, unless it was verified with the same authorities before.
@@ -185,8 +192,8 @@ impl SealVerifier {
         let authorities = trust.authorities_version();
         let known = self.hosts.get(node_id).map(|host| &host.certificate);
         if known.is_none_or(|known| known.text != text || known.authorities != authorities) {
-            let verify = || verify_certificate(trust, (self.now_ns)(), node_id, text);
-            let certificate = self.interner.certificate(&(node_id, text, authorities), verify)?;
+            let verify = || verify_certificate(trust, (self.now_ns)(), node_id, text).map(Arc::new);
+            let certificate = shared([(node_id, text, authorities)], verify)?;
             self.trust.note_certificate(node_id, certificate.key, certificate.since);
             self.hosts.insert(node_id.to_owned(), VerifiedHost { certificate, last: Default::default() });
         }

@@ -20,8 +20,7 @@ use tokio::time::Instant;
 use super::apply::{ApplyOutcome, apply};
 use super::replica::{States, StoredState};
 use crate::records::delta::{Delta, KeyValue, MalformedDelta, check_owner};
-use crate::records::interner::Interner;
-use crate::records::owner::Owner;
+use crate::records::owner::{Owner, shared_node_id};
 use crate::records::seal::{InvalidSeal, SealVerifier};
 use frame::{Frame, Header, encode, key_values};
 
@@ -91,7 +90,6 @@ pub(crate) struct EagerPush {
     pulled: BTreeMap<Owner, Instant>,
     /// Minimum time between pulls of one host's records.
     interval: Duration,
-    seen: Interner,
 }
 
 /// The result of a received frame.
@@ -143,7 +141,7 @@ impl PushOutcome {
 }
 
 impl EagerPush {
-    pub(crate) fn new(interval: Duration, seen: Interner) -> Self {
+    pub(crate) fn new(interval: Duration) -> Self {
         Self {
             changes: VecDeque::new(),
             due: None,
@@ -151,7 +149,6 @@ impl EagerPush {
             pulls: Bucket::of(PULLS),
             pulled: BTreeMap::new(),
             interval,
-            seen,
         }
     }
 
@@ -215,7 +212,7 @@ impl EagerPush {
         if newest(node_id).is_some_and(|newest| generation < newest) {
             return PushOutcome::Old;
         }
-        let owner = Owner::new(self.seen.text(node_id), generation, address);
+        let owner = Owner::new(shared_node_id(node_id), generation, address);
         // Most frames are duplicates and are dropped here, after parsing only the header.
         let stored = states.get(&owner);
         if stored.is_some_and(|state| range.to <= state.version()) {
@@ -227,7 +224,7 @@ impl EagerPush {
         if stored.is_none() && states.of_host(node_id).count() >= GENERATIONS_MAX {
             return PushOutcome::Old;
         }
-        let outcome = match take(&frame, &owner, states, seals, &self.seen) {
+        let outcome = match take(&frame, &owner, states, seals) {
             Ok(outcome) => outcome,
             Err(MalformedDelta::Seal(error)) => return PushOutcome::Rejected(error),
             Err(error) => {
@@ -309,9 +306,8 @@ fn take(
     owner: &Owner,
     states: &mut States,
     seals: &mut SealVerifier,
-    seen: &Interner,
 ) -> Result<ApplyOutcome, MalformedDelta> {
-    let body = frame.body(seen).map_err(|_| MalformedDelta::Body)?;
+    let body = frame.body().map_err(|_| MalformedDelta::Body)?;
     let key_values = key_values(&body).map_err(|_| MalformedDelta::Body)?;
     let delta = Delta { owner: owner.clone(), range: frame.header.range, key_values };
     apply(states, &delta, |records| seals.verify(records))

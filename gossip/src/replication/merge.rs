@@ -18,7 +18,6 @@ use tokio::time::Instant;
 use super::replica::StoredState;
 use crate::config::Config;
 use crate::id::{HostId, MemberId, NetworkId, Region};
-use crate::records::interner::Interner;
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::owner::Owner;
 use crate::records::view::{Host, HostRecords, RecordSource, View, ago};
@@ -60,7 +59,6 @@ pub(crate) struct ViewBuilder {
     published: Option<(u64, SocketAddr)>,
     timings: Timings,
     counters: Arc<Counters>,
-    interner: Interner,
     hosts: BTreeMap<Arc<str>, TrackedHost>,
     vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
     /// Whether the initial sync is complete: all records of the region have arrived.
@@ -164,7 +162,6 @@ impl ViewBuilder {
             published: None,
             timings: config.timings,
             counters,
-            interner: config.interner.clone(),
             hosts: BTreeMap::new(),
             vanished: BTreeMap::new(),
             synced: false,

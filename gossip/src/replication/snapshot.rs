@@ -15,7 +15,6 @@ use tokio::time::{self, Instant};
 
 use super::apply::apply;
 use super::merge::ViewBuilder;
-use crate::records::interner::Interner;
 use crate::records::seal::{InvalidSeal, SealVerifier, SealedRecords};
 use crate::records::view::{KnownHost, ago};
 use crate::transport::request::RequestKind;
@@ -222,12 +221,12 @@ impl Snapshot {
 
     /// Stores the records of live hosts. Skips this host's own records. Also skips the records of dead hosts,
     /// which arrive by gossip if those hosts return.
-    pub(crate) fn apply(&self, states: &mut States, seals: &mut SealVerifier, names: &Interner) {
+    pub(crate) fn apply(&self, states: &mut States, seals: &mut SealVerifier) {
         let own = states.own().node_id().clone();
         for page in self.pages() {
             let held = page.deltas.into_iter();
             for host in held.filter(|host| *host.node_id != *own && host.down_ms.is_none()) {
-                let delta = host.delta(names);
+                let delta = host.delta();
                 if let Err(error) = apply(states, &delta, |records| seals.verify(records)) {
                     tracing::debug!(owner = &*delta.owner.node_id, %error, "records in the snapshot rejected");
                 }

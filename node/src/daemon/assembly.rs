@@ -235,7 +235,6 @@ fn gossip_config(
         generation_floor: stored.generation + 1,
         timings: config.thresholds.timings.unwrap_or_else(|| gossip::Timings::of(interval)),
         eager_push: config.thresholds.eager,
-        interner: config.thresholds.parsed.clone(),
         now_ns,
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use gossip::testing::{Delay, Link};
-use gossip::{Config, Interner, testing};
+use gossip::{Config, testing};
 
 use super::Cluster;
 use crate::byzantine::ByzantineHost;
@@ -25,7 +25,6 @@ impl Cluster {
                 generation_floor: 0,
                 timings: self.timings,
                 eager_push: true,
-                interner: Interner::default(),
                 now_ns: self.hosts[0].clock.wall(),
             };
             // Make it the fastest host, because starting hosts fetch their snapshot from the first host that responds.

@@ -67,7 +67,7 @@ impl GossipTask {
             // owner may have encoded them differently.
             self.context.wire.counters().invalid_seal(snapshot.from, "snapshot", &error);
         }
-        snapshot.apply(&mut states, &mut self.seals, &self.context.config.interner);
+        snapshot.apply(&mut states, &mut self.seals);
         self.admit(&states);
         self.read_states(&states);
         self.publish_view();

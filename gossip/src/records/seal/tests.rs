@@ -68,7 +68,7 @@ fn a_seal_covers_every_record_and_the_owner() {
 fn a_revoked_host_and_one_of_another_ca_are_not_trusted() {
     let (records, version) = published();
     let a = identity("a");
-    let mut seals = SealVerifier::new(a.trust.clone(), Arc::new(|| 1000), Interner::default());
+    let mut seals = SealVerifier::new(a.trust.clone(), Arc::new(|| 1000));
     assert_eq!(verify(&mut seals, &owner(), version, &records), Ok(()));
     let region: Region = "r".parse().unwrap();
     let revocation =

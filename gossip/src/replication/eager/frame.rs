@@ -2,12 +2,13 @@
 //! the header is separate and can be parsed without decompressing the keys.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::records::delta::{Delta, KeyValue, STATE_BYTES_MAX, VersionRange};
-use crate::records::interner::{Interner, Unpacked};
+use crate::records::shared::shared;
 use crate::transport::compression::{pack, unpack};
 
 /// The only supported frame format.
@@ -60,8 +61,8 @@ impl<'a> Frame<'a> {
     }
 
     /// Decompresses the keys, for [`key_values`].
-    pub(crate) fn body(&self, seen: &Interner) -> Result<Unpacked<'a>, MalformedFrame> {
-        seen.unpacked(self.rest, || unpack(self.rest, STATE_BYTES_MAX)).ok_or(MalformedFrame)
+    pub(crate) fn body(&self) -> Result<Arc<[u8]>, MalformedFrame> {
+        shared([self.rest], || unpack(self.rest, STATE_BYTES_MAX).map(Arc::from).ok_or(MalformedFrame))
     }
 }
 
@@ -102,7 +103,7 @@ mod tests {
             assert!(is_news);
             let owner = Owner::new(node_id, generation, address);
             assert_eq!((&owner, range), (&delta.owner, delta.range));
-            assert_eq!(key_values(&frame.body(&Interner::default()).unwrap()).unwrap(), delta.key_values);
+            assert_eq!(key_values(&frame.body().unwrap()).unwrap(), delta.key_values);
         }
     }
 
@@ -125,7 +126,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             for bytes in [bytes.clone(), [vec![FORMAT], bytes].concat()] {
-                if let Ok(frame) = Frame::of(&bytes) && let Ok(body) = frame.body(&Interner::default()) {
+                if let Ok(frame) = Frame::of(&bytes) && let Ok(body) = frame.body() {
                     _ = key_values(&body);
                 }
             }

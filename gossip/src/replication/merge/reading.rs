@@ -11,11 +11,12 @@ use crate::replication::replica::StoredState;
 use tokio::time::Instant;
 
 use super::{Accepted, KnownRecords, TrackedHost, ViewBuilder};
-use crate::records::interner::Fingerprint;
 use crate::records::liveness::LivenessTracker;
+use crate::records::owner::shared_node_id;
 use crate::records::record::{
     CERTIFICATE_KEY, HostRecord, Key, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal,
 };
+use crate::records::shared::shared;
 use crate::records::view::{HostRecords, RecordSource};
 
 impl ViewBuilder {
@@ -35,11 +36,11 @@ impl ViewBuilder {
         }
         let same = track.accepted.as_ref().filter(|accepted| accepted.generation == state.generation());
         let last_host = same.map(|accepted| &accepted.records.host);
-        let fingerprint = self.interner.fingerprint(node_id, state.key_values());
         let own = same.filter(|_| *node_id == *self.own_node_id);
         let unchanged = |key: &str| own?.unchanged_member(key, state);
-        let records =
-            self.shared(fingerprint, || self.read(node_id, state.key_values(), last_host, unchanged));
+        let records = shared_records(node_id, state.key_values(), || {
+            self.read(node_id, state.key_values(), last_host, unchanged)
+        });
         let accepted = records.map(|records| Accepted {
             host: records.host.name.clone(),
             generation: state.generation(),
@@ -66,10 +67,9 @@ impl ViewBuilder {
         if tracked.is_some_and(|track| !track.misses(known.generation, known.version)) {
             return;
         }
-        let fingerprint = self.interner.fingerprint(known.node_id, key_values.clone());
-        let read = || self.read(known.node_id, key_values, None, |_| None);
-        let Some(records) = self.shared(fingerprint, read) else { return };
-        let node_id = self.interner.text(known.node_id);
+        let read = || self.read(known.node_id, key_values.clone(), None, |_| None);
+        let Some(records) = shared_records(known.node_id, key_values.clone(), read) else { return };
+        let node_id = shared_node_id(known.node_id);
         if !self.hosts.contains_key(&node_id) {
             let tracker = self.tracker_for(known, now);
             self.hosts.insert(node_id.clone(), TrackedHost::new(tracker));
@@ -95,7 +95,7 @@ impl ViewBuilder {
             return;
         }
         track.tracker = tracker;
-        self.changed.insert(self.interner.text(known.node_id));
+        self.changed.insert(shared_node_id(known.node_id));
     }
 
     fn tracker_for(&self, known: &KnownRecords<'_>, now: Instant) -> LivenessTracker {
@@ -130,23 +130,6 @@ impl ViewBuilder {
         if let Some(track) = self.hosts.get_mut(state.node_id()) {
             track.pending.insert(state.generation(), state.version());
         }
-    }
-
-    /// Returns the interned records with this fingerprint. Calls `read` to parse them if they are not interned yet.
-    fn shared(
-        &self,
-        fingerprint: Option<Fingerprint>,
-        read: impl FnOnce() -> Option<Read>,
-    ) -> Option<Arc<HostRecords>> {
-        if let Some(records) = fingerprint.and_then(|fingerprint| self.interner.get(&fingerprint)) {
-            return Some(records);
-        }
-        let Read { records, clean } = read()?;
-        let records = Arc::new(records);
-        Some(match fingerprint.filter(|_| clean) {
-            Some(fingerprint) => self.interner.put(fingerprint, records),
-            None => records,
-        })
     }
 
     /// Parses one host's records. Falls back to `last_host` if there is no `host` record, and returns `None` if both
@@ -199,6 +182,22 @@ impl ViewBuilder {
         let signature = signature.filter(|_| clean);
         let seal = certificate.map(|certificate| Seal { certificate, signature });
         Some(Read { records: HostRecords { host: host.or_else(last)?, networks, members, seal }, clean })
+    }
+}
+
+/// The records that `read` parses from these keys. Malformed ones are not shared, so that each agent counts them.
+fn shared_records<'a>(
+    node_id: &str,
+    key_values: impl Iterator<Item = (&'a str, &'a str)>,
+    read: impl FnOnce() -> Option<Read>,
+) -> Option<Arc<HostRecords>> {
+    let parse = || match read() {
+        Some(Read { records, clean: true }) => Ok(Arc::new(records)),
+        malformed => Err(malformed.map(|read| Arc::new(read.records))),
+    };
+    match shared(key_values.map(|key_value| (node_id, key_value)), parse) {
+        Ok(records) => Some(records),
+        Err(malformed) => malformed,
     }
 }
 

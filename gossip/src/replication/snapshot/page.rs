@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::records::delta::{Delta, KeyValue, MalformedDelta, Status, VersionRange, check_owner};
-use crate::records::interner::Interner;
-use crate::records::owner::Owner;
+use crate::records::owner::{Owner, shared_node_id};
 use crate::records::record::{Key, SEAL_KEY};
 use crate::records::seal::SealedRecords;
 use crate::records::view::{RecordSource, ago, milliseconds};
@@ -263,9 +262,9 @@ impl<'a> HostDelta<'a> {
         }
     }
 
-    pub(super) fn delta(self, names: &Interner) -> Delta<'a> {
+    pub(super) fn delta(self) -> Delta<'a> {
         Delta {
-            owner: Owner::new(names.text(self.node_id), self.generation, self.address),
+            owner: Owner::new(shared_node_id(self.node_id), self.generation, self.address),
             range: self.range,
             key_values: self.key_values,
         }

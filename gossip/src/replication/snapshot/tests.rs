@@ -5,7 +5,6 @@ use tokio::task::JoinSet;
 use super::*;
 use crate::fixtures::{config, host, identity, member, verifier};
 use crate::records::delta::{KeyValue, Status};
-use crate::records::interner::Interner;
 use crate::records::liveness::{Liveness, Timings};
 use crate::records::owner::Owner;
 use crate::records::record::SEAL_KEY;
@@ -89,7 +88,7 @@ async fn a_multi_page_snapshot_is_complete() {
     let view = joiner.build().unwrap();
     assert!(view.complete && view.hosts.len() == 40 && view.members().count() == 4000);
     let mut empty = Peer::knowing(0, 0, Vec::new()).states;
-    snapshot.apply(&mut empty, &mut verifier(), &Interner::default());
+    snapshot.apply(&mut empty, &mut verifier());
     assert_eq!(empty.iter().map(|state| state.key_values().count()).sum::<usize>(), 40 * 103);
     assert!(joiner.changed_states(empty.iter()).iter().all(|state| &**state.node_id() == "peer"));
 }
@@ -162,7 +161,7 @@ async fn dead_and_expired_hosts_keep_their_age() {
     // Records of dead hosts are not added to chitchat. Otherwise, each join would keep them there for another grace
     // period.
     let mut empty = Peer::knowing(0, 0, Vec::new()).states;
-    snapshot.apply(&mut empty, &mut verifier(), &Interner::default());
+    snapshot.apply(&mut empty, &mut verifier());
     assert_eq!(empty.iter().len(), 1);
 }
 

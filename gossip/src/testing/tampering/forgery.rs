@@ -5,7 +5,6 @@ use bytes::Bytes;
 use rand::seq::SliceRandom as _;
 
 use crate::records::delta::{Delta, KeyValue, Status};
-use crate::records::interner::Interner;
 use crate::records::owner::Owner;
 use crate::records::record::{CERTIFICATE_KEY, SEAL_KEY};
 use crate::records::seal::{SealedRecords, certificate_value};
@@ -96,7 +95,7 @@ pub(super) fn falsify_snapshot(response: &[u8], forges: bool) -> Option<Vec<u8>>
 
 fn rewrite(frame: &[u8], change: impl FnOnce(Delta<'_>) -> Bytes) -> Option<Bytes> {
     let frame = Frame::of(frame).ok()?;
-    let (header, body) = (&frame.header, frame.body(&Interner::default()).ok()?);
+    let (header, body) = (&frame.header, frame.body().ok()?);
     let owner = Owner::new(header.node_id, header.generation, header.address);
     Some(change(Delta { owner, range: header.range, key_values: frame::key_values(&body).ok()? }))
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use gossip::id::{HostId, NetworkId};
 use gossip::quic::Quic;
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
-use gossip::{Config, Gossip, Identity, Interner, JoinAttempt, NodeRequest, Timings};
+use gossip::{Config, Gossip, Identity, JoinAttempt, NodeRequest, Timings};
 use serde_json::{Value, json};
 use tests::host::GOSSIP_PORT;
 use tests::lab::warren;
@@ -126,7 +126,6 @@ async fn start_all(
             generation_floor: 0,
             timings: Timings::of(size.interval),
             eager_push: false,
-            interner: Interner::default(),
             now_ns: Arc::new(gossip::unix_ns),
         };
         let attempt = JoinAttempt::probe(config, wire.clone()).await?;

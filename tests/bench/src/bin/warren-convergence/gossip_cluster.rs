@@ -11,7 +11,7 @@ use gossip::WallClock;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, Region};
 use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
 use gossip::testing::{Link, MemoryNetwork};
-use gossip::{Change, Config, Gossip, Identity, Interner, JoinAttempt, Timings, View};
+use gossip::{Change, Config, Gossip, Identity, JoinAttempt, Timings, View};
 use simulation::cluster::{SEEDS, address_of, sent_bytes};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -37,7 +37,6 @@ pub struct GossipCluster {
     /// there is one cell.
     pub cell_hosts: usize,
     region: Region,
-    parsed: Interner,
     settings: Settings,
     clock: WallClock,
 }
@@ -83,6 +82,7 @@ impl GossipInstance {
 impl GossipCluster {
     /// Creates a region whose hosts are all down.
     pub fn new(hosts: usize, settings: Settings) -> anyhow::Result<GossipCluster> {
+        gossip::testing::share_between_agents();
         let network = MemoryNetwork::new();
         network.set_links(settings.links.clone());
         let began = Instant::now();
@@ -92,7 +92,6 @@ impl GossipCluster {
             instances: (0..hosts).map(|_| None).collect(),
             cell_hosts: hosts,
             region: "simulated".parse()?,
-            parsed: Interner::shared(),
             settings,
             clock: Arc::new(clock),
         })
@@ -118,7 +117,6 @@ impl GossipCluster {
             generation_floor: 0,
             timings: Timings::of(self.settings.interval),
             eager_push: self.settings.eager_push,
-            interner: self.parsed.clone(),
             now_ns: self.clock.clone(),
         };
         let wire = self.network.wire(&self.region, &id, address).with_identity(identity.clone());
