@@ -1,19 +1,25 @@
-//! The paths to hosts that VXLAN cannot reach: which links this host keeps, and the packets on them.
+//! The paths to other hosts: their probes, the links to hosts that VXLAN cannot reach, and the packets on those.
 //!
 //! The [projection](crate::host::projection::LinkUse) chooses between VXLAN and a link. The
 //! [transport](gossip::quic::Links) chooses between a direct link and a relay.
 
+pub(crate) mod echoes;
 mod packets;
 pub mod plan;
+pub(crate) mod port_probe;
+mod ports;
 mod probes;
 pub mod report;
+mod tunnels;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::quic::Links;
 use gossip::trust::TrustStore;
+use netplumb::kernel::Kernel;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -21,10 +27,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 pub(crate) use packets::carry_packets;
 
 use self::plan::PlanSettings;
+use self::port_probe::PortProbe;
+use self::ports::PortProbes;
 use self::report::{PathDetail, PathKind};
+use self::tunnels::Tunnels;
 use crate::agent::{AgentState, Handle, HostRequest, Registry};
 use crate::config::Config;
-use crate::diagnosis::Diagnosis;
 use crate::host::HostState;
 use crate::metrics::Samples;
 
@@ -48,7 +56,8 @@ impl HostRequest for DescribePath {
 #[derive(Clone)]
 pub struct Paths {
     handle: Handle,
-    diagnosis: Diagnosis,
+    ports: PortProbes,
+    tunnels: watch::Receiver<Tunnels>,
     /// None in a simulation.
     links: Option<Links>,
     /// The addresses of invited hosts that wait to be called, each with the time at which to give up.
@@ -56,25 +65,24 @@ pub struct Paths {
 }
 
 impl Paths {
-    pub(crate) fn start(
+    pub(crate) fn start<K: Kernel>(
         handle: &Handle,
         registry: &mut Registry,
+        kernel: &Arc<K>,
         config: &Config,
         links: Option<Links>,
         trust: TrustStore,
-        diagnosis: &Diagnosis,
     ) -> Paths {
-        let paths = Paths {
-            handle: handle.clone(),
-            diagnosis: diagnosis.clone(),
-            links,
-            calls: watch::Sender::default(),
-        };
-        if let Some(links) = paths.links.as_ref().filter(|_| config.underlay.links) {
+        let (report, tunnels) = watch::channel(Tunnels::default());
+        registry.spawn(tunnels::probe_tunnels(handle.clone(), kernel.clone(), report));
+        let ports = PortProbes::start(handle, registry);
+        let paths = Paths { handle: handle.clone(), ports, tunnels, links, calls: watch::Sender::default() };
+        let links = paths.links.clone().filter(|_| config.underlay.links);
+        if let Some(links) = &links {
             registry.spawn(paths.clone().follow(links.clone(), PlanSettings::of(config), trust));
             registry.spawn(learn_addresses(handle.clone(), links.clone()));
-            registry.spawn(probes::keep_probing(handle.clone(), links.clone(), diagnosis.clone()));
         }
+        registry.spawn(probes::keep_probing(paths.clone(), links));
         registry.answer(&paths, async |paths: Paths, _, DescribePath(host)| paths.settled(&host).await);
         paths
     }
@@ -86,7 +94,7 @@ impl Paths {
         let seen = report::Sighting {
             route: links.and_then(|links| links.route_to(host)),
             gossip_rtt: links.and_then(|links| links.gossip_rtt(other.address)),
-            fault: self.diagnosis.port_fault(host),
+            fault: self.ports.fault(host),
         };
         Some(report::describe(&state.view, &state.here, (host, other), seen))
     }
@@ -112,6 +120,22 @@ impl Paths {
             _ = timeout(OPENING_TIMEOUT, opened).await;
         }
         now()
+    }
+
+    /// Probes the VXLAN ports in both directions, and chooses the path by the result. None if the other host does not
+    /// respond, or runs release 3d01b4c.
+    pub(crate) async fn probe_ports(&self, host: &HostId, state: &AgentState) -> Option<PortProbe> {
+        self.ports.probe(host, state).await
+    }
+
+    /// Hosts whose agents respond but whose tunnels carry no packets, each with the time at which the tunnel broke.
+    pub fn broken_tunnels(&self) -> BTreeMap<HostId, Instant> {
+        self.tunnels.borrow().broken()
+    }
+
+    /// The hosts whose last port probe found a fault.
+    pub(crate) fn port_faults(&self) -> BTreeMap<HostId, PortProbe> {
+        self.ports.new_faults().borrow().clone()
     }
 
     /// What is broken, and what to do.

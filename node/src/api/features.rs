@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::agent::Handle;
 use crate::certificates::Issuer;
-use crate::diagnosis::Diagnosis;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
@@ -32,9 +31,7 @@ pub struct Features<K, S> {
     pub rules: Rules,
     /// Invites hosts.
     pub issuer: Issuer,
-    /// Probes the paths to other hosts.
-    pub diagnosis: Diagnosis,
-    /// Keeps links to the hosts that VXLAN cannot reach.
+    /// Probes the paths to other hosts, and keeps links to those that VXLAN cannot reach.
     pub paths: Paths,
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,

@@ -170,7 +170,7 @@ pub(super) async fn page(
         let _turn = turn;
         let state = api.state.borrow().clone();
         let scene = map.as_deref().map(|map| Scene::new(&state.view, map, query.app.as_deref()));
-        let broken = Vec::from_iter(api.agent.diagnosis.broken_tunnels().into_keys());
+        let broken = Vec::from_iter(api.agent.paths.broken_tunnels().into_keys());
         let paths = document::HostPaths {
             all: api.agent.paths.all(&state),
             broken,

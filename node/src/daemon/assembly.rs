@@ -18,7 +18,7 @@ use crate::agent::{Registry, RunningLoop};
 use crate::api::Features;
 use crate::certificates::{Certificates, Issuer};
 use crate::config::Config;
-use crate::diagnosis::Diagnosis;
+use crate::diagnosis;
 use crate::dns::{DnsService, DnsSockets};
 use crate::host::model::{Entry, Journal};
 use crate::host::projection::{self, LinkUse, LocalHost};
@@ -129,7 +129,7 @@ where
     let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);
     let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
     let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
-    let diagnosis = Diagnosis::start(&handle, &mut registry, &kernel);
+    diagnosis::start(&handle, &mut registry, &kernel);
     let features = Features {
         members,
         keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
@@ -137,8 +137,7 @@ where
         region: Presence::start(&handle, &mut registry, joiner),
         rules: Rules::start(&handle, &mut registry, &kernel, identity.trust.clone(), certificates.clone()),
         issuer: Issuer::start(&handle, &mut registry, certificates),
-        paths: Paths::start(&handle, &mut registry, &config, links, identity.trust.clone(), &diagnosis),
-        diagnosis,
+        paths: Paths::start(&handle, &mut registry, &kernel, &config, links, identity.trust.clone()),
         traffic: traffic::start(&handle, &mut registry, &kernel),
         handle,
         kernel,

@@ -10,15 +10,13 @@ use netplumb::plan::diff;
 use netplumb::state::PublicKey;
 use serde::{Deserialize, Serialize};
 
-use super::echoes::Echoes;
-use super::explain::{
-    LocalMember, PathInputs, PathQuery, PathState, ProbeRequest, ProbeResults, RemoteMember,
-};
+use super::explain::{LocalMember, PathInputs, PathQuery, PathState, ProbeResults, RemoteMember};
 use crate::agent::{Handle, HostRequest, Registry};
 use crate::dns::DnsService;
 use crate::host::allocation::MemberKey;
 use crate::host::model::Entry;
 use crate::host::{HostState, projection};
+use crate::paths::echoes::{Echoes, ProbeRequest};
 
 /// List the operations that would repair your kernel.
 #[derive(Serialize, Deserialize)]
@@ -48,7 +46,7 @@ impl HostRequest for ReadClock {
     type Response = i64;
 }
 
-pub(super) fn register<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
+pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
     let context = (handle.clone(), kernel.clone());
     registry.answer(&context, inspect);
     registry.answer(&context, probe);

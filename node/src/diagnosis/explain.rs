@@ -7,19 +7,17 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::MemberState;
-use gossip::view::Host;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::text::schema;
 
+pub use crate::paths::echoes::PingResult;
 pub use state::PathInputs;
 pub use steps::{check_path, outdated_host};
 pub use tables::{balance_step, rules_step};
@@ -141,17 +139,6 @@ pub struct Comparison {
     pub actual: Option<String>,
 }
 
-/// Asks a host to ping a member from one of the host's own members.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProbeRequest {
-    /// The network of both members.
-    pub network: NetworkId,
-    /// The host's own member.
-    pub member: MemberId,
-    /// The other member's address.
-    pub to: Ipv4Addr,
-}
-
 /// The results of pings to another member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResults {
@@ -165,26 +152,6 @@ pub struct ProbeResults {
     pub inside: PingResult,
     /// A packet the size of the interface's MTU, from container to container.
     pub inside_full: PingResult,
-}
-
-/// The result of one ping.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum PingResult {
-    /// The round-trip time, in microseconds.
-    #[serde(rename = "rtt_us")]
-    Reply(u64),
-    /// No reply arrived in time.
-    Timeout,
-    /// The packet could not be sent, or a router rejected it.
-    Failed(String),
-}
-
-impl PingResult {
-    /// Whether a reply arrived.
-    pub fn arrived(&self) -> bool {
-        matches!(self, PingResult::Reply(_))
-    }
 }
 
 /// What is known of one host's side of the path.
@@ -290,28 +257,4 @@ pub struct Explanation {
     pub failed_step: Option<StepKind>,
     /// The steps, in the order of the path.
     pub steps: Vec<Step>,
-}
-
-/// The other hosts that have a ready member in a network of this host, each with a probe between two such members.
-pub fn probe_targets<'v>(
-    view: &'v View,
-    here: &HostId,
-) -> impl Iterator<Item = (&'v HostId, &'v Host, ProbeRequest)> {
-    let ready =
-        |host: &'v Host| host.records.members.iter().filter(|(_, record)| record.state == MemberState::Ready);
-    let own = view.hosts.get(here).into_iter().flat_map(ready);
-    let own: BTreeMap<NetworkId, &MemberId> = own.map(|((network, member), _)| (*network, member)).collect();
-    let others = view.hosts.iter().filter(move |(host, _)| *host != here);
-    others.filter_map(move |(host, h)| {
-        // In a large region, most hosts share no network with this one. Skip their members: a host publishes a network
-        // record for each network in which it has a member.
-        if !h.records.networks.keys().any(|network| own.contains_key(network)) {
-            return None;
-        }
-        let mut pairs = ready(h).filter_map(|((network, _), theirs)| {
-            let member = (*own.get(network)?).clone();
-            Some(ProbeRequest { network: *network, member, to: theirs.address })
-        });
-        pairs.next().map(|probe| (host, h, probe))
-    })
 }

@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{relays, share_network};
-use crate::diagnosis::port_probe::PortProbe;
+use super::port_probe::PortProbe;
 use crate::host::projection::{Carrier, LocalHost};
 use crate::text::schema;
 

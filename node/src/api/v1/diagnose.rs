@@ -21,15 +21,15 @@ use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::diagnosis::explain::{
-    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, ProbeRequest, balance_step,
-    check_path, outdated_host, probe_targets, rules_step,
+    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, balance_step, check_path,
+    outdated_host, rules_step,
 };
-use crate::diagnosis::ping as ping_from;
-use crate::diagnosis::port_probe::PortProbe;
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
 use crate::host::policy::{AppSelector, RulePorts};
 use crate::paths::DescribePath;
+use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
+use crate::paths::port_probe::PortProbe;
 use crate::paths::report::{PathDetail, PathKind};
 use crate::text::schema;
 
@@ -218,7 +218,7 @@ async fn remote_host(
     let vxlan = async {
         api.agent.handle.ask(&api.config.host, &probe?, PROBE_TIMEOUT).await.ok().map(|probes| probes.fabric)
     };
-    let port_probe = async { api.agent.diagnosis.probe_ports(host, port_probe?).await };
+    let port_probe = async { api.agent.paths.probe_ports(host, port_probe?).await };
     // The probe may change the path, so it comes before the ping.
     let paths = async { (port_probe.await, api.agent.paths.settled(host).await, vxlan.await) };
     let (clock, (port_probe, path, vxlan)) = tokio::join!(clock, paths);

@@ -43,7 +43,7 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<St
     problems.extend(other_address_family(state, &api.config));
     problems.extend(api.agent.paths.problems(state));
     problems.extend(kernel_errors(&api.agent.handle.kernel_status.borrow()));
-    let mut broken_tunnels = api.agent.diagnosis.broken_tunnels();
+    let mut broken_tunnels = api.agent.paths.broken_tunnels();
     let path = |host: &HostId| api.agent.paths.to(host, state).filter(|path| path.kind != PathKind::Vxlan);
     broken_tunnels.retain(|host, _| {
         let is_remote_pair =
@@ -55,7 +55,7 @@ pub(crate) fn all(api: &ApiState, state: &AgentState, ledger: &Ledger) -> Vec<St
     if !is_silence_explained {
         problems.extend(unreachable_hosts(&state.view, &networks, &broken_tunnels, port, Instant::now()));
     }
-    let ports = api.agent.diagnosis.port_faults(&state.view).into_iter();
+    let ports = api.agent.paths.port_faults().into_iter();
     let ports = ports.filter(|(host, _)| {
         !broken_tunnels.contains_key(host) && !path(host).is_some_and(|path| path.is_link())
     });

@@ -1,16 +1,15 @@
-//! Runs [port probes](crate::diagnosis::port_probe). A host measures what it receives: it listens, and asks the other host to send.
+//! Runs [port probes](super::port_probe). A host measures what it receives: it listens, and asks the other host to send.
 //! Both hosts choose between VXLAN and a link by the result. They remember a fault, and probe again until it is gone.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gossip::View;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use netplumb::netlink::port_probe::{ProbeListener, send};
-use rand::seq::IteratorRandom as _;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::port_probe::{Passage, PortProbe, ProbeOrder, SIZES_MAX, SMALL, sizes_between};
@@ -26,9 +25,6 @@ const STRAGGLER_PAUSE: Duration = Duration::from_millis(100);
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(4);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
-/// How often hosts with a fault are probed again, and how many of them.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
-const REPEATED_MAX: usize = 8;
 
 /// Send probes to my VXLAN port, then respond.
 impl HostRequest for ProbeOrder {
@@ -47,15 +43,14 @@ impl HostRequest for Passage {
 pub(super) struct PortProbes {
     handle: Handle,
     /// The hosts whose last probe found a fault.
-    faults: Arc<Mutex<BTreeMap<HostId, PortProbe>>>,
+    faults: watch::Sender<BTreeMap<HostId, PortProbe>>,
 }
 
 impl PortProbes {
     pub(super) fn start(handle: &Handle, registry: &mut Registry) -> PortProbes {
-        let probes = PortProbes { handle: handle.clone(), faults: Arc::default() };
+        let probes = PortProbes { handle: handle.clone(), faults: watch::Sender::default() };
         registry.answer(&probes, PortProbes::send_probes);
         registry.answer(&probes, PortProbes::measure_for);
-        registry.spawn(probes.clone().repeat_failed());
         probes
     }
 
@@ -75,16 +70,6 @@ impl PortProbes {
         let inbound = self.measure(&host, outbound.mtu, &self.handle.snapshot()).await?;
         self.record(&host, PortProbe { outbound, inbound }).await;
         Some(inbound)
-    }
-
-    /// Probes hosts with a fault again. Never returns.
-    async fn repeat_failed(self) {
-        loop {
-            sleep(REPEAT_INTERVAL).await;
-            let state = self.handle.snapshot();
-            let hosts = self.faults(&state.view).into_keys().sample(&mut rand::rng(), REPEATED_MAX);
-            futures::future::join_all(hosts.iter().map(|host| self.probe(host, &state))).await;
-        }
     }
 
     /// Finds out what arrives here from another host.
@@ -129,24 +114,35 @@ impl PortProbes {
         Some(())
     }
 
-    /// The faults of hosts that are alive. The silence of any other host says nothing about a port.
-    pub(super) fn faults(&self, view: &View) -> BTreeMap<HostId, PortProbe> {
-        let mut probes = self.lock();
-        probes.retain(|host, _| view.hosts.get(host).is_some_and(|host| host.liveness.is_up()));
-        probes.clone()
+    /// The last probe with a host, if it found a fault.
+    pub(super) fn fault(&self, host: &HostId) -> Option<PortProbe> {
+        self.faults.borrow().get(host).copied()
+    }
+
+    /// Notifies when the first probe with a host fails.
+    pub(super) fn new_faults(&self) -> watch::Receiver<BTreeMap<HostId, PortProbe>> {
+        self.faults.subscribe()
+    }
+
+    /// Forgets the faults of hosts that are down. Their silence says nothing about a port.
+    pub(super) fn forget_hosts_down(&self, view: &View) {
+        self.faults.send_if_modified(|faults| {
+            faults.retain(|host, _| view.hosts.get(host).is_some_and(|host| host.liveness.is_up()));
+            false
+        });
     }
 
     async fn record(&self, host: &HostId, probe: PortProbe) {
         let (passes, other) = (probe.fault(host).is_none(), host.clone());
-        // Nobody expects VXLAN to reach a remote host.
-        match self.handle.change(move |local| choose_carrier(local, other, passes)).await {
-            Ok(Some(false)) if !passes => self.lock().insert(host.clone(), probe),
-            _ => self.lock().remove(host),
-        };
-    }
-
-    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, PortProbe>> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+        let is_remote_pair = self.handle.change(move |local| choose_carrier(local, other, passes)).await;
+        self.faults.send_if_modified(|faults| {
+            // Nobody expects VXLAN to reach a remote host.
+            if passes || is_remote_pair != Ok(Some(false)) {
+                faults.remove(host);
+                return false;
+            }
+            faults.insert(host.clone(), probe).is_none()
+        });
     }
 }
 

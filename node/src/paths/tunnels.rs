@@ -12,8 +12,7 @@ use rand::seq::IteratorRandom as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::echoes::{Echoes, FIRST_TIMEOUT, SMALL};
-use super::explain::{ProbeRequest, probe_targets};
+use super::echoes::{Echoes, FIRST_TIMEOUT, ProbeRequest, SMALL, probe_targets};
 use crate::agent::{Handle, interval};
 use crate::error::Error;
 use crate::host::EventKind;
