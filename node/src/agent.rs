@@ -2,10 +2,11 @@
 //! the kernel and DNS.
 //!
 //! The loop knows no feature. A feature holds a [`Handle`], with which it reads snapshots, submits changes and asks
-//! other hosts. It adds its timers and its answers to other hosts to a [`Registry`].
+//! other hosts. It adds its timers, its answers to other hosts and its findings to a [`Registry`].
 
 mod confirmations;
 mod event_loop;
+mod findings;
 mod handle;
 mod persist;
 mod reconcile;
@@ -13,8 +14,9 @@ mod requests;
 mod snapshot;
 
 pub use confirmations::Confirmations;
-pub(crate) use confirmations::{PUSH_TIMEOUT, ask_hosts, ask_network, confirm_change, hosts_of};
+pub(crate) use confirmations::{PUSH_TIMEOUT, ask_hosts, ask_network, confirm_change, hosts_of, old_hosts};
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
+pub(crate) use findings::{Findings, core_findings};
 pub use handle::Handle;
 pub(crate) use handle::{kernel_timeout, lost_at_restart, stopping};
 pub use persist::JournalStatus;

@@ -14,6 +14,7 @@ pub mod daemon;
 mod diagnosis;
 pub mod dns;
 pub mod error;
+pub mod finding;
 pub mod host;
 pub mod members;
 mod metrics;

@@ -34,6 +34,15 @@ pub(crate) fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = 
     })
 }
 
+/// The hosts of a network whose agents know neither rules nor stable addresses.
+pub(crate) fn old_hosts(view: &View, network: NetworkId) -> Option<String> {
+    // This host's own records may not be sealed yet, but they have a version.
+    let old = hosts_of(view, network)
+        .filter(|(_, host)| host.liveness != Liveness::Expired && host.predates_rules());
+    let old: Vec<&str> = old.map(|(host, _)| host.as_str()).collect();
+    (!old.is_empty()).then(|| old.join(", "))
+}
+
 /// Sends a request to the hosts of a network, including this one.
 pub(crate) async fn ask_network<T, R>(
     handle: &Handle,

@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use super::findings::Findings;
+
 /// A request from one agent to another.
 pub(crate) trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
     /// The keys under which the request is nested in JSON. A unit struct is only its name: `{"diagnose":"clock"}`.
@@ -36,10 +38,11 @@ impl<T: Serialize> Responder<T> {
 
 type Handler = Box<dyn Fn(NodeRequest, Value) -> serde_json::Result<BoxFuture<'static, ()>> + Send>;
 
-/// The tasks of all features, and their answers to other hosts.
+/// The tasks of all features, their answers to other hosts, and their findings.
 pub(crate) struct Registry {
     tasks: JoinSet<()>,
     handlers: BTreeMap<Vec<String>, Handler>,
+    pub(crate) findings: Findings,
     /// Takes the source of requests once this host has joined.
     pub(crate) joined: mpsc::Sender<mpsc::Receiver<NodeRequest>>,
     requests: mpsc::Receiver<mpsc::Receiver<NodeRequest>>,
@@ -48,7 +51,13 @@ pub(crate) struct Registry {
 impl Registry {
     pub(crate) fn new() -> Registry {
         let (joined, requests) = mpsc::channel(1);
-        Registry { tasks: JoinSet::new(), handlers: BTreeMap::new(), joined, requests }
+        Registry {
+            tasks: JoinSet::new(),
+            handlers: BTreeMap::new(),
+            findings: Findings::default(),
+            joined,
+            requests,
+        }
     }
 
     /// Runs a task until the agent stops. Its result is ignored, so that it can end with `?` when the agent stops.
