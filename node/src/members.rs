@@ -14,6 +14,7 @@ mod confirm;
 mod containers;
 mod drain;
 mod endpoints;
+mod findings;
 mod keys;
 mod reallocate;
 mod recover;
@@ -30,6 +31,7 @@ use netplumb::kernel::Kernel;
 use tokio::time::Instant;
 
 pub use confirm::Propagation;
+pub(crate) use findings::ignored_option;
 pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
 
@@ -75,6 +77,11 @@ impl<K: Kernel> Members<K> {
             confirm::answer(confirming.clone(), from, asked, responder)
         });
         registry.answer(handle, drain::answer);
+        let kernel_status = handle.kernel_status.clone();
+        registry.findings.add(move |state, ledger| {
+            let kernel = kernel_status.borrow().clone();
+            findings::all(state, ledger, &kernel)
+        });
         registry.spawn(containers::check(members.clone()));
         registry.spawn(containers::release_unused(members.clone()));
         registry.spawn(reallocate::follow_conflicts(handle.clone()));

@@ -18,6 +18,11 @@ pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
 use crate::error::Error;
 use crate::text::schema;
 
+/// How a warning about published ports ends. The agent lists such a warning only while the container has no default
+/// route, because Podman does not tell a plugin about the container's other networks.
+pub const NEEDS_BRIDGE: &str = "unless the container is also in a bridge network, because the host cannot reach a \
+                                private network: add --network podman";
+
 /// The end of the path of a resolv.conf that Podman has written.
 pub(crate) const PODMAN_RESOLV_CONF: &str = "userdata/resolv.conf";
 

@@ -1,0 +1,210 @@
+//! What is wrong with this host's members: their attaches, their names and their stable addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use netplumb::netlink::default_address;
+use netplumb::netns;
+
+use super::attach::NEEDS_BRIDGE;
+use crate::agent::{AgentState, old_hosts};
+use crate::finding::{Finding, Impact};
+use crate::host::KernelStatus;
+use crate::host::allocation::Ledger;
+use crate::host::model::{Entry, Journal};
+use crate::text::count;
+
+/// How long a member may take to become ready before that is a problem.
+const JOINING_MAX: Duration = Duration::from_secs(20);
+
+pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) -> Vec<Finding> {
+    let mut findings = stuck_members(&state.journal, kernel, gossip::unix_ns() / 1_000_000);
+    findings.extend(flushed_rules(&state.journal, kernel));
+    findings.extend(full_conntrack(&state.journal));
+    findings.extend(ignored_options(&state.journal));
+    for entry in state.journal.live() {
+        findings.extend(unlisted_domains(entry));
+        findings.extend(too_many_names(entry));
+    }
+    findings.extend(too_many_stopped_services(state));
+    findings.extend(missing_stable_addresses(state, ledger));
+    findings
+}
+
+/// Containers that Docker has started although their members are not ready. Docker does not wait for the agent.
+fn stuck_members(journal: &Journal, status: &KernelStatus, now_ms: u64) -> Vec<Finding> {
+    let stuck = journal.live().filter(|entry| entry.is_unfinished()).filter_map(|entry| {
+        let is_late = Duration::from_millis(now_ms.saturating_sub(entry.key_since_ms)) > JOINING_MAX;
+        let what =
+            format!("container {} is running, but has not joined {}", entry.container, entry.network());
+        let stuck =
+            |what, fix| Finding::problem("attach-stuck", Impact::Containers, &entry.container, what, fix);
+        let (why, fix) = match status.failed.get(&entry.member) {
+            Some(error) => (&*error.message, error.hint.as_deref().unwrap_or("run `warren doctor`")),
+            None if !is_late => return None,
+            None if entry.is_identified() => return Some(stuck(what, "see the agent's log")),
+            None => ("Docker has not said which container it is", "check `docker ps` and docker.socket"),
+        };
+        Some(stuck(format!("{what}: {why}"), fix).with_semicolon())
+    });
+    stuck.collect()
+}
+
+/// Firewall rules that another program removed.
+fn flushed_rules(journal: &Journal, status: &KernelStatus) -> Vec<Finding> {
+    let flushed = status.flushed.iter().filter_map(|(member, repaired)| {
+        let container = &journal.get(member)?.container;
+        let minutes = repaired.elapsed().as_secs() / 60;
+        let what = format!(
+            "another program removed warren's nftables rules in container {container}, which had neither DNS nor \
+             protection until they were restored {minutes} min ago"
+        );
+        let fix = "Stop that program from running `nft flush ruleset`";
+        Some(Finding::problem("nftables-flushed", Impact::Passing, container, what, fix))
+    });
+    flushed.collect()
+}
+
+/// A container whose table of connections is nearly full. Its new connections would be dropped.
+fn full_conntrack(journal: &Journal) -> Option<Finding> {
+    let is_tracked =
+        |entry: &&Entry| entry.claim.balances() || journal.host.rules.in_effect(entry.network).is_some();
+    let tracked: Vec<_> =
+        journal.durable().filter(is_tracked).filter(|entry| !entry.is_awaiting_runtime()).collect();
+    if tracked.is_empty() {
+        return None;
+    }
+    let read = |entry: &Entry| {
+        let (count, limit) = entry.netns.enter(netns::tracked_connections).ok()??;
+        conntrack_limit(&entry.container, count, limit)
+    };
+    netns::batch(|| tracked.into_iter().find_map(read)).ok()?
+}
+
+fn conntrack_limit(container: &str, count: u64, limit: u64) -> Option<Finding> {
+    if count < limit - limit / 10 {
+        return None;
+    }
+    let what =
+        format!("container {container} has {count} tracked connections, and new ones are dropped at {limit}");
+    let fix = "raise net.netfilter.nf_conntrack_max on this host";
+    Some(Finding::problem("conntrack-full", Impact::Containers, container, what, fix))
+}
+
+/// The warnings that runtimes have passed with their attaches.
+fn ignored_options(journal: &Journal) -> Vec<Finding> {
+    let has_default_route =
+        |entry: &Entry| entry.netns.enter(|| default_address(false)).is_ok_and(|found| found.is_some());
+    // The containers of one network or CNI configuration share its warnings.
+    let mut warnings = BTreeMap::new();
+    for entry in journal.live() {
+        for text in &entry.warnings {
+            if !(text.ends_with(NEEDS_BRIDGE) && has_default_route(entry)) {
+                warnings.entry(text).or_insert(&entry.container);
+            }
+        }
+    }
+    warnings.into_iter().map(|(text, container)| ignored_option(container, text)).collect()
+}
+
+/// The finding for a runtime's description of an option that has no effect.
+pub(crate) fn ignored_option(subject: &str, text: &str) -> Finding {
+    let fix = "correct or remove the option, and create the container or network again";
+    Finding::warning("option-ignored", subject, text, fix).without_fix_in_message()
+}
+
+/// Names with dots whose domain the network does not list.
+fn unlisted_domains(entry: &Entry) -> Option<Finding> {
+    let names = entry.discovery.dotted_names.iter().filter(|name| !entry.claim.publishes(name));
+    let (names, domains): (Vec<&str>, BTreeSet<&str>) =
+        names.map(|name| (name.as_str(), name.likely_domain())).unzip();
+    if names.is_empty() {
+        return None;
+    }
+    let options: Vec<String> = domains.iter().map(|domain| format!("--domain {domain}")).collect();
+    let what = format!("other hosts cannot resolve {} of container {}", names.join(", "), entry.container);
+    let fix = format!("run `warren network update {} {}`", entry.network(), options.join(" "));
+    Some(Finding::warning("domain-unlisted", &entry.container, what, fix))
+}
+
+/// Names that do not fit into the member's record.
+fn too_many_names(entry: &Entry) -> Option<Finding> {
+    let [all, published] = [entry.discovery.clone(), entry.record().discovery]
+        .map(|names| names.aliases.len() + names.dotted_names.len());
+    if published >= all {
+        return None;
+    }
+    let what = format!(
+        "container {} has too many names in {}, so other hosts cannot resolve {}",
+        entry.container,
+        entry.network(),
+        count(all - published, "name")
+    );
+    Some(Finding::warning("names-too-many", &entry.container, what, "use fewer or shorter aliases"))
+}
+
+/// Stopped services that do not fit into the host's record.
+fn too_many_stopped_services(state: &AgentState) -> Option<Finding> {
+    let published = state.view.hosts.get(&state.here.host)?.records.host.stopped_services.iter().count();
+    let all = state.journal.host.inventories.stopped_services(state.journal.live()).iter().count();
+    let what = format!(
+        "only {published} of this host's {all} stopped Compose services are published, so the names of the others \
+         may resolve to another project's containers"
+    );
+    let fix = "remove stopped containers with `docker container prune`";
+    (published < all).then(|| Finding::warning("services-too-many", &state.here.host, what, fix))
+}
+
+fn missing_stable_addresses(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (network, name) in &state.stable_collisions {
+        let network = ledger.networks.written(*network);
+        let what = format!("{name} in {network} has no stable address, because another name has the same");
+        findings.push(Finding::warning("stable-address-collision", name, what, "rename one of them"));
+    }
+    let balanced = state.journal.live().filter(|entry| entry.claim.balances());
+    for id in balanced.map(|entry| entry.network).collect::<BTreeSet<_>>() {
+        let network = ledger.networks.written(id);
+        let missing = |what, fix| Finding::warning("stable-addresses-missing", &network, what, fix);
+        if let Some(hosts) = old_hosts(&state.view, id) {
+            let what = format!("the containers on {hosts} get no stable addresses in {network}");
+            findings.push(missing(what, "upgrade warren there"));
+        }
+        if state.here.guard.is_none() {
+            let what = format!(
+                "this host's containers get no stable addresses in {network}, because it is unguarded"
+            );
+            findings
+                .push(missing(what, "remove `unguarded` from the configuration").without_fix_in_message());
+        }
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::record::MemberState;
+
+    use super::*;
+    use crate::error::Error;
+    use crate::host::model::RuntimeEndpoint;
+    use crate::host::projection::fixtures::entry;
+
+    #[test]
+    fn a_running_container_that_has_not_joined_is_a_problem_once_it_has_failed_or_is_late() {
+        let endpoint = Some(RuntimeEndpoint::Joined { id: "e".into() });
+        let entry = Entry { endpoint, key_since_ms: 0, ..entry(1, MemberState::Joining) };
+        let (mut journal, mut status) = (Journal::default(), KernelStatus::default());
+        journal.insert(entry.clone());
+        assert_eq!(stuck_members(&journal, &status, 1_000), []);
+        assert!(stuck_members(&journal, &status, 21_000)[0].what.contains("is running, but has not joined"));
+        status.failed.insert(entry.member, Error::failed("rules refused").hint("load nft_nat"));
+        assert!(stuck_members(&journal, &status, 1_000)[0].message.ends_with("rules refused; load nft_nat"));
+    }
+
+    #[test]
+    fn a_conntrack_table_is_reported_before_it_is_full() {
+        assert_eq!(conntrack_limit("db", 899, 1000), None);
+        assert_eq!(conntrack_limit("db", 900, 1000).unwrap().subject, "db");
+    }
+}
