@@ -1,0 +1,139 @@
+//! What is wrong with certificates, issuers and versions.
+
+use gossip::id::HostId;
+use gossip::liveness::Liveness;
+use gossip::trust::certificate::HostCertificate;
+use gossip::view::FIRST_RELEASE;
+use gossip::{Identity, View};
+
+use super::Certificates;
+use super::holders::{awaiting_renewal, host_certificates};
+use crate::agent::AgentState;
+use crate::finding::{Finding, Impact};
+use crate::text::{count, duration};
+
+/// `name_refused` is the reason for which another host has just refused this host's name.
+pub(super) fn all(
+    certificates: &Certificates,
+    state: &AgentState,
+    name_refused: Option<String>,
+    now: i64,
+) -> Vec<Finding> {
+    let (view, identity) = (&state.view, &certificates.identity);
+    let mut findings = Vec::from_iter(no_issuer(certificates, state, now));
+    let (expired, outdated) = (expired_hosts(view, now), outdated_hosts(view));
+    let names_all = expired.len() + outdated.len() + 1 == view.remaining_hosts().count();
+    let of_others = |finding: Finding| if names_all { finding.explains_silence() } else { finding };
+    let mut own = state.host.certificate.clone();
+    if let Some(own) = own.take_if(|_| identity.certificate().validity.to < now) {
+        findings.push(own.explains_silence());
+    } else if let Some(why) = name_refused {
+        let what = format!("the region refuses this host: {why}");
+        let fix = "Run `warren down`, and join again with another --host";
+        findings.push(
+            Finding::problem("host-refused", Impact::Trust, &identity.host, what, fix).explains_silence(),
+        );
+    } else if !expired.is_empty() {
+        findings.push(of_others(expiry(view, &expired)));
+    }
+    if !outdated.is_empty() {
+        let hosts = outdated.join(", ");
+        let what = format!(
+            "these hosts last ran warren {FIRST_RELEASE}, which cannot talk to this version: {hosts}. Their \
+             containers cannot reach those here"
+        );
+        findings.push(of_others(Finding::problem(
+            "hosts-outdated",
+            Impact::Trust,
+            hosts,
+            what,
+            "Upgrade them now",
+        )));
+    }
+    findings.extend(own);
+    findings.extend(authorities(identity, state));
+    findings
+}
+
+fn outdated_hosts(view: &View) -> Vec<&str> {
+    view.remaining_hosts().filter(|(_, host)| host.is_outdated()).map(|(host, _)| host.as_str()).collect()
+}
+
+/// The hosts that do not respond, and whose last certificate has expired.
+fn expired_hosts(view: &View, now: i64) -> Vec<&str> {
+    let silent = view.remaining_hosts().filter(|(_, host)| host.liveness != Liveness::Alive);
+    let expired = silent.filter(|(_, host)| {
+        let certificate = host.certificate().and_then(|of| HostCertificate::read(&of).ok());
+        certificate.is_some_and(|certificate| certificate.validity.to < now)
+    });
+    expired.map(|(host, _)| host.as_str()).collect()
+}
+
+/// The problem to report for [`expired_hosts`].
+fn expiry(view: &View, hosts: &[&str]) -> Finding {
+    let issuer = view.issuers().find(|(_, host)| host.liveness == Liveness::Alive);
+    let issuer = issuer.map_or("an issuer", |(host, _)| host.as_str());
+    let (uses, hosts) = (hosts.len(), hosts.join(", "));
+    let what = format!("the certificates of these hosts have expired, so they cannot connect: {hosts}");
+    let fix = format!(
+        "Run `warren invite --uses {uses}` on {issuer}, and the command that it prints on each of them"
+    );
+    Finding::problem("certificates-expired", Impact::Trust, hosts, what, fix)
+}
+
+/// Reports a region that has lost its last issuer.
+fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Option<Finding> {
+    let expires = certificates.identity.certificate().validity.to;
+    let is_lost = state.journal.host.invitations.renewable_until == Some(expires)
+        && (state.view.complete || !state.view.removed_hosts.is_empty())
+        && !state.host.issues
+        && state.view.issuers().next().is_none();
+    if !is_lost {
+        return None;
+    }
+    let what = format!(
+        "no host can issue certificates: no host can join, and the region stops working when its certificates \
+         expire (this host's in {})",
+        duration((expires - now).max(0).unsigned_abs())
+    );
+    let fix = format!(
+        "Copy the backup of ca.key to {} on any host. Without one, start a new region: run `warren down --yes` \
+         on every host, `warren up` on one and the printed command on the next, and restart the containers",
+        certificates.config.state_dir.display()
+    );
+    Some(Finding::problem("issuer-missing", Impact::Trust, &state.here.region, what, fix))
+}
+
+/// Changes of the region's authorities that an operator has to complete, and a lack of issuers.
+fn authorities(identity: &Identity, state: &AgentState) -> Vec<Finding> {
+    let trust = identity.trust.current();
+    let waiting =
+        || count(awaiting_renewal(state, &trust, &host_certificates(identity, state)).len(), "host");
+    if trust.authorities().is_rotating() {
+        let what = format!("a CA rotation is in progress, with {} still to renew", waiting());
+        let fix = "complete it with `warren region rotate`";
+        return vec![Finding::warning("ca-rotating", &identity.region, what, fix).with_semicolon()];
+    }
+    let retiring = trust.issuers().iter().filter(|issuer| trust.authorities().retiring.contains(&issuer.key));
+    let removals = retiring.filter_map(|issuer| issuer.host.as_ref()).map(|host| {
+        let what = format!("the removal of issuer {host} is in progress, with {} still to renew", waiting());
+        let fix = format!("complete it with `warren region issuer rm {host}`");
+        Finding::warning("issuer-retiring", host, what, fix).with_semicolon()
+    });
+    removals.chain(few_issuers(&state.view, &identity.host)).collect()
+}
+
+/// Warns if one failure would leave the region without an issuer.
+fn few_issuers(view: &View, here: &HostId) -> Option<Finding> {
+    let [(only, issuer)] = view.issuers().collect::<Vec<_>>()[..] else { return None };
+    let others = view.remaining_hosts().map(|(host, _)| host).filter(|host| *host != only);
+    let second = others.max_by_key(|host| (*host == here, view.hosts[*host].liveness == Liveness::Alive))?;
+    let what = format!("only {only} can issue and renew certificates");
+    if issuer.liveness == Liveness::Dead {
+        let fix = "start it, or copy the backup of ca.key to another host's state directory";
+        return Some(Finding::warning("issuer-dead", only, what + ", and it is dead", fix));
+    }
+    let fix =
+        format!("add a second issuer by running `warren region issuer add {second}` on the host with ca.key");
+    Some(Finding::warning("issuer-single", only, what, fix).with_semicolon())
+}

@@ -1,0 +1,54 @@
+//! Which hosts hold which certificates and keys, as far as this host knows.
+
+use std::collections::BTreeMap;
+
+use gossip::Identity;
+use gossip::id::HostId;
+use gossip::trust::Trust;
+use gossip::trust::certificate::HostCertificate;
+use gossip::trust::key::VerifyingKey;
+
+use super::statements::{HostCertificates, hosts_losing_trust};
+use crate::agent::AgentState;
+
+pub(crate) fn host_certificates(identity: &Identity, state: &AgentState) -> HostCertificates {
+    let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
+    let own = (identity.host.clone(), identity.certificate().chain[0].clone());
+    published.chain([own]).collect()
+}
+
+/// The public keys of all known hosts, including hosts that have left the view. `warren region revoke` needs those too,
+/// because a stolen host is usually offline.
+pub(crate) fn keys(
+    state: &AgentState,
+    trust: &Trust,
+    certificates: &HostCertificates,
+) -> BTreeMap<HostId, VerifyingKey> {
+    let admitted = state.journal.host.invitations.owners().iter().map(|(host, key)| (host, *key));
+    let issuers = trust.issuers().iter().filter_map(|issuer| Some((issuer.host.as_ref()?, issuer.key)));
+    let removed =
+        state.view.removed_hosts.iter().filter_map(|(host, of)| Some((host, of.seal.as_ref()?.key()?)));
+    let present =
+        certificates.iter().filter_map(|(host, of)| Some((host, HostCertificate::read(of).ok()?.key)));
+    let all = admitted.chain(issuers).chain(removed).chain(present);
+    all.filter(|(_, key)| !trust.revoked().contains_key(key)).map(|(host, key)| (host.clone(), key)).collect()
+}
+
+pub(crate) fn awaiting_renewal(
+    state: &AgentState,
+    trust: &Trust,
+    certificates: &HostCertificates,
+) -> Vec<HostId> {
+    let after = trust.without_retiring();
+    if after.authorities() == trust.authorities() {
+        return Vec::new();
+    }
+    let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
+    // During a CA rotation, also include known hosts that are not in the view. A host leaves the view after a day
+    // offline, long before its certificate expires.
+    let known = keys(state, trust, certificates).into_keys();
+    hosts.extend(
+        known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),
+    );
+    hosts
+}

@@ -1,0 +1,147 @@
+//! Why this host is not ready, and which other hosts are dead or misbehave. Pure.
+
+use std::collections::BTreeSet;
+
+use gossip::View;
+use gossip::id::NetworkId;
+use gossip::liveness::Liveness;
+use gossip::record::MemberState;
+use tokio::time::Instant;
+
+use crate::agent::AgentState;
+use crate::config::Config;
+use crate::finding::{Finding, Impact};
+use crate::text::{count, outage};
+
+pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Finding> {
+    // A missing address comes first, because it causes the silence.
+    let silence = cut_off(state, config).map(Finding::follows_from_silence);
+    let mut findings = Vec::from_iter(state.host.missing_underlay().into_iter().chain(silence));
+    for host in &state.view.forgers {
+        let what = format!("host {host} sent records in another host's name");
+        let fix = format!("expel it with `warren region revoke {host}`");
+        findings.push(Finding::problem("records-forged", Impact::Security, host, what, fix).with_semicolon());
+    }
+    findings.extend(dead_hosts(&state.view, &state.journal.networks(), now));
+    findings
+}
+
+/// Why the agent is not ready.
+pub(crate) fn not_ready(state: &AgentState, config: &Config) -> Option<Finding> {
+    cut_off(state, config).or_else(|| state.host.missing_underlay())
+}
+
+/// Why this host is not in touch with its region.
+fn cut_off(state: &AgentState, config: &Config) -> Option<Finding> {
+    let own = &config.host;
+    if let Some(why) = &state.not_joined {
+        let (what, fix) = (format!("not joined: {why}"), "if this persists, see the agent's log");
+        return Some(
+            Finding::problem("not-joined", Impact::Readiness, own, what, fix).without_fix_in_message(),
+        );
+    }
+    if let Some(address) = state.view.duplicate_host {
+        let what = format!("duplicate host: the agent at {address} is using this host's name");
+        let fix = "rename one of the hosts";
+        return Some(Finding::problem("host-duplicate", Impact::Readiness, own, what, fix).with_semicolon());
+    }
+    if let Some(finding) = seeds_unreachable(state, config) {
+        return Some(finding);
+    }
+    if !state.view.complete {
+        let what = "the region's records are incomplete: no known host is responding";
+        let fix = "check their agents";
+        return Some(
+            Finding::problem("records-incomplete", Impact::Readiness, own, what, fix).with_semicolon(),
+        );
+    }
+    let what = "no other host is responding, so DNS keeps the last known members";
+    let fix = "check this host's network and firewall";
+    state.view.isolated.then(|| Finding::problem("host-isolated", Impact::Readiness, own, what, fix))
+}
+
+/// Reports a problem if the agent has seeds but no other host has responded since the agent started. Such an agent has
+/// joined but is not ready, because the rest of the region may be running and unreachable from this host.
+pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<Finding> {
+    if !state.view.seeds_unreachable {
+        return None;
+    }
+    let (who, fix) = if config.is_remote() {
+        let fix = "Start its agent, and allow that UDP port; if its address has changed, run \
+                   `warren up --via ADDRESS` here";
+        ("relay", fix.to_owned())
+    } else {
+        let fix = format!(
+            "Start the agents on the seeds, allow UDP {} in both directions, and check this agent's log for \
+             rejected connections. Remove seeds that no longer exist from gossip.seeds",
+            config.gossip.advertise.port()
+        );
+        ("other host", fix)
+    };
+    let what = format!(
+        "no {who} has responded since this agent started, so containers here can reach only each other (seeds: {})",
+        config.other_seeds().join(", ")
+    );
+    Some(Finding::problem("seeds-unreachable", Impact::Readiness, &config.host, what, fix))
+}
+
+/// Dead hosts with members of `networks`.
+fn dead_hosts(view: &View, networks: &BTreeSet<NetworkId>, now: Instant) -> Vec<Finding> {
+    // If no other host is reachable, the fault is probably local, and `cut_off` reports it.
+    if view.isolated || view.seeds_unreachable {
+        return Vec::new();
+    }
+    let mut findings = Vec::new();
+    for (id, host) in view.hosts.iter().filter(|(_, host)| host.liveness == Liveness::Dead) {
+        let live = host.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
+        let shared = live.filter(|((network, _), _)| networks.contains(network)).count();
+        let Some(since) = host.down_since.filter(|_| shared > 0) else { continue };
+        let what = format!(
+            "host {id} has been dead for {}, with {} in networks that this host uses",
+            outage(now - since),
+            count(shared, "member")
+        );
+        let fix =
+            format!("start its agent, or release its addresses and ordinals with `warren hosts rm {id}`");
+        findings
+            .push(Finding::problem("host-dead", Impact::Containers, id, what, fix).follows_from_silence());
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::host::projection::fixtures::{entry, view};
+
+    #[tokio::test(start_paused = true)]
+    async fn problems_list_only_hosts_that_share_a_network() {
+        let later = Instant::now() + Duration::from_secs(180);
+        let members = [1, 2, 3].map(|n| entry(n, MemberState::Ready));
+        let problems = |own: usize, standing: Liveness, theirs: usize, isolated: bool| {
+            let hosts =
+                view(&[("a", Liveness::Alive, &members[..own]), ("b", standing, &members[1..][..theirs])]);
+            let here = members[..own].iter().map(|member| member.network).collect();
+            dead_hosts(&View { isolated, ..hosts }, &here, later)
+        };
+        let dead = problems(1, Liveness::Dead, 2, false);
+        assert!(
+            dead.len() == 1 && dead[0].what.contains("host b has been dead for 3 min, with 2 members"),
+            "{dead:?}"
+        );
+        for (own, standing, theirs, cut_off) in [
+            (1, Liveness::Alive, 2, false),
+            // A stopped agent leaves its containers running.
+            (1, Liveness::Restarting, 2, false),
+            (1, Liveness::Expired, 2, false),
+            (1, Liveness::Dead, 0, false),
+            (0, Liveness::Dead, 2, false),
+            // This host itself is isolated.
+            (1, Liveness::Dead, 2, true),
+        ] {
+            assert_eq!(problems(own, standing, theirs, cut_off), [], "{own} {standing:?} {theirs} {cut_off}");
+        }
+    }
+}
