@@ -1,0 +1,176 @@
+//! What is wrong with the paths to other hosts, and with the relays.
+
+use gossip::Liveness;
+use gossip::id::HostId;
+use gossip::view::Host;
+use tokio::time::Instant;
+
+use super::Paths;
+use super::fault::{PathEvidence, PathFault};
+use super::plan::{relays, share_network};
+use super::report::PathKind;
+use crate::agent::AgentState;
+use crate::finding::{Finding, Impact};
+use crate::host::projection;
+use crate::text::outage;
+
+pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
+    let mut findings = other_address_family(state);
+    let (no_relay, broken) = (no_relay(paths, state), paths.broken_tunnels());
+    let has_relay = no_relay.is_none();
+    findings.extend(no_relay);
+    for (id, host) in state.view.remaining_hosts() {
+        findings.extend(of_path(paths, state, (id, host), broken.get(id).copied(), has_relay));
+    }
+    findings.extend(other_vxlan_port(state));
+    findings.extend(weak_relays(paths, state));
+    findings.extend(silent_seeds(paths, state));
+    findings
+}
+
+fn of_path(
+    paths: &Paths,
+    state: &AgentState,
+    (id, host): (&HostId, &Host),
+    silent_since: Option<Instant>,
+    has_relay: bool,
+) -> Option<Finding> {
+    let (AgentState { view, here, .. }, path) = (state, paths.to(id, state)?);
+    let evidence = PathEvidence {
+        path: Some(&path),
+        expects_vxlan: !here.links.is_remote_pair(host),
+        port_probe: paths.ports.fault(id).filter(|_| host.liveness.is_up()),
+        is_silent: silent_since.is_some(),
+    };
+    match evidence.fault(id)? {
+        PathFault::Missing { what, fix } => {
+            let is_needed = host.liveness == Liveness::Alive
+                && here.links.is_remote_pair(host)
+                && (!here.links.is_possible(host) || share_network(view, &here.host, host));
+            let what = format!("containers here cannot reach those on {id}: {what}");
+            (is_needed && has_relay)
+                .then(|| Finding::problem("path-missing", Impact::Datapath, id, what, fix))
+        }
+        PathFault::Blocked { what, fix } => {
+            Some(Finding::problem("vxlan-blocked", Impact::Datapath, id, what, fix))
+        }
+        PathFault::Bypassed { what, fix } => {
+            let what = format!("a slower link carries the packets to {id}, because {what}");
+            Some(Finding::warning("vxlan-bypassed", id, what, fix))
+        }
+        // If no other host is reachable, the fault is probably local, and the host is not ready.
+        PathFault::SilentTunnel if view.isolated || view.seeds_unreachable => None,
+        PathFault::SilentTunnel => {
+            let what = format!(
+                "no packets have passed between this host and {id} for {}, although its agent is up",
+                outage(silent_since?.elapsed())
+            );
+            let fix = format!(
+                "allow UDP {} in both directions; for details, run `warren doctor` or `warren explain`",
+                here.vtep.port
+            );
+            Some(Finding::problem("tunnel-silent", Impact::Datapath, id, what, fix).follows_from_silence())
+        }
+        PathFault::SilentLink => {
+            let what =
+                format!("no packets pass between this host and {id}, although their path ({path}) is open");
+            Some(Finding::problem("link-silent", Impact::Datapath, id, what, "run `warren explain`"))
+        }
+    }
+}
+
+/// Hosts whose tunnel endpoint uses a different address family, so no tunnel to them is possible.
+fn other_address_family(AgentState { view, here, .. }: &AgentState) -> Vec<Finding> {
+    let own = here.vtep.address;
+    let hosts = view.hosts.iter().filter(|(_, host)| !here.links.is_remote_pair(host));
+    let others =
+        hosts.filter(|(_, host)| host.liveness != Liveness::Expired && !projection::same_family(host, own));
+    others.map(|(id, host)| projection::address_family_error(own, id, host.records.host.vtep)).collect()
+}
+
+/// A host that uses another port for VXLAN than this one.
+pub(crate) fn other_vxlan_port(state: &AgentState) -> Option<Finding> {
+    let port = state.here.vtep.port;
+    let (id, host) = state.view.hosts_up().find(|(_, host)| host.records.host.port != port)?;
+    let theirs = host.records.host.port;
+    let what = format!(
+        "this host uses UDP {port} for VXLAN, but {id} uses {theirs}, so firewalls have to allow both"
+    );
+    let fix = "run `warren up --vxlan-port PORT` with the same port on all hosts";
+    Some(Finding::warning("vxlan-ports-differ", id, what, fix))
+}
+
+/// Whether this host is a relay, or reaches one.
+fn reaches_relay(paths: &Paths, state: &AgentState) -> bool {
+    let is_linked = |id| paths.links.as_ref().is_some_and(|links| links.route_to(id).is_some());
+    relays(&state.view).into_iter().any(|(id, _)| *id == state.here.host || is_linked(id))
+}
+
+/// The relays that do not answer, if none does.
+fn no_relay(paths: &Paths, state: &AgentState) -> Option<Finding> {
+    let (relays, links) = (relays(&state.view), &state.here.links);
+    let has_remote = state.view.hosts_up().any(|(_, host)| host.is_remote());
+    if !has_remote || !links.is_on || relays.is_empty() || reaches_relay(paths, state) {
+        return None;
+    }
+    let place = |(id, host): &(&HostId, &Host)| {
+        let address = if links.is_remote_pair(host) { host.relay_addresses()[0] } else { host.address };
+        format!("{id} at {address}")
+    };
+    let places: Vec<String> = relays.iter().map(place).collect();
+    let moved = match (links.is_remote, relays.iter().any(|(_, host)| host.is_remote())) {
+        (true, _) => "; if its address has changed, run `warren up --via ADDRESS` here",
+        (false, true) => "; if its address has changed, run `warren invite --to ADDRESS` on an issuer",
+        (false, false) => "",
+    };
+    let what = format!("no relay answers ({})", places.join(", "));
+    let fix = format!("start its agent, and allow that UDP port{moved}");
+    Some(Finding::problem("relays-unreachable", Impact::Datapath, &state.here.host, what, fix))
+}
+
+/// Relays that do not answer at their address, and a relay that has no stand-by.
+fn weak_relays(paths: &Paths, state: &AgentState) -> Vec<Finding> {
+    let (view, is_ipv6) = (&state.view, state.here.vtep.address.is_ipv6());
+    let is_silent = |(id, host): &(&HostId, &Host)| {
+        let is_dialled = host.relay_addresses().iter().any(|at| at.is_ipv6() == is_ipv6);
+        is_dialled && paths.to(id, state).is_some_and(|path| path.kind == PathKind::Relay)
+    };
+    let (silent, up): (Vec<_>, Vec<_>) =
+        relays(view).into_iter().filter(|(_, host)| host.liveness.is_up()).partition(is_silent);
+    let mut findings = Vec::new();
+    for (id, host) in silent {
+        let what = format!("the relay {id} does not answer at {}", host.relay_addresses()[0]);
+        findings.push(Finding::warning("relay-silent", id, what, "forward and allow that UDP port"));
+    }
+    if let [(relay, _)] = up[..]
+        && view.hosts_up().count() > 2
+        && view.hosts_up().any(|(_, host)| host.is_remote())
+    {
+        let what = format!("{relay} is the only relay, so remote hosts depend on it");
+        let fix = "run `warren up --relay ADDRESS` on another host that they can reach";
+        findings.push(Finding::warning("relay-single", relay, what, fix));
+    }
+    findings
+}
+
+/// The addresses that this host dials in vain: those of invited hosts, and its seeds.
+fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
+    let (Some(links), mut findings) = (&paths.links, Vec::new()) else { return Vec::new() };
+    let is_silent = |seed: &String| links.host_at_seed(seed).is_none();
+    for seed in paths.calls.borrow().keys().filter(|seed| is_silent(seed)) {
+        let what = format!("the invited host at {seed} has not answered yet");
+        findings.push(Finding::warning(
+            "invited-host-silent",
+            seed,
+            what,
+            "run the command with --wait there",
+        ));
+    }
+    let seeds = links.seeds();
+    if state.here.links.is_remote && !seeds.is_empty() && seeds.iter().all(is_silent) {
+        let what = format!("no seed answers ({})", seeds.join(", "));
+        let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
+        findings.push(Finding::warning("seeds-silent", &state.here.host, what, fix));
+    }
+    findings
+}

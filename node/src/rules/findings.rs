@@ -1,0 +1,65 @@
+//! What keeps the rules between apps from working. Pure.
+
+use std::collections::BTreeSet;
+
+use gossip::id::NetworkId;
+use gossip::trust::Trust;
+
+use crate::agent::{AgentState, old_hosts};
+use crate::finding::{Finding, Impact};
+use crate::host::allocation::Ledger;
+use crate::host::policy::RuleMode;
+
+/// How many networks are named for one kind of problem.
+const NAMED_MAX: usize = 10;
+
+pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust) -> Vec<Finding> {
+    let (book, mut findings) = (&state.journal.host.rules, Vec::new());
+    if let Some((host, _)) = state.rules.awaited(&state.gossiped, book, &state.here.host).first() {
+        let what = "this host accepts no containers until it has the region's rules";
+        let fix = format!("start the agent of host {host}, or remove it with `warren hosts rm {host}`");
+        findings.push(Finding::problem("rules-awaited", Impact::Containers, host, what, fix));
+    }
+    for (network, host) in state.rules.unverified.iter().take(NAMED_MAX) {
+        let network = ledger.networks.written(*network);
+        let what = format!("host {host} has rules for {network} that no issuer has signed");
+        let fix = format!(
+            "start an issuer's agent, or set the mode with `--rules` and apply the rules again; if you do not \
+             trust {host}, revoke it"
+        );
+        findings.push(Finding::problem("rules-unverified", Impact::Containers, network, what, fix));
+    }
+    let is_orphaned = |network| book.statements(network).any(|signed| !trust.is_authority(&signed.signer()));
+    for policy in book.policies().filter(|policy| is_orphaned(policy.network)).take(NAMED_MAX) {
+        let network = policy.written();
+        let what =
+            format!("a former issuer or CA has signed the rules of {network}, so new hosts cannot join it");
+        let fix = "start an issuer's agent, or copy ca.key into a host's state directory";
+        findings.push(Finding::problem("rules-orphaned", Impact::Containers, network, what, fix));
+    }
+    findings.extend(not_enforced(state));
+    findings
+}
+
+/// Hosts that cannot filter. An issuer reports all networks, and any other host those of its members.
+fn not_enforced(state: &AgentState) -> Vec<Finding> {
+    let own: BTreeSet<NetworkId> = state.journal.live().map(|entry| entry.network).collect();
+    let mut findings = Vec::new();
+    for policy in state.journal.host.rules.policies().filter(|policy| policy.mode() == RuleMode::Enforce) {
+        let (network, is_own) = (policy.written(), own.contains(&policy.network));
+        let open = |containers: &str, fix| {
+            let what = format!("{containers} accept all traffic in {network}, although it enforces rules");
+            Finding::problem("rules-not-enforced", Impact::Containers, &network, what, fix)
+        };
+        if (is_own || state.host.issues)
+            && let Some(hosts) = old_hosts(&state.view, policy.network)
+        {
+            findings.push(open(&format!("the containers on {hosts}"), "upgrade warren there"));
+        }
+        if is_own && state.here.guard.is_none() {
+            let fix = "move them, or remove `unguarded` from the configuration";
+            findings.push(open("this host's containers", fix));
+        }
+    }
+    findings
+}
