@@ -3,7 +3,6 @@
 
 pub(crate) mod connections;
 mod features;
-mod findings;
 mod input;
 mod metrics;
 mod openapi;
@@ -34,7 +33,6 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 pub use features::Features;
-pub use findings::{Findings, RuntimeFindings};
 pub(crate) use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
 pub use v1::confirmed::Confirmed;
@@ -87,8 +85,6 @@ pub struct ApiState {
     pub identity: Arc<Identity>,
     /// The networks in Docker and Podman.
     pub runtime_networks: RuntimeNetworks,
-    /// What is wrong with the containers in Docker and Podman.
-    pub findings: RuntimeFindings,
     /// The WireGuard implementation: `kernel` or `userspace`.
     pub wireguard: &'static str,
 }

@@ -2,6 +2,8 @@
 //! replaced while the agent runs.
 
 pub(crate) mod ca_files;
+mod findings;
+pub(crate) mod holders;
 mod issuer;
 mod names;
 pub mod statements;
@@ -21,8 +23,10 @@ use gossip::unix_s;
 pub(crate) use self::issuer::{CertificateRequest, ISSUE_TIMEOUT};
 pub use self::issuer::{Issuer, NewInvitation};
 pub(crate) use self::names::HostNames;
+use crate::agent::Registry;
 use crate::config::Config;
 use crate::error::Error;
+use crate::finding::{Finding, Impact};
 use crate::store::write_whole;
 use crate::text::duration;
 
@@ -243,12 +247,21 @@ impl Certificates {
         *self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
-    /// Reads the files again, and switches to the new certificate if there is one. If there is a problem, returns a
-    /// message that describes it and says how to fix it.
-    pub fn check(&self) -> Option<String> {
+    /// Reads the files again, and switches to the new certificate if there is one. Returns what is wrong with them.
+    pub fn check(&self) -> Option<Finding> {
         let Error { message, hint, .. } = self.read_again().err()?;
-        let hint = hint.map(|hint| format!(": {hint}")).unwrap_or_default();
-        Some(message + &hint)
+        let fix = hint.as_deref().unwrap_or("make the file writable");
+        let finding =
+            Finding::problem("certificate-unusable", Impact::Host, &self.identity.host, message, fix);
+        Some(if hint.is_some() { finding } else { finding.without_fix_in_message() })
+    }
+
+    /// Reports what is wrong with the region's certificates. `counters` are those of the transport.
+    pub(crate) fn report(&self, registry: &Registry, counters: Arc<gossip::Counters>) {
+        let certificates = self.clone();
+        registry
+            .findings
+            .add(move |state, _| findings::all(&certificates, state, counters.name_refused(), unix_s()));
     }
 
     fn read_again(&self) -> Result<(), Error> {

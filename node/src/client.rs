@@ -25,11 +25,6 @@ const RESTART_POLL: Duration = Duration::from_millis(100);
 /// How often a request is repeated. The request itself may be what ends the agent.
 const REPEATS_MAX: usize = 3;
 
-/// How a warning about published ports ends. The agent lists such a warning only while the container has no default
-/// route, because Podman does not tell a plugin about the container's other networks.
-pub const NEEDS_BRIDGE: &str = "unless the container is also in a bridge network, because the host cannot reach a \
-                                private network: add --network podman";
-
 /// The API of the agent at one socket.
 pub struct Client {
     socket: PathBuf,

@@ -2,6 +2,7 @@
 
 mod assembly;
 pub(crate) mod engine;
+mod findings;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod heap;

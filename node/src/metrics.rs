@@ -154,11 +154,6 @@ impl Metrics {
         let _ = self.gossip.set(counters);
     }
 
-    /// See [`gossip::Counters::name_refused`].
-    pub fn name_refused(&self) -> Option<String> {
-        self.gossip.get()?.name_refused()
-    }
-
     pub fn set_resolver(&self, counters: Arc<resolver::Counters>) {
         let _ = self.resolver.set(counters);
     }

@@ -3,6 +3,7 @@
 
 pub(crate) mod allocate;
 mod change;
+mod findings;
 pub(crate) mod records;
 pub(crate) mod subnets;
 
@@ -24,6 +25,7 @@ pub struct NetworkAdmin {
 impl NetworkAdmin {
     pub(crate) fn start(handle: &Handle, registry: &mut Registry) -> NetworkAdmin {
         registry.answer(handle, allocate::coordinate);
+        registry.findings.add(findings::all);
         registry.spawn(expire_removals(handle.clone()));
         NetworkAdmin { handle: handle.clone() }
     }

@@ -4,6 +4,8 @@
 //! [transport](gossip::quic::Links) chooses between a direct link and a relay.
 
 pub(crate) mod echoes;
+pub(crate) mod fault;
+mod findings;
 mod packets;
 pub mod plan;
 pub(crate) mod port_probe;
@@ -24,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+pub(crate) use findings::other_vxlan_port;
 pub(crate) use packets::carry_packets;
 
 use self::plan::PlanSettings;
@@ -84,6 +87,8 @@ impl Paths {
         }
         registry.spawn(probes::keep_probing(paths.clone(), links));
         registry.answer(&paths, async |paths: Paths, _, DescribePath(host)| paths.settled(&host).await);
+        let reporting = paths.clone();
+        registry.findings.add(move |state, _| findings::all(&reporting, state));
         paths
     }
 
@@ -131,34 +136,6 @@ impl Paths {
     /// Hosts whose agents respond but whose tunnels carry no packets, each with the time at which the tunnel broke.
     pub fn broken_tunnels(&self) -> BTreeMap<HostId, Instant> {
         self.tunnels.borrow().broken()
-    }
-
-    /// The hosts whose last port probe found a fault.
-    pub(crate) fn port_faults(&self) -> BTreeMap<HostId, PortProbe> {
-        self.ports.new_faults().borrow().clone()
-    }
-
-    /// What is broken, and what to do.
-    pub fn problems(&self, state: &AgentState) -> Vec<String> {
-        let is_linked =
-            |host: &HostId| self.links.as_ref().is_some_and(|links| links.route_to(host).is_some());
-        report::problems(&state.view, &state.here, &self.all(state), is_linked)
-    }
-
-    /// What is slower or less robust than it could be.
-    pub fn warnings(&self, state: &AgentState) -> Vec<String> {
-        let mut warnings = report::warnings(&state.view, &state.here, &self.all(state));
-        let Some(links) = &self.links else { return warnings };
-        let is_silent = |seed: &&String| links.host_at_seed(seed).is_none();
-        warnings.extend(self.calls.borrow().keys().filter(is_silent).map(|seed| {
-            format!("the invited host at {seed} has not answered yet: run the command with --wait there")
-        }));
-        let seeds = links.seeds();
-        if state.here.links.is_remote && !seeds.is_empty() && seeds.iter().all(|seed| is_silent(&seed)) {
-            let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
-            warnings.push(format!("no seed answers ({}): {fix}", seeds.join(", ")));
-        }
-        warnings
     }
 
     /// Counts the live hosts by their path.

@@ -2,6 +2,7 @@
 
 pub mod address;
 mod door;
+mod findings;
 mod join;
 mod joining_hosts;
 mod removal;
@@ -16,14 +17,16 @@ use gossip::id::HostId;
 use gossip::{Identity, Wire};
 use netplumb::kernel::Kernel;
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use findings::{not_ready, seeds_unreachable};
 pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
 pub(crate) use revocation::expel;
 
 use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use crate::certificates::HostNames;
+use crate::config::Config;
 use crate::error::Error;
 use crate::host::model::ItemId;
 use crate::host::{EventKind, HostState};
@@ -51,8 +54,11 @@ impl Presence {
     pub(crate) fn start<K: Kernel, S: Store + Clone, W: Wire + Clone>(
         handle: &Handle,
         registry: &mut Registry,
+        config: &Config,
         joiner: Joiner<K, S, W>,
     ) -> Presence {
+        let config = config.clone();
+        registry.findings.add(move |state, _| findings::all(state, &config, Instant::now()));
         let gossip::Config { identity, timings, .. } = joiner.config.clone();
         let presence = Presence {
             handle: handle.clone(),

@@ -2,6 +2,7 @@
 
 mod denied;
 mod fetch;
+mod findings;
 pub(crate) mod observed;
 
 use std::sync::Arc;
@@ -59,6 +60,8 @@ impl Rules {
         certificates: Option<Certificates>,
     ) -> Rules {
         registry.answer(handle, confirm);
+        let trusted = trust.clone();
+        registry.findings.add(move |state, ledger| findings::all(state, ledger, &trusted.current()));
         fetch::start(handle, registry, trust.clone(), accept);
         if let Some(certificates) = &certificates {
             registry.spawn(sign_again(handle.clone(), certificates.clone()));
@@ -117,15 +120,6 @@ impl Rules {
             Err(error) => Err(error.into()),
         })
         .await
-    }
-
-    /// The networks whose rules new hosts cannot verify.
-    pub(crate) fn orphaned(&self, book: &Rulebook) -> Vec<IdOrName<NetworkId>> {
-        let trust = self.trust.current();
-        let is_orphaned = |policy: &&Arc<Policy>| {
-            book.statements(policy.network).any(|signed| !trust.is_authority(&signed.signer()))
-        };
-        book.policies().filter(is_orphaned).map(|policy| policy.written()).collect()
     }
 
     pub(crate) fn sample(&self, samples: &mut Samples) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::agent::Handle;
+use crate::agent::{Findings, Handle};
 use crate::certificates::Issuer;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
@@ -35,4 +35,6 @@ pub struct Features<K, S> {
     pub paths: Paths,
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
+    /// What the features find wrong.
+    pub(crate) findings: Findings,
 }

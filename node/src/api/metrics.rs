@@ -10,13 +10,12 @@ use crate::host::allocation::Ledger;
 use crate::metrics::{Metrics, Samples};
 
 /// The metrics of the agent, its members and the engine.
-pub(super) fn sample(metrics: &Metrics, state: &AgentState, traffic: &[Traffic]) -> Samples {
-    let ledger = state.ledger();
+pub(super) fn sample(metrics: &Metrics, state: &AgentState, ledger: &Ledger, traffic: &[Traffic]) -> Samples {
     let names =
         ledger.networks.iter().filter_map(|(id, record)| Some((id.to_string(), record.name?.to_string())));
     let mut samples = Samples::new(names.collect());
     agent(&mut samples, state);
-    members(&mut samples, state, &ledger);
+    members(&mut samples, state, ledger);
     wireguard(&mut samples, traffic);
     samples.add("certificate_expiry_timestamp_seconds", &[], metrics.certificate_expiry() as f64);
     if let Some(status) = metrics.engine() {

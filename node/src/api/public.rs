@@ -13,10 +13,10 @@ use netplumb::Kernel as _;
 
 use super::ApiState;
 use super::problem::misdirected;
-use super::v1::problems::not_ready;
 use crate::config::Config;
 use crate::error::Error;
 use crate::host::projection;
+use crate::region::not_ready;
 use crate::text::printable;
 
 /// The media type of OpenMetrics.
@@ -59,10 +59,12 @@ pub(super) async fn metrics(
 ) -> Result<([(HeaderName, &'static str); 1], String), Error> {
     let state = api.state.borrow().clone();
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(state.journal.durable())).await;
-    let mut samples = super::metrics::sample(&api.metrics, &state, &traffic);
+    let ledger = state.ledger();
+    let mut samples = super::metrics::sample(&api.metrics, &state, &ledger, &traffic);
     api.agent.paths.sample(&mut samples, &state);
     api.agent.rules.sample(&mut samples);
     api.agent.traffic.sample(&mut samples, &state, &api.agent.kernel).await;
+    api.agent.findings.sample(&mut samples, state, ledger).await?;
     let text = api.metrics.encode(samples).map_err(|error| Error::failed(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text))
 }
@@ -81,7 +83,7 @@ pub(super) async fn health(State(api): State<ApiState>) -> (StatusCode, String) 
 pub(super) async fn ready(State(api): State<ApiState>) -> (StatusCode, String) {
     match not_ready(&api.state.borrow(), &api.config) {
         None => (StatusCode::OK, "ready\n".into()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why))),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", printable(&why.message))),
     }
 }
 

@@ -12,8 +12,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RuntimeNetworks {
     /// Requests an update. The task replies when it is done.
     pub requests: mpsc::Sender<oneshot::Sender<()>>,
-    /// The reasons why networks are missing from the runtimes, each with a suggested fix.
-    pub problems: watch::Receiver<Vec<String>>,
     /// Whether the task is waiting for a runtime to remove a network. It cannot update the networks meanwhile.
     pub is_removing: watch::Receiver<bool>,
 }

@@ -169,7 +169,8 @@ fn text(status: &Status) -> Vec<String> {
         format!("addresses  {network}: {}", addresses_of(claims))
     }));
     lines.push(String::new());
-    lines.extend(next_steps(&status.problems, &status.warnings));
+    let with_codes = |texts: &[String]| Vec::from_iter(texts.iter().map(|text| status.with_code(text)));
+    lines.extend(next_steps(&with_codes(&status.problems), &with_codes(&status.warnings)));
     lines
 }
 

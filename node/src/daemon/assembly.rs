@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::host_facts::{read_facts, watch_host};
-use crate::agent::{Registry, RunningLoop};
+use crate::agent::{Registry, RunningLoop, core_findings};
 use crate::api::Features;
 use crate::certificates::{Certificates, Issuer};
 use crate::config::Config;
@@ -125,6 +125,11 @@ where
     let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));
 
     let mut registry = Registry::new();
+    let (core, state_dir) = (handle.clone(), config.state_dir.clone());
+    registry.findings.add(move |state, _| core_findings(&core, state, &state_dir));
+    if let Some(certificates) = &certificates {
+        certificates.report(&registry, transport.counters());
+    }
     registry.spawn(watch_host(kernel.clone(), clock, certificates.clone(), handle.clone()));
     let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);
     let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
@@ -134,11 +139,12 @@ where
         members,
         keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
         networks: NetworkAdmin::start(&handle, &mut registry),
-        region: Presence::start(&handle, &mut registry, joiner),
+        region: Presence::start(&handle, &mut registry, &config, joiner),
         rules: Rules::start(&handle, &mut registry, &kernel, identity.trust.clone(), certificates.clone()),
         issuer: Issuer::start(&handle, &mut registry, certificates),
         paths: Paths::start(&handle, &mut registry, &kernel, &config, links, identity.trust.clone()),
         traffic: traffic::start(&handle, &mut registry, &kernel),
+        findings: registry.findings.clone(),
         handle,
         kernel,
         store,

@@ -11,6 +11,7 @@ use crate::agent::Handle;
 use crate::certificates::Certificates;
 use crate::config::{Config, Underlay};
 use crate::error::Error;
+use crate::finding::Finding;
 use crate::host::HostFacts;
 
 /// Longest time between two readings.
@@ -85,7 +86,7 @@ pub(super) async fn watch_host<K: Kernel>(
 }
 
 /// Returns any problem with the certificate files, and whether this host can issue certificates.
-fn read_certificate(certificates: Option<&Certificates>) -> (Option<String>, bool) {
+fn read_certificate(certificates: Option<&Certificates>) -> (Option<Finding>, bool) {
     let problem = certificates.and_then(Certificates::check);
     (problem, certificates.is_some_and(|files| matches!(files.authority(), Ok(Some(_)))))
 }

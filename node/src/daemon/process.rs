@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::Environment;
 use super::engine;
+use super::findings;
 use super::heap;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
@@ -122,11 +123,12 @@ async fn serve(
     let mut stop = signal(SignalKind::terminate()).context("cannot handle signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
     let agent = super::start((*config).clone(), seams).await?;
-    agent.handle.metrics.set_engine(engine);
-    let (runtime_networks, follow_networks) = networks::follow(config.clone(), agent.handle.state.clone());
+    agent.handle.metrics.set_engine(engine.clone());
+    findings::report(&agent.findings, config.clone(), engine);
+    let (runtime_networks, follow_networks) =
+        networks::follow(config.clone(), agent.handle.state.clone(), &agent.findings);
     let api = ApiState {
         runtime_networks,
-        findings: Default::default(),
         config: config.clone(),
         agent: agent.features.clone(),
         state: agent.handle.state.clone(),

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 
+use crate::finding::{Finding, Impact};
+
 /// The most recently read facts about the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFacts {
@@ -19,7 +21,7 @@ pub struct HostFacts {
     /// The destinations that the host has routes to, apart from default routes.
     pub routes: Arc<[Ipv4Net]>,
     /// What is wrong with the certificate's files, and what to do.
-    pub certificate: Option<String>,
+    pub certificate: Option<Finding>,
     /// Whether this host has a key to issue certificates.
     pub issues: bool,
     /// Net clock adjustment since the agent started, in seconds; negative if the clock was set back.
@@ -27,24 +29,20 @@ pub struct HostFacts {
 }
 
 impl HostFacts {
-    /// Describes the current problems.
-    pub fn problems(&self) -> impl Iterator<Item = String> {
-        self.missing_underlay().into_iter().chain(self.certificate.clone())
-    }
-
     /// The problem to report if no interface has the underlay address.
-    pub fn missing_underlay(&self) -> Option<String> {
+    pub fn missing_underlay(&self) -> Option<Finding> {
         let next = match self.address_key {
             Some(key) => format!("restore the address, or change `{key}` and restart the agent"),
             None => "under systemd, the agent restarts as soon as it finds a new address; `warren doctor` shows why none was found"
                 .into(),
         };
-        self.mtu.is_none().then(|| {
-            format!(
-                "no interface has the underlay address {}, so containers here cannot reach other hosts: {next}",
-                self.address
-            )
-        })
+        let what = format!(
+            "no interface has the underlay address {}, so containers here cannot reach other hosts",
+            self.address
+        );
+        self.mtu
+            .is_none()
+            .then(|| Finding::problem("address-missing", Impact::Readiness, self.address, what, next))
     }
 
     /// Describes the changes since an earlier reading.
@@ -52,7 +50,7 @@ impl HostFacts {
         let mtu = (self.mtu != before.mtu).then(|| match (before.mtu, self.mtu) {
             (Some(before), Some(now)) => format!("the MTU of the underlay changed from {before} to {now}"),
             (None, Some(mtu)) => format!("the underlay address {} is back, with MTU {mtu}", self.address),
-            (_, None) => self.missing_underlay().unwrap_or_default(),
+            (_, None) => self.missing_underlay().map(|finding| finding.message).unwrap_or_default(),
         });
         let set = self.clock_set_s - before.clock_set_s;
         let direction = if set > 0 { "forward" } else { "back" };
@@ -63,7 +61,7 @@ impl HostFacts {
             )
         });
         let certificate = (self.certificate != before.certificate).then(|| match &self.certificate {
-            Some(problem) => problem.clone(),
+            Some(problem) => problem.message.clone(),
             None => "the certificate is valid again".to_owned(),
         });
         let issues = (self.issues != before.issues).then(|| match self.issues {
@@ -95,7 +93,10 @@ mod tests {
     #[test]
     fn every_change_is_described() {
         let good = facts(Some(1500));
-        let expired = HostFacts { certificate: Some("renew it".into()), ..good.clone() };
+        let expired = HostFacts {
+            certificate: Some(Finding::warning("test", "a", "expired", "renew it")),
+            ..good.clone()
+        };
         for (before, now, words) in [
             (&good, good.clone(), None),
             (&good, facts(Some(1400)), Some("changed from 1500 to 1400")),
@@ -111,9 +112,6 @@ mod tests {
             assert_eq!(changes.len(), usize::from(words.is_some()), "{changes:?}");
             assert!(words.is_none_or(|words| changes[0].contains(words)), "{changes:?}");
         }
-        assert_eq!(
-            (facts(None).problems().count(), expired.problems().count(), good.problems().count()),
-            (1, 1, 0)
-        );
+        assert!(facts(None).missing_underlay().is_some() && good.missing_underlay().is_none());
     }
 }

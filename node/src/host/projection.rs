@@ -37,6 +37,7 @@ use netplumb::state::{Desired, InterfaceRef, Mac, OwnedMember, OwnedObjects, Vte
 
 use super::allocation::{Ledger, MemberKey};
 use super::model::Entry;
+use crate::finding::{Finding, Impact};
 
 /// The UDP port of WireGuard in every container.
 pub const WIREGUARD_PORT: u16 = 51820;
@@ -90,7 +91,7 @@ pub fn check_address_family<'a>(
 ) -> Option<String> {
     let (same, other): (Vec<_>, Vec<_>) = others.partition(|(_, vtep)| vtep.is_ipv6() == from.is_ipv6());
     let (host, vtep) = other.first().filter(|_| other.len() > same.len())?;
-    Some(address_family_error(from, host, *vtep))
+    Some(address_family_error(from, host, *vtep).message)
 }
 
 /// The other live hosts with their tunnel endpoints. Leaves out remote hosts, and those that are known only from disk:
@@ -102,15 +103,16 @@ pub fn live_tunnel_endpoints<'a>(view: &'a View, own: &HostId) -> impl Iterator<
     others.map(|(host, h)| (host, h.records.host.vtep))
 }
 
-/// The error message for two hosts that cannot tunnel to each other.
-pub fn address_family_error(from: IpAddr, host: &HostId, vtep: IpAddr) -> String {
+/// The problem of two hosts that cannot tunnel to each other.
+pub fn address_family_error(from: IpAddr, host: &HostId, vtep: IpAddr) -> Finding {
     let family = |address: IpAddr| if address.is_ipv6() { "IPv6" } else { "IPv4" };
-    let needed = family(vtep);
-    format!(
+    let what = format!(
         "this host's tunnel endpoint {from} is {}, but host {host} has {vtep}: all hosts of a region use one \
-         address family; set `underlay.address` to an {needed} address of this host",
+         address family",
         family(from)
-    )
+    );
+    let fix = format!("set `underlay.address` to an {} address of this host", family(vtep));
+    Finding::problem("address-families-differ", Impact::Datapath, host, what, fix).with_semicolon()
 }
 
 /// The network's IPv6 prefix (a ULA, RFC 4193). Its global id and subnet id are a hash of the network's id.

@@ -122,6 +122,7 @@ pub(crate) const FAMILIES: &[Family] = &[
     family("engine_restarts_total", Counter, &[], "Restarts of the engine"),
     family("engine_up", Gauge, &[], "1 while the engine is responding"),
     family("engine_uptime_seconds", Gauge, &[], "How long the engine has been running, in seconds"),
+    family("findings", Gauge, &["code", "severity"], "Problems and warnings in `warren status`, by code"),
     family("gossip_bytes_total", Counter, &["direction", "kind"], "Bytes of gossip messages"),
     family(
         "gossip_connections_rejected_total",

@@ -9,6 +9,7 @@ use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::Container;
 
 use crate::error::Error;
+use crate::finding::Finding;
 use crate::host::HostFacts;
 use crate::host::allocation::networks::Networks;
 use crate::host::allocation::{DEFAULT_SUBNET, vni_candidate};
@@ -31,15 +32,16 @@ pub fn nets_of_hosts<'a>(view: &'a View, here: &'a HostFacts) -> impl Iterator<I
 }
 
 /// Describes the networks whose subnets hide one of this host's routes from their containers.
-pub fn hidden_routes(networks: &Networks, routes: &[Ipv4Net]) -> Vec<String> {
+pub fn hidden_routes(networks: &Networks, routes: &[Ipv4Net]) -> Vec<Finding> {
     let hidden = networks.iter().filter_map(|(id, record)| {
         let route = routes.iter().find(|route| overlap(&IpNet::V4(**route), &record.subnet.into()))?;
-        Some(format!(
-            "the subnet {} of network {} overlaps this host's route to {route}, so the network's containers cannot reach \
-             those addresses: move them to a network created with another --subnet",
-            record.subnet,
-            networks.written(id)
-        ))
+        let (network, subnet) = (networks.written(id), record.subnet);
+        let what = format!(
+            "the subnet {subnet} of network {network} overlaps this host's route to {route}, so the network's \
+             containers cannot reach those addresses"
+        );
+        let fix = "move them to a network created with another --subnet";
+        Some(Finding::warning("subnet-hides-route", network, what, fix))
     });
     hidden.collect()
 }

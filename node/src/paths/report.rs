@@ -1,18 +1,17 @@
-//! Describes the paths to other hosts, and what is wrong with them. Pure.
+//! Describes the paths to other hosts, and why they are no better. Pure.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gossip::View;
 use gossip::id::HostId;
 use gossip::quic::LinkRoute;
 use gossip::view::Host;
-use gossip::{Liveness, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{relays, share_network};
+use super::plan::share_network;
 use super::port_probe::PortProbe;
 use crate::host::projection::{Carrier, LocalHost};
 use crate::text::schema;
@@ -155,76 +154,4 @@ fn why_remote(
             Some(hint.into()),
         )
     }
-}
-
-/// The relays that do not answer, if none does, and the live hosts that no packet can reach.
-pub(crate) fn problems(
-    view: &View,
-    here: &LocalHost,
-    paths: &BTreeMap<HostId, PathDetail>,
-    is_linked: impl Fn(&HostId) -> bool,
-) -> Vec<String> {
-    let relays = relays(view);
-    let has_remote = view.hosts_up().any(|(_, host)| host.is_remote());
-    if has_remote
-        && here.links.is_on
-        && !relays.is_empty()
-        && relays.iter().all(|(id, _)| **id != here.host && !is_linked(id))
-    {
-        let place = |(id, host): &(&HostId, &Host)| {
-            let address =
-                if here.links.is_remote_pair(host) { host.relay_addresses()[0] } else { host.address };
-            format!("{id} at {address}")
-        };
-        let places: Vec<String> = relays.iter().map(place).collect();
-        let moved = match (here.links.is_remote, relays.iter().any(|(_, host)| host.is_remote())) {
-            (true, _) => "; if its address has changed, run `warren up --via ADDRESS` here",
-            (false, true) => "; if its address has changed, run `warren invite --to ADDRESS` on an issuer",
-            (false, false) => "",
-        };
-        return vec![format!(
-            "no relay answers ({}): start its agent, and allow that UDP port{moved}",
-            places.join(", ")
-        )];
-    }
-    let is_needed = |id: &HostId| {
-        view.hosts.get(id).is_some_and(|host| {
-            host.liveness == Liveness::Alive
-                && here.links.is_remote_pair(host)
-                && (!here.links.is_possible(host) || share_network(view, &here.host, host))
-        })
-    };
-    let broken = paths.iter().filter(|(id, path)| path.kind == PathKind::None && is_needed(id));
-    broken
-        .map(|(id, path)| format!("containers here cannot reach those on {id}: {}", path.advice()))
-        .collect()
-}
-
-/// Blocked ports, relays that do not answer, and a relay that has no stand-by.
-pub(crate) fn warnings(view: &View, here: &LocalHost, paths: &BTreeMap<HostId, PathDetail>) -> Vec<String> {
-    let is_blocked = |id: &HostId| view.hosts.get(id).is_some_and(|host| !here.links.is_remote_pair(host));
-    let blocked = paths.iter().filter(|(id, path)| path.is_link() && is_blocked(id));
-    let mut warnings: Vec<_> = blocked
-        .map(|(id, path)| format!("a slower link carries the packets to {id}, because {}", path.advice()))
-        .collect();
-    let is_silent = |(id, host): &(&HostId, &Host)| {
-        let is_dialled = host.relay_addresses().iter().any(|at| at.is_ipv6() == here.vtep.address.is_ipv6());
-        is_dialled && paths.get(*id).is_some_and(|path| path.kind == PathKind::Relay)
-    };
-    let (silent, up): (Vec<_>, Vec<_>) =
-        relays(view).into_iter().filter(|(_, host)| host.liveness.is_up()).partition(is_silent);
-    warnings.extend(silent.iter().map(|(id, host)| {
-        format!(
-            "the relay {id} does not answer at {}: forward and allow that UDP port",
-            host.relay_addresses()[0]
-        )
-    }));
-    if let [(relay, _)] = up[..]
-        && view.hosts_up().count() > 2
-        && view.hosts_up().any(|(_, host)| host.is_remote())
-    {
-        let fix = "run `warren up --relay ADDRESS` on another host that they can reach";
-        warnings.push(format!("{relay} is the only relay, so remote hosts depend on it: {fix}"));
-    }
-    warnings
 }

@@ -19,9 +19,10 @@ use self::request::{PodmanNetwork, SetupRequest};
 use super::hints::Caller;
 use super::{podman, warn};
 use crate::api::MemberRow;
-use crate::client::{Client, NEEDS_BRIDGE, container_path};
+use crate::client::{Client, container_path};
 use crate::error::Error;
 use crate::host::projection;
+use crate::members::attach::NEEDS_BRIDGE;
 use crate::members::attach::{AttachOptions, AttachResponse, Netns};
 
 /// The directory in which netavark looks for plugins.

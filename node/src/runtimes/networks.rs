@@ -17,10 +17,11 @@ use tokio::time::Instant;
 
 use super::docker::engine::{Engine, NETWORK, Network};
 use super::podman;
-use crate::agent::AgentState;
+use crate::agent::{AgentState, Findings};
 use crate::api::RuntimeNetworks;
 use crate::config::Config;
 use crate::error::Error;
+use crate::finding::{Finding, Impact};
 use crate::networks::check_network_name;
 
 /// The label of networks that an agent has created. Its value is the private network's id.
@@ -53,12 +54,14 @@ pub(super) struct ContainerRuntime {
 }
 
 /// Returns the task that updates the runtimes until the agent stops, and a handle to it.
-pub fn follow(
+pub(crate) fn follow(
     config: Arc<Config>,
     mut state: watch::Receiver<AgentState>,
-) -> (RuntimeNetworks, impl Future<Output = ()>) {
+    findings: &Findings,
+) -> (RuntimeNetworks, impl Future<Output = ()> + use<>) {
     let (requests, mut requested) = mpsc::channel::<oneshot::Sender<()>>(REQUESTS_MAX);
     let (report, problems) = watch::channel(Vec::new());
+    findings.add(move |_, _| problems.borrow().clone());
     let (removing, is_removing) = watch::channel(false);
     let task = async move {
         let runtimes = ContainerRuntime::all(&config);
@@ -85,7 +88,12 @@ pub fn follow(
             }
         }
     };
-    (RuntimeNetworks { requests, problems, is_removing }, task)
+    (RuntimeNetworks { requests, is_removing }, task)
+}
+
+/// The finding for a runtime's network that does not match the region's.
+fn wrong_network(name: &str, what: String, fix: &str) -> Finding {
+    Finding::problem("runtime-network-wrong", Impact::NewContainers, name, what, fix)
 }
 
 impl WantedNetworks {
@@ -142,7 +150,7 @@ impl ContainerRuntime {
     }
 
     /// Creates and removes networks. Returns the problems; a runtime that is not running is not a problem.
-    async fn update(&self, wanted: &WantedNetworks, removing: &watch::Sender<bool>) -> Vec<String> {
+    async fn update(&self, wanted: &WantedNetworks, removing: &watch::Sender<bool>) -> Vec<Finding> {
         let mut problems = Vec::new();
         if *wanted == WantedNetworks::default() {
             return problems;
@@ -157,9 +165,8 @@ impl ContainerRuntime {
                 let removed = self.remove(name, wanted.is_leaving).await;
                 removing.send_replace(false);
                 let Err(error) = removed else { continue };
-                problems.push(format!(
-                    "cannot remove the old {tool} network {name}: {error}; remove its containers"
-                ));
+                let what = format!("cannot remove the old {tool} network {name}: {error}");
+                problems.push(wrong_network(name, what, "remove its containers").with_semicolon());
             }
             drivers.insert(name, &network.driver);
         }
@@ -167,15 +174,25 @@ impl ContainerRuntime {
         for (private, (id, subnet)) in &wanted.named {
             let name = self.name_for(private);
             match (drivers.get(name), subnet) {
-                (Some(driver), _) if **driver != self.driver => problems.push(format!(
-                    "the {tool} network {name} on this host has the driver {driver}, so its containers are not in the \
-                     private network {private}: remove it with `{tool} network rm {name}`"
-                )),
-                (None, _) if count >= NETWORKS_MAX => {
-                    problems.push(format!(
-                        "cannot create the {tool} network {name}: the limit is {NETWORKS_MAX}. Remove unused ones with \
-                         `warren network rm` and `{tool} network prune --filter label={OWN_LABEL}`"
+                (Some(driver), _) if **driver != self.driver => {
+                    let what = format!(
+                        "the {tool} network {name} on this host has the driver {driver}, so its containers are not \
+                         in the private network {private}"
+                    );
+                    problems.push(wrong_network(
+                        name,
+                        what,
+                        &format!("remove it with `{tool} network rm {name}`"),
                     ));
+                }
+                (None, _) if count >= NETWORKS_MAX => {
+                    let what =
+                        format!("cannot create the {tool} network {name}: the limit is {NETWORKS_MAX}");
+                    let fix = format!(
+                        "Remove unused ones with `warren network rm` and \
+                         `{tool} network prune --filter label={OWN_LABEL}`"
+                    );
+                    problems.push(wrong_network(name, what, &fix));
                     break;
                 }
                 (None, Some(subnet)) => match self.create(private, *id, *subnet).await {
@@ -185,7 +202,11 @@ impl ContainerRuntime {
                     }
                     // Podman has no network plugins before netavark 1.6.
                     Err(error) if error.message.contains("unsupported driver") => break,
-                    Err(error) => problems.push(format!("cannot create the {tool} network {name}, will retry: {error}")),
+                    Err(error) => {
+                        let what = format!("cannot create the {tool} network {name}, will retry: {error}");
+                        let fix = format!("if this persists, see the log of {tool}");
+                        problems.push(wrong_network(name, what, &fix).without_fix_in_message());
+                    }
                 },
                 _ => {}
             }

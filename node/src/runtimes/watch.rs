@@ -22,6 +22,7 @@ use super::hints::Caller;
 use super::networks::ContainerRuntime;
 use crate::api::ApiState;
 use crate::error::{Error, ErrorKind};
+use crate::finding::{Finding, Impact};
 use crate::host::model::{Entry, Journal, RuntimeLabels};
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
@@ -37,7 +38,10 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 /// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
 pub async fn follow(api: ApiState, socket: PathBuf) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
+    let (findings, reported) = watch::channel(Vec::new());
+    api.agent.findings.add(move |_, _| reported.borrow().clone());
     let mut watcher = Watcher {
+        findings,
         api,
         runtime,
         socket,
@@ -54,7 +58,7 @@ pub async fn follow(api: ApiState, socket: PathBuf) {
             ended = watcher.work(&backlog, &subscribed) => ended,
         };
         tracing::debug!("cannot watch containers: {error}");
-        watcher.api.findings.send_modify(|all| _ = all.remove(&watcher.socket));
+        watcher.findings.send_replace(Vec::new());
         // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
         // would lose its address.
         let is_unidentified = |entry: &Entry| entry.endpoint_id().is_some() && !entry.is_identified();
@@ -82,7 +86,7 @@ async fn receive(
 /// A container that could not be attached or updated.
 struct Failed {
     is_new: bool,
-    why: String,
+    error: Error,
     pause: Duration,
     /// When to try again. None if the error is permanent.
     next: Option<Instant>,
@@ -93,6 +97,7 @@ struct Watcher {
     runtime: ContainerRuntime,
     socket: PathBuf,
     survey: Survey,
+    findings: watch::Sender<Vec<Finding>>,
     /// By id.
     failed: BTreeMap<String, Failed>,
     /// The containers that got their stop signal, each with the time by which it should have exited.
@@ -164,18 +169,25 @@ impl Watcher {
         Ok(())
     }
 
-    /// Passes the inventory to the agent, and the findings to the API.
+    /// Passes the inventory and the findings to the agent.
     async fn report(&self, journal: &Journal) -> Result<(), Error> {
         let mut findings = self.survey.findings(journal, self.runtime.is_docker);
         // Give the first two retries a chance: Docker does not describe a container until it has started.
         let lasting =
             self.failed.iter().filter(|(_, of)| of.next.is_none() || of.pause > 2 * RETRY_DELAYS[0]);
-        findings.problems.extend(lasting.filter_map(|(id, failed)| {
-            let container =
-                &self.survey.containers.get(id).filter(|of| of.container.state.pid != 0)?.container;
-            Some(format!("cannot attach or update container {}: {}", container.name(), failed.why))
+        findings.extend(lasting.filter_map(|(id, Failed { error, .. })| {
+            let name =
+                self.survey.containers.get(id).filter(|of| of.container.state.pid != 0)?.container.name();
+            let what = format!("cannot attach or update container {name}: {error}");
+            let fix = error.hint.as_deref().unwrap_or("see the agent's log");
+            let finding = Finding::problem("attach-failed", Impact::Containers, name, what, fix);
+            Some(if error.hint.is_some() {
+                finding.with_semicolon()
+            } else {
+                finding.without_fix_in_message()
+            })
         }));
-        self.api.findings.send_modify(|all| _ = all.insert(self.socket.clone(), findings));
+        self.findings.send_replace(findings);
         let (mut inventory, before) =
             (self.survey.inventory(&self.api.config.region), journal.host.inventories.get(&self.socket));
         // A container that could not be inspected may be the last one of an image that cannot be read again.
@@ -212,12 +224,12 @@ impl Watcher {
         }
         let error = Caller::Docker.reword(error);
         let why = error.one_line();
-        if before.as_ref().is_none_or(|failed| failed.why != why) {
+        if before.as_ref().is_none_or(|failed| failed.error != error) {
             tracing::warn!(container = id, "cannot attach or update a container: {why}");
         }
         let pause = before.map_or(RETRY_DELAYS[0], |failed| (failed.pause * 2).min(RETRY_DELAYS[1]));
         let next = (error.kind != ErrorKind::Invalid).then(|| Instant::now() + pause);
-        self.failed.insert(id.to_owned(), Failed { is_new, why, pause, next });
+        self.failed.insert(id.to_owned(), Failed { is_new, error, pause, next });
     }
 
     /// Updates the names and health of a container's members. Attaches a labelled container only if it is new, so that

@@ -27,10 +27,11 @@ use crate::diagnosis::explain::{
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
 use crate::host::policy::{AppSelector, RulePorts};
-use crate::paths::DescribePath;
+use crate::networks::subnets::hidden_routes;
 use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
 use crate::paths::port_probe::PortProbe;
 use crate::paths::report::{PathDetail, PathKind};
+use crate::paths::{DescribePath, other_vxlan_port};
 use crate::text::schema;
 
 /// How long a host may take to report its state.
@@ -198,7 +199,9 @@ pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
     let hosts = others
         .iter()
         .map(|host| remote_host(&api, host, probes.remove(host), probed.contains(host).then_some(&state)));
-    let underlay = super::warnings::of_underlay(&api, &state, &state.ledger());
+    let hidden = hidden_routes(&state.ledger().networks, &state.host.routes);
+    let underlay =
+        hidden.into_iter().chain(other_vxlan_port(&state)).map(|finding| finding.message).collect();
     Json(HostDiagnosis { drift, underlay, hosts: futures::future::join_all(hosts).await })
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/members` and `/v1/networks/{network}/members/{id}`: list, attach and detach members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::Json;
@@ -8,22 +8,20 @@ use axum::extract::State;
 use axum::response::NoContent;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::MemberState;
-use netplumb::netlink::default_address;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::problems;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path, Query};
-use crate::client::NEEDS_BRIDGE;
 use crate::config::Config;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::host::projection;
 use crate::members::Propagation;
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
+use crate::region::seeds_unreachable;
 use crate::text::{self, schema};
 
 /// A member of a network: an attached container.
@@ -249,7 +247,12 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
         short_names: short_domain.as_deref().map(names).unwrap_or_default(),
         applied: applied.applied,
         missing: applied.missing,
-        notes: applied.delay.note().into_iter().chain(problems::seeds_unreachable(state, config)).collect(),
+        notes: applied
+            .delay
+            .note()
+            .into_iter()
+            .chain(seeds_unreachable(state, config).map(|finding| finding.message))
+            .collect(),
     }
 }
 
@@ -260,15 +263,4 @@ fn networks_of_container(state: &AgentState, entry: &Entry) -> Vec<String> {
     // wg10 comes after wg9.
     beside.sort_by_key(|e| (e.ifname.len(), &e.ifname));
     beside.iter().map(|e| e.network.to_string()).collect()
-}
-
-/// What containers on this host were started with, but do not get.
-pub(crate) fn warnings(state: &AgentState) -> Vec<String> {
-    let has_default_route =
-        |entry: &Entry| entry.netns.enter(|| default_address(false)).is_ok_and(|found| found.is_some());
-    let warnings = state.journal.live().flat_map(|entry| {
-        entry.warnings.iter().filter(move |text| !(text.ends_with(NEEDS_BRIDGE) && has_default_route(entry)))
-    });
-    // The containers of one network or CNI configuration share its warnings.
-    warnings.cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }

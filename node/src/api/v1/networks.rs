@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::NetworkClaims;
-use super::tables;
+use crate::agent::old_hosts;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
@@ -246,7 +246,7 @@ pub(crate) async fn check(
     }
     if let Some(mode) = request.rules {
         api.agent.rules.check_mode(network.clone(), mode).await?;
-        let old_hosts = tables::old_hosts(&api.state.borrow().view, network.id(&api.config.region));
+        let old_hosts = old_hosts(&api.state.borrow().view, network.id(&api.config.region));
         if let (RuleMode::Enforce, Some(hosts)) = (mode, old_hosts) {
             let message =
                 format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");

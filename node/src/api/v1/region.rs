@@ -12,13 +12,12 @@ use gossip::trust::{Statements, Trust};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::trust_problems;
-use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Body;
-use crate::certificates::statements::{HostCertificates, hosts_losing_trust};
+use crate::certificates::holders::{awaiting_renewal, host_certificates, keys};
+use crate::certificates::statements::HostCertificates;
 use crate::error::Error;
-use crate::text::{count, schema};
+use crate::text::schema;
 
 /// A region's certificates and revocations, as seen by the responding agent.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -137,71 +136,13 @@ fn authorities(trust: &Trust) -> Vec<AuthorityRow> {
     rows.collect()
 }
 
-fn host_certificates(api: &ApiState, state: &AgentState) -> HostCertificates {
-    let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
-    let own = (api.identity.host.clone(), api.identity.certificate().chain[0].clone());
-    published.chain([own]).collect()
-}
-
-/// The public keys of all known hosts, including hosts that have left the view. `warren region revoke` needs those too,
-/// because a stolen host is usually offline.
-fn keys(
-    state: &AgentState,
-    trust: &Trust,
-    certificates: &HostCertificates,
-) -> BTreeMap<HostId, VerifyingKey> {
-    let admitted = state.journal.host.invitations.owners().iter().map(|(host, key)| (host, *key));
-    let issuers = trust.issuers().iter().filter_map(|issuer| Some((issuer.host.as_ref()?, issuer.key)));
-    let removed =
-        state.view.removed_hosts.iter().filter_map(|(host, of)| Some((host, of.seal.as_ref()?.key()?)));
-    let present =
-        certificates.iter().filter_map(|(host, of)| Some((host, HostCertificate::read(of).ok()?.key)));
-    let all = admitted.chain(issuers).chain(removed).chain(present);
-    all.filter(|(_, key)| !trust.revoked().contains_key(key)).map(|(host, key)| (host.clone(), key)).collect()
-}
-
-fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertificates) -> Vec<HostId> {
-    let after = trust.without_retiring();
-    if after.authorities() == trust.authorities() {
-        return Vec::new();
-    }
-    let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
-    // During a CA rotation, also include known hosts that are not in the view. A host leaves the view after a day
-    // offline, long before its certificate expires.
-    let known = keys(state, trust, certificates).into_keys();
-    hosts.extend(
-        known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),
-    );
-    hosts
-}
-
-/// Warnings about the region's authorities: conditions that need an operator's attention but are not failures yet.
-pub(crate) fn warnings(api: &ApiState, state: &AgentState) -> Vec<String> {
-    let trust = api.identity.trust.current();
-    let progress = |what: String, command: String| {
-        let waiting = awaiting_renewal(state, &trust, &host_certificates(api, state)).len();
-        format!("{what}, with {} still to renew; complete it with `{command}`", count(waiting, "host"))
-    };
-    if trust.authorities().is_rotating() {
-        return vec![progress("a CA rotation is in progress".into(), "warren region rotate".into())];
-    }
-    let retiring = trust.issuers().iter().filter(|issuer| trust.authorities().retiring.contains(&issuer.key));
-    let removals = retiring.filter_map(|issuer| issuer.host.as_ref()).map(|host| {
-        progress(
-            format!("the removal of issuer {host} is in progress"),
-            format!("warren region issuer rm {host}"),
-        )
-    });
-    removals.chain(trust_problems::few_issuers(&state.view, &api.config.host)).collect()
-}
-
 pub(crate) async fn inspect(State(api): State<ApiState>) -> Json<RegionDetail> {
     Json(detail(&api))
 }
 
 fn detail(api: &ApiState) -> RegionDetail {
     let (trust, state) = (api.identity.trust.current(), api.state.borrow().clone());
-    let certificates = host_certificates(api, &state);
+    let certificates = host_certificates(&api.identity, &state);
     let rows = certificates.iter().filter_map(|(host, certificate)| {
         let expires = HostCertificate::read(certificate).ok()?.validity.to;
         Some(CertificateRow { host: host.clone(), expires, certificate: to_pem(certificate) })

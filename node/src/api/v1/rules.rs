@@ -9,9 +9,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::confirmed::Confirmed;
+use super::map;
 use super::networks::NetworkPath;
-use super::{map, tables};
 use crate::agent::AgentState;
+use crate::agent::old_hosts;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
@@ -110,9 +111,7 @@ pub(crate) async fn change(
     let state = api.state.borrow().clone();
     let before = policy(&state, &path.network)?;
     let (key, network) = (api.agent.rules.signing_key()?, before.written());
-    if let (Some(RuleMode::Enforce), Some(hosts)) =
-        (request.mode, tables::old_hosts(&state.view, before.network))
-    {
+    if let (Some(RuleMode::Enforce), Some(hosts)) = (request.mode, old_hosts(&state.view, before.network)) {
         return Err(Error::conflict(format!(
             "{network} has members on {hosts}, whose version of warren cannot enforce rules"
         ))

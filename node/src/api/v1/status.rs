@@ -11,13 +11,15 @@ use netplumb::engine::EngineStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{problems, warnings};
+use crate::agent::stopping;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::error::Error;
+use crate::finding::{Finding, Severity};
 use crate::host::Event;
 use crate::host::allocation::Ledger;
 use crate::host::allocation::ledger::AddressCounts;
+use crate::region::not_ready;
 use crate::text::schema;
 
 /// The state of an agent and its region.
@@ -41,8 +43,11 @@ pub struct Status {
     pub draining: bool,
     /// What is wrong, and what to do about it, the most important first.
     pub problems: Vec<String>,
-    /// What needs attention, although nothing is broken yet.
+    /// What needs attention, although warren itself works.
     pub warnings: Vec<String>,
+    /// The problems and warnings in structured form, in the same order.
+    #[serde(default)]
+    pub findings: Vec<Finding>,
     /// Number of hosts by liveness.
     pub hosts: BTreeMap<String, usize>,
     /// Number of networks in the region.
@@ -70,6 +75,19 @@ pub struct Status {
     pub nameserver: Ipv4Addr,
     /// The DNS zone of all private names.
     pub zone: String,
+}
+
+impl Status {
+    /// The finding behind one of the problems or warnings. Agents before 0.4.0 send only those texts.
+    pub fn finding(&self, message: &str) -> Option<&Finding> {
+        self.findings.iter().find(|finding| finding.message == message)
+    }
+
+    /// A problem or a warning with its code, by which people look it up.
+    pub fn with_code(&self, message: &str) -> String {
+        self.finding(message)
+            .map_or_else(|| message.to_owned(), |finding| format!("{message} [{}]", finding.code))
+    }
 }
 
 /// The engine process.
@@ -171,10 +189,11 @@ pub(crate) fn claims(ledger: &Ledger) -> [(&'static str, &'static str, usize); 8
     ]
 }
 
-pub(crate) async fn status(State(api): State<ApiState>) -> Json<Status> {
-    Json(status_of(&api))
+pub(crate) async fn status(State(api): State<ApiState>) -> Result<Json<Status>, Error> {
+    tokio::task::spawn_blocking(move || Json(status_of(&api))).await.map_err(|_| stopping())
 }
 
+/// Blocks.
 pub(crate) fn status_of(api: &ApiState) -> Status {
     let state = api.state.borrow().clone();
     let ledger = state.ledger();
@@ -186,16 +205,21 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
     for (resource, state, count) in self::claims(&ledger) {
         claims.entry(resource.to_owned()).or_default().insert(state.to_owned(), count);
     }
+    let findings = api.agent.findings.collect(&state, &ledger);
+    let messages = |severity| {
+        findings.iter().filter(|of| of.severity == severity).map(|of| of.message.clone()).collect()
+    };
     Status {
         version: env!("CARGO_PKG_VERSION").into(),
         region: api.config.region.clone(),
         host: api.config.host.clone(),
         pid: std::process::id(),
         generation: state.generation,
-        ready: problems::not_ready(&state, &api.config).is_none(),
+        ready: not_ready(&state, &api.config).is_none(),
         draining: state.journal.host.draining,
-        problems: problems::all(api, &state, &ledger),
-        warnings: warnings::all(api, &state, &ledger),
+        problems: messages(Severity::Problem),
+        warnings: messages(Severity::Warning),
+        findings,
         hosts,
         networks: ledger.networks.len(),
         members: state.journal.live().count(),

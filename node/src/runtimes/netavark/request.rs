@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::client::NEEDS_BRIDGE;
+use crate::members::attach::NEEDS_BRIDGE;
 
 /// The fields of a Podman network that the plugin needs.
 #[derive(Debug, Deserialize)]

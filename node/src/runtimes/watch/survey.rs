@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use gossip::id::{IdOrName, NetworkId, Region};
 
 use super::member::NETWORK;
-use crate::api::Findings;
+use crate::finding::{Finding, Impact};
 use crate::host::model::{Inventory, Journal, RuntimeLabels};
+use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
 
@@ -62,21 +63,27 @@ impl Survey {
     }
 
     /// Only Docker refers to a network by its id, and has these options.
-    pub(super) fn findings(&self, journal: &Journal, is_docker: bool) -> Findings {
-        let mut findings = Findings::default();
+    pub(super) fn findings(&self, journal: &Journal, is_docker: bool) -> Vec<Finding> {
+        let mut findings = Vec::new();
         let surveyed = self.containers.values();
-        findings.problems.extend(surveyed.filter_map(|surveyed| self.unknown_image(surveyed)));
+        findings.extend(surveyed.filter_map(|surveyed| self.unknown_image(surveyed)));
         for running in self.containers.values().filter(|surveyed| surveyed.container.state.pid != 0) {
-            findings.warnings.extend(labels::unknown(running.container.name(), &running.own_labels()));
+            let name = running.container.name();
+            findings.extend(
+                labels::unknown(name, &running.own_labels()).iter().map(|text| ignored_option(name, text)),
+            );
         }
         if !is_docker {
             return findings;
         }
-        findings.warnings.extend(self.networks.iter().flat_map(|(network, _)| options::of_network(network)));
+        for (network, _) in &self.networks {
+            findings
+                .extend(options::of_network(network).iter().map(|text| ignored_option(&network.name, text)));
+        }
         for surveyed in self.containers.values() {
             for (network, _, settings) in self.endpoints(&surveyed.container) {
                 if !settings.network.is_empty() && settings.network != network.id {
-                    findings.problems.push(stranded(surveyed, &network.name, settings));
+                    findings.push(stranded(surveyed, &network.name, settings));
                 }
                 let mut moved = journal.live().filter(|e| !e.is_awaiting_runtime());
                 let Some(entry) = moved.find(|e| e.endpoint_id() == Some(&settings.endpoint)) else {
@@ -85,9 +92,10 @@ impl Survey {
                 let of_options = options::of_endpoint(settings, &entry.ifname, |name| self.has(name));
                 let all = of_options.into_iter().chain(invalid_aliases(&surveyed.container, settings));
                 let name = surveyed.container.name();
-                findings
-                    .warnings
-                    .extend(all.map(|what| format!("container {name} in {}: {what}", network.name)));
+                for what in all {
+                    findings
+                        .push(ignored_option(name, &format!("container {name} in {}: {what}", network.name)));
+                }
             }
         }
         findings
@@ -112,15 +120,17 @@ impl Survey {
         })
     }
 
-    fn unknown_image(&self, Surveyed { container, of_image }: &Surveyed) -> Option<String> {
+    fn unknown_image(&self, Surveyed { container, of_image }: &Surveyed) -> Option<Finding> {
         let label = container.config.labels.keys().find(|key| key.starts_with("warren."))?;
-        (of_image.is_none() && container.state.pid != 0 && self.endpoints(container).next().is_some()).then(|| {
-            format!(
-                "the label {label} of container {} is ignored: it may come from the container's image, which was removed \
-                 before the agent could read it. Create the container again",
-                container.name()
-            )
-        })
+        if of_image.is_some() || container.state.pid == 0 || self.endpoints(container).next().is_none() {
+            return None;
+        }
+        let name = container.name();
+        let what = format!(
+            "the label {label} of container {name} is ignored: it may come from the container's image, which was \
+             removed before the agent could read it"
+        );
+        Some(Finding::problem("image-unknown", Impact::Containers, name, what, "Create the container again"))
     }
 }
 
@@ -143,7 +153,7 @@ fn invalid_aliases(container: &Container, settings: &EndpointSettings) -> Vec<St
 }
 
 /// The problem of a stopped container that refers to an earlier network of the same name.
-fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings) -> String {
+fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings) -> Finding {
     let name = surveyed.container.name();
     let repair = match labels::compose_service(&surveyed.own_labels()) {
         Some((project, service)) => {
@@ -161,7 +171,8 @@ fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings) -> 
             )
         }
     };
-    format!(
-        "container {name} cannot start, because the Docker network {network} was pruned while it was stopped: {repair}"
-    )
+    let what = format!(
+        "container {name} cannot start, because the Docker network {network} was pruned while it was stopped"
+    );
+    Finding::problem("container-stranded", Impact::Containers, name, what, repair)
 }
