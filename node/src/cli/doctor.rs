@@ -14,7 +14,7 @@ use resolver::{Forwarder, system_upstreams};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::checks::{Finding, Health};
+use self::checks::{CheckResult, Health};
 use super::config::ConfigArgs;
 use super::output::Output;
 use crate::api::{HostDiagnosis, Status};
@@ -46,12 +46,16 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
         Err(error) => vec![checks::configuration(&error.message, status.is_ok())],
     };
     findings.extend(checks::agent(status.as_ref().map_err(|f| (f.message.as_str(), f.hint.as_deref()))));
-    if status.is_ok() {
+    let mut warnings = Vec::new();
+    if let Ok(status) = &status {
         let diagnosis: HostDiagnosis = client.get("/v1/doctor")?;
         findings.extend(checks::diagnosis(
             &diagnosis,
+            &status.findings,
             config.map_or(DEFAULT_VXLAN_PORT, |c| c.underlay.vxlan_port),
         ));
+        let others = status.warnings.iter().filter(|text| !diagnosis.underlay.contains(text));
+        warnings.extend(others.map(|text| status.with_code(text)));
     }
     let worst = findings.iter().map(|finding| finding.state).max().unwrap_or(Health::Ok);
     out.rows(&findings, &["CHECK", "STATE", "DETAIL"], |finding| {
@@ -59,12 +63,17 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
     });
     if out.is_for_people() {
         hints(&findings).into_iter().for_each(|line| out.line(&line));
+        if !warnings.is_empty() {
+            out.line("");
+            out.line("warnings of the agent, which do not change the exit code");
+            warnings.iter().for_each(|warning| out.line(&format!("  {warning}")));
+        }
     }
     Ok(if worst >= Health::Warning { ExitCode::from(7) } else { ExitCode::SUCCESS })
 }
 
 /// The hints of all findings, without duplicates.
-fn hints(findings: &[Finding]) -> Vec<String> {
+fn hints(findings: &[CheckResult]) -> Vec<String> {
     let wrong = findings.iter().filter(|finding| finding.state >= Health::Warning);
     let hints = wrong.filter_map(|finding| Some(format!("{}: {}", finding.check, finding.hint.as_ref()?)));
     let hints: BTreeSet<String> = hints.collect();
@@ -77,7 +86,7 @@ fn hints(findings: &[Finding]) -> Vec<String> {
         .collect()
 }
 
-fn on_this_host(config: &Config, agent: bool) -> Result<Vec<Finding>, Error> {
+fn on_this_host(config: &Config, agent: bool) -> Result<Vec<CheckResult>, Error> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut findings = vec![checks::kernel(&release)];
     findings.extend(features(config));
@@ -105,7 +114,7 @@ fn underlay(config: &Config) -> Result<(IpAddr, u32), Error> {
     Ok((address, config.underlay.mtu_at(address)?))
 }
 
-fn features(config: &Config) -> impl Iterator<Item = Finding> + use<> {
+fn features(config: &Config) -> impl Iterator<Item = CheckResult> + use<> {
     let features = netplumb::probe_features();
     let in_kernel = features.iter().any(|feature| feature.name == "wireguard" && feature.missing.is_none());
     let (backend, unguarded) = (config.backend, config.unguarded);
@@ -121,7 +130,7 @@ fn features(config: &Config) -> impl Iterator<Item = Finding> + use<> {
 }
 
 /// Checks the certificate's files.
-fn certificate(identity: &Result<Identity, Error>) -> Finding {
+fn certificate(identity: &Result<Identity, Error>) -> CheckResult {
     match identity {
         Ok(identity) => {
             let who = format!("host {} of {}", identity.host, identity.region);
@@ -129,7 +138,7 @@ fn certificate(identity: &Result<Identity, Error>) -> Finding {
         }
         Err(error) => {
             let finding = checks::certificate(Err(&error.message), 0);
-            Finding { hint: error.hint.clone().or(finding.hint), ..finding }
+            CheckResult { hint: error.hint.clone().or(finding.hint), ..finding }
         }
     }
 }
@@ -141,7 +150,7 @@ fn free_bytes(config: &Config) -> std::io::Result<u64> {
     Ok(found.f_bavail * found.f_frsize)
 }
 
-fn resolver(config: &Config) -> Result<Finding, Error> {
+fn resolver(config: &Config) -> Result<CheckResult, Error> {
     if !config.dns.forward {
         return Ok(checks::no_forwarding());
     }

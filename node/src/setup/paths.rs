@@ -9,7 +9,8 @@ use crate::api::{HostDiagnosis, HostRow, RemoteHost};
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::Error;
-use crate::paths::report::{PathDetail, PathKind};
+use crate::paths::fault::{PathEvidence, PathFault};
+use crate::paths::report::PathDetail;
 
 /// The state of the paths to the live hosts.
 pub enum PathCheckResult {
@@ -38,9 +39,10 @@ pub fn check(
         hosts = live_hosts(client)?;
     }
     let mut narrow = Vec::new();
-    for (other @ RemoteHost { host, response_us, port_probe, path, .. }, row) in &hosts {
-        let broken = path.as_ref().filter(|path| path.kind == PathKind::None && port_probe.is_none());
-        if let Some(PathDetail { reason: Some(what), hint: Some(fix), .. }) = broken {
+    for (other @ RemoteHost { host, response_us, port_probe, .. }, row) in &hosts {
+        // Members of a host that has just started may not answer pings yet.
+        let fault = PathEvidence { is_silent: false, ..other.evidence() }.fault(host);
+        if let Some(PathFault::Missing { what, fix }) = &fault {
             return Err(cut_off(config, what, fix));
         }
         if response_us.is_none() {
@@ -53,13 +55,14 @@ pub fn check(
             UNDERLAY_MTUS.contains(&u32::from(*mtu))
                 && config.underlay.mtu.is_none_or(|set| u32::from(*mtu) < set)
         };
-        match (probe.narrowed_to().filter(lower), probe.fault(host)) {
+        match (probe.narrowed_to().filter(lower), fault) {
             // Fragments work, but slowly. Only a join changes the MTU of a working region.
             (Some(mtu), fault) if has_joined || fault.is_some() => narrow.push((mtu, host.clone())),
-            // The status has a warning for that.
-            (_, Some(_)) if is_linked(other) => {}
-            (_, Some((what, fix))) => return Err(cut_off(config, &what, &(fix + &nat_advice(config)))),
-            (_, None) => {}
+            (_, Some(PathFault::Blocked { what, fix })) => {
+                return Err(cut_off(config, &what, &(fix + &nat_advice(config))));
+            }
+            // If a link has taken over, the status has a warning.
+            _ => {}
         }
     }
     if let Some((mtu, host)) = narrow.into_iter().min() {

@@ -29,6 +29,7 @@ use crate::error::Error;
 use crate::host::policy::{AppSelector, RulePorts};
 use crate::networks::subnets::hidden_routes;
 use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
+use crate::paths::fault::PathEvidence;
 use crate::paths::port_probe::PortProbe;
 use crate::paths::report::{PathDetail, PathKind};
 use crate::paths::{DescribePath, other_vxlan_port};
@@ -172,6 +173,18 @@ pub struct RemoteHost {
     /// The path to the host.
     #[serde(default)]
     pub path: Option<PathDetail>,
+}
+
+impl RemoteHost {
+    /// What the probes have shown. Only hosts that VXLAN should reach get a port probe.
+    pub(crate) fn evidence(&self) -> PathEvidence<'_> {
+        PathEvidence {
+            path: self.path.as_ref(),
+            expects_vxlan: self.port_probe.is_some(),
+            port_probe: self.port_probe,
+            is_silent: self.vxlan.as_ref().is_some_and(|ping| !ping.arrived()),
+        }
+    }
 }
 
 pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {

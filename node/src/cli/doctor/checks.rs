@@ -1,4 +1,4 @@
-//! Turns facts about a host into findings. Pure.
+//! Turns facts about a host into the results of checks. Pure.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,7 +11,8 @@ use crate::api::{HostDiagnosis, RemoteHost, Status};
 use crate::certificates;
 use crate::diagnosis::explain::PingResult;
 use crate::error::Error;
-use crate::paths::port_probe::PortProbe;
+use crate::finding::{Finding, Severity};
+use crate::paths::fault::PathFault;
 use crate::paths::report::PathKind;
 use crate::setup::ports::PortOwner;
 use crate::text::duration;
@@ -28,7 +29,7 @@ const UNDERLAY_MTU_IPV6: u32 = 1390;
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct CheckResult {
     /// What was checked.
     pub check: String,
     pub state: Health,
@@ -37,6 +38,9 @@ pub struct Finding {
     /// What to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// The code of the finding, if the check shows one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 /// The state of a check.
@@ -60,32 +64,32 @@ impl fmt::Display for Health {
     }
 }
 
-fn finding(check: &str, state: Health, detail: impl Into<String>) -> Finding {
-    Finding { check: check.to_owned(), state, detail: detail.into(), hint: None }
+fn checked(check: &str, state: Health, detail: impl Into<String>) -> CheckResult {
+    CheckResult { check: check.to_owned(), state, detail: detail.into(), hint: None, code: None }
 }
 
-impl Finding {
-    fn hint(self, hint: impl Into<String>) -> Finding {
-        Finding { hint: Some(hint.into()), ..self }
+impl CheckResult {
+    fn hint(self, hint: impl Into<String>) -> CheckResult {
+        CheckResult { hint: Some(hint.into()), ..self }
     }
 }
 
 /// Checks the kernel version. `release` comes from uname(2).
-pub fn kernel(release: &str) -> Finding {
+pub fn kernel(release: &str) -> CheckResult {
     let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next());
     match version {
-        Some(version) if version >= KERNEL_MIN => finding("kernel", Health::Ok, format!("Linux {release}")),
-        Some(_) => finding("kernel", Health::Failed, format!("Linux {release} is too old"))
+        Some(version) if version >= KERNEL_MIN => checked("kernel", Health::Ok, format!("Linux {release}")),
+        Some(_) => checked("kernel", Health::Failed, format!("Linux {release} is too old"))
             .hint("upgrade to Linux 5.14 or later"),
-        None => finding("kernel", Health::Unknown, format!("{release:?} is not a Linux version")),
+        None => checked("kernel", Health::Unknown, format!("{release:?} is not a Linux version")),
     }
 }
 
 /// Checks a kernel feature. If the feature is unavailable, `missing` gives the reason.
-pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> Finding {
+pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> CheckResult {
     match missing {
-        None => finding(name, Health::Ok, "available"),
+        None => checked(name, Health::Ok, "available"),
         Some(why) if needed => {
             let module = format!("load the kernel module: `modprobe {name}`");
             // Namespaces need a different hint, because they are not provided by a kernel module.
@@ -94,33 +98,33 @@ pub fn feature(name: &str, missing: Option<&str>, needed: bool) -> Finding {
             } else {
                 module
             };
-            finding(name, Health::Failed, why).hint(hint)
+            checked(name, Health::Failed, why).hint(hint)
         }
-        Some(_) => finding(name, Health::Ok, "not available, and not needed"),
+        Some(_) => checked(name, Health::Ok, "not available, and not needed"),
     }
 }
 
 /// Checks the host's certificate. `now` is in seconds since 1970.
-pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> Finding {
+pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> CheckResult {
     let (who, validity) = match identity {
         Ok(identity) => identity,
         Err(why) => {
-            return finding("certificate", Health::Failed, why)
+            return checked("certificate", Health::Failed, why)
                 .hint("issue a certificate with `warren region issue`, and copy it with its key and ca.pem to this host");
         }
     };
     let Some(problem) = certificates::problem(validity, now) else {
         let left = duration((validity.to - now).unsigned_abs());
-        return finding("certificate", Health::Ok, format!("{who}, valid for another {left}"));
+        return checked("certificate", Health::Ok, format!("{who}, valid for another {left}"));
     };
     let state = if validity.contains(now) { Health::Warning } else { Health::Failed };
-    Finding { hint: problem.hint, ..finding("certificate", state, problem.message) }
+    CheckResult { hint: problem.hint, ..checked("certificate", state, problem.message) }
 }
 
 /// Checks this host's underlay address and its MTU.
-pub fn underlay(found: Result<(IpAddr, u32), Error>) -> Finding {
+pub fn underlay(found: Result<(IpAddr, u32), Error>) -> CheckResult {
     match found {
-        Ok((address, mtu)) if mtu < UNDERLAY_MTU_IPV6 => finding(
+        Ok((address, mtu)) if mtu < UNDERLAY_MTU_IPV6 => checked(
             "underlay",
             Health::Warning,
             format!("{address}, MTU {mtu}: too small for IPv6 in containers"),
@@ -128,76 +132,76 @@ pub fn underlay(found: Result<(IpAddr, u32), Error>) -> Finding {
         .hint(format!(
             "raise the MTU to {UNDERLAY_MTU_IPV6} or more: the region uses the smallest MTU of its hosts"
         )),
-        Ok((address, mtu)) => finding("underlay", Health::Ok, format!("{address}, MTU {mtu}")),
-        Err(error) => Finding { hint: error.hint, ..finding("underlay", Health::Failed, error.message) },
+        Ok((address, mtu)) => checked("underlay", Health::Ok, format!("{address}, MTU {mtu}")),
+        Err(error) => CheckResult { hint: error.hint, ..checked("underlay", Health::Failed, error.message) },
     }
 }
 
 /// Checks that the gossip port belongs to the agent, or is free if no agent is running.
-pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> Finding {
+pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> CheckResult {
     let who = list(owners.iter().map(ToString::to_string));
     let ours = owners
         .iter()
         .any(|owner| matches!(owner, PortOwner::Process { name, .. } if name.starts_with("warren")));
     match (owners.is_empty(), ours, agent) {
-        (true, _, false) => finding("gossip port", Health::Ok, format!("UDP {port} is free")),
-        (false, true, _) => finding("gossip port", Health::Ok, format!("UDP {port} is used by {who}")),
+        (true, _, false) => checked("gossip port", Health::Ok, format!("UDP {port} is free")),
+        (false, true, _) => checked("gossip port", Health::Ok, format!("UDP {port} is used by {who}")),
         (true, ..) => {
-            finding("gossip port", Health::Failed, format!("no process is listening on UDP {port}"))
+            checked("gossip port", Health::Failed, format!("no process is listening on UDP {port}"))
                 .hint("the agent is not using the configured port: restart it")
         }
-        (false, ..) => finding("gossip port", Health::Failed, format!("UDP {port} is used by {who}"))
+        (false, ..) => checked("gossip port", Health::Failed, format!("UDP {port} is used by {who}"))
             .hint("stop that process, or set gossip.listen to another port"),
     }
 }
 
 /// Checks that the VXLAN port is free or belongs to the kernel.
-pub fn vxlan_port(port: u16, owners: &[PortOwner]) -> Finding {
+pub fn vxlan_port(port: u16, owners: &[PortOwner]) -> CheckResult {
     let process = owners.iter().find(|owner| matches!(owner, PortOwner::Process { .. }));
     match (process, owners.is_empty()) {
         (Some(process), _) => {
-            finding("vxlan port", Health::Failed, format!("UDP {port} is used by {process}"))
+            checked("vxlan port", Health::Failed, format!("UDP {port} is used by {process}"))
                 .hint("stop that process, or set underlay.vxlan_port to another port on every host")
         }
         (None, true) => {
-            finding("vxlan port", Health::Ok, format!("UDP {port} is free: this host has no members"))
+            checked("vxlan port", Health::Ok, format!("UDP {port} is free: this host has no members"))
         }
         (None, false) => {
-            finding("vxlan port", Health::Ok, format!("UDP {port} is used by the kernel for VXLAN"))
+            checked("vxlan port", Health::Ok, format!("UDP {port} is used by the kernel for VXLAN"))
         }
     }
 }
 
 /// Checks the free space in the state directory.
-pub fn disk(path: &str, free: Result<u64, &str>) -> Finding {
+pub fn disk(path: &str, free: Result<u64, &str>) -> CheckResult {
     match free {
         Ok(free) if free < DISK_BYTES_MIN => {
-            finding("disk", Health::Warning, format!("{} MB free in {path}", free >> 20))
+            checked("disk", Health::Warning, format!("{} MB free in {path}", free >> 20))
                 .hint("free some space: containers cannot be attached once the disk is full")
         }
-        Ok(free) => finding("disk", Health::Ok, format!("{} MB free in {path}", free >> 20)),
-        Err(why) => finding("disk", Health::Failed, format!("{path}: {why}"))
+        Ok(free) => checked("disk", Health::Ok, format!("{} MB free in {path}", free >> 20)),
+        Err(why) => checked("disk", Health::Failed, format!("{path}: {why}"))
             .hint("set `state_dir` to a writable directory"),
     }
 }
 
-/// The finding for a host on which DNS forwarding is off.
-pub fn no_forwarding() -> Finding {
-    finding("resolver", Health::Ok, "public names are not forwarded (dns.forward is off)")
+/// The result for a host on which DNS forwarding is off.
+pub fn no_forwarding() -> CheckResult {
+    checked("resolver", Health::Ok, "public names are not forwarded (dns.forward is off)")
 }
 
 /// Checks whether an upstream name server responds.
-pub fn resolver(upstreams: usize, answers: Option<Duration>) -> Finding {
+pub fn resolver(upstreams: usize, answers: Option<Duration>) -> CheckResult {
     match (upstreams, answers) {
-        (0, _) => finding("resolver", Health::Warning, "no upstream name server for public names")
+        (0, _) => checked("resolver", Health::Warning, "no upstream name server for public names")
             .hint("set dns.upstreams, or add a nameserver other than 127.240.0.53 to /etc/resolv.conf"),
-        (_, Some(after)) => finding(
+        (_, Some(after)) => checked(
             "resolver",
             Health::Ok,
             format!("upstream name servers respond in {} ms", after.as_millis()),
         ),
         (n, None) => {
-            finding("resolver", Health::Warning, format!("no upstream name server responded ({n} tried)"))
+            checked("resolver", Health::Warning, format!("no upstream name server responded ({n} tried)"))
                 .hint("set dns.upstreams to reachable name servers; private names work without them")
         }
     }
@@ -205,21 +209,21 @@ pub fn resolver(upstreams: usize, answers: Option<Duration>) -> Finding {
 
 /// Reports that the configuration cannot be loaded. If an agent is running, this is just a warning, because that agent
 /// must be using a different configuration.
-pub fn configuration(why: &str, agent: bool) -> Finding {
+pub fn configuration(why: &str, agent: bool) -> CheckResult {
     let state = if agent { Health::Warning } else { Health::Failed };
-    finding("configuration", state, why).hint(
+    checked("configuration", state, why).hint(
         "correct the configuration, or pass the agent's with --config: kernel, ports and disk are not checked without it",
     )
 }
 
 /// The agent's problems, or why it does not respond.
-pub fn agent(status: Result<&Status, (&str, Option<&str>)>) -> Vec<Finding> {
+pub fn agent(status: Result<&Status, (&str, Option<&str>)>) -> Vec<CheckResult> {
     let status = match status {
         Ok(status) => status,
         Err((why, hint)) => {
             let hint = hint.unwrap_or("see the agent's log");
             return vec![
-                finding("agent", Health::Failed, why)
+                checked("agent", Health::Failed, why)
                     .hint(format!("{hint}; checks that need the agent are skipped")),
             ];
         }
@@ -228,98 +232,99 @@ pub fn agent(status: Result<&Status, (&str, Option<&str>)>) -> Vec<Finding> {
         let hosts = list(status.hosts.iter().map(|(standing, count)| format!("{count} {standing}")));
         let draining = if status.draining { ", draining" } else { "" };
         let detail = format!("host {} is ready in region {}; hosts: {hosts}", status.host, status.region);
-        return vec![finding("agent", Health::Ok, detail + draining)];
+        return vec![checked("agent", Health::Ok, detail + draining)];
     }
-    let problem = |text: &String| {
-        finding("agent", Health::Failed, text).hint("see `warren status` and the agent's log")
+    let problem = |text: &String| match status.finding(text) {
+        Some(found) => CheckResult { detail: text.clone(), ..rendered("agent", found) },
+        None => checked("agent", Health::Failed, text).hint("see `warren status` and the agent's log"),
     };
     status.problems.iter().map(problem).collect()
 }
 
-/// Turns the agent's diagnosis of this host and the other hosts into findings.
-pub fn diagnosis(diagnosis: &HostDiagnosis, vxlan_port: u16) -> Vec<Finding> {
+/// One of the agent's findings as the result of a check.
+fn rendered(check: &str, found: &Finding) -> CheckResult {
+    let state = if found.severity == Severity::Problem { Health::Failed } else { Health::Warning };
+    CheckResult { code: Some(found.code.clone()), ..checked(check, state, &found.what).hint(&found.fix) }
+}
+
+/// Turns the agent's diagnosis of this host and the other hosts into the results of checks.
+pub fn diagnosis(diagnosis: &HostDiagnosis, findings: &[Finding], vxlan_port: u16) -> Vec<CheckResult> {
     let drift = match diagnosis.drift.as_slice() {
-        [] => finding("drift", Health::Ok, "the kernel state is correct"),
-        wrong => finding("drift", Health::Warning, list(wrong.iter().cloned())).hint(
+        [] => checked("drift", Health::Ok, "the kernel state is correct"),
+        wrong => checked("drift", Health::Warning, list(wrong.iter().cloned())).hint(
             "the agent repairs drift within 30 s; if it recurs, another program is changing these objects",
         ),
     };
-    let others = diagnosis
-        .hosts
-        .iter()
-        .flat_map(|host| [clock(host), link(host).unwrap_or_else(|| vxlan(host, vxlan_port))]);
-    let underlay = diagnosis.underlay.iter().map(|text| {
-        let (what, fix) = text.rsplit_once(": ").unwrap_or((text, "see `warren status`"));
-        finding("underlay", Health::Warning, what).hint(fix)
-    });
+    let others = diagnosis.hosts.iter().flat_map(|host| [clock(host), path(host, vxlan_port)]);
+    let underlay =
+        diagnosis.underlay.iter().map(|text| match findings.iter().find(|of| of.message == *text) {
+            Some(found) => rendered("underlay", found),
+            None => checked("underlay", Health::Warning, text).hint("see `warren status`"),
+        });
     [drift].into_iter().chain(others).chain(underlay).collect()
 }
 
-fn clock(other: &RemoteHost) -> Finding {
+fn clock(other: &RemoteHost) -> CheckResult {
     let host = &other.host;
     match other.clock_ahead_ms {
-        None => finding("clock", Health::Unknown, format!("{host} is not responding"))
+        None => checked("clock", Health::Unknown, format!("{host} is not responding"))
             .hint("see `warren hosts`, and allow UDP 7946 between the hosts"),
-        Some(ms) if ms.abs() > CLOCK_MS_MAX => finding(
+        Some(ms) if ms.abs() > CLOCK_MS_MAX => checked(
             "clock",
             Health::Warning,
             format!("{host} is {} s {}", ms.abs() / 1000, if ms > 0 { "ahead" } else { "behind" }),
         )
         .hint("synchronize the clocks of both hosts with NTP: certificates depend on them"),
-        Some(ms) => finding("clock", Health::Ok, format!("{host} differs by {} ms", ms.abs())),
+        Some(ms) => checked("clock", Health::Ok, format!("{host} differs by {} ms", ms.abs())),
     }
 }
 
-/// The finding for a host that VXLAN does not reach.
-fn link(other: &RemoteHost) -> Option<Finding> {
-    let (host, path) = (&other.host, other.path.as_ref().filter(|path| path.kind != PathKind::Vxlan)?);
-    let (reason, hint) = (path.reason.clone().unwrap_or_default(), path.hint.clone().unwrap_or_default());
-    Some(if !path.is_link() {
-        finding("path", Health::Failed, reason).hint(hint)
-    } else if other.vxlan.as_ref().is_some_and(|ping| !ping.arrived()) {
-        finding("path", Health::Failed, format!("to {host}: {path}, but a ping gets no reply"))
-            .hint("see `warren explain`")
-    } else if other.port_probe.is_some() {
-        finding("vxlan", Health::Warning, format!("{reason}; a slower link is used")).hint(hint)
-    } else {
-        finding("path", Health::Ok, format!("to {host}: {path}, because {}", path.advice()))
-    })
-}
-
-fn vxlan(other: &RemoteHost, port: u16) -> Finding {
+/// The path to another host.
+fn path(other: &RemoteHost, port: u16) -> CheckResult {
     let host = &other.host;
-    let is_silent = other.vxlan.as_ref().is_some_and(|ping| !ping.arrived());
-    if let Some((what, fix)) = other.port_probe.and_then(|probe| probe.fault(host)).filter(|_| !is_silent) {
-        return finding("vxlan", Health::Failed, what).hint(fix);
-    }
-    match &other.vxlan {
-        None => match other.port_probe {
-            Some(PortProbe { outbound, .. }) => finding(
-                "vxlan",
-                Health::Ok,
-                format!("packets of {} bytes pass to and from {host}", outbound.mtu),
-            ),
-            None => finding(
-                "vxlan",
-                Health::Unknown,
-                format!("no network has members on both this host and {host}"),
-            ),
-        },
-        Some(PingResult::Reply(micros)) => finding(
-            "vxlan",
-            Health::Ok,
-            format!("ping to {host} takes {}.{:02} ms", micros / 1000, micros % 1000 / 10),
-        ),
-        Some(answer) => {
-            let why = match answer {
-                PingResult::Failed(why) => why.as_str(),
+    let Some(fault) = other.evidence().fault(host) else { return working_path(other) };
+    let without_vxlan = other.path.as_ref().filter(|path| path.kind != PathKind::Vxlan);
+    let check = if without_vxlan.is_some() { "path" } else { "vxlan" };
+    match fault {
+        PathFault::Missing { what, fix } | PathFault::Blocked { what, fix } => {
+            checked(check, Health::Failed, what).hint(fix)
+        }
+        PathFault::Bypassed { what, fix } => {
+            checked("vxlan", Health::Warning, format!("{what}; a slower link is used")).hint(fix)
+        }
+        PathFault::SilentLink => {
+            let path = without_vxlan.map(ToString::to_string).unwrap_or_default();
+            checked(check, Health::Failed, format!("to {host}: {path}, but a ping gets no reply"))
+                .hint("see `warren explain`")
+        }
+        PathFault::SilentTunnel => {
+            let why = match &other.vxlan {
+                Some(PingResult::Failed(why)) => why.as_str(),
                 _ => "no reply",
             };
-            finding("vxlan", Health::Failed, format!("to {host}: {why}")).hint(format!(
-                "allow UDP {port} between the two hosts in both directions; `warren explain` shows which direction is blocked"
+            checked(check, Health::Failed, format!("to {host}: {why}")).hint(format!(
+                "allow UDP {port} between the two hosts in both directions; `warren explain` shows which direction \
+                 is blocked"
             ))
         }
     }
+}
+
+fn working_path(other: &RemoteHost) -> CheckResult {
+    let host = &other.host;
+    if let Some(path) = other.path.as_ref().filter(|path| path.is_link()) {
+        return checked("path", Health::Ok, format!("to {host}: {path}, because {}", path.advice()));
+    }
+    let (state, detail) = match (&other.vxlan, other.port_probe) {
+        (Some(PingResult::Reply(us)), _) => {
+            (Health::Ok, format!("ping to {host} takes {}.{:02} ms", us / 1000, us % 1000 / 10))
+        }
+        (_, Some(probe)) => {
+            (Health::Ok, format!("packets of {} bytes pass to and from {host}", probe.outbound.mtu))
+        }
+        _ => (Health::Unknown, format!("no network has members on both this host and {host}")),
+    };
+    checked("vxlan", state, detail)
 }
 
 fn list(items: impl Iterator<Item = String>) -> String {

@@ -61,13 +61,13 @@ fn clocks_tunnels_and_drift_are_checked() {
         port_probe: None,
     };
     let states = |host| {
-        let findings = diagnosis(&HostDiagnosis { hosts: vec![host], ..Default::default() }, 4789);
+        let findings = diagnosis(&HostDiagnosis { hosts: vec![host], ..Default::default() }, &[], 4789);
         (findings[1].state, findings[2].state)
     };
     assert_eq!(states(host(Some(-40), Some(PingResult::Reply(300)))), (Health::Ok, Health::Ok));
     assert_eq!(states(host(Some(61_000), Some(PingResult::Timeout))), (Health::Warning, Health::Failed));
     assert_eq!(states(host(None, None)), (Health::Unknown, Health::Unknown));
-    let drift = diagnosis(&HostDiagnosis { drift: vec!["fdb".into()], ..Default::default() }, 4789);
+    let drift = diagnosis(&HostDiagnosis { drift: vec!["fdb".into()], ..Default::default() }, &[], 4789);
     assert_eq!(drift[0].state, Health::Warning);
     // Every problem has a hint.
     let all = [kernel("4.1"), disk("/x", Err("no")), disk("/x", Ok(1)), resolver(0, None), resolver(2, None)];
