@@ -1,11 +1,13 @@
 //! Observes the traffic of this host's members, for the map, the request log and the metrics (docs/design/traffic.md).
 //!
 //! `observer` reads the kernel's counters and `tap` captures HTTP. Both feed a `tally` for each network. Hosts send
-//! each other a `report` of their tally, and the reports of all hosts are merged into the `map`.
+//! each other a `report` of their tally, and the reports of all hosts are merged into the `map`. `failures`
+//! reports connections that keep failing.
 
 mod counts;
 mod directory;
 mod exchanges;
+mod failures;
 mod log;
 mod map;
 mod observer;
@@ -18,6 +20,7 @@ mod tap;
 mod tests;
 
 pub use directory::Directory;
+pub(crate) use failures::FailureWatch;
 pub use log::{LogPage, LogPosition, LogQuery, LoggedRequest};
 pub use map::{Edge, EdgeRequests, Gap, TrafficMap, Workload};
 pub use observer::Observer;

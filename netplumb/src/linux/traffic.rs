@@ -2,6 +2,8 @@
 
 mod capture;
 mod sockets;
+mod statistics;
 
 pub use capture::{Capture, CapturedSegment, RequestSample};
 pub use sockets::{SocketState, TcpSocket, tcp_sockets};
+pub use statistics::{TcpStatistics, tcp_statistics};

@@ -9,7 +9,7 @@ use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
 use crate::region::Presence;
 use crate::rules::Rules;
-use crate::traffic::Observer;
+use crate::traffic::{FailureWatch, Observer};
 
 /// What the API and the runtimes can ask of an agent.
 pub struct Features<K, S> {
@@ -35,6 +35,8 @@ pub struct Features<K, S> {
     pub paths: Paths,
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
+    /// Notices connections that keep failing.
+    pub(crate) failures: FailureWatch,
     /// What the features find wrong.
     pub(crate) findings: Findings,
 }

@@ -144,6 +144,7 @@ where
         issuer: Issuer::start(&handle, &mut registry, certificates),
         paths: Paths::start(&handle, &mut registry, &kernel, &config, links, identity.trust.clone()),
         traffic: traffic::start(&handle, &mut registry, &kernel),
+        failures: traffic::FailureWatch::start(&handle, &mut registry),
         findings: registry.findings.clone(),
         handle,
         kernel,

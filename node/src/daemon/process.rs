@@ -207,6 +207,7 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
+    tasks.spawn(api.agent.failures.clone().run());
 
     let docker = plugin.as_ref().map(|_| &config.docker.socket);
     for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {

@@ -1,0 +1,103 @@
+//! Tells failures that last from slow starts, port scans and single attempts. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use gossip::id::{HostId, MemberId, NetworkId};
+use tokio::time::Instant;
+
+use super::failure::{FailedConnection, FailureKind};
+use crate::host::policy::{AllowRule, AppSelector};
+
+/// How long, and in how many rounds, connections must have failed.
+const LASTING: Duration = Duration::from_secs(60);
+const ROUNDS_MIN: u32 = 4;
+/// The longest pause within a streak. It allows for a client that tries once a minute.
+const PAUSE_MAX: Duration = Duration::from_secs(90);
+/// A streak is shown after its last failure for twice its longest pause, and at least for this long.
+const SHOWN_MIN: Duration = Duration::from_secs(15);
+/// A client that fails on more ports of one app is scanning it.
+const PORTS_MAX: usize = 8;
+const STREAKS_MAX: usize = 4096;
+
+/// The runs of failures that no success has interrupted.
+#[derive(Default)]
+pub(super) struct Streaks(BTreeMap<StreakKey, Streak>);
+
+/// It has the hosts but not the members, so that a streak outlives a container that keeps crashing.
+type StreakKey = (NetworkId, AllowRule, FailureKind, [HostId; 2]);
+
+struct Streak {
+    latest: FailedConnection,
+    first_at: Instant,
+    last_at: Instant,
+    longest_pause: Duration,
+    rounds: u32,
+}
+
+impl Streaks {
+    /// Adds a round.
+    pub fn add(
+        &mut self,
+        failed: BTreeSet<FailedConnection>,
+        succeeded: &BTreeSet<FailedConnection>,
+        now: Instant,
+    ) {
+        self.0.retain(|_, streak| now - streak.last_at <= PAUSE_MAX && !succeeded.contains(&streak.latest));
+        let scans = scans(failed.iter());
+        for failure in failed.difference(succeeded).filter(|failure| !scans.contains(&pair(failure))) {
+            let hosts = [failure.client.host.clone(), failure.server.host.clone()];
+            let key = (failure.network, failure.traffic.clone(), failure.kind, hosts);
+            let latest = failure.clone();
+            if let Some(streak) = self.0.get_mut(&key) {
+                streak.rounds += u32::from(now > streak.last_at);
+                streak.longest_pause = streak.longest_pause.max(now - streak.last_at);
+                streak.last_at = now;
+                streak.latest = latest;
+            } else if self.0.len() < STREAKS_MAX {
+                self.0.insert(
+                    key,
+                    Streak { latest, first_at: now, last_at: now, longest_pause: Duration::ZERO, rounds: 1 },
+                );
+            }
+        }
+    }
+
+    /// The members that can see the end of a streak.
+    pub fn members(&self) -> BTreeSet<MemberId> {
+        let ends = self.0.values().filter_map(|Streak { latest, .. }| match latest.kind {
+            FailureKind::Denied => None,
+            FailureKind::Refused => Some(&latest.server),
+            FailureKind::Unanswered => Some(&latest.client),
+        });
+        ends.map(|end| end.member.clone()).collect()
+    }
+
+    /// The connections that keep failing.
+    pub fn lasting(&self, now: Instant) -> Vec<FailedConnection> {
+        // A slow scan tries few ports in each round.
+        let scans = scans(self.0.values().filter(|streak| streak.rounds > 1).map(|streak| &streak.latest));
+        let lasting = self.0.values().filter(|streak| {
+            streak.last_at - streak.first_at >= LASTING
+                && streak.rounds >= ROUNDS_MIN
+                && now - streak.last_at <= SHOWN_MIN.max(2 * streak.longest_pause)
+                && !scans.contains(&pair(&streak.latest))
+        });
+        lasting.map(|streak| streak.latest.clone()).collect()
+    }
+}
+
+type AppPair<'f> = (NetworkId, &'f AppSelector, &'f AppSelector);
+
+fn pair(failure: &FailedConnection) -> AppPair<'_> {
+    (failure.network, &failure.traffic.from, &failure.traffic.to)
+}
+
+/// The pairs of apps between which too many ports fail.
+fn scans<'f>(failures: impl Iterator<Item = &'f FailedConnection>) -> BTreeSet<AppPair<'f>> {
+    let mut ports: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for failure in failures {
+        ports.entry(pair(failure)).or_default().insert(failure.traffic.ports);
+    }
+    ports.into_iter().filter(|(_, ports)| ports.len() > PORTS_MAX).map(|(pair, _)| pair).collect()
+}
