@@ -14,6 +14,7 @@ pub mod container;
 pub mod cost;
 pub mod dns;
 pub mod docker;
+pub mod findings;
 pub mod flow;
 pub mod footprint;
 pub mod forge;

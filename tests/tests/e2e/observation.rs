@@ -5,6 +5,7 @@ mod autoscaling;
 mod counters;
 mod doctor;
 mod explain;
+mod findings;
 mod map;
 mod map_nginx;
 mod page;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use hickory_proto::rr::RecordType;
+use tests::findings::break_and_repair;
 use tests::flow::Flow;
 use tests::ids::{AP, PN};
 use tests::sniffer::Sniffer;
@@ -170,12 +171,6 @@ fn a_running_agent_follows_changes_of_its_host() {
         from.netns().try_run(&format!("ping -n -q -c 1 -W 1 -s {bytes} {}", to.address)).status.success()
     };
     let status = |host: &Host| host.warren(&["status", "--check"]);
-    let reports = |words: &str| {
-        eventually(seconds(10), &format!("the agent reports {words:?}"), || {
-            let status = status(&hosts[1]);
-            want(status.code == 7 && status.stdout.contains(words), status)
-        });
-    };
     assert!(pings(c1, two, 1300) && pings(c2, one, 1300));
 
     hosts[1].issue(&lab.dir().join("region"), &["--force"]).ok();
@@ -191,10 +186,16 @@ fn a_running_agent_follows_changes_of_its_host() {
     });
     status(&hosts[0]).ok();
 
-    hosts[1].netns().run("ip address del 192.0.2.2/24 dev eth0");
-    reports("no interface has the underlay address 192.0.2.2");
-    assert_eq!(hosts[1].get("/readyz").unwrap().status, 503);
-    hosts[1].netns().run("ip address add 192.0.2.2/24 dev eth0");
+    break_and_repair(
+        &hosts[1],
+        ("address-missing", "no interface has the underlay address 192.0.2.2"),
+        seconds(10),
+        || hosts[1].netns().run("ip address del 192.0.2.2/24 dev eth0"),
+        |_| {
+            assert_eq!(hosts[1].get("/readyz").unwrap().status, 503);
+            hosts[1].netns().run("ip address add 192.0.2.2/24 dev eth0")
+        },
+    );
     hosts[1].wait_ready();
     eventually(seconds(10), "the member is reachable again", || want(pings(c1, two, 1300), "no answer"));
     let events = hosts[1].warren(&["events", "-o", "json"]).rows();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use tests::findings::break_and_repair;
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::{Attached, Container, Host, Lab, eventually, lab, patience, seconds, want};
 
@@ -132,15 +133,17 @@ fn flushed_firewall_rules_are_restored_and_reported() {
     let c1 = hosts[0].container("c1");
     let member = c1.join(PN, AP, "web");
     assert!(!c1.addresses(&member.names[0]).is_empty());
-    c1.netns().run("nft flush ruleset");
-    assert!(c1.lookup(&member.names[0], RecordType::A).is_err(), "nothing listens on port 53");
-    eventually(seconds(45), "the next audit restores the rules", || {
-        let status = hosts[0].warren(&["status"]).stdout;
-        want(status.contains("removed warren's nftables rules in container c1"), status)
+    let flush = || {
+        c1.netns().run("nft flush ruleset");
+        assert!(c1.lookup(&member.names[0], RecordType::A).is_err(), "nothing listens on port 53");
+    };
+    // The next audit restores the rules. The finding stays, because the program may run again.
+    let restored = ("nftables-flushed", "removed warren's nftables rules in container c1");
+    break_and_repair(&hosts[0], restored, seconds(45), flush, |()| {
+        assert!(!c1.addresses(&member.names[0]).is_empty());
+        hosts[0].warren(&["status", "--check"]).refused(7, &[]);
+        c1.detach(PN).ok();
     });
-    assert!(!c1.addresses(&member.names[0]).is_empty());
-    hosts[0].warren(&["status", "--check"]).refused(7, &[]);
-    c1.detach(PN).ok();
     lab.assert_clean();
 }
 

@@ -3,12 +3,13 @@
 use std::net::UdpSocket;
 
 use serde_json::Value;
+use tests::findings::break_and_repair;
 use tests::ids::{AP, PN};
 use tests::process;
 use tests::{Host, Lab, Outcome, eventually, seconds, want};
 
 /// Runs `warren doctor` as root on the host.
-fn doctor(host: &Host, more: &[&str]) -> Outcome {
+pub(super) fn doctor(host: &Host, more: &[&str]) -> Outcome {
     let (socket, config) = (host.socket(), host.dir().join("agent.toml"));
     let mut command = host.netns().command(&process::warren().display().to_string());
     command.arg("--socket").arg(socket).args(["-o", "json", "doctor", "--config"]).arg(config);
@@ -54,14 +55,13 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     let netns = hosts[1].netns();
     netns.run("nft add table inet wall");
     netns.run("nft add chain inet wall input { type filter hook input priority 0 ; }");
-    netns.run("nft add rule inet wall input udp dport 4789 drop");
-    finds(&hosts[0], &[], "vxlan", "failed", "to b: no reply | allow UDP 4789");
+    let block = || {
+        netns.run("nft add rule inet wall input udp dport 4789 drop");
+        finds(&hosts[0], &[], "vxlan", "failed", "to b: no reply | allow UDP 4789");
+    };
     // Gossip does not use the VXLAN port: the agents still reach each other, but their containers do not.
-    eventually(seconds(60), "the agent detects the broken tunnel", || {
-        let status = hosts[0].warren(&["status", "--check"]);
-        want(status.code == 7 && status.stdout.contains("no packets have passed"), &status)
-    });
-    netns.run("nft delete table inet wall");
+    let silent = ("tunnel-silent", "no packets have passed");
+    break_and_repair(&hosts[0], silent, seconds(60), block, |()| netns.run("nft delete table inet wall"));
     eventually(seconds(30), "the tunnel recovers", || {
         let status = hosts[0].warren(&["status", "--check"]);
         want(status.code == 0, &status)

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use tests::findings::break_and_repair;
 use tests::flow::{Flow, MARK};
 use tests::ids::PN;
 use tests::internet::{HomeSite, Internet, paths, wait_for_path};
@@ -176,12 +177,8 @@ fn a_second_relay_takes_over() {
     assert!(!x.warren(&["events"]).stdout.contains("host y"), "y has never looked dead");
     assert!(other.get("/").unwrap().body.contains("This host has relayed"));
 
-    other.kill_agent();
-    eventually(seconds(30), "the status says that no relay answers", || {
-        let status = x.warren(&["status", "--check"]);
-        want(status.code == 7 && status.stdout.contains("no relay answers"), status)
-    });
-    other.restart_agent();
+    let no_relay = ("relays-unreachable", "no relay answers");
+    break_and_repair(x, no_relay, seconds(30), || other.kill_agent(), |()| other.restart_agent());
     goes_on(&flows, "the return of a relay");
     flows.into_iter().for_each(|flow| _ = flow.stop().unwrap());
 }

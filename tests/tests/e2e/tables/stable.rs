@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 
+use tests::findings::break_and_repair;
 use tests::sniffer::Sniffer;
 use tests::wait::timed;
 use tests::{Lab, eventually, patience, seconds, want};
@@ -133,15 +134,21 @@ fn a_container_that_routes_the_range_itself_gets_plain_addresses() {
     let lab = Lab::new("stable-route");
     let [a] = &region(&lab, ["a"], "--balance on");
     let (api, client) = (App::start(a, "one", "api", ""), a.container("client"));
-    client.netns().run("ip route add 245.0.0.0/8 dev eth0");
-    client.join("shop", "client", "web");
-    for name in ["api", "any.web.api.shop.internal"] {
-        assert_eq!(client.addresses(name), [api.attached.address]);
-    }
-    assert_eq!(client.ask_tcp(api.attached.address, PORT).unwrap(), "one");
-    prints(a, "status", "route to 245.0.0.0/8 overlaps");
-    client.netns().run("ip route del 245.0.0.0/8");
-    eventually(seconds(40), "the problem is gone", || want(warren(a, "status").code == 0, ()));
+    let join_with_route = || {
+        client.netns().run("ip route add 245.0.0.0/8 dev eth0");
+        client.join("shop", "client", "web");
+        for name in ["api", "any.web.api.shop.internal"] {
+            assert_eq!(client.addresses(name), [api.attached.address]);
+        }
+        assert_eq!(client.ask_tcp(api.attached.address, PORT).unwrap(), "one");
+    };
+    break_and_repair(
+        a,
+        ("kernel-error", "route to 245.0.0.0/8 overlaps"),
+        seconds(40),
+        join_with_route,
+        |()| client.netns().run("ip route del 245.0.0.0/8"),
+    );
     assert_eq!(client.ask_tcp(stable(&client, "api"), PORT).unwrap(), "one");
 }
 
