@@ -3,6 +3,7 @@
 mod deploys;
 mod docker_deploys;
 mod forward;
+mod outcomes;
 mod rules;
 mod shop;
 mod stable;
