@@ -21,7 +21,7 @@ pub use kernel::{
     Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
     Traffic,
 };
-pub use linux::netlink::probe::{Feature, probe_features};
+pub use linux::netlink::probe::{Feature, can_use_vxlan_port, probe_features, vxlan_devices};
 pub use linux::netlink::{Backend, NetlinkKernel};
 pub use linux::{netlink, netns, nft, tap, traffic};
 pub use model::{observed, op, state, tables};

@@ -10,6 +10,7 @@ mod host_facts;
 #[cfg(test)]
 mod joining_tests;
 pub(crate) mod log;
+pub(crate) mod ports;
 pub(crate) mod process;
 pub(crate) mod service;
 #[cfg(test)]

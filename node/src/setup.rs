@@ -6,7 +6,6 @@ pub(crate) mod files;
 pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod paths;
-pub(super) mod ports;
 pub(crate) mod program;
 pub(crate) mod progress;
 pub(crate) mod region_name;

@@ -21,9 +21,9 @@ use crate::api::{HostDiagnosis, Status};
 use crate::certificates;
 use crate::client::{Client, block_on};
 use crate::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
+use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
 use crate::error::Error;
 use crate::region::address;
-use crate::setup::ports::port_owners;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -95,7 +95,8 @@ fn on_this_host(config: &Config, agent: bool) -> Result<Vec<CheckResult>, Error>
     let port = config.gossip.listen.port();
     findings.push(checks::gossip_port(port, &port_owners(port), agent));
     let port = config.underlay.vxlan_port;
-    findings.push(checks::vxlan_port(port, &port_owners(port)));
+    let (rival, shared) = (vxlan_rival(config), shared_vxlan_port(port, true));
+    findings.push(checks::vxlan_port(port, rival.as_ref(), shared, port_owners(port).is_empty()));
     let free = free_bytes(config).map_err(|error| error.to_string());
     findings.push(checks::disk(
         &config.state_dir.display().to_string(),

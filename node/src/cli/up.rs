@@ -17,6 +17,7 @@ use crate::setup::{join, program, runtimes, systemd, via};
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
 
+use crate::daemon::ports::shared_vxlan_port;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
 use crate::setup::membership::Membership;
@@ -67,6 +68,9 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     check_vxlan_port(&config)?;
     let is_certified = has_joined || (token.is_none() && ensure_certificate(&config, &settings)?);
     let running = Membership::read(&config)?;
+    if let Some(shared) = shared_vxlan_port(config.underlay.vxlan_port, running.members > 0) {
+        output::note(&shared);
+    }
     let has_changed = settings.save()? || is_certified || running.is_outdated();
     let report = Report { config: config.clone(), has_joined: has_joined || args.joined, is_new_region, out };
     if systemd::is_running() {

@@ -1,14 +1,21 @@
-//! What is wrong around the agent's process: with its engine, and with its configuration.
+//! What is wrong around the agent's process: with its engine, its configuration and its VXLAN port.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use netplumb::engine::EngineClient;
+use tokio::time::Instant;
 
+use super::ports::vxlan_rival;
 use crate::agent::Findings;
 use crate::config::Config;
 use crate::finding::{Finding, Impact};
 
+/// How long a test of the VXLAN port is reused. It may create a device, and anyone can start it by reading the metrics.
+const PORT_TEST_REUSE: Duration = Duration::from_secs(5);
+
 pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<EngineClient>) {
+    report_vxlan_port(findings, config.clone());
     findings.add(move |_, _| {
         let mut found = Vec::new();
         if engine.status().process.is_none() {
@@ -21,5 +28,24 @@ pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<Engin
             found.push(Finding::warning("configuration-changed", file.display(), what, fix));
         }
         found
+    });
+}
+
+/// A host without members does not hold its port, so another program can take it. With members, that is a kernel error.
+fn report_vxlan_port(findings: &Findings, config: Arc<Config>) {
+    let last_test = Mutex::new(None::<(Instant, _)>);
+    findings.add(move |state, _| {
+        if state.journal.live().next().is_some() {
+            return Vec::new();
+        }
+        let mut last_test = last_test.lock().unwrap_or_else(PoisonError::into_inner);
+        last_test.take_if(|(at, _)| at.elapsed() > PORT_TEST_REUSE);
+        let (_, Some(rival)) = last_test.get_or_insert_with(|| (Instant::now(), vxlan_rival(&config))) else {
+            return Vec::new();
+        };
+        let what =
+            format!("UDP port {} is in use by {rival}, so no container can join", config.underlay.vxlan_port);
+        let fix = "stop that program, or run `warren up --vxlan-port PORT` with another port on all hosts";
+        vec![Finding::problem("vxlan-port-taken", Impact::NewContainers, &config.host, what, fix)]
     });
 }

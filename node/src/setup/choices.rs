@@ -6,10 +6,10 @@ use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
 
 use super::config_document::ConfigDocument;
-use super::ports::{PortOwner, port_owners};
 use super::region_name;
 use crate::certificates::{self, ca_files};
 use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls, seed};
+use crate::daemon::ports::{PortOwner, port_owners, vxlan_rival};
 use crate::error::Error;
 use crate::region::address;
 
@@ -170,11 +170,9 @@ pub fn check_gossip_port(config: &Config, agent: Option<u32>) -> Result<(), Erro
     owners.first().map_or(Ok(()), |owner| Err(port_in_use(port, owner, "--port")))
 }
 
-/// A socket without a process is the kernel's, and probably serves this host's own VXLAN devices.
 pub fn check_vxlan_port(config: &Config) -> Result<(), Error> {
     let port = config.underlay.vxlan_port;
-    let process = port_owners(port).into_iter().find(|owner| matches!(owner, PortOwner::Process { .. }));
-    process.map_or(Ok(()), |owner| Err(port_in_use(port, &owner, "--vxlan-port")))
+    vxlan_rival(config).map_or(Ok(()), |owner| Err(port_in_use(port, &owner, "--vxlan-port")))
 }
 
 /// Creates the host's certificate if it has no valid one, and the region's CA if this is the first host. Returns

@@ -10,7 +10,7 @@ use gossip::quic::join::wait_for_caller;
 use gossip::trust::certificate::all_from_pem_file;
 use tokio::time::timeout;
 
-use super::choices::{Choices, has_operators_certificate};
+use super::choices::{Choices, check_vxlan_port, has_operators_certificate};
 use super::config_document::ConfigDocument;
 use super::membership::Membership;
 use super::progress::Progress;
@@ -21,6 +21,7 @@ use crate::certificates::ca_files;
 use crate::client::block_on;
 use crate::config::{Config, DEFAULT_VXLAN_PORT};
 use crate::error::Error;
+use crate::region::address;
 use crate::store::{forget_region, gone};
 
 /// How long `--wait` waits.
@@ -82,6 +83,8 @@ pub fn join(
         false => ask(token, config, addresses.iter().map(|to| (*to, route(*to))).collect(), progress)?,
     };
     adopt(&admission, via.as_ref(), args, config, settings)?;
+    // Only now is the region's port known. The host has not joined yet, and can repeat its request with the same token.
+    check_vxlan_port(&settings.check(&address::find)?)?;
     if is_moving {
         old.end(config, progress)?;
         let failed = |error| Error::failed(format!("{}: {error}", config.state_dir.display()));

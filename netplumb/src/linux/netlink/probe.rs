@@ -11,6 +11,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::container;
+use super::link::VXLAN;
 use super::socket::Rtnl;
 use super::wireguard::{Wireguard, kernel_has_wireguard};
 use crate::engine::{Framing, open_tun};
@@ -102,6 +103,39 @@ fn links() -> Result<(), Error> {
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Err(Error::NoVxlan),
         result => result.map_err(|error| Error::kernel("create a VXLAN device", error)),
     }
+}
+
+/// Whether a VXLAN device like warren's can receive at this endpoint now. The kernel lets devices share a port only if
+/// some of their options are the same, and another program's device may be in any namespace. So this tries it.
+///
+/// # Errors
+/// The device cannot be created, as without root.
+pub fn can_use_vxlan_port(local: Vtep) -> io::Result<bool> {
+    let mut underlay = Rtnl::open()?;
+    netns::enter_new(|| {
+        let mut rtnl = Rtnl::open()?;
+        // A random VNI, so that two tests can run at once.
+        let vni = rand::random_range(1..1 << 24);
+        let created = underlay.create_vxlan(netns::current()?.as_fd(), vni, local, 1280);
+        let up =
+            created.and_then(|()| rtnl.index(VXLAN)).and_then(|index| rtnl.set_link(index, Vec::new(), true));
+        // The kernel destroys namespaces later, and the device would hold the port until then.
+        rtnl.delete_link(VXLAN)?;
+        match up {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(false),
+            up => up.map(|()| true),
+        }
+    })?
+}
+
+/// The VXLAN devices in the calling thread's namespace that are up on this port. None of them is warren's.
+///
+/// # Errors
+/// The links cannot be listed.
+pub fn vxlan_devices(port: u16) -> io::Result<Vec<String>> {
+    let links = Rtnl::open()?.links()?.into_values();
+    let on_port = links.filter(|link| link.up && link.vxlan.is_some_and(|vxlan| vxlan.port == port));
+    Ok(on_port.map(|link| link.name).collect())
 }
 
 /// Opens the namespace that `source` names, checks that it is the expected one, and inspects it.

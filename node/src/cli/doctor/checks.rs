@@ -9,12 +9,12 @@ use serde::Serialize;
 
 use crate::api::{HostDiagnosis, RemoteHost, Status};
 use crate::certificates;
+use crate::daemon::ports::PortOwner;
 use crate::diagnosis::explain::PingResult;
 use crate::error::Error;
 use crate::finding::{Finding, Severity};
 use crate::paths::fault::PathFault;
 use crate::paths::report::PathKind;
-use crate::setup::ports::PortOwner;
 use crate::text::duration;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.
@@ -155,21 +155,21 @@ pub fn gossip_port(port: u16, owners: &[PortOwner], agent: bool) -> CheckResult 
     }
 }
 
-/// Checks that the VXLAN port is free or belongs to the kernel.
-pub fn vxlan_port(port: u16, owners: &[PortOwner]) -> CheckResult {
-    let process = owners.iter().find(|owner| matches!(owner, PortOwner::Process { .. }));
-    match (process, owners.is_empty()) {
-        (Some(process), _) => {
-            checked("vxlan port", Health::Failed, format!("UDP {port} is used by {process}"))
-                .hint("stop that process, or set underlay.vxlan_port to another port on every host")
-        }
-        (None, true) => {
-            checked("vxlan port", Health::Ok, format!("UDP {port} is free: this host has no members"))
-        }
-        (None, false) => {
-            checked("vxlan port", Health::Ok, format!("UDP {port} is used by the kernel for VXLAN"))
-        }
+/// Checks that no `rival` keeps warren from its VXLAN port. `shared` describes a device that does not.
+pub fn vxlan_port(
+    port: u16,
+    rival: Option<&PortOwner>,
+    shared: Option<String>,
+    is_free: bool,
+) -> CheckResult {
+    if let Some(rival) = rival {
+        return checked("vxlan port", Health::Failed, format!("UDP {port} is used by {rival}")).hint(
+            "stop that program, or set underlay.vxlan_port to another port on every host, as \
+             `warren up --vxlan-port PORT` does",
+        );
     }
+    let state = if is_free { "free: this host has no members" } else { "used by the kernel for VXLAN" };
+    checked("vxlan port", Health::Ok, shared.unwrap_or_else(|| format!("UDP {port} is {state}")))
 }
 
 /// Checks the free space in the state directory.

@@ -2,8 +2,8 @@ use gossip::trust::certificate::Validity;
 
 use super::checks::*;
 use crate::api::{HostDiagnosis, RemoteHost};
+use crate::daemon::ports::{PortOwner, sockets};
 use crate::diagnosis::explain::PingResult;
-use crate::setup::ports::{PortOwner, sockets};
 
 #[test]
 fn old_kernels_fail() {
@@ -46,8 +46,8 @@ fn ports_must_belong_to_the_agent_and_the_kernel() {
     assert_eq!(gossip(&[], true), Health::Failed);
     assert_eq!(gossip(&process("warren"), true), Health::Ok);
     assert_eq!(gossip(&process("serf"), false), Health::Failed);
-    assert_eq!(vxlan_port(4789, &[PortOwner::Kernel]).state, Health::Ok);
-    assert_eq!(vxlan_port(4789, &process("flanneld")).state, Health::Failed);
+    assert_eq!(vxlan_port(4789, None, None, false).state, Health::Ok);
+    assert_eq!(vxlan_port(4789, process("flanneld").first(), None, false).state, Health::Failed);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fs;
 
 use tests::findings::{break_and_repair, findings, wait_for_finding};
-use tests::{Lab, seconds};
+use tests::{Lab, eventually, seconds, want};
 
 #[test]
 fn findings_end_with_their_causes() {
@@ -42,4 +42,27 @@ fn findings_end_with_their_causes() {
     };
     break_and_repair(a, ("host-dead", "host b"), seconds(30), || b.kill_agent(), shown_everywhere);
     assert_eq!(findings(a), []);
+}
+
+#[test]
+fn another_vxlan_device_is_reported_if_it_keeps_containers_from_joining() {
+    let lab = Lab::new("vxlan-rival");
+    let hosts = lab.region(&["a", "b"]);
+    let [a, b] = &hosts[..] else { unreachable!() };
+    let add =
+        |options: &str| a.netns().run(&format!("ip link add other up type vxlan dstport 4789 {options}"));
+    let remove = |_| {
+        let doctor = super::doctor::doctor(a, &[]);
+        assert!(doctor.stdout.contains("UDP 4789 is used by the VXLAN device other"), "{doctor:?}");
+        a.netns().run("ip link del other")
+    };
+    // As Cilium and Open vSwitch create it.
+    break_and_repair(a, ("vxlan-port-taken", "VXLAN device other"), seconds(15), || add("external"), remove);
+
+    // As flannel creates it: the kernel shares the port.
+    add("id 1 nolearning");
+    let doctor = super::doctor::doctor(a, &[]);
+    assert!(doctor.ok().stdout.contains("shared with the VXLAN device other"), "{doctor:?}");
+    let ((client, _), (_server, member)) = (a.web(), b.web());
+    eventually(seconds(10), "the containers reach each other", || want(client.ping(member.address, 56), ()));
 }

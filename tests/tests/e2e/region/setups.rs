@@ -269,6 +269,26 @@ fn another_vxlan_port() {
 }
 
 #[test]
+fn another_vxlan_device_is_named_before_joining() {
+    let lab = Lab::new("vxlan-device");
+    let (lan, [a, b]) = (Switch::new(&lab, "lan", 1500), machines());
+    plug(&a, (&lan, "eth0"), &["192.0.2.2/24"], Some("192.0.2.254"));
+    plug(&b, (&lan, "eth0"), &["192.0.2.3/24"], Some("192.0.2.254"));
+    // Swarm moves its device into a namespace of its own. The kernel can share that device's port.
+    let overlay = tests::Netns::make(&lab.dir().join("overlay"));
+    let swarm = "type vxlan id 4097 dstport 4789 proxy l2miss l3miss";
+    a.netns().run(&format!("ip link add vx netns {} {swarm}", overlay.path().display()));
+    overlay.run("ip link set vx up");
+    let first = a.warren("up --region lab");
+    assert!(first.stderr.contains("UDP 4789 is shared with a VXLAN device"), "{first:?}");
+
+    b.netns().run("ip link add flannel.1 up type vxlan id 1 dstport 4789 gbp");
+    b.warren(&format!("up {}", first.token())).refused(6, &["the VXLAN device flannel.1", "--vxlan-port"]);
+    assert_eq!(addresses(&a).len(), 1);
+    joins(&a, &b, &format!("{} --vxlan-port 4790", first.token()));
+}
+
+#[test]
 fn a_vpc_in_warrens_range() {
     let lab = Lab::new("vpc");
     let (vpc, a) = (Switch::new(&lab, "vpc", 1500), Machine::with_binary(Init::Systemd, "host-a"));

@@ -3,6 +3,10 @@
 use std::collections::BTreeSet;
 use std::{fmt, fs};
 
+use netplumb::state::Vtep;
+
+use crate::config::Config;
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortOwner {
     /// The kernel, for example for VXLAN.
@@ -13,6 +17,8 @@ pub enum PortOwner {
     },
     /// A process that is not visible here, or the kernel.
     Hidden,
+    /// Another program's VXLAN device, with its name if it is in this namespace.
+    Vxlan(Option<String>),
 }
 
 impl fmt::Display for PortOwner {
@@ -21,6 +27,8 @@ impl fmt::Display for PortOwner {
             PortOwner::Kernel => f.write_str("the kernel"),
             PortOwner::Process { pid, name } => write!(f, "{name} ({pid})"),
             PortOwner::Hidden => f.write_str("another process"),
+            PortOwner::Vxlan(Some(name)) => write!(f, "the VXLAN device {name}"),
+            PortOwner::Vxlan(None) => f.write_str("a VXLAN device or a process in another namespace"),
         }
     }
 }
@@ -56,6 +64,34 @@ pub fn port_owners(port: u16) -> Vec<PortOwner> {
         found.insert(PortOwner::Hidden);
     }
     found.into_iter().collect()
+}
+
+/// What keeps warren's VXLAN devices from using their port.
+pub fn vxlan_rival(config: &Config) -> Option<PortOwner> {
+    let local = Vtep { address: config.underlay.address, port: config.underlay.vxlan_port };
+    let owners = port_owners(local.port);
+    if let Some(process) = owners.iter().find(|owner| matches!(owner, PortOwner::Process { .. })) {
+        return Some(process.clone());
+    }
+    // Other checks report a kernel without VXLAN, and missing permissions.
+    if owners.is_empty() || netplumb::can_use_vxlan_port(local).unwrap_or(true) {
+        return None;
+    }
+    Some(PortOwner::Vxlan(netplumb::vxlan_devices(local.port).unwrap_or_default().pop()))
+}
+
+/// Describes another program's VXLAN device with which warren's can share their port. `has_members` says whether
+/// warren's own devices may explain a socket on it.
+pub fn shared_vxlan_port(port: u16, has_members: bool) -> Option<String> {
+    let device = match netplumb::vxlan_devices(port).unwrap_or_default().pop() {
+        Some(name) => format!("the VXLAN device {name}"),
+        None if has_members || port_owners(port).is_empty() => return None,
+        None => "a VXLAN device in another namespace, such as Docker Swarm's".to_owned(),
+    };
+    Some(format!(
+        "UDP {port} is shared with {device}. That works unless both use the same VNI, or its firewall rules drop \
+         warren's packets; `warren up --vxlan-port PORT` on all hosts keeps them apart"
+    ))
 }
 
 fn processes() -> impl Iterator<Item = u32> {
