@@ -167,7 +167,9 @@ fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
         ));
     }
     let seeds = links.seeds();
-    if state.here.links.is_remote && !seeds.is_empty() && seeds.iter().all(is_silent) {
+    // The addresses of the relays are saved, so a host that reaches one needs no seed, even after a restart.
+    let needs_seed = state.here.links.is_remote && !reaches_relay(paths, state);
+    if needs_seed && !seeds.is_empty() && seeds.iter().all(is_silent) {
         let what = format!("no seed answers ({})", seeds.join(", "));
         let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
         findings.push(Finding::warning("seeds-silent", &state.here.host, what, fix));

@@ -3,7 +3,9 @@
 use std::fs;
 
 use tests::findings::{break_and_repair, findings, wait_for_finding};
-use tests::{Lab, eventually, seconds, want};
+use tests::internet::{Internet, wait_for_path};
+use tests::topology::Nat;
+use tests::{Host, Lab, eventually, lab, seconds, want};
 
 #[test]
 fn findings_end_with_their_causes() {
@@ -65,4 +67,28 @@ fn another_vxlan_device_is_reported_if_it_keeps_containers_from_joining() {
     assert!(doctor.ok().stdout.contains("shared with the VXLAN device other"), "{doctor:?}");
     let ((client, _), (_server, member)) = (a.web(), b.web());
     eventually(seconds(10), "the containers reach each other", || want(client.ping(member.address, 56), ()));
+}
+
+#[test]
+fn a_replaced_relay_leaves_no_finding() {
+    let lab = Lab::new("new-relay");
+    let internet = Internet::new(&lab);
+    let site = internet.site(Nat::Masquerade, false);
+    let hosts = [internet.public("old"), internet.public("new"), internet.remote("home", &site)];
+    let [old, new, home] = &hosts;
+    new.set("relay.addresses", "192.0.2.2");
+    lab::start(&hosts);
+    wait_for_path(home, new, "direct", seconds(20));
+    let lose_both = || [old, new].map(Host::kill_agent);
+    break_and_repair(home, ("seeds-silent", "192.0.2.1"), seconds(40), lose_both, |_| new.start_agent());
+    eventually(seconds(30), "the old relay can be removed", || {
+        let removed = new.warren(&["hosts", "rm", "old"]);
+        want(removed.code == 0, removed)
+    });
+
+    // The only seed is gone for good, and the host does not need it.
+    assert_eq!(home.stop_agent(), 0);
+    home.restart_agent();
+    wait_for_path(home, new, "direct", seconds(20));
+    eventually(seconds(20), "nothing is reported", || want(findings(home).is_empty(), findings(home)));
 }
