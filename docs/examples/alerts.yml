@@ -9,6 +9,15 @@ groups:
         annotations:
           summary: "The agent at {{ $labels.instance }} does not respond."
           description: "Run `systemctl status warren` on that host."
+      # Covers every problem of `warren status`, and connections that keep failing. Without the matchers, it covers all
+      # warnings too.
+      - alert: WarrenFinding
+        expr: warren_findings{severity="problem"} or warren_findings{code=~"connections-.*"}
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The agent at {{ $labels.instance }} reports {{ $labels.code }}."
+          description: "Run `warren status` on that host."
       - alert: WarrenEngineDown
         expr: warren_engine_up == 0
         for: 1m

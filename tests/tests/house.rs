@@ -243,3 +243,26 @@ fn a_folder_has_at_most_24_modules() {
     modules.retain(|folder, count| *count > 24 && !folder.ends_with("cli"));
     assert!(modules.is_empty(), "group these by concept: {modules:#?}");
 }
+
+#[test]
+fn the_troubleshooting_page_lists_the_code_of_each_finding() {
+    let mut reported = BTreeSet::new();
+    for (_, text) in sources("node") {
+        for severity in ["problem", "warning"] {
+            let call = format!("Finding::{severity}(");
+            let codes = text
+                .split(&call)
+                .skip(1)
+                .filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next());
+            reported.extend(codes.map(|code| format!("`{code}` | {severity}")));
+        }
+    }
+    let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
+    let rows = page.lines().filter(|line| line.contains("| problem |") || line.contains("| warning |"));
+    let listed: BTreeSet<_> = rows.map(|row| row[2..].rsplit_once(" | ").unwrap().0.to_owned()).collect();
+    let different: Vec<_> = reported.symmetric_difference(&listed).collect();
+    assert!(
+        reported.len() > 50 && different.is_empty(),
+        "only in the code or only on the page: {different:?}"
+    );
+}

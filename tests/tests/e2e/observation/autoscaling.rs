@@ -145,6 +145,7 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     the_examples_use_metrics_that_exist(b);
     a.kill_agent();
     holds(b, "ALERTS{alertname='WarrenHostDead'}");
+    holds(b, "ALERTS{alertname='WarrenFinding'}");
 }
 
 fn the_examples_use_metrics_that_exist(host: &Host) {
