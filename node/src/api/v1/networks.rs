@@ -13,7 +13,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::NetworkClaims;
-use crate::agent::old_hosts;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
@@ -246,11 +245,8 @@ pub(crate) async fn check(
     }
     if let Some(mode) = request.rules {
         api.agent.rules.check_mode(network.clone(), mode).await?;
-        let old_hosts = old_hosts(&api.state.borrow().view, network.id(&api.config.region));
-        if let (RuleMode::Enforce, Some(hosts)) = (mode, old_hosts) {
-            let message =
-                format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");
-            return Err(Error::conflict(message).hint("upgrade warren there first"));
+        if mode == RuleMode::Enforce {
+            super::rules::check_hosts_enforce(&api.state.borrow(), &network)?;
         }
     }
     Ok(NoContent)

@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::confirmed::Confirmed;
 use super::map;
 use super::networks::NetworkPath;
-use crate::agent::AgentState;
-use crate::agent::old_hosts;
+use crate::agent::{AgentState, old_hosts};
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
@@ -111,11 +110,8 @@ pub(crate) async fn change(
     let state = api.state.borrow().clone();
     let before = policy(&state, &path.network)?;
     let (key, network) = (api.agent.rules.signing_key()?, before.written());
-    if let (Some(RuleMode::Enforce), Some(hosts)) = (request.mode, old_hosts(&state.view, before.network)) {
-        return Err(Error::conflict(format!(
-            "{network} has members on {hosts}, whose version of warren cannot enforce rules"
-        ))
-        .hint("upgrade warren there first"));
+    if request.mode == Some(RuleMode::Enforce) {
+        check_hosts_enforce(&state, &network)?;
     }
     let RulesRequest { mode, allow, withdraw, replace: replaces } = request;
     let warnings =
@@ -149,4 +145,11 @@ pub(crate) async fn suggest(
         observed::suggest(&policy, &observed::apps_of(&state.view, policy.network), denied, &map.edges);
     let (mode, mode_since_ms, rules) = (policy.mode(), policy.mode_since_ms(), policy.rules().clone());
     Ok(Json(Suggestions { mode, mode_since_ms, rules, missing, gaps }))
+}
+
+/// Fails if the network has members on a host that is too old for rules.
+pub(super) fn check_hosts_enforce(state: &AgentState, network: &IdOrName<NetworkId>) -> Result<(), Error> {
+    let Some(hosts) = old_hosts(&state.view, network.id(&state.here.region)) else { return Ok(()) };
+    let message = format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");
+    Err(Error::conflict(message).hint("upgrade warren there first"))
 }
