@@ -28,7 +28,7 @@ use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use crate::certificates::HostNames;
 use crate::config::Config;
 use crate::error::Error;
-use crate::host::model::ItemId;
+use crate::host::model::{ItemFile, ItemId};
 use crate::host::{EventKind, HostState};
 use crate::store::Store;
 use crate::text::count;
@@ -105,8 +105,8 @@ impl Presence {
     pub async fn remove_host(&self, host: HostId) -> Result<(), Error> {
         let identity = self.identity.clone();
         self.handle.change(move |local| removal::remove_host(local, &identity, &host)).await??;
-        self.handle.wait_for_disk(ItemId::Invitations).await.map_err(lost_at_restart)?;
-        self.handle.wait_for_disk(ItemId::RemovedHosts).await.map_err(lost_at_restart)
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(lost_at_restart)?;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::REMOVED_HOSTS)).await.map_err(lost_at_restart)
     }
 
     /// Saves what follows from the removal of a host, which the timers would do only later: its members are gone, and its
@@ -125,7 +125,7 @@ impl Presence {
             saved_hosts::worth_saving(local)
         };
         let view = self.handle.change(release).await?;
-        self.handle.wait_for_disk(ItemId::Invitations).await.map_err(lost_at_restart)?;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(lost_at_restart)?;
         store.set_known_hosts(&self.handle.host, view).await.map_err(|error| {
             Error::failed(format!("host {host} is removed, but that is not completely saved: {error}"))
                 .hint("free up space in state_dir, and run this again")

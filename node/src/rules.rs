@@ -24,7 +24,7 @@ use crate::agent::{
 };
 use crate::certificates::Certificates;
 use crate::error::{Error, ErrorKind};
-use crate::host::model::ItemId;
+use crate::host::model::{ItemFile, ItemId};
 use crate::host::policy::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode, Rulebook};
 use crate::host::{EventKind, HostState};
 use crate::metrics::Samples;
@@ -105,8 +105,10 @@ impl Rules {
             sign(local, &policy, &key, &trust).map(|()| stamp)
         });
         let request = ConfirmRules(id, stamp.await??);
-        let (saved, confirmations) =
-            tokio::join!(self.handle.wait_for_disk(ItemId::Rules), ask_network(&self.handle, id, &request));
+        let (saved, confirmations) = tokio::join!(
+            self.handle.wait_for_disk(ItemId::Host(ItemFile::RULES)),
+            ask_network(&self.handle, id, &request)
+        );
         saved.map(|()| confirmations).map_err(lost_at_restart)
     }
 

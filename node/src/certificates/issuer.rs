@@ -18,7 +18,7 @@ use super::Certificates;
 use super::names::HostNames;
 use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 use crate::error::Error;
-use crate::host::model::ItemId;
+use crate::host::model::{ItemFile, ItemId};
 use crate::host::{EventKind, HostState};
 use crate::paths::plan::relays;
 
@@ -112,7 +112,7 @@ impl Issuer {
         };
         let expires = unix_s() + lifetime.as_secs().cast_signed();
         let token = self.handle.change(move |local| invite(local, &ca, expires, uses, alternatives)).await?;
-        self.handle.wait_for_disk(ItemId::Invitations).await?;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await?;
         Ok(NewInvitation { token, expires })
     }
 
@@ -154,7 +154,7 @@ impl Issuer {
         };
         // Save before issuing the certificate, so that another host cannot reuse the name or the invitation after a
         // crash.
-        self.handle.wait_for_disk(ItemId::Invitations).await.map_err(failed)?;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(failed)?;
         let chain = certificates.issue(&authority, &host, &key);
         if let Ok(issued) = HostCertificate::read(&chain[0]) {
             certificates.identity.trust.note_certificate(&host.node_id(), key, issued.validity.from);

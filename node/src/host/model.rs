@@ -12,7 +12,7 @@ pub use entry::{Entry, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
 pub use inventory::{Inventories, Inventory, RuntimeLabels};
 pub use invitations::Invitations;
-pub use item::{HostItems, Item, ItemId};
+pub use item::{HostItem, HostItems, Item, ItemFile, ItemId};
 pub use journal::Journal;
 pub(crate) use journal::{overlap, shadowed};
 pub use paths::LearnedPaths;

@@ -24,31 +24,17 @@ use crate::host::model::{HostItems, Item, ItemId};
 const VIEW: &str = "view.json";
 /// The file that stores this host's own records. It backs up the journal.
 const PUBLISHED: &str = "published.json";
-/// The file that stores the hosts that were removed through this host.
-const REMOVED_HOSTS: &str = "removed-hosts.json";
 /// The file that stores the region's statements.
 const STATEMENTS: &str = "statements.json";
 /// A marker file that exists while this host is draining.
 const DRAINING: &str = "draining";
-/// The file that stores this host's invitations.
-const INVITATIONS: &str = "invitations.json";
-/// The file that stores the addresses that containers had last.
-const FORMER_ADDRESSES: &str = "former-addresses.json";
-/// The file that stores what is known about the runtimes' containers.
-const INVENTORY: &str = "inventory.json";
-/// The file that stores what this host has found out about its paths.
-const PATHS: &str = "paths.json";
-/// The file that stores the rules of all networks.
-const RULES: &str = "rules.json";
-/// The file that stores the traffic that this host's members have denied.
-const DENIALS: &str = "denials.json";
 /// The file that stores the address at which the region's second host reached this one.
 const REACHED_ADDRESS: &str = "reached-address";
 /// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
-/// `starts`, and the files above.
+/// `starts`, the files above, and those of [`HostItems::fields`].
 #[derive(Debug, Clone)]
 pub struct DirStore {
     dir: Arc<PathBuf>,
@@ -76,14 +62,8 @@ impl DirStore {
         match id {
             ItemId::Member(member) => self.dir.join("members").join(format!("{member}.json")),
             ItemId::Network(network) => self.dir.join("networks").join(format!("{network}.json")),
-            ItemId::RemovedHosts => self.dir.join(REMOVED_HOSTS),
             ItemId::Draining => self.dir.join(DRAINING),
-            ItemId::Invitations => self.dir.join(INVITATIONS),
-            ItemId::Paths => self.dir.join(PATHS),
-            ItemId::Rules => self.dir.join(RULES),
-            ItemId::Denials => self.dir.join(DENIALS),
-            ItemId::FormerAddresses => self.dir.join(FORMER_ADDRESSES),
-            ItemId::Inventories => self.dir.join(INVENTORY),
+            ItemId::Host(file) => self.dir.join(file.name),
         }
     }
 
@@ -108,6 +88,19 @@ impl DirStore {
             all.extend(read_json(path, damaged)?.map(|value| (name, value)));
         }
         Ok(all)
+    }
+
+    fn read_host_items(&self, damaged: &mut Vec<PathBuf>) -> io::Result<HostItems> {
+        let mut host = HostItems { draining: self.dir.join(DRAINING).try_exists()?, ..HostItems::default() };
+        let mut harmless = Vec::new();
+        for (file, field) in host.fields() {
+            let path = self.dir.join(file.name);
+            let Some(bytes) = if_found(fs::read(&path))? else { continue };
+            if field.decode(&bytes).is_err() {
+                set_aside(&path, if file.is_essential { &mut *damaged } else { &mut harmless })?;
+            }
+        }
+        Ok(host)
     }
 
     fn read_numbers(&self, name: &str, damaged: &mut Vec<PathBuf>) -> io::Result<Vec<u64>> {
@@ -172,22 +165,10 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
             remove(&file)?;
         }
     }
-    [
-        VIEW,
-        PUBLISHED,
-        REMOVED_HOSTS,
-        INVITATIONS,
-        STATEMENTS,
-        EVENTS,
-        FORMER_ADDRESSES,
-        INVENTORY,
-        PATHS,
-        RULES,
-        DENIALS,
-        REACHED_ADDRESS,
-    ]
-    .iter()
-    .try_for_each(|file| remove(&dir.join(file)))
+    for (file, _) in HostItems::default().fields() {
+        remove(&dir.join(file.name))?;
+    }
+    [VIEW, PUBLISHED, STATEMENTS, EVENTS, REACHED_ADDRESS].iter().try_for_each(|file| remove(&dir.join(file)))
 }
 
 /// Reads a JSON file. None if it is missing or damaged.
@@ -237,36 +218,18 @@ impl Store for DirStore {
         let entries = self.read_all("members", &mut damaged)?.into_iter().map(|(_, entry)| entry).collect();
         let networks = self.read_all("networks", &mut damaged)?.into_iter();
         let networks = networks.filter_map(|(name, record)| Some((name.parse().ok()?, record))).collect();
-        let removed_hosts = read_json(&self.dir.join(REMOVED_HOSTS), &mut damaged)?.unwrap_or_default();
         let generation = self.read_numbers("generation", &mut damaged)?.first().copied().unwrap_or(0);
         let starts = self.read_numbers("starts", &mut damaged)?;
         let known = read_json(&self.dir.join(VIEW), &mut damaged)?.unwrap_or_default();
         let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
-        let draining = self.dir.join(DRAINING).try_exists()?;
-        let invitations = read_json(&self.dir.join(INVITATIONS), &mut damaged)?.unwrap_or_default();
-        let rules = read_json(&self.dir.join(RULES), &mut damaged)?.unwrap_or_default();
+        let host = self.read_host_items(&mut damaged)?;
         // Do not report damage to the following files: that would start a search for lost members.
-        let former_addresses =
-            read_json(&self.dir.join(FORMER_ADDRESSES), &mut Vec::new())?.unwrap_or_default();
-        let paths = read_json(&self.dir.join(PATHS), &mut Vec::new())?.unwrap_or_default();
-        let denials = read_json(&self.dir.join(DENIALS), &mut Vec::new())?.unwrap_or_default();
         let published = read_json(&self.dir.join(PUBLISHED), &mut Vec::new())?;
-        let inventories = read_json(&self.dir.join(INVENTORY), &mut Vec::new())?.unwrap_or_default();
         let events: Vec<serde_json::Value> =
             read_json(&self.dir.join(EVENTS), &mut Vec::new())?.unwrap_or_default();
         // After a downgrade, some events may be of an unknown kind.
         let events =
             Arc::new(events.into_iter().filter_map(|event| serde_json::from_value(event).ok()).collect());
-        let host = HostItems {
-            removed_hosts,
-            draining,
-            invitations,
-            former_addresses,
-            inventories,
-            paths,
-            rules,
-            denials,
-        };
         Ok(StoredState {
             generation,
             starts,
@@ -285,14 +248,8 @@ impl Store for DirStore {
         let bytes = match item {
             Item::Member(entry) => serde_json::to_vec(entry)?,
             Item::Network(_, record) => serde_json::to_vec(record)?,
-            Item::RemovedHosts(hosts) => serde_json::to_vec(hosts)?,
             Item::Draining => Vec::new(),
-            Item::Invitations(invitations) => serde_json::to_vec(invitations)?,
-            Item::Paths(paths) => serde_json::to_vec(paths)?,
-            Item::Rules(rules) => serde_json::to_vec(rules)?,
-            Item::Denials(denials) => serde_json::to_vec(denials)?,
-            Item::FormerAddresses(former) => serde_json::to_vec(former)?,
-            Item::Inventories(inventories) => serde_json::to_vec(inventories)?,
+            Item::Host(_, content) => content.encode()?,
         };
         let (path, is_member) = (self.path_of(&item.id()), matches!(item, Item::Member(_)));
         blocking(move || {

@@ -106,7 +106,7 @@ impl MemoryStore {
 
 impl Store for MemoryStore {
     fn load(&self) -> io::Result<StoredState> {
-        Ok(self.with(|contents| {
+        self.with(|contents| {
             let torn = std::mem::take(&mut contents.torn);
             contents.journal.retain(|id, _| !torn.contains(id));
             let known = contents.known_hosts.as_ref().map(|(own, view, at)| view.known_hosts(own, *at));
@@ -123,18 +123,17 @@ impl Store for MemoryStore {
                 match item {
                     Item::Member(entry) => stored.entries.push(*entry),
                     Item::Network(network, record) => _ = stored.networks.insert(network, record),
-                    Item::RemovedHosts(hosts) => stored.host.removed_hosts = hosts,
                     Item::Draining => stored.host.draining = true,
-                    Item::Invitations(invitations) => stored.host.invitations = *invitations,
-                    Item::Paths(paths) => stored.host.paths = paths,
-                    Item::Rules(rules) => stored.host.rules = rules,
-                    Item::Denials(denials) => stored.host.denials = denials,
-                    Item::FormerAddresses(former) => stored.host.former_addresses = former,
-                    Item::Inventories(inventories) => stored.host.inventories = inventories,
+                    Item::Host(..) => {}
                 }
             }
-            stored
-        }))
+            for (file, field) in stored.host.fields() {
+                if let Some(Item::Host(_, content)) = contents.journal.get(&ItemId::Host(file)) {
+                    field.decode(&content.encode()?)?;
+                }
+            }
+            Ok(stored)
+        })
     }
 
     async fn put(&self, item: &Item) -> io::Result<()> {

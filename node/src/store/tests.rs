@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::{HostId, NetworkId};
@@ -13,7 +14,7 @@ use super::file::{Durability, replace};
 use super::{DirStore, MemoryStore, Store};
 use crate::daemon::Agent;
 use crate::daemon::fixtures::{agent, kernel};
-use crate::host::model::{Entry, Item};
+use crate::host::model::{Entry, Item, ItemFile};
 use crate::host::projection::fixtures;
 
 #[tokio::test]
@@ -69,9 +70,9 @@ async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
     let other = Item::Network(NetworkId::random(), records[0].clone());
     store.put(&other).await.unwrap();
     store.remove(&other.id()).await.unwrap();
-    let removed_hosts = [1, 2].map(|generation| BTreeMap::from([("dead".to_owned(), generation)]));
+    let removed_hosts = [1_u64, 2].map(|generation| BTreeMap::from([("dead".to_owned(), generation)]));
     for hosts in &removed_hosts {
-        store.put(&Item::RemovedHosts(hosts.clone())).await.unwrap();
+        store.put(&Item::Host(ItemFile::REMOVED_HOSTS, Arc::new(hosts.clone()))).await.unwrap();
     }
     store.put(&Item::Draining).await.unwrap();
     store.set_generation(41).unwrap();
@@ -92,7 +93,7 @@ async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
 /// Checks that every kind of item can be removed, and that removing it twice is not an error.
 async fn check_removal<S: Store>(store: S) {
     let network = Item::Network(NetworkId::random(), entry("00000000000000aa").claim);
-    let hosts = Item::RemovedHosts(BTreeMap::from([("dead".to_owned(), 1)]));
+    let hosts = Item::Host(ItemFile::REMOVED_HOSTS, Arc::new(BTreeMap::from([("dead".to_owned(), 1_u64)])));
     for item in [item("00000000000000aa"), network, hosts, Item::Draining] {
         store.put(&item).await.unwrap();
         assert_eq!(
@@ -163,6 +164,22 @@ async fn damaged_files_are_renamed_and_the_others_loaded() {
     assert_eq!(stored.entries.len(), 1);
     assert_eq!(stored.damaged.len(), 3);
     assert!(dir.path().join("members/00000000000000bb.damaged").exists(), "nothing is deleted");
+}
+
+#[test]
+fn every_damaged_host_item_is_set_aside_and_only_essential_ones_are_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str, extension| dir.path().join(name).with_extension(extension);
+    let essential = ["removed-hosts", "invitations", "rules"];
+    let all = [&essential[..], &["former-addresses", "inventory", "paths", "denials"]].concat();
+    let damage = || all.iter().for_each(|name| fs::write(path(name, "json"), "{").unwrap());
+    damage();
+    let stored = DirStore::open(dir.path()).unwrap().load().unwrap();
+    assert_eq!(stored.damaged, essential.map(|name| path(name, "damaged")));
+    assert_eq!(super::damaged_files(dir.path()).len(), all.len());
+    damage();
+    super::forget_region(dir.path()).unwrap();
+    assert!(all.iter().all(|name| !path(name, "json").exists()));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use gossip::record::MemberState;
 use netplumb::observed::Observed;
 use netplumb::state::PublicKey;
 use node::agent::AgentState;
-use node::host::model::{Entry, Item};
+use node::host::model::{Entry, Item, ItemFile};
 use tokio::time::Instant;
 
 use super::claims::undisturbed_since;
@@ -156,7 +156,7 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
         // file of former addresses.
         let may_be_missing = |item: &Item| match item {
             Item::Member(entry) => host.disk_was_full && entry.state == MemberState::Released,
-            item => host.disk_is_full && matches!(item, Item::FormerAddresses(_)),
+            item => host.disk_is_full && matches!(item, Item::Host(ItemFile::FORMER_ADDRESSES, _)),
         };
         changed.retain(|item| !may_be_missing(item) || stored.contains_key(&item.id()));
         let is_written = changed.is_empty() && removed.is_empty();

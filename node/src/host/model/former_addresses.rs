@@ -22,11 +22,6 @@ struct FormerAddress {
 }
 
 impl FormerAddresses {
-    /// Whether no address is remembered.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub(super) fn get(&self, network: NetworkId, name: &str) -> Option<Ipv4Addr> {
         let former = self.0.iter().find(|former| former.network == network && former.name == name);
         former.map(|former| former.address)

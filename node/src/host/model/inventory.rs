@@ -27,11 +27,6 @@ pub struct Inventory {
 pub struct Inventories(BTreeMap<PathBuf, Inventory>);
 
 impl Inventories {
-    /// Whether nothing is known.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// The inventory of a runtime.
     pub fn get(&self, socket: &Path) -> Inventory {
         self.0.get(socket).cloned().unwrap_or_default()
@@ -56,7 +51,7 @@ impl Inventories {
     /// The Compose services that have a container on this host, but no ready one among `members`. Derived from the
     /// members, so that a service is published as stopped together with the release of its member.
     pub fn stopped_services<'e>(&self, members: impl Iterator<Item = &'e Entry>) -> Services {
-        if self.is_empty() {
+        if self.0.is_empty() {
             return Services::default();
         }
         let ready = members.filter(|e| e.state == MemberState::Ready);

@@ -38,11 +38,6 @@ pub struct OpenInvitation {
 }
 
 impl Invitations {
-    /// Whether there is nothing to store.
-    pub fn is_empty(&self) -> bool {
-        *self == Invitations::default()
-    }
-
     /// Adds an invitation, and forgets old ones.
     pub fn add(&mut self, key: VerifyingKey, expires: i64, uses: usize, now: i64) {
         self.open.retain(|_, invitation| now < invitation.expires + KEPT_S);

@@ -1,10 +1,14 @@
 //! The parts of the journal that the store writes one by one.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::NetworkRecord;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths};
 use crate::host::policy::{Denials, Rulebook};
@@ -16,22 +20,10 @@ pub enum Item {
     Member(Box<Entry>),
     /// A network that was created on this host, as last published.
     Network(NetworkId, NetworkRecord),
-    /// The hosts that were removed from the region through this host.
-    RemovedHosts(BTreeMap<String, u64>),
-    /// This host is draining.
+    /// This host is draining. Unlike the other [`HostItems`], this has no content, and outlasts a change of region.
     Draining,
-    /// The invitations of this host.
-    Invitations(Box<Invitations>),
-    /// The addresses that containers on this host had last.
-    FormerAddresses(FormerAddresses),
-    /// What is known about the runtimes' containers.
-    Inventories(Inventories),
-    /// What this host has found out about its paths.
-    Paths(LearnedPaths),
-    /// The rules of all networks.
-    Rules(Rulebook),
-    /// The traffic that this host's members have denied.
-    Denials(Denials),
+    /// Any other field of [`HostItems`].
+    Host(ItemFile, Arc<dyn HostItem>),
 }
 
 /// The parts of the journal that belong to the host as a whole, not to a member or a network.
@@ -57,29 +49,95 @@ pub struct HostItems {
 }
 
 impl HostItems {
-    /// The items to store. An empty part has none.
+    /// The fields that have content, each with its file. Stores know them only through this list.
+    pub fn fields(&mut self) -> Vec<(ItemFile, &mut dyn HostItem)> {
+        vec![
+            (ItemFile::REMOVED_HOSTS, &mut self.removed_hosts),
+            (ItemFile::INVITATIONS, &mut self.invitations),
+            (ItemFile::FORMER_ADDRESSES, &mut self.former_addresses),
+            (ItemFile::INVENTORIES, &mut self.inventories),
+            (ItemFile::PATHS, &mut self.paths),
+            (ItemFile::RULES, &mut self.rules),
+            (ItemFile::DENIALS, &mut self.denials),
+        ]
+    }
+
+    /// The items to store. An empty field has none.
     pub fn items(&self) -> Vec<Item> {
-        let HostItems {
-            removed_hosts,
-            draining,
-            invitations,
-            former_addresses,
-            inventories,
-            paths,
-            rules,
-            denials,
-        } = self;
-        let items = [
-            (!removed_hosts.is_empty()).then(|| Item::RemovedHosts(removed_hosts.clone())),
-            draining.then_some(Item::Draining),
-            (!invitations.is_empty()).then(|| Item::Invitations(Box::new(invitations.clone()))),
-            (!former_addresses.is_empty()).then(|| Item::FormerAddresses(former_addresses.clone())),
-            (!inventories.is_empty()).then(|| Item::Inventories(inventories.clone())),
-            (*paths != LearnedPaths::default()).then(|| Item::Paths(paths.clone())),
-            rules.digest().map(|_| Item::Rules(rules.clone())),
-            (!denials.is_empty()).then(|| Item::Denials(denials.clone())),
-        ];
-        items.into_iter().flatten().collect()
+        let mut items = Vec::new();
+        if self.draining {
+            items.push(Item::Draining);
+        }
+        for (file, field) in self.clone().fields() {
+            if let Some(content) = field.take() {
+                items.push(Item::Host(file, content));
+            }
+        }
+        items
+    }
+}
+
+/// Where a [`HostItem`] is stored, and what damage to it means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ItemFile {
+    /// The file's name in the state directory.
+    pub name: &'static str,
+    /// Whether damage counts as a loss of the journal, which starts a search for lost members.
+    pub is_essential: bool,
+}
+
+impl ItemFile {
+    /// For [`HostItems::removed_hosts`].
+    pub const REMOVED_HOSTS: Self = Self { name: "removed-hosts.json", is_essential: true };
+    /// For [`HostItems::invitations`].
+    pub const INVITATIONS: Self = Self { name: "invitations.json", is_essential: true };
+    /// For [`HostItems::rules`].
+    pub const RULES: Self = Self { name: "rules.json", is_essential: true };
+    /// For [`HostItems::former_addresses`].
+    pub const FORMER_ADDRESSES: Self = Self { name: "former-addresses.json", is_essential: false };
+    const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };
+    /// For [`HostItems::paths`].
+    pub const PATHS: Self = Self { name: "paths.json", is_essential: false };
+    const DENIALS: Self = Self { name: "denials.json", is_essential: false };
+}
+
+/// A field of [`HostItems`] that is stored as JSON. A missing file means the default value.
+pub trait HostItem: Any + fmt::Debug + Send + Sync {
+    /// The content of its file.
+    fn encode(&self) -> serde_json::Result<Vec<u8>>;
+    /// Replaces the value with a file's content. An error leaves it unchanged.
+    fn decode(&mut self, bytes: &[u8]) -> serde_json::Result<()>;
+    /// Moves the value out. None if it is the default.
+    fn take(&mut self) -> Option<Arc<dyn HostItem>>;
+    /// Whether `other` has the same type and value.
+    fn equals(&self, other: &dyn Any) -> bool;
+}
+
+impl<T> HostItem for T
+where
+    T: Any + fmt::Debug + Send + Sync + Default + PartialEq + Serialize + DeserializeOwned,
+{
+    fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
+    fn decode(&mut self, bytes: &[u8]) -> serde_json::Result<()> {
+        *self = serde_json::from_slice(bytes)?;
+        Ok(())
+    }
+
+    fn take(&mut self) -> Option<Arc<dyn HostItem>> {
+        if *self == T::default() { None } else { Some(Arc::new(std::mem::take(self))) }
+    }
+
+    fn equals(&self, other: &dyn Any) -> bool {
+        other.downcast_ref::<T>() == Some(self)
+    }
+}
+
+impl PartialEq for dyn HostItem {
+    fn eq(&self, other: &Self) -> bool {
+        self.equals(other)
     }
 }
 
@@ -90,22 +148,10 @@ pub enum ItemId {
     Member(MemberId),
     /// An [`Item::Network`].
     Network(NetworkId),
-    /// [`Item::RemovedHosts`].
-    RemovedHosts,
     /// [`Item::Draining`].
     Draining,
-    /// [`Item::Invitations`].
-    Invitations,
-    /// [`Item::FormerAddresses`].
-    FormerAddresses,
-    /// [`Item::Inventories`].
-    Inventories,
-    /// [`Item::Paths`].
-    Paths,
-    /// [`Item::Rules`].
-    Rules,
-    /// [`Item::Denials`].
-    Denials,
+    /// An [`Item::Host`].
+    Host(ItemFile),
 }
 
 impl Item {
@@ -114,14 +160,8 @@ impl Item {
         match self {
             Item::Member(entry) => ItemId::Member(entry.member.clone()),
             Item::Network(network, _) => ItemId::Network(*network),
-            Item::RemovedHosts(_) => ItemId::RemovedHosts,
             Item::Draining => ItemId::Draining,
-            Item::Invitations(_) => ItemId::Invitations,
-            Item::FormerAddresses(_) => ItemId::FormerAddresses,
-            Item::Inventories(_) => ItemId::Inventories,
-            Item::Paths(_) => ItemId::Paths,
-            Item::Rules(_) => ItemId::Rules,
-            Item::Denials(_) => ItemId::Denials,
+            Item::Host(file, _) => ItemId::Host(*file),
         }
     }
 }
@@ -131,14 +171,8 @@ impl fmt::Display for ItemId {
         match self {
             ItemId::Member(member) => write!(f, "member {member}"),
             ItemId::Network(network) => write!(f, "network {network}"),
-            ItemId::RemovedHosts => f.write_str("removed hosts"),
             ItemId::Draining => f.write_str("draining"),
-            ItemId::Invitations => f.write_str("invitations"),
-            ItemId::FormerAddresses => f.write_str("former addresses"),
-            ItemId::Inventories => f.write_str("the inventory of containers"),
-            ItemId::Paths => f.write_str("the paths to other hosts"),
-            ItemId::Rules => f.write_str("the rules"),
-            ItemId::Denials => f.write_str("the denied traffic"),
+            ItemId::Host(file) => f.write_str(file.name),
         }
     }
 }

@@ -348,7 +348,10 @@ pub(crate) fn overlap(one: &Entry, other: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::host::model::ItemFile;
     use crate::host::projection;
     use crate::host::projection::fixtures::{entry, pn};
 
@@ -431,11 +434,12 @@ mod tests {
         let mut journal = Journal::default();
         journal.host.removed_hosts.insert("dead".into(), 7);
         let (changed, removed) = journal.diff(&BTreeMap::new());
-        let item = Item::RemovedHosts(BTreeMap::from([("dead".to_owned(), 7)]));
+        let item =
+            Item::Host(ItemFile::REMOVED_HOSTS, Arc::new(BTreeMap::from([("dead".to_owned(), 7_u64)])));
         assert_eq!((changed, removed), (vec![item.clone()], vec![]));
         let stored = BTreeMap::from([(item.id(), item)]);
         assert_eq!(journal.diff(&stored), (vec![], vec![]));
         journal.host.removed_hosts.remove("dead");
-        assert_eq!(journal.diff(&stored), (vec![], vec![ItemId::RemovedHosts]));
+        assert_eq!(journal.diff(&stored), (vec![], vec![ItemId::Host(ItemFile::REMOVED_HOSTS)]));
     }
 }

@@ -45,11 +45,6 @@ impl DenialCount {
 }
 
 impl Denials {
-    /// Whether nothing was denied.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Adds traffic, and forgets what is too old.
     pub fn add(&mut self, network: NetworkId, denied: Vec<(AllowRule, u64)>, now_ms: u64) {
         let is_kept = |last_ms: u64| last_ms.saturating_add(KEPT_MS) > now_ms;
