@@ -103,6 +103,6 @@ pub trait Store: Send + Sync + 'static {
     fn set_starts(&self, starts: &[u64]) -> io::Result<()>;
     /// Writes the most recent events. They may be lost in a power failure.
     fn set_events(&self, events: Arc<VecDeque<Event>>) -> impl Future<Output = io::Result<()>> + Send;
-    /// Writes the other hosts of a view. If a power failure undoes the write, the next start takes longer.
+    /// Writes the other hosts of a view. This survives a power failure.
     fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> impl Future<Output = io::Result<()>> + Send;
 }

@@ -306,9 +306,10 @@ impl Store for DirStore {
     async fn set_known_hosts(&self, own: &HostId, view: Arc<View>) -> io::Result<()> {
         let (dir, own, now) = (self.dir.clone(), own.clone(), Instant::now());
         let write = move || {
-            replace(&dir.join(VIEW), &serde_json::to_vec(&view.known_hosts(&own, now))?, Durability::None)?;
+            let known = view.known_hosts(&own, now);
+            replace(&dir.join(VIEW), &serde_json::to_vec(&known)?, Durability::ContentAndName)?;
             let Some(published) = view.known_host(&own, now) else { return Ok(()) };
-            replace(&dir.join(PUBLISHED), &serde_json::to_vec(&published)?, Durability::None)
+            replace(&dir.join(PUBLISHED), &serde_json::to_vec(&published)?, Durability::ContentAndName)
         };
         blocking(write).await
     }
