@@ -14,7 +14,9 @@ mod requests;
 mod snapshot;
 
 pub use confirmations::Confirmations;
-pub(crate) use confirmations::{PUSH_TIMEOUT, ask_hosts, ask_network, confirm_change, hosts_of, old_hosts};
+pub(crate) use confirmations::{
+    ask_hosts, ask_network, confirm_change, hosts_of, old_hosts, wait_for_change,
+};
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
 pub(crate) use findings::{Findings, core_findings};
 pub use handle::Handle;

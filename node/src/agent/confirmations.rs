@@ -19,7 +19,7 @@ use super::snapshot::AgentState;
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// How long it waits for a pushed record before it pulls it. Eager push reaches a thousand hosts within 30 ms. With a
 /// shorter wait, every host of the network would send a needless request.
-pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_millis(60);
+const PUSH_TIMEOUT: Duration = Duration::from_millis(60);
 
 /// For each host: whether it has applied a change, or why not.
 pub type Confirmations = BTreeMap<HostId, Result<(), String>>;
@@ -80,6 +80,21 @@ where
     join_all(asking).await.into_iter().collect()
 }
 
+/// Waits until a change of host `from` has arrived, and pulls it if the push is late. None after the deadline.
+pub(crate) async fn wait_for_change(
+    handle: &Handle,
+    from: &HostId,
+    deadline: Instant,
+    has_arrived: impl Fn(&AgentState) -> bool,
+) -> Option<AgentState> {
+    let mut states = handle.state.clone();
+    if timeout(PUSH_TIMEOUT, states.wait_for(&has_arrived)).await.is_err() {
+        handle.gossip().inspect(|gossip| gossip.pull(from));
+    }
+    let state = timeout_at(deadline, states.wait_for(&has_arrived)).await.ok()?.ok()?;
+    Some(state.clone())
+}
+
 /// Waits until a change of host `from` has arrived, and is in the kernel for the members of `network`.
 pub(crate) async fn confirm_change(
     handle: &Handle,
@@ -87,14 +102,8 @@ pub(crate) async fn confirm_change(
     network: NetworkId,
     has_arrived: impl Fn(&AgentState) -> bool,
 ) -> Result<(), String> {
-    let (deadline, mut states) = (Instant::now() + TIMEOUT, handle.state.clone());
-    if timeout(PUSH_TIMEOUT, states.wait_for(&has_arrived)).await.is_err() {
-        handle.gossip().inspect(|gossip| gossip.pull(from));
-    }
-    let arrived = timeout_at(deadline, states.wait_for(&has_arrived))
-        .await
-        .ok()
-        .and_then(|state| Some(state.ok()?.clone()));
+    let deadline = Instant::now() + TIMEOUT;
+    let arrived = wait_for_change(handle, from, deadline, has_arrived).await;
     let state = arrived.ok_or("the change has not arrived there; run `warren status` on it")?;
     let kernel =
         handle.wait_for_kernel(state.kernel_revision, deadline).await.map_err(|error| error.message)?;

@@ -9,9 +9,9 @@ use gossip::liveness::Liveness;
 use gossip::record::{MemberState, PublicKey};
 use gossip::view::Host;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
-use crate::agent::{AgentState, Handle, HostRequest, PUSH_TIMEOUT, Responder, hosts_of};
+use crate::agent::{AgentState, Handle, HostRequest, Responder, hosts_of, wait_for_change};
 use crate::host::model::Entry;
 use crate::metrics::Metrics;
 use crate::networks::allocate::AllocationDelay;
@@ -107,11 +107,7 @@ pub(super) async fn answer(
         (record.counter >= asked.counter && record.key == asked.key).then_some(record.state)
     };
     let is_known = |state: &AgentState| !is_concerned(state) || member_state(&state.gossiped).is_some();
-    let mut states = handle.state.clone();
-    if timeout(PUSH_TIMEOUT, states.wait_for(is_known)).await.is_err() {
-        handle.gossip()?.pull(&from);
-    }
-    let state = timeout_at(deadline, states.wait_for(is_known)).await.ok()?.ok()?.clone();
+    let state = wait_for_change(&handle, &from, deadline, is_known).await?;
     if is_concerned(&state) {
         handle.wait_for_kernel(state.kernel_revision, deadline).await.ok()?;
     }
