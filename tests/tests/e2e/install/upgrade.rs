@@ -8,13 +8,18 @@ use std::time::Duration;
 
 use tests::dns::Poll;
 use tests::flow::Flow;
+use tests::internet::paths;
 use tests::machine::{Init, Machine, WARREN};
 use tests::pulse::Pulse;
 use tests::traffic::Echo;
-use tests::{Attached, Container, Host, Lab, eventually, lab, process, seconds, want};
+use tests::{Attached, Container, Host, Lab, eventually, lab, patience, process, seconds, want};
 
 const PORT: u16 = 8080;
 const NETWORK: &str = "shop";
+/// The longest pause between two echoes while an agent is replaced. Packets do not pass through the agent.
+const AGENT_PAUSE_MAX: Duration = seconds(1);
+/// The longest pause of a TCP connection. A new engine costs a handshake, and TCP repeats what the old one has lost.
+const TCP_PAUSE_MAX: Duration = seconds(3);
 
 /// A container with an echo server.
 struct Member {
@@ -128,10 +133,11 @@ fn prefixed_names_reach_old_hosts(new: &Host, old: &Host, web: &Member) {
     new.warren(&["network", "rm", "ap-south"]).ok();
 }
 
-/// Old hosts get no stable addresses and enforce no rules, but the upgraded first host does both.
+/// The upgraded first host has stable addresses and rules. So have the old hosts, unless they run 0.2.0.
 #[track_caller]
 fn tables_work_beside_old_hosts(hosts: &[Host]) {
-    let (new, is_old) = (&hosts[0], std::env::var_os("WARREN_PREVIOUS_BIN").is_some());
+    let new = &hosts[0];
+    let predates_rules = hosts[1].warren(&["allow", "--help"]).code != 0;
     let run = |line: &str| new.warren(&line.split(' ').collect::<Vec<_>>());
     new.make_issuer();
     run("network create mixed --balance on --rules enforce").ok();
@@ -145,7 +151,7 @@ fn tables_work_beside_old_hosts(hosts: &[Host]) {
     eventually(seconds(10), "the rule allows web", || web.ask_tcp(to, PORT).map_err(|e| e.to_string()));
     assert!(job.ask_tcp(to, PORT).is_err());
     assert!(matches!(db.addresses("web")[..], [address] if address != from));
-    if is_old {
+    if predates_rules {
         assert_eq!(web.addresses("db"), [to]);
         run("network update mixed --rules enforce").refused(6, &["members on b, c", "upgrade"]);
         let status = run("status").stdout;
@@ -153,6 +159,18 @@ fn tables_work_beside_old_hosts(hosts: &[Host]) {
             status.contains("on b, c accept all traffic") && status.contains("no stable addresses"),
             "{status}"
         );
+    } else {
+        eventually(
+            seconds(10),
+            "the old host has a stable address for db",
+            || match web.addresses("db")[..] {
+                [stable] if stable != to => web.ask_tcp(stable, PORT).map_err(|e| e.to_string()),
+                ref other => Err(format!("{other:?}")),
+            },
+        );
+        assert!(db.ask_tcp(from, PORT).is_err(), "the old host enforces the rules");
+        run("allow --network mixed db web:8080").ok();
+        assert_eq!(db.ask_tcp(from, PORT).unwrap(), web.name());
     }
     for (host, container) in hosts.iter().zip([db, web, job]) {
         host.warren(&["detach", "--network", "mixed", container.name()]).ok();
@@ -164,7 +182,19 @@ fn ring(members: &[Member]) -> impl Iterator<Item = (&Member, &Member)> {
     members.iter().zip(members.iter().cycle().skip(1))
 }
 
-/// Restarts the agent from another binary. Checks that no datagram is lost and that all state files can be read.
+/// Asserts that no host has left VXLAN, even for a moment: traffic on a link stops with the agent.
+#[track_caller]
+fn no_path_has_changed(hosts: &[Host]) {
+    for host in hosts {
+        let events = host.warren(&["events", "-o", "json"]).rows();
+        assert!(events.iter().all(|event| event["kind"] != "path-changed"), "{}: {events:?}", host.name());
+        let kinds: Vec<String> = paths(host).into_iter().map(|(_, kind)| kind).collect();
+        assert_eq!(kinds, vec!["vxlan"; hosts.len() - 1], "{}", host.name());
+    }
+}
+
+/// Restarts the agent from another binary. Checks that no datagram is lost or held up, and that all state files can be
+/// read.
 #[track_caller]
 fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
     let pulses: Vec<Pulse> =
@@ -174,6 +204,8 @@ fn replace_agent(host: &Host, binary: &Path, webs: &[Member]) {
     host.restart_agent();
     for stats in pulses.into_iter().map(Pulse::stop) {
         assert!(stats.sent > 0 && stats.lost == 0, "{}: {stats:?}", host.name());
+        eprintln!("a new agent on {}: datagrams paused for at most {:.0?}", host.name(), stats.gap);
+        assert!(stats.gap < patience(AGENT_PAUSE_MAX), "{}: {stats:?}", host.name());
     }
     let state = host.dir().join("state").display().to_string();
     assert_eq!(host.run("find", &[&state, "-name", "*.damaged"]).ok().stdout, "");
@@ -242,7 +274,9 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
     let lookups = all_answered(polls, &webs);
     let pause = flows.into_iter().map(|flow| flow.stop().expect("the connection survives")).max().unwrap();
     eprintln!("from {}: {lookups} lookups answered, TCP paused for at most {pause:.0?}", previous.display());
-    assert!(pause < tests::wait::patience(seconds(10)), "{pause:?}");
+    assert!(pause < patience(TCP_PAUSE_MAX), "{pause:?}");
+    // Events outlive a restart, so this covers the old agents too.
+    no_path_has_changed(&hosts);
     detach(&hosts, webs);
     lab.assert_clean();
 }
