@@ -9,7 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gossip::Identity;
-use node::store::{DirStore, Store as _};
+use gossip::record::Record;
+use node::host::policy::{RuleMode, Rulebook};
+use node::store::{DirStore, Store as _, StoredState};
 use scene::Scene;
 use serde_json::Value;
 use tests::lab::warren;
@@ -63,6 +65,36 @@ fn assert_whole(file: &Path, read: Value) {
         let at = kept.iter().position(|kept| *kept == value);
         kept.swap_remove(at.unwrap_or_else(|| panic!("{value} in {} is lost", file.display())));
     }
+}
+
+/// Checks what [`Scene::add_rules`] and [`Scene::add_history`] have left in a state directory.
+fn assert_rules_and_history(state: &Path, stored: &StoredState, region: &Path) {
+    let (host, network) = (&stored.host, tests::ids::PN2.parse().unwrap());
+    for (file, read) in [
+        ("rules.json", serde_json::json!(host.rules)),
+        ("denials.json", serde_json::json!(host.denials)),
+        ("paths.json", serde_json::json!(host.paths)),
+        ("former-addresses.json", serde_json::json!(host.former_addresses)),
+        ("invitations.json", serde_json::json!(host.invitations)),
+        ("published.json", serde_json::json!(stored.published)),
+        ("view.json", serde_json::json!(stored.known)),
+        ("events.json", serde_json::json!(*stored.events)),
+    ] {
+        assert_whole(&state.join(file), read);
+    }
+
+    // `assert_whole` does not look into signed texts, gossip records, or the keys of maps.
+    let [ca, cert, key] = ["ca.pem", "b.pem", "b.key"].map(|file| region.join(file));
+    let trust = Identity::load(&ca, &cert, &key).unwrap().trust.current();
+    let policy = Rulebook::verify(host.rules.statements(network).next().unwrap(), &trust).unwrap();
+    let to_port = |port: u16| format!("web.{0} web.{0}:{port}", tests::ids::AP).try_into().unwrap();
+    assert_eq!(policy.mode(), RuleMode::Enforce);
+    assert!(policy.allows(&to_port(80)) && !policy.allows(&to_port(81)), "{policy:?}");
+    assert!(host.denials.of(network).0[&to_port(81)].packets > 0);
+    assert_eq!(host.paths.vxlan, [("b".parse().unwrap(), false)].into());
+    assert!(stored.networks[&network].balances());
+    let mut published = stored.published.as_ref().unwrap().records();
+    assert!(published.any(|record| matches!(record, Record::Network(_, record) if record.balances())));
 }
 
 #[test]
@@ -119,6 +151,9 @@ fn the_state_of_every_release_opens_whole() {
                 fs::read(release.join("region/ca.key")).unwrap()
             );
         }
+        if !release.ends_with("1085ec1") && !release.ends_with("3d01b4c") {
+            assert_rules_and_history(&state, &stored, &region);
+        }
         issue().ok();
         assert_eq!(["a", "b", "c"].map(|host| load(host).unwrap()), ["a", "b", "c"]);
     }
@@ -127,6 +162,7 @@ fn the_state_of_every_release_opens_whole() {
 #[test]
 fn nothing_is_missing_from_the_surface_of_any_release() {
     let scene = Scene::start("surface", &process::warren());
+    scene.add_rules();
     let today = surface::describe(&scene, include_str!("../../../../docs/reference/metrics.md"));
     let changed = lines(&root().join("changed"));
     let items: BTreeSet<String> =
@@ -222,11 +258,18 @@ fn hosts_of_the_first_release_are_upgraded_in_place() {
 fn record() {
     let commit = std::env::var("WARREN_RELEASE").expect("the Makefile sets WARREN_RELEASE");
     let (scene, dir) = (Scene::start("record", &previous_binary()), root().join(&commit));
+    let has_rules = surface::accepts(&scene.hosts[0], "command allow");
+    if has_rules {
+        scene.add_rules();
+    }
     let mut git = process::command("git", process::Place::Here);
     let page = git.args(["show", &format!("{commit}:docs/reference/metrics.md")]).output().unwrap().stdout;
     let surface = surface::describe(&scene, &String::from_utf8_lossy(&page));
     for kind in ["command", "config", "json", "label", "metric", "route"] {
         assert!(surface.iter().any(|item| item.starts_with(kind)), "no {kind} was found");
+    }
+    if has_rules {
+        scene.add_history();
     }
     wait_saved(&scene);
     scene.hosts[0].stop_agent();

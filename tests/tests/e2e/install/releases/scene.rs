@@ -7,6 +7,8 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use tests::ids::{AP, PN, PN2, PN3};
+use tests::internet::wait_for_path;
+use tests::topology::deny_by_default;
 use tests::{Container, Host, Lab, Outcome, eventually, process, seconds, want};
 
 pub struct Scene {
@@ -52,6 +54,42 @@ impl Scene {
         scene.cni(binary, "ADD").ok();
         scene.talks();
         scene
+    }
+
+    /// Gives `PN2` stable addresses and a rule, and has host a deny a connection. Needs 0.3.0 or later.
+    pub fn add_rules(&self) {
+        let a = &self.hosts[0];
+        a.make_issuer();
+        a.warren(&["allow", "--network", PN2, AP, &format!("{AP}:80")]).ok();
+        a.warren(&["network", "update", PN2, "--balance", "on", "--rules", "enforce", "--yes"]).ok();
+        let client = &self.containers[3];
+        eventually(seconds(20), "a denial is saved", || {
+            for address in client.addresses(&tests::ids::name(AP, PN2)) {
+                client.ask_tcp(address, 81).unwrap_err();
+            }
+            // The surface has the fields of an edge only if the map has one.
+            let map = a.warren(&["map", PN2, "-o", "json"]).json();
+            want(map[0]["edges"][0].is_object(), map)?;
+            self.has_saved("denials.json")
+        });
+    }
+
+    /// Gives host a an invitation, a former address, and a link in place of VXLAN. Needs 0.3.0 or later.
+    pub fn add_history(&self) {
+        let [a, b] = &self.hosts;
+        a.warren(&["invite"]).ok();
+        let gone = a.container("gone");
+        gone.join(PN, AP, "web");
+        gone.detach(PN).ok();
+        deny_by_default(b.netns(), &[tests::host::GOSSIP_PORT]);
+        wait_for_path(a, b, "direct", seconds(60));
+        for file in ["former-addresses.json", "paths.json"] {
+            eventually(seconds(30), "the file is saved", || self.has_saved(file));
+        }
+    }
+
+    fn has_saved(&self, file: &str) -> Result<(), String> {
+        want(self.hosts[0].dir().join("state").join(file).exists(), file)
     }
 
     /// Calls the CNI plugin for the last container.

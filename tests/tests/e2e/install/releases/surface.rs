@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use tests::Host;
-use tests::ids::PN;
+use tests::ids::{AP, PN, PN2};
 
 use super::scene::Scene;
 
@@ -81,12 +81,11 @@ fn config_keys(host: &Host, section: &str, surface: &mut Surface) {
 fn outputs(scene: &Scene, surface: &mut Surface) {
     let host = &scene.hosts[0];
     let attach = format!(
-        "attach --network {PN} --app {} --id c0 --netns {}",
-        tests::ids::AP,
+        "attach --network {PN} --app {AP} --id c0 --netns {}",
         scene.containers[0].netns().path().display()
     );
     let (inspect, env) = (format!("network inspect {PN}"), format!("env --network {PN} c0"));
-    let lookup = format!("dns lookup {} --as c0", tests::ids::name(tests::ids::AP, PN));
+    let lookup = format!("dns lookup {} --as c0", tests::ids::name(AP, PN));
     let doctor = format!("doctor --config {} --set dns.forward=false", host.write_config().display());
     let fixed = [
         "status",
@@ -101,14 +100,18 @@ fn outputs(scene: &Scene, surface: &mut Surface) {
     let members = host.warren(&["ps", "-o", "json"]).rows();
     let other = members.iter().find(|row| row["container"].as_str().unwrap().contains("c4")).unwrap();
     let other = other["member"].as_str().unwrap();
-    let newer = ["dns ls", "domain-names", "region show", "map"].into_iter();
+    let rules = ["rules ls", "rules suggest", &format!("allow {AP} {AP}:80")]
+        .map(|line| format!("{line} --network {PN2}"));
+    let newer =
+        ["dns ls", "domain-names", "region show", "map"].into_iter().chain(rules.iter().map(String::as_str));
     let newer = newer.filter(|line| accepts(host, &format!("command {line}")));
     for line in fixed.into_iter().chain([&*attach, &inspect, &env, &lookup, &doctor]).chain(newer) {
         let line = line.replace("OTHER", other);
         let words: Vec<&str> = line.split(' ').collect();
         let output = host.warren(&[&words[..], &["-o", "json"]].concat());
         let json = serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:?}"));
-        let name = words[..if ["network", "dns", "region"].contains(&words[0]) { 2 } else { 1 }].join(" ");
+        let name =
+            words[..if ["network", "dns", "region", "rules"].contains(&words[0]) { 2 } else { 1 }].join(" ");
         fields(&json, &format!("json {name} "), surface);
     }
     for path in ["/v1/doctor".to_owned(), format!("/v1/ping?from=c0&to={other}")] {
