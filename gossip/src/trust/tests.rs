@@ -201,6 +201,16 @@ fn only_statements_that_the_other_side_lacks_are_news() {
 }
 
 #[test]
+fn an_issuer_cannot_add_a_ca() {
+    let (real, own) = (ca("r"), ca("r"));
+    let (mut trust, issuer) = (trust(&real), issuer(&real, "b"));
+    assert_eq!(merge(&mut trust, &authorities(1, &[&real], &[&issuer], &real)), Ok(true));
+    let signed_by = |signer| authorities(2, &[&real, &own], &[&issuer], signer);
+    assert_eq!(merge(&mut trust, &signed_by(&issuer)), Err(InvalidStatement::Signer));
+    assert_eq!(merge(&mut trust, &signed_by(&real)), Ok(true));
+}
+
+#[test]
 fn only_a_ca_of_the_region_changes_the_cas() {
     let (old, new) = (ca("r"), ca("r"));
     let mut trust = trust(&old);

@@ -9,6 +9,8 @@ mod inner;
 mod relay;
 mod serve;
 mod table;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

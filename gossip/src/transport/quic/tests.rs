@@ -18,9 +18,9 @@ use crate::trust::statement::{Revocation, Signed};
 use crate::trust::{Statements, Trust, TrustStore};
 use crate::{Config, Gossip, JoinAttempt, Timings, fixtures, unix_ns};
 
-mod links;
+pub(super) mod links;
 
-fn authority() -> Authority {
+pub(super) fn authority() -> Authority {
     Authority::create(&"r".parse().unwrap(), SigningKey::generate(), validity())
 }
 
@@ -28,7 +28,7 @@ fn validity() -> Validity {
     Validity::after((unix_ns() / 1_000_000_000) as i64, 3600)
 }
 
-fn identity(ca: &Authority, host: &str) -> Identity {
+pub(super) fn identity(ca: &Authority, host: &str) -> Identity {
     let key = SigningKey::generate();
     let validity = validity();
     let certificate = ca.issue(&host.parse().unwrap(), &key.verifying_key(), validity);
@@ -36,7 +36,7 @@ fn identity(ca: &Authority, host: &str) -> Identity {
     Identity::new(vec![certificate], key, trust).unwrap()
 }
 
-async fn bind(identity: &Identity) -> Quic {
+pub(super) async fn bind(identity: &Identity) -> Quic {
     let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     Quic::bind(anywhere, anywhere, identity).await.unwrap()
 }
@@ -63,7 +63,7 @@ async fn hosts_of_different_cas_learn_why_they_are_rejected() {
 }
 
 /// Answers one request with its own body.
-async fn answer(host: &Quic) {
+pub(super) async fn answer(host: &Quic) {
     let request = host.recv_request().await.unwrap();
     request.reply.send(request.body).unwrap();
 }

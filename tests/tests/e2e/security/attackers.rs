@@ -4,10 +4,12 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 
 use rustix::process::Signal;
-use tests::forge::{send_vxlan, vni};
-use tests::ids::{AP, AP2, PN, name};
+use tests::forge::{send_raw, send_vxlan, vni};
+use tests::ids::{AP, AP2, PN, PN2, name};
+use tests::internet::{Internet, wait_for_path};
 use tests::sniffer::{Frame, Kind, Sniffer};
-use tests::{Container, Host, Lab, Outcome, eventually, patience, process, seconds, want};
+use tests::topology::Nat;
+use tests::{Attached, Container, Host, Lab, Outcome, eventually, patience, process, seconds, want};
 
 const PORT: u16 = 8080;
 const SECRET: &[u8] = b"only its receiver may read this";
@@ -101,6 +103,56 @@ fn a_container_removes_its_own_guard_and_no_other() {
     assert_eq!(reached(), [true, false]);
 }
 
+#[test]
+fn a_container_in_two_networks_passes_packets_on_only_under_its_own_address() {
+    let lab = Lab::new("router");
+    let hosts = lab.region(&["a"]);
+    hosts[0].warren(&["network", "create", PN2, "--subnet", "10.241.0.0/24"]).ok();
+    let [sender, router, receiver] = ["sender", "router", "receiver"].map(|name| hosts[0].container(name));
+    sender.join(PN, AP, "web");
+    let [near, far] = [PN, PN2].map(|network| router.join(network, AP, "web"));
+    let to = receiver.join(PN2, AP, "web").address;
+    reaches(&sender, near.address);
+    reaches(&router, to);
+    // Suspend the agent, so that its audit cannot restore the guard.
+    hosts[0].signal_agent(Signal::STOP);
+    router.netns().run("nft flush ruleset");
+    router.netns().sysctl("net/ipv4/ip_forward", "1");
+    let translate = |hook: &str, rule: &str| {
+        let chain = format!("chain {hook} {{ type nat hook {hook} priority 0 ; {rule} ; }}");
+        router.netns().run(&format!("nft table ip router {{ {chain} ; }}"));
+    };
+
+    translate("prerouting", &format!("dnat to {to}"));
+    let socket = listen(&receiver);
+    let (routed, arrived) =
+        (Sniffer::start(router.netns(), Some(&far.ifname)), Sniffer::start(receiver.netns(), None));
+    send(&sender, near.address, SECRET);
+    assert_eq!(receive(&socket), None);
+    assert!(saw_secret(routed) && !saw_secret(arrived));
+
+    translate("postrouting", "masquerade");
+    send(&sender, near.address, SECRET);
+    assert_eq!(socket.recv_from(&mut [0; 64]).unwrap().1.ip(), far.address);
+}
+
+#[test]
+fn rules_hide_no_names() {
+    let lab = Lab::new("denied");
+    let hosts = lab.region(&["a"]);
+    hosts[0].make_issuer();
+    hosts[0].warren(&["network", "create", "shop", "--rules", "enforce"]).ok();
+    let [client, server] = ["job", "db"].map(|name| hosts[0].container(name));
+    let _echo = server.echo(PORT);
+    let address = server.join("shop", "db", "web").address;
+    client.join("shop", "job", "web");
+    eventually(seconds(5), "the name resolves", || {
+        let addresses = client.addresses("db");
+        want(addresses == [address], addresses)
+    });
+    client.ask_tcp(address, PORT).unwrap_err();
+}
+
 /// Runs a shell command on a host as a user.
 fn run_as(user: u32, host: &Host, line: &str) -> Outcome {
     let output = host.netns().enter(|| {
@@ -159,24 +211,64 @@ fn the_underlay_sees_and_delays_a_packet_but_cannot_change_or_repeat_it() {
     hosts[1].netns().run("nft delete table inet attacker");
     let is_message =
         |frame: &Frame| matches!(frame.kind(), Kind::Wireguard(_)) && frame.0.len() > message.len();
-    let mut held =
-        Frame(wire.stop().into_iter().find(is_message).unwrap().0.split_off(HEADERS + VXLAN_HEADER));
+    let held = Frame(wire.stop().into_iter().find(is_message).unwrap().0.split_off(HEADERS + VXLAN_HEADER));
+    only_the_original_arrives(held, &message, (&from, &to), &receiver, |frame| {
+        send_vxlan(attacker.netns(), hosts[1].address(), vni, frame);
+        receive(&socket)
+    });
+}
+
+/// Checks that a frame which was held back shows its addresses but not its message, and arrives only unchanged and once.
+fn only_the_original_arrives(
+    mut held: Frame,
+    message: &[u8],
+    (from, to): (&Attached, &Attached),
+    receiver: &Container,
+    deliver: impl Fn(&[u8]) -> Option<Vec<u8>>,
+) {
     assert_eq!(held.ipv4().map(|(from, to, _)| (from, to)), Some((from.address, to.address)));
     assert!(!held.contains(SECRET));
 
     // Clear the UDP checksum, so that only WireGuard can detect the tampering.
     held.0[HEADERS - 2..HEADERS].fill(0);
     let inside = Sniffer::start(receiver.netns(), Some(&to.ifname));
-    let deliver = |frame: &[u8]| {
-        send_vxlan(attacker.netns(), hosts[1].address(), vni, frame);
-        receive(&socket)
-    };
     let mut changed = held.0.clone();
     changed[message.len() / 2] ^= 1;
     assert_eq!(deliver(&changed), None);
     assert!(!saw_secret(inside), "a changed packet does not reach the interface");
-    assert_eq!(deliver(&held.0), Some(message), "the original arrives late");
+    assert_eq!(deliver(&held.0), Some(message.to_vec()), "the original arrives late");
     assert_eq!(deliver(&held.0), None, "the replayed packet is dropped");
+}
+
+/// A relay gets exactly the frames that the sender's agent reads from `link0`, so the test takes and inserts them there.
+#[test]
+fn a_relayed_packet_can_be_delayed_but_not_read_changed_or_repeated() {
+    let lab = Lab::new("relayed");
+    let internet = Internet::new(&lab);
+    let remote = |name| internet.remote(name, &internet.site(Nat::Random, false));
+    let hosts = [internet.public("relay"), remote("x"), remote("y")];
+    tests::lab::start(&hosts);
+    let [_, x, y] = &hosts;
+    let ((sender, from), (receiver, to)) = (x.web(), y.web());
+    wait_for_path(x, y, "relay", seconds(30));
+    reaches(&sender, to.address);
+    let (socket, message) = (listen(&receiver), SECRET.repeat(20));
+    let (entry, binding) = (x.inner(&format!("net-{PN}")), y.inner(&format!("bind-{}", to.member)));
+    let is_message = |frame: &Frame| frame.0.len() > message.len();
+
+    let link = Sniffer::start(&entry, Some("link0"));
+    binding.run("nft table inet hold { chain in { type filter hook input priority 0 ; policy drop ; } ; }");
+    send(&sender, to.address, &message);
+    assert_eq!(receive(&socket), None, "the packet is dropped");
+    binding.run("nft delete table inet hold");
+    let held = link.stop().into_iter().find(is_message).unwrap();
+    only_the_original_arrives(held, &message, (&from, &to), &receiver, |frame| {
+        let arrived = Sniffer::start(&binding, Some("eth0"));
+        send_raw(&entry, "link0", frame);
+        let received = receive(&socket);
+        assert!(arrived.stop().iter().any(|seen| seen.contains(&frame[HEADERS..])), "the relay passes it on");
+        received
+    });
 }
 
 #[test]
@@ -197,6 +289,13 @@ fn a_host_sees_every_network_and_joins_any_app() {
     let (capture, socket) = (Sniffer::start(intruder.netns(), None), listen(&intruder));
     send(&victim, own.address, SECRET);
     assert!(receive(&socket).is_some() && saw_secret(capture));
+    for (setting, stable_addresses) in [("on", 1), ("off", 0)] {
+        hosts[1].warren(&["network", "update", PN, "--balance", setting]).ok();
+        eventually(seconds(10), "the other host follows the setting", || {
+            let addresses = victim.addresses(&format!("any.{}", member.names[1]));
+            want(addresses.len() == stable_addresses, addresses)
+        });
+    }
     run_as(ROOT, &hosts[1], &format!("grep -r private_key {}/state/members", hosts[1].dir().display())).ok();
 }
 

@@ -7,7 +7,7 @@ use crate::transport::datagram::{Dropped, PACKET_BYTES_MAX};
 const VNI: u32 = 7;
 
 /// A remote host, and the packets that it receives for its only network.
-async fn remote(identity: &Identity, relay: &Quic) -> (Quic, mpsc::UnboundedReceiver<Vec<u8>>) {
+pub(crate) async fn remote(identity: &Identity, relay: &Quic) -> (Quic, mpsc::UnboundedReceiver<Vec<u8>>) {
     let (listen, (packets, received)) =
         (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), mpsc::unbounded_channel());
     let host = Quic::bind(listen, LinkId::of(&identity.host).address(), identity).await.unwrap();
@@ -18,7 +18,7 @@ async fn remote(identity: &Identity, relay: &Quic) -> (Quic, mpsc::UnboundedRece
     (host, received)
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
     let waiting = async {
         while !holds() {
             time::sleep(Duration::from_millis(10)).await;
