@@ -295,6 +295,7 @@ impl Engine {
     }
 
     /// Index of the interface's thread.
+    #[cfg(feature = "testing")]
     pub fn thread_of(&self, id: &str) -> Option<usize> {
         self.assignments.get(id).copied()
     }

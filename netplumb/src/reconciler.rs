@@ -428,6 +428,7 @@ impl Report {
     }
 
     /// Whether every observation and op succeeded.
+    #[cfg(feature = "testing")]
     pub fn is_clean(&self) -> bool {
         self.unobserved.is_empty() && self.errors().next().is_none()
     }

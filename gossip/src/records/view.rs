@@ -160,6 +160,7 @@ impl PartialEq for VanishedMember {
 
 /// A claim that is kept for a while after the member's host has expired or its record has vanished.
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[cfg(feature = "testing")]
 pub struct RetainedClaim<'a> {
     /// The member's host.
     pub host: &'a HostId,
@@ -259,6 +260,7 @@ impl View {
     }
 
     /// The retained claims: unreleased members of expired hosts, and vanished members.
+    #[cfg(feature = "testing")]
     pub fn retained_claims(&self) -> impl Iterator<Item = RetainedClaim<'_>> {
         let gone = self.hosts.iter().filter(|(_, host)| host.liveness == Liveness::Expired);
         let of_gone = gone.filter_map(|(id, host)| Some((id, host, host.down_since?)));
