@@ -80,8 +80,7 @@ pub struct DockerNetwork {
 pub trait Store: Send + Sync + 'static {
     /// Loads everything. Renames damaged files.
     fn load(&self) -> io::Result<StoredState>;
-    /// Writes an item of the journal. A new item survives a power failure once this returns. An updated member may
-    /// revert to its previous state. That is harmless, because the agent releases the member after a reboot anyway.
+    /// Writes an item of the journal. It survives a power failure once this returns.
     fn put(&self, item: &Item) -> impl Future<Output = io::Result<()>> + Send;
     /// Removes an item of the journal. Works on a full disk. Removing a missing item is not an error.
     fn remove(&self, id: &ItemId) -> impl Future<Output = io::Result<()>> + Send;

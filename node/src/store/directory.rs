@@ -251,14 +251,8 @@ impl Store for DirStore {
             Item::Draining => Vec::new(),
             Item::Host(_, content) => content.encode()?,
         };
-        let (path, is_member) = (self.path_of(&item.id()), matches!(item, Item::Member(_)));
-        blocking(move || {
-            // Skip the directory sync when replacing a member: after a reboot, the agent releases it anyway.
-            let is_replaced = is_member && path.exists();
-            let durability = if is_replaced { Durability::Content } else { Durability::ContentAndName };
-            replace(&path, &bytes, durability)
-        })
-        .await
+        let path = self.path_of(&item.id());
+        blocking(move || replace(&path, &bytes, Durability::ContentAndName)).await
     }
 
     async fn remove(&self, id: &ItemId) -> io::Result<()> {

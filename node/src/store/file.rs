@@ -45,8 +45,6 @@ pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::R
 pub(super) enum Durability {
     /// Nothing is guaranteed.
     None,
-    /// The file has its old content or its new content.
-    Content,
     /// The file exists with its new content.
     ContentAndName,
 }
