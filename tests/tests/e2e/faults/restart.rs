@@ -297,13 +297,11 @@ fn an_agent_killed_during_an_attach_leaves_nothing_behind() {
             let attach = scope.spawn(|| container.attach(PN, AP, &[]));
             tests::wait::pause(Duration::from_millis(delay_ms));
             hosts[0].kill_agent();
+            hosts[0].restart_agent();
+            // A command that has reached the old agent goes on with the new one.
             let outcome = attach.join().unwrap();
-            assert!([0, 1, 3].contains(&outcome.code), "{delay_ms} ms: {outcome:?}");
+            assert!([0, 3].contains(&outcome.code), "{delay_ms} ms: {outcome:?}");
         });
-        // Reset the start count, because repeated starts delay the join.
-        std::fs::remove_file(hosts[0].dir().join("state/starts")).unwrap();
-        hosts[0].start_agent();
-        hosts[0].wait_ready();
         let member = container.join(PN, AP, "web");
         assert_eq!(member.ifname, "wg0", "{delay_ms} ms: the first attempt left no interface");
         eventually(seconds(5), &format!("{delay_ms} ms: the second attach works"), || {
