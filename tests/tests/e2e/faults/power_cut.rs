@@ -67,6 +67,75 @@ impl Drop for Disk {
     }
 }
 
+/// Cuts the power of an agent and its disk, and starts the agent again.
+#[track_caller]
+fn cut_power(host: &Host, disk: Disk) -> Disk {
+    host.kill_agent();
+    let (image, dir) = (disk.cut(), disk.dir.clone());
+    drop(disk);
+    let disk = Disk::mount(image, &dir);
+    // Frequent starts would delay the join.
+    let _ = fs::remove_file(dir.join("starts"));
+    host.start_agent();
+    eventually(seconds(20), "the agent answers", || want(warren(host, "hosts").code == 0, host.log()));
+    disk
+}
+
+#[test]
+fn changes_to_an_agent_survive_a_power_cut() {
+    let lab = Lab::new("cut-agent");
+    let host = lab.host("a");
+    let mut disk = Disk::new(&host.dir().join("state"));
+    host.make_issuer();
+    File::open(disk.dir.join("ca.key")).unwrap().sync_all().unwrap();
+    host.restart_agent();
+    let container = host.container("db");
+    container.attach("blog", "db", &[]).ok();
+    for (line, shown_by, text, is_shown) in [
+        ("network create shop", "networks", "shop", true),
+        ("network update shop --domain shop.lan", "network inspect shop", "shop.lan", true),
+        ("network rm shop", "network inspect shop", "created    on this host", false),
+        ("network update blog --domain blog.lan", "network inspect blog", "blog.lan", true),
+        ("allow --network blog web db:5432", "rules", "db:5432", true),
+        ("rules rm --network blog web db:5432", "rules", "db:5432", false),
+        ("drain", "hosts", "draining", true),
+        ("drain --off", "hosts", "draining", false),
+        ("detach --network blog db", "ps", "ready", false),
+    ] {
+        assert_ne!(warren(&host, shown_by).stdout.contains(text), is_shown, "before `{line}`");
+        warren(&host, line).ok();
+        disk = cut_power(&host, disk);
+        host.wait_ready();
+        let shown = warren(&host, shown_by);
+        assert_eq!(shown.stdout.contains(text), is_shown, "`{line}` was lost: {shown:?}");
+    }
+}
+
+#[test]
+fn a_removed_host_stays_removed_after_a_power_cut() {
+    let lab = Lab::new("cut-hosts");
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    let [a, b, c] = &hosts;
+    let disk = Disk::new(&a.dir().join("state"));
+    lab::start(&hosts);
+    let _member = c.web();
+    eventually(seconds(10), "a knows the member", || want(a.members().len() == 1, ()));
+    c.kill_agent();
+    a.wait_hosts(2);
+    warren(a, "hosts rm c").ok();
+    // No other host can tell a what it has lost.
+    b.kill_agent();
+    let _disk = cut_power(a, disk);
+    assert_eq!(warren(a, "ps --all -o name").ok().stdout, "");
+    b.restart_agent();
+    for host in [a, b] {
+        eventually(seconds(30), "the region has two hosts", || {
+            let listed = warren(host, "hosts -o name");
+            want(listed.stdout == "a\nb\n", listed)
+        });
+    }
+}
+
 #[test]
 fn certificates_survive_a_power_cut() {
     let lab = Lab::new("cut-ca");
