@@ -120,7 +120,6 @@ impl Docker {
             .arg(format!("--data-root={dir}/data"))
             .arg(format!("--exec-root={dir}/exec"))
             .arg(format!("--pidfile={dir}/dockerd.pid"))
-            .arg("--debug")
             .args(&self.options)
             .args(self.live_restore.load(Ordering::Relaxed).then_some("--live-restore"))
             .stdin(Stdio::null())

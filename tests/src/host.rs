@@ -286,9 +286,9 @@ impl Host {
     #[track_caller]
     pub fn wait_hosts(&self, n: usize) {
         eventually(seconds(20), &format!("{} sees {n} live hosts", self.name), || {
-            let hosts = self.warren(&["hosts", "-o", "json"]);
-            want(hosts.code == 0, &hosts)?;
-            let rows = hosts.rows();
+            let hosts = self.api("GET", "/v1/hosts", "application/json", b"").map_err(|e| e.to_string())?;
+            want(hosts.status == 200, &hosts)?;
+            let rows: Vec<Value> = serde_json::from_str(&hosts.body).map_err(|e| e.to_string())?;
             let count = |liveness: &str| rows.iter().filter(|row| row["liveness"] == liveness).count();
             want(count("alive") == n && count("suspect") == 0, &rows)
         });
