@@ -103,7 +103,9 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
     let (host, mut containers) = (&shop.host, vec!["hook"]);
     // A shorter DNS timeout speeds up the part of the test in which the agent hangs.
     shop.start("hook", "--annotation warren.network=shop --dns-option timeout:3");
-    if shop.podman.has_plugins().is_ok() {
+    if let Err(reason) = shop.podman.has_plugins() {
+        process::left_out("podman_dns (public names, as a network)", &reason);
+    } else {
         shop.podman("network create --driver warren shop");
         shop.start("plugin", "--network shop --network podman");
         containers.push("plugin");
