@@ -1,4 +1,4 @@
-//! The end-to-end tests, in one program so that they can run side by side: most of them wait more than they compute.
+//! The end-to-end tests, in one program so that they are linked once. `tests/lists` says when and how each runs.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
