@@ -270,6 +270,7 @@ fn commands_agree_in_every_output_format() {
     hosts[0].warren(&["env", "--network", PN, "nobody"]).refused(4, &["nobody"]);
 }
 
+/// Kernel WireGuard can fail this test: see `tests/kernel/crossing`.
 #[test]
 fn the_first_packet_does_not_wait_five_seconds() {
     let lab = Lab::new("first");
@@ -300,14 +301,22 @@ fn the_first_packet_does_not_wait_five_seconds() {
     };
     // Suspend the other agent for various durations, from zero to just past the confirmation timeout.
     for suspended_ms in [0, 200, 235, 250, 300] {
-        // If the initiations of both ends cross, the kernel's WireGuard discards both. Only timing avoids that.
-        let attempts = if std::env::var_os("WARREN_TEST_KERNEL").is_some() { 2 } else { 1 };
-        let mut times = (0..attempts).map(|n| attempt(format!("client{suspended_ms}-{n}"), suspended_ms));
-        assert!(
-            times.any(|took| took < patience(Duration::from_millis(500))),
-            "suspended for {suspended_ms} ms"
-        );
+        let took = attempt(format!("client{suspended_ms}"), suspended_ms);
+        assert!(took < patience(Duration::from_millis(500)), "suspended for {suspended_ms} ms: {took:?}");
     }
+}
+
+#[test]
+fn the_first_packet_is_fast_after_a_confirmation_or_a_lost_handshake() {
+    let lab = Lab::new("first-lost");
+    let hosts = lab.region(&["a", "b"]);
+    let server = hosts[0].container("server");
+    let _echo = server.echo(PORT);
+    let to = server.join(PN, AP, "web");
+    let confirmed = hosts[1].container("confirmed");
+    confirmed.attach(PN, AP2, &["--wait", "5000"]).ok();
+    let (answer, took) = timed(|| confirmed.ask_tcp(to.address, PORT));
+    assert!(answer.is_ok() && took < patience(Duration::from_millis(500)), "{answer:?} after {took:?}");
     // Here the first initiation is certainly lost, and none can cross.
     let client = hosts[1].container("late");
     hosts[0].signal_agent(Signal::STOP);
