@@ -82,6 +82,26 @@ fn a_network_goes_from_open_to_enforced() {
     lab.assert_clean();
 }
 
+/// Has no background traffic, so that an emulated machine can run it on kernel WireGuard.
+#[test]
+fn rules_hold_between_hosts_while_an_agent_restarts() {
+    let lab = Lab::new("rules-restart");
+    let [a, b] = &region(&lab, ["a", "b"], "--rules enforce");
+    apply(a, "web db:3000\n").ok();
+    let (web, job) = (App::start(a, "web", "web", ""), App::start(a, "job", "job", ""));
+    let db = App::start(b, "db", "db", "");
+    let check = || {
+        assert_eq!(web.ask(&db).unwrap(), "db");
+        assert_refused(job.ask(&db));
+        assert_refused(db.ask(&web));
+    };
+    check();
+    b.kill_agent();
+    check();
+    b.restart_agent();
+    check();
+}
+
 #[test]
 fn a_wide_rule_in_the_other_direction_keeps_no_connection_open() {
     let lab = Lab::new("rules-reverse");
