@@ -5,13 +5,15 @@ ROOT  := $(if $(filter 0,$(shell id -u)),,sudo -E)
 ONLY  ?= attach
 # The whole workspace, with the same features for every command, so that nothing is built twice.
 BUILD := $(CARGO) build --workspace
-E2E := $(CARGO) test --workspace --test e2e --config "target.'cfg(unix)'.runner=['$(CURDIR)/.ci/rerun']"
+TESTS := CARGO="$(CARGO)" .ci/tests
+LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; sort -u target/left-out | sed 's/^/  /'; fi
+MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test check fmt unit e2e differential e2e-newest-docker e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
 
 help: ## this list
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 19
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
 
 demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leaves them running
 	@.ci/deps demo
@@ -19,31 +21,31 @@ demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leav
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo $(if $(filter-out 0,$(KEEP)),--keep)
 
-test: ## unit tests, simulation, and end-to-end tests on real namespaces
+test: ## unit tests, simulation, and an end-to-end test of each feature
 	@.ci/deps test
-	@rm -f target/left-out target/flaky
-	@echo "== 1 of 3: unit tests"
-	@$(MAKE) --no-print-directory unit
-	@echo "== 2 of 3: 20 simulated regions, each with injected faults"
-	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=1..20
-	@echo "== 3 of 3: end-to-end tests, about 20 minutes on two cores"
-	@$(MAKE) --no-print-directory e2e
-	@if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; \
-	  sort -u target/left-out | sed 's/^/  /'; fi
-	@if [ -s target/flaky ]; then echo; cat target/flaky; fi
+	@rm -f target/left-out
+	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=1..20'; code=$$?; $(LIST_SKIPS); exit $$code
+
+test-all: ## every test, including those that CI leaves out; needs root
+	@.ci/deps test
+	@rm -f target/left-out
+	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
+	  'make e2e-'{podman-network,newest-docker} 'make e2e-kernel SUITES='{suites,links,tables} \
+	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check}; code=$$?; $(LIST_SKIPS); exit $$code
 
 check: ## formatting, lints, licences
+	@.ci/deps check
+	shellcheck .ci/* tests/kernel/run tests/kernel/init
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \
 	 else echo "cargo-deny is not installed (cargo install cargo-deny): licences were not checked"; fi
 
 unit: ## unit tests of every crate
-	@CARGO="$(CARGO)" .ci/tests unit
+	@$(TESTS) unit
 
-e2e: ## hosts and containers as network namespaces, with real agents and packets
-	$(BUILD) --bin warren --bin warren-demo
-	@CARGO="$(CARGO)" .ci/tests e2e
+e2e: ## hosts and containers as network namespaces, with real agents and packets: make e2e [MATCH=::docker::]
+	@$(TESTS) e2e
 
 differential: ## random Docker commands on a bridge and on warren: make differential SEEDS=1..200 [DOCKER=newest]
 	@.ci/deps test
@@ -52,16 +54,18 @@ differential: ## random Docker commands on a bridge and on warren: make differen
 
 e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without installing it
 	@.ci/deps test
-	$(BUILD) --bin warren
-	.ci/newest-docker $(E2E) -- ::differential:: ::docker_life:: ::docker_options:: --test-threads=4
+	@$(TESTS) newest-docker .ci/newest-docker
+
+e2e-podman-network: ## warren as a network of Podman, in a Debian 13 root
+	@.ci/deps test
+	@$(TESTS) podman-network .ci/podman-5
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
 
 upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
 	@.ci/deps test
-	previous=$$(.ci/release $(FROM)) && $(BUILD) --bin warren \
-	 && WARREN_PREVIOUS_BIN=$$previous $(E2E) -- ::upgrade:: --nocapture
+	previous=$$(.ci/release $(FROM)) && WARREN_PREVIOUS_BIN=$$previous VERBOSE=1 $(TESTS) upgrade
 
 upgrade-check-first: ## upgrade hosts with running containers from release 0.1.0
 	@.ci/deps demo
@@ -79,7 +83,7 @@ chaos: ## break agents, engines and paths while 20 connections are open: make ch
 	$(BUILD) --bins
 	WARREN_CHAOS_MINUTES=$(or $(MINUTES),10) WARREN_CHAOS_SEED=$(SEED) $(CARGO) test --workspace --test e2e -- ::chaos:: --nocapture
 
-# Installs half a gigabyte of compilers and checkers. `make test` uses only glibc, musl and dig.
+# Installs half a gigabyte of compilers and checkers. `make e2e` uses only glibc, musl and dig.
 clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dnsviz
 	@.ci/deps clients
 	$(CARGO) test --workspace --test e2e -- ::clients:: --include-ignored
@@ -97,8 +101,9 @@ monitoring: ## test the status page in Chromium and Orca, and autoscaling with P
 	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test e2e -- ::page:: ::autoscaling:: --ignored --test-threads=1 --nocapture
 
-sim-slow: ## the simulation runs that `make test` leaves to CI
-	@$(MAKE) --no-print-directory sim HOSTS=8 SEEDS=21..100
+sim-slow: ## 40 seeds that derive from the commit, and those that once failed
+	@commit=$$(git rev-parse HEAD) && first=$$((16#$${commit:0:7} * 100)) && seeds=$$first..$$((first + 39)) \
+	 && echo "To repeat the seeds of commit $${commit:0:8}: make sim HOSTS=8 SEEDS=$$seeds" && $(MAKE) sim HOSTS=8 SEEDS=$$seeds
 	$(CARGO) test --workspace --test scenarios -- --ignored
 
 sim: ## real agents in a simulated region: make sim SEEDS=1..200
@@ -143,10 +148,10 @@ install: ## the command, its units, manual pages and completions: make install [
 uninstall: ## remove the installed files; keep certificates, configuration and state
 	$(ROOT) env DESTDIR=$(DESTDIR) PREFIX=$(PREFIX) node/dist/install --remove
 
-install-check: ## run the quick start with a binary from `cargo install --git`
+install-check: ## run the quick start with a binary from `make install`
 	@.ci/deps test
-	$(CARGO) install --locked --force --git file://$(CURDIR) --root target/installed node
-	WARREN_BIN=$(CURDIR)/target/installed/bin/warren $(CARGO) test --workspace --test e2e -- four_commands
+	$(MAKE) install DESTDIR=$(CURDIR)/target/installed PREFIX=/usr/local
+	WARREN_BIN=$(CURDIR)/target/installed/usr/local/bin/warren $(CARGO) test --workspace --test e2e -- four_commands
 
 # cargo-deb is installed under target/. It runs once, so it is not worth optimising.
 deb: ## a Debian package: target/debian/warren_*.deb
