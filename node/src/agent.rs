@@ -12,15 +12,17 @@ mod persist;
 mod reconcile;
 mod requests;
 mod snapshot;
+mod unapplied;
 
 pub use confirmations::Confirmations;
 pub(crate) use confirmations::{
     ask_hosts, ask_network, confirm_change, hosts_of, old_hosts, wait_for_change,
 };
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
-pub(crate) use findings::{Findings, core_findings};
+pub(crate) use findings::Findings;
 pub use handle::Handle;
 pub(crate) use handle::{kernel_timeout, lost_at_restart, stopping};
 pub use persist::JournalStatus;
 pub(crate) use requests::{HostRequest, Registry, Responder};
 pub use snapshot::AgentState;
+pub(crate) use unapplied::core_findings;

@@ -20,7 +20,7 @@ use self::denied::DenialCollector;
 pub(crate) use self::denied::ReportDenied;
 use crate::agent::{
     AgentState, Confirmations, Handle, HostRequest, Registry, TICK, ask_network, confirm_change, interval,
-    lost_at_restart,
+    lost_at_restart, old_hosts,
 };
 use crate::certificates::Certificates;
 use crate::error::{Error, ErrorKind};
@@ -127,6 +127,13 @@ impl Rules {
     pub(crate) fn sample(&self, samples: &mut Samples) {
         self.collector.sample(samples);
     }
+}
+
+/// Fails if the network has members on a host that is too old for rules.
+pub(crate) fn check_hosts_enforce(state: &AgentState, network: &IdOrName<NetworkId>) -> Result<(), Error> {
+    let Some(hosts) = old_hosts(&state.view, network.id(&state.here.region)) else { return Ok(()) };
+    let message = format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");
+    Err(Error::conflict(message).hint("upgrade warren there first"))
 }
 
 fn edited(

@@ -246,7 +246,7 @@ pub(crate) async fn check(
     if let Some(mode) = request.rules {
         api.agent.rules.check_mode(network.clone(), mode).await?;
         if mode == RuleMode::Enforce {
-            super::rules::check_hosts_enforce(&api.state.borrow(), &network)?;
+            crate::rules::check_hosts_enforce(&api.state.borrow(), &network)?;
         }
     }
     Ok(NoContent)

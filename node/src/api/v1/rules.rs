@@ -11,12 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::confirmed::Confirmed;
 use super::map;
 use super::networks::NetworkPath;
-use crate::agent::{AgentState, old_hosts};
+use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
 use crate::host::policy::{AllowRule, Policy, PolicyEdit, RuleMode};
+use crate::rules::check_hosts_enforce;
 use crate::rules::observed::{self, Suggestions};
 use crate::text::schema;
 
@@ -145,11 +146,4 @@ pub(crate) async fn suggest(
         observed::suggest(&policy, &observed::apps_of(&state.view, policy.network), denied, &map.edges);
     let (mode, mode_since_ms, rules) = (policy.mode(), policy.mode_since_ms(), policy.rules().clone());
     Ok(Json(Suggestions { mode, mode_since_ms, rules, missing, gaps }))
-}
-
-/// Fails if the network has members on a host that is too old for rules.
-pub(super) fn check_hosts_enforce(state: &AgentState, network: &IdOrName<NetworkId>) -> Result<(), Error> {
-    let Some(hosts) = old_hosts(&state.view, network.id(&state.here.region)) else { return Ok(()) };
-    let message = format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");
-    Err(Error::conflict(message).hint("upgrade warren there first"))
 }
