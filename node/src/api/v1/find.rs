@@ -34,6 +34,8 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
             });
         let named = name.as_ref().is_some_and(|name| name.means(*network, record));
         let network_name = network_name(&state.view, host, *network);
+        let short = without_network(&state.view, *network, network_name, text);
+        let named = named || short.is_some_and(|short| has_name(record, network_name, short));
         member.as_str() == text || container || is_address || named || has_name(record, network_name, text)
     };
     let mut ends: Vec<(bool, PathEnd)> = live(&state.view)
@@ -48,6 +50,19 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     ends.into_iter().map(|(_, end)| end).collect()
 }
 
+/// `NAME` of Docker's `NAME.NETWORK`, if the network lists its own name as a domain.
+fn without_network<'t>(
+    view: &View,
+    network: NetworkId,
+    name: Option<&Name>,
+    text: &'t str,
+) -> Option<&'t str> {
+    let (short, domain) = text.split_once('.')?;
+    let is_listed = name?.as_str() == domain
+        && Networks::settings(view, network)?.domains().any(|listed| listed.as_str() == domain);
+    is_listed.then_some(short)
+}
+
 /// `<type>.<app>…` of `any.<type>.<app>…`.
 fn without_any(text: &str) -> Option<&str> {
     text.strip_prefix("any.").filter(|rest| !matches!(rest.split('.').count(), 1 | 3))
@@ -57,8 +72,9 @@ fn without_any(text: &str) -> Option<&str> {
 pub fn stable_address(state: &AgentState, text: &str, from: &PathEnd, to: &PathEnd) -> Option<Ipv4Addr> {
     let (text, network) = (text.trim_end_matches('.'), to.network);
     let (own, other) = (record(&state.view, from)?, record(&state.view, to)?);
-    let in_network = network_name(&state.view, &to.host, network)
-        .and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
+    let name = network_name(&state.view, &to.host, network);
+    let text = without_network(&state.view, network, name, text).unwrap_or(text);
+    let in_network = name.and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
     let balances = Networks::settings(&state.view, network)?.balances() && !other.discovery.plain;
     let own_names = StableName::all_of(network, own);
     let is_meant = |stable: &StableName| match stable {

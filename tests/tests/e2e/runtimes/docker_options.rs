@@ -70,6 +70,7 @@ fn a_name_with_its_network_resolves_on_every_host_if_the_network_is_its_own_doma
     }
     let client = shop.client.addresses("client")[0].to_string().parse().unwrap();
     resolves(&shop.docker.container("one"), true, "client.shop", &[client]);
+    shop.other.warren(&words("explain client one.shop")).ok();
     for name in ["two.shop", "www.one.shop", "one.test"] {
         assert!(is_forwarded(name), "{name}");
     }
