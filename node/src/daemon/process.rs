@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use gossip::quic::Quic;
 use gossip::stand_in::is_stand_in;
+use netplumb::engine::EngineClient;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
 use tokio::signal::unix::{SignalKind, signal};
@@ -102,24 +103,9 @@ async fn serve(
         .with_context(|| format!("cannot use run_dir {}", config.run_dir.display()))?;
     raise_fd_limit().context("cannot raise the open file limit")?;
     let engine = Arc::new(engine::find(&config, log)?);
-    let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())
-        .context("cannot access the kernel's network configuration")?;
-    let wireguard = if kernel.uses_kernel_wireguard() { "kernel" } else { "userspace" };
-    preflight(&kernel, &config).await?;
-    let store = DirStore::open(&config.state_dir)
-        .with_context(|| format!("cannot use state_dir {}", config.state_dir.display()))?;
-    let wire = Arc::new(open_transport(&config, &certificates).await?);
-    let seams = Environment {
-        transport: wire.clone(),
-        identity: certificates.identity.clone(),
-        kernel,
-        store,
-        clock: Arc::new(gossip::unix_ns),
-        boot_id: boot_id()?,
-        dns_listener: Arc::new(FdStore::new(engine.clone())),
-        certificates: Some(certificates.clone()),
-        links: Some(wire.links()),
-    };
+    let seams = open_environment(&config, &certificates, &engine).await?;
+    let wire = seams.transport.clone();
+    let wireguard = if seams.kernel.uses_kernel_wireguard() { "kernel" } else { "userspace" };
     let mut stop = signal(SignalKind::terminate()).context("cannot handle signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
     let agent = super::start((*config).clone(), seams).await?;
@@ -174,6 +160,30 @@ async fn serve(
         let _ = std::fs::remove_file(config.socket());
     }
     Ok(None)
+}
+
+async fn open_environment(
+    config: &Config,
+    certificates: &Certificates,
+    engine: &Arc<EngineClient>,
+) -> anyhow::Result<Environment<NetlinkKernel, DirStore, Arc<Quic>>> {
+    let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())
+        .context("cannot access the kernel's network configuration")?;
+    preflight(&kernel, config).await?;
+    let store = DirStore::open(&config.state_dir)
+        .with_context(|| format!("cannot use state_dir {}", config.state_dir.display()))?;
+    let wire = Arc::new(open_transport(config, certificates).await?);
+    Ok(Environment {
+        transport: wire.clone(),
+        identity: certificates.identity.clone(),
+        kernel,
+        store,
+        clock: Arc::new(gossip::unix_ns),
+        boot_id: boot_id()?,
+        dns_listener: Arc::new(FdStore::new(engine.clone())),
+        certificates: Some(certificates.clone()),
+        links: Some(wire.links()),
+    })
 }
 
 async fn open_transport(config: &Config, certificates: &Certificates) -> anyhow::Result<Quic> {
