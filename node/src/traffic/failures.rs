@@ -3,37 +3,33 @@
 //! The server's host sees refused and denied connections, and the client's host unanswered ones. Each tells the other.
 
 mod failure;
+mod rounds;
 mod sightings;
 mod streaks;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::time::Duration;
 
 use futures::future::join_all;
-use gossip::id::{HostId, MemberId};
-use gossip::record::MemberState;
+use gossip::id::HostId;
 use netplumb::netns;
-use netplumb::nft::flows;
-use netplumb::traffic::{TcpStatistics, tcp_sockets, tcp_statistics};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use self::failure::FailedConnection;
-use self::sightings::{ConnectionReading, Sightings};
-use self::streaks::Streaks;
-use crate::agent::{AgentState, Handle, HostRequest, Registry};
+use self::rounds::FailureRounds;
+use crate::agent::{Handle, HostRequest, Registry};
 use crate::finding::Finding;
-use crate::host::model::Entry;
-use crate::host::policy::Denials;
 
-/// The pause between two rounds. It grows with the members, so that a full host spends no larger share of its time.
+/// The pause between two full rounds. It grows with the members, so that a large host spends no larger share of its time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
+/// The pause for members that repeat SYNs. A client that gives up after 2 s is visible for one of them.
+const SHORT_PAUSE: Duration = Duration::from_millis(700);
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a host's failures are shown unless it repeats them. Longer than the longest pause.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(40);
@@ -95,13 +91,25 @@ impl FailureWatch {
     /// Returns when the agent stops.
     pub(crate) async fn run(self) {
         let (mut rounds, mut told) = (FailureRounds::default(), BTreeSet::new());
+        let mut due = Instant::now() + PAUSE_MIN;
         loop {
-            let members = self.handle.state.borrow().journal.live().count();
-            sleep(PAUSE_MIN.max(PAUSE_PER_MEMBER * members as u32)).await;
+            // A client with a short timeout can fail between any two full rounds.
+            let retrying = rounds.retrying();
+            let is_full = retrying.is_empty() || Instant::now() + SHORT_PAUSE >= due;
+            sleep_until(if is_full { due } else { Instant::now() + SHORT_PAUSE }).await;
             let state = self.handle.snapshot();
-            let round = spawn_blocking(move || (netns::batch(|| rounds.next(&state)).ok().flatten(), rounds));
+            let round = spawn_blocking(move || {
+                let unobserved =
+                    netns::batch(|| rounds.next(&state, |member| is_full || retrying.contains(member)));
+                (unobserved.ok().flatten(), rounds)
+            });
             let Ok((unobserved, after)) = round.await else { return };
             rounds = after;
+            if !is_full {
+                continue;
+            }
+            let members = self.handle.state.borrow().journal.live().count();
+            due = Instant::now() + PAUSE_MIN.max(PAUSE_PER_MEMBER * members as u32);
             self.unobserved.send_replace(unobserved);
             let lasting = rounds.streaks.lasting(Instant::now());
             self.keep(self.handle.host.clone(), lasting.clone());
@@ -123,62 +131,4 @@ impl FailureWatch {
         join_all(notices).await;
         hosts
     }
-}
-
-/// What one round of readings leaves for the next.
-#[derive(Default)]
-struct FailureRounds {
-    members: BTreeMap<MemberId, (TcpStatistics, ConnectionReading)>,
-    denials: Denials,
-    streaks: Streaks,
-}
-
-impl FailureRounds {
-    /// Reads all members. Returns a finding if one of them cannot be read.
-    fn next(&mut self, state: &AgentState) -> Option<Finding> {
-        let (mut earlier, suspects) = (std::mem::take(&mut self.members), self.streaks.members());
-        let (mut sightings, mut unobserved) = (Sightings::new(state), None);
-        for entry in state.journal.active().filter(|entry| entry.state == MemberState::Ready) {
-            let (statistics, before) = earlier.remove(&entry.member).unwrap_or_default();
-            let is_suspect = suspects.contains(&entry.member);
-            match entry.netns.enter(|| read(state, entry, statistics, is_suspect)) {
-                Ok(Ok((statistics, reading))) => {
-                    sightings.add_member(entry, &before, &reading);
-                    self.members.insert(entry.member.clone(), (statistics, reading));
-                }
-                Ok(Err(error)) => {
-                    let what = format!(
-                        "cannot see whether the connections of container {} fail: {error}",
-                        entry.container
-                    );
-                    let fix = "Load the modules nf_tables and tcp_diag on this host";
-                    unobserved =
-                        Some(Finding::warning("connections-unobserved", &entry.container, what, fix));
-                }
-                // The container has exited.
-                Err(_) => {}
-            }
-        }
-        sightings.add_denials(&self.denials);
-        self.denials = state.journal.host.denials.clone();
-        self.streaks.add(sightings.failed, &sightings.succeeded, Instant::now());
-        unobserved
-    }
-}
-
-/// Reads the calling thread's namespace. The costly parts are left out unless connections may have failed.
-fn read(
-    state: &AgentState,
-    entry: &Entry,
-    before: TcpStatistics,
-    is_suspect: bool,
-) -> io::Result<(TcpStatistics, ConnectionReading)> {
-    let (statistics, mut reading) = (tcp_statistics()?, ConnectionReading::default());
-    if (is_suspect || statistics.resets != before.resets) && state.here.guard.is_some() {
-        reading.flows = flows::read(entry.member.as_str())?;
-    }
-    if is_suspect || statistics.repeated_syns != before.repeated_syns {
-        reading.sockets = Some(tcp_sockets()?.0);
-    }
-    Ok((statistics, reading))
 }

@@ -30,6 +30,8 @@ pub(super) struct Sightings<'s> {
     /// One of the members behind each stable address.
     stable: BTreeMap<NetworkId, BTreeMap<IpAddr, ConnectionEnd>>,
     pub failed: BTreeSet<FailedConnection>,
+    /// The unanswered attempts that an earlier round has seen already.
+    pub waiting: BTreeSet<FailedConnection>,
     /// The failures that a new connection has disproved.
     pub succeeded: BTreeSet<FailedConnection>,
 }
@@ -41,6 +43,7 @@ impl<'s> Sightings<'s> {
             directories: BTreeMap::new(),
             stable: BTreeMap::new(),
             failed: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             succeeded: BTreeSet::new(),
         }
     }
@@ -63,11 +66,14 @@ impl<'s> Sightings<'s> {
             let refused = self.connections(entry, FailureKind::Refused, grown(&before, &now.refused_ports));
             self.failed.extend(refused);
         }
-        let is_waiting =
-            |socket: &&TcpSocket| socket.state == SocketState::Connecting && socket.retransmits > 0;
-        let peers = now.sockets.iter().flatten().filter(is_waiting).map(|socket| socket.peer).collect();
-        let unanswered = self.connections(entry, FailureKind::Unanswered, peers);
-        self.failed.extend(unanswered);
+        let [before, now] =
+            [before, now].map(|reading| waiting(reading.sockets.as_deref().unwrap_or_default()));
+        let peers = now.difference(&before).map(|(_, peer)| *peer).collect();
+        let new = self.connections(entry, FailureKind::Unanswered, peers);
+        self.failed.extend(new);
+        let peers = now.intersection(&before).map(|(_, peer)| *peer).collect();
+        let known = self.connections(entry, FailureKind::Unanswered, peers);
+        self.waiting.extend(known);
     }
 
     /// Adds what the members' filters have denied since `before`.
@@ -172,4 +178,11 @@ fn grown(before: &FlowCounts, now: &FlowCounts) -> BTreeSet<SocketAddr> {
 fn established(sockets: &[TcpSocket]) -> BTreeSet<(SocketAddr, SocketAddr)> {
     let connected = sockets.iter().filter(|socket| socket.state == SocketState::Established);
     connected.map(|socket| (socket.local, socket.peer)).collect()
+}
+
+/// The same for the attempts that have repeated their SYN.
+fn waiting(sockets: &[TcpSocket]) -> BTreeSet<(SocketAddr, SocketAddr)> {
+    let waiting =
+        sockets.iter().filter(|socket| socket.state == SocketState::Connecting && socket.retransmits > 0);
+    waiting.map(|socket| (socket.local, socket.peer)).collect()
 }

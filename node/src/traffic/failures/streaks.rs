@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use super::failure::{FailedConnection, FailureKind};
 use crate::host::policy::{AllowRule, AppSelector};
 
-/// How long, and in how many rounds, connections must have failed.
+/// How long connections must have failed, and how many rounds must have seen a new attempt.
 const LASTING: Duration = Duration::from_secs(60);
-const ROUNDS_MIN: u32 = 4;
+const ROUNDS_MIN: u32 = 3;
 /// The longest pause within a streak. It allows for a client that tries once a minute.
-const PAUSE_MAX: Duration = Duration::from_secs(90);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(90);
 /// A streak is shown after its last failure for twice its longest pause, and at least for this long.
 const SHOWN_MIN: Duration = Duration::from_secs(15);
 /// A client that fails on more ports of one app is scanning it.
@@ -63,14 +63,18 @@ impl Streaks {
         }
     }
 
-    /// The members that can see the end of a streak.
-    pub fn members(&self) -> BTreeSet<MemberId> {
-        let ends = self.0.values().filter_map(|Streak { latest, .. }| match latest.kind {
-            FailureKind::Denied => None,
-            FailureKind::Refused => Some(&latest.server),
-            FailureKind::Unanswered => Some(&latest.client),
-        });
-        ends.map(|end| end.member.clone()).collect()
+    /// Notes attempts that are still waiting for an answer. They do not count again.
+    pub fn prolong(&mut self, waiting: &BTreeSet<FailedConnection>, now: Instant) {
+        for streak in self.0.values_mut().filter(|streak| waiting.contains(&streak.latest)) {
+            streak.longest_pause = streak.longest_pause.max(now - streak.last_at);
+            streak.last_at = now;
+        }
+    }
+
+    /// The members that have refused connections, and not accepted them since.
+    pub fn refusing_members(&self) -> BTreeSet<MemberId> {
+        let refused = self.0.values().filter(|streak| streak.latest.kind == FailureKind::Refused);
+        refused.map(|streak| streak.latest.server.member.clone()).collect()
     }
 
     /// The connections that keep failing.

@@ -51,7 +51,7 @@ fn attempt_if(condition: bool) -> Vec<Attempt> {
 fn a_failure_is_shown_after_a_minute_until_it_ends() {
     assert_eq!(shown(|s| (attempt_if(s <= 100), attempt_if(s > 100))), Some((60, 100)), "a success");
     assert_eq!(shown(|s| (attempt_if(s <= 100), vec![])), Some((60, 115)), "the client gives up");
-    assert_eq!(shown(|s| (attempt_if(s % 60 == 0), vec![])), Some((180, 600)), "one attempt a minute");
+    assert_eq!(shown(|s| (attempt_if(s % 60 == 0), vec![])), Some((120, 600)), "one attempt a minute");
     assert_eq!(shown(|s| (vec![(s / 20, 80)], vec![])), Some((60, 600)), "the server keeps crashing");
     assert_eq!(shown(|_| (vec![(1, 80)], vec![(2, 80)])), Some((60, 600)), "one of two replicas");
 }

@@ -10,13 +10,13 @@ use tests::{Host, Lab, eventually, seconds, want};
 
 use super::shop::{App, PORT, region, stable, warren};
 
-/// Connects to each port once a second, as long as the result is kept.
+/// Connects to each port every 5 s, in step with the agent's rounds, as long as the result is kept.
 fn keep_connecting(client: &App, to: Ipv4Addr, ports: RangeInclusive<u16>) -> Sender<()> {
     let (netns, (running, stopped)) = (client.container.netns().clone(), channel());
     std::thread::spawn(move || {
         netns.enter_permanently().unwrap();
-        paced(seconds(1), || {
-            ports.clone().for_each(|port| _ = TcpStream::connect_timeout(&(to, port).into(), seconds(7)));
+        paced(seconds(5), || {
+            ports.clone().for_each(|port| _ = TcpStream::connect_timeout(&(to, port).into(), seconds(2)));
             stopped.try_recv() == Err(TryRecvError::Empty)
         });
     });
@@ -58,6 +58,9 @@ fn connections_that_keep_failing_are_reported_on_both_hosts() {
             keep_connecting(scanner, to_cache, 1..=30),
             keep_connecting(scanner, to_db, 1..=30),
         ];
+        // Nor is a single attempt that hangs.
+        let netns = db.container.netns().clone();
+        std::thread::spawn(move || netns.enter(|| TcpStream::connect((to_cache, PORT))));
         // The slow start.
         pause(seconds(30));
         assert_eq!(failing(b), [""; 0]);

@@ -1,0 +1,98 @@
+//! Reads the members' connections, and adds what has failed to the streaks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use gossip::id::MemberId;
+use gossip::record::MemberState;
+use netplumb::nft::flows;
+use netplumb::traffic::{TcpStatistics, tcp_sockets, tcp_statistics};
+use rand::seq::IteratorRandom as _;
+use tokio::time::Instant;
+
+use super::sightings::{ConnectionReading, Sightings};
+use super::streaks::{PAUSE_MAX, Streaks};
+use crate::agent::AgentState;
+use crate::finding::Finding;
+use crate::host::policy::Denials;
+
+/// How many members a short round reads. Listing one member's sockets scans the socket table of the whole host.
+const RETRYING_MAX: usize = 4;
+
+/// What one round of readings leaves for the next.
+#[derive(Default)]
+pub(super) struct FailureRounds {
+    members: BTreeMap<MemberId, WatchedMember>,
+    denials: Denials,
+    pub streaks: Streaks,
+}
+
+#[derive(Default)]
+struct WatchedMember {
+    /// None before the first reading.
+    statistics: Option<TcpStatistics>,
+    /// When it last repeated a SYN, if that was recently.
+    retried_at: Option<Instant>,
+    reading: ConnectionReading,
+}
+
+impl FailureRounds {
+    /// Some of the members that have recently repeated a SYN.
+    pub fn retrying(&self) -> Vec<MemberId> {
+        let retrying = self.members.iter().filter(|(_, watched)| watched.retried_at.is_some());
+        retrying.map(|(member, _)| member.clone()).sample(&mut rand::rng(), RETRYING_MAX)
+    }
+
+    /// Reads the members that are due. Returns a finding if one of them cannot be read.
+    pub fn next(&mut self, state: &AgentState, is_due: impl Fn(&MemberId) -> bool) -> Option<Finding> {
+        let ready: Vec<_> =
+            state.journal.active().filter(|entry| entry.state == MemberState::Ready).collect();
+        let ids: BTreeSet<_> = ready.iter().map(|entry| &entry.member).collect();
+        self.members.retain(|member, _| ids.contains(member));
+        let refusing = self.streaks.refusing_members();
+        let (mut sightings, mut unobserved) = (Sightings::new(state), None);
+        for entry in ready.into_iter().filter(|entry| is_due(&entry.member)) {
+            let watched = self.members.entry(entry.member.clone()).or_default();
+            match entry.netns.enter(|| watched.read(state, &entry.member, refusing.contains(&entry.member))) {
+                Ok(Ok(now)) => {
+                    sightings.add_member(entry, &watched.reading, &now.reading);
+                    *watched = now;
+                }
+                Ok(Err(error)) => {
+                    let container = &entry.container;
+                    let what =
+                        format!("cannot see whether the connections of container {container} fail: {error}");
+                    let fix = "Load the modules nf_tables and tcp_diag on this host";
+                    unobserved = Some(Finding::warning("connections-unobserved", container, what, fix));
+                }
+                // The container has exited.
+                Err(_) => {}
+            }
+        }
+        sightings.add_denials(&self.denials);
+        self.denials = state.journal.host.denials.clone();
+        let now = Instant::now();
+        self.streaks.add(sightings.failed, &sightings.succeeded, now);
+        self.streaks.prolong(&sightings.waiting, now);
+        unobserved
+    }
+}
+
+impl WatchedMember {
+    /// Reads the calling thread's namespace. The costly parts are left out unless connections may have failed.
+    fn read(&self, state: &AgentState, member: &MemberId, is_refusing: bool) -> io::Result<WatchedMember> {
+        let (now, mut reading) = (tcp_statistics()?, ConnectionReading::default());
+        let before = self.statistics.unwrap_or(now);
+        if (is_refusing || now.resets != before.resets) && state.here.guard.is_some() {
+            reading.flows = flows::read(member.as_str())?;
+        }
+        let mut retried_at = self.retried_at.filter(|at| at.elapsed() < PAUSE_MAX);
+        if now.repeated_syns != before.repeated_syns {
+            retried_at = Some(Instant::now());
+        }
+        if retried_at.is_some() {
+            reading.sockets = Some(tcp_sockets()?.0);
+        }
+        Ok(WatchedMember { statistics: Some(now), retried_at, reading })
+    }
+}
