@@ -129,7 +129,8 @@ fn few_issuers(view: &View, here: &HostId) -> Option<Finding> {
     let others = view.remaining_hosts().map(|(host, _)| host).filter(|host| *host != only);
     let second = others.max_by_key(|host| (*host == here, view.hosts[*host].liveness == Liveness::Alive))?;
     let what = format!("only {only} can issue and renew certificates");
-    if issuer.liveness == Liveness::Dead {
+    // To an isolated host, all others look dead.
+    if issuer.liveness == Liveness::Dead && !view.isolated {
         let fix = "start it, or copy the backup of ca.key to another host's state directory";
         return Some(Finding::warning("issuer-dead", only, what + ", and it is dead", fix));
     }

@@ -65,7 +65,7 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
         hints(&findings).into_iter().for_each(|line| out.line(&line));
         if !warnings.is_empty() {
             out.line("");
-            out.line("warnings of the agent, which do not change the exit code");
+            out.line("warnings in `warren status`");
             warnings.iter().for_each(|warning| out.line(&format!("  {warning}")));
         }
     }

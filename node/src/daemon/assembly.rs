@@ -127,6 +127,8 @@ where
     let mut registry = Registry::new();
     let (core, state_dir) = (handle.clone(), config.state_dir.clone());
     registry.findings.add(move |state, _| core_findings(&core, state, &state_dir));
+    // Warnings are listed in the order of their sources, and these are the ones that users feel.
+    let failures = traffic::FailureWatch::start(&handle, &mut registry);
     if let Some(certificates) = &certificates {
         certificates.report(&registry, transport.counters());
     }
@@ -144,7 +146,7 @@ where
         issuer: Issuer::start(&handle, &mut registry, certificates),
         paths: Paths::start(&handle, &mut registry, &kernel, &config, links, identity.trust.clone()),
         traffic: traffic::start(&handle, &mut registry, &kernel),
-        failures: traffic::FailureWatch::start(&handle, &mut registry),
+        failures,
         findings: registry.findings.clone(),
         handle,
         kernel,

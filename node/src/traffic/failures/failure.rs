@@ -71,6 +71,10 @@ impl FailedConnection {
         if (self.kind == FailureKind::Denied) != is_denied(state, self.network, &self.traffic) {
             return None;
         }
+        // An isolated host reports the cause.
+        if state.view.isolated && self.client.host != self.server.host {
+            return None;
+        }
         let (network, AllowRule { from, to, ports }) = (ledger.networks.written(self.network), &self.traffic);
         let name = |end: &ConnectionEnd, app: &AppSelector| {
             let record = end.record(&state.view, self.network)?;
@@ -94,12 +98,16 @@ impl FailedConnection {
                 Finding::warning("connections-denied", subject, what("being denied by the rules"), explain)
             }
             FailureKind::Refused => {
-                let fix =
-                    format!("check that {server} listens on that port on all its addresses, and {explain}");
+                let fix = format!(
+                    "check that {server} listens on that port at 0.0.0.0, or at :: for IPv6; to test the \
+                     path, {explain}"
+                );
                 Finding::warning("connections-refused", subject, what("being refused"), fix)
             }
             FailureKind::Unanswered => {
-                Finding::warning("connections-unanswered", subject, what("going unanswered"), explain)
+                let fix =
+                    format!("{explain}; if the path works, check the firewall and the load in {server}");
+                Finding::warning("connections-unanswered", subject, what("going unanswered"), fix)
             }
         })
     }
