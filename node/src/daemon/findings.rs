@@ -10,14 +10,15 @@ use super::ports::vxlan_rival;
 use crate::agent::Findings;
 use crate::config::Config;
 use crate::finding::{Finding, Impact};
+use crate::host::allocation::Ledger;
 
 /// How long a test of the VXLAN port is reused. It may create a device, and anyone can start it by reading the metrics.
 const PORT_TEST_REUSE: Duration = Duration::from_secs(5);
 
 pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<EngineClient>) {
     report_vxlan_port(findings, config.clone());
-    findings.add(move |_, _| {
-        let mut found = Vec::new();
+    findings.add(move |_, ledger| {
+        let mut found = taken_vnis(config.underlay.vxlan_port, ledger);
         if engine.status().process.is_none() {
             let (what, fix) = ("the engine is not responding", "see `journalctl -u warren -u warren-engine`");
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
@@ -48,4 +49,18 @@ fn report_vxlan_port(findings: &Findings, config: Arc<Config>) {
         let fix = "stop that program, or run `warren up --vxlan-port PORT` with another port on all hosts";
         vec![Finding::problem("vxlan-port-taken", Impact::NewContainers, &config.host, what, fix)]
     });
+}
+
+/// The networks whose VNI belongs to another program's device. That is only a warning, because this host may not need them.
+fn taken_vnis(port: u16, ledger: &Ledger) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (device, vni) in netplumb::vxlan_devices(port).unwrap_or_default() {
+        let Some((id, _)) = ledger.networks.iter().find(|(_, record)| record.vni == vni) else { continue };
+        let network = ledger.networks.written(id);
+        let what =
+            format!("the VXLAN device {device} has VNI {vni}, so no container here can join {network}");
+        let fix = "run `warren up --vxlan-port PORT` with another port on all hosts";
+        findings.push(Finding::warning("vni-taken", network, what, fix));
+    }
+    findings
 }

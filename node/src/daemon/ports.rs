@@ -77,14 +77,16 @@ pub fn vxlan_rival(config: &Config) -> Option<PortOwner> {
     if owners.is_empty() || netplumb::can_use_vxlan_port(local).unwrap_or(true) {
         return None;
     }
-    Some(PortOwner::Vxlan(netplumb::vxlan_devices(local.port).unwrap_or_default().pop()))
+    Some(PortOwner::Vxlan(
+        netplumb::vxlan_devices(local.port).unwrap_or_default().pop().map(|(name, _)| name),
+    ))
 }
 
 /// Describes another program's VXLAN device with which warren's can share their port. `has_members` says whether
 /// warren's own devices may explain a socket on it.
 pub fn shared_vxlan_port(port: u16, has_members: bool) -> Option<String> {
     let device = match netplumb::vxlan_devices(port).unwrap_or_default().pop() {
-        Some(name) => format!("the VXLAN device {name}"),
+        Some((name, _)) => format!("the VXLAN device {name}"),
         None if has_members || port_owners(port).is_empty() => return None,
         None => "a VXLAN device in another namespace, such as Docker Swarm's".to_owned(),
     };

@@ -128,14 +128,14 @@ pub fn can_use_vxlan_port(local: Vtep) -> io::Result<bool> {
     })?
 }
 
-/// The VXLAN devices in the calling thread's namespace that are up on this port. None of them is warren's.
+/// The VXLAN devices in the calling thread's namespace that are up on this port, with their VNIs. None is warren's.
 ///
 /// # Errors
 /// The links cannot be listed.
-pub fn vxlan_devices(port: u16) -> io::Result<Vec<String>> {
+pub fn vxlan_devices(port: u16) -> io::Result<Vec<(String, u32)>> {
     let links = Rtnl::open()?.links()?.into_values();
     let on_port = links.filter(|link| link.up && link.vxlan.is_some_and(|vxlan| vxlan.port == port));
-    Ok(on_port.map(|link| link.name).collect())
+    Ok(on_port.filter_map(|link| Some((link.name, link.vxlan?.vni))).collect())
 }
 
 /// Opens the namespace that `source` names, checks that it is the expected one, and inspects it.

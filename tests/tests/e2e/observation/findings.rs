@@ -61,11 +61,17 @@ fn another_vxlan_device_is_reported_if_it_keeps_containers_from_joining() {
     // As Cilium and Open vSwitch create it.
     break_and_repair(a, ("vxlan-port-taken", "VXLAN device other"), seconds(15), || add("external"), remove);
 
+    let (_server, member) = b.web();
+    let same_vni = || add(&format!("id {}", tests::forge::vni(b, tests::ids::PN)));
+    break_and_repair(a, ("vni-taken", "VXLAN device other"), seconds(15), same_vni, |_| {
+        a.netns().run("ip link del other")
+    });
+
     // As flannel creates it: the kernel shares the port.
     add("id 1 nolearning");
     let doctor = super::doctor::doctor(a, &[]);
     assert!(doctor.ok().stdout.contains("shared with the VXLAN device other"), "{doctor:?}");
-    let ((client, _), (_server, member)) = (a.web(), b.web());
+    let (client, _) = a.web();
     eventually(seconds(10), "the containers reach each other", || want(client.ping(member.address, 56), ()));
 }
 
