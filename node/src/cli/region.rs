@@ -109,7 +109,7 @@ fn issue(args: &Issue) -> Result<Written, Error> {
     let ca = ca_files::open_ca(&args.dir)?;
     let [path, key_path] = ["pem", "key"].map(|end| args.dir.join(format!("{}.{end}", args.host)));
     // A new key would not match the certificate that stays.
-    if path.exists() && !args.force {
+    if path.exists() && !key_path.exists() && !args.force {
         return Err(Error::conflict(format!("{} already exists", path.display()))
             .hint("replace a host's certificate with `warren region issue --force`"));
     }
