@@ -138,6 +138,15 @@ impl Paths {
         self.tunnels.borrow().broken()
     }
 
+    /// The seeds of a remote host, if none of them answers.
+    pub(crate) fn silent_seeds(&self, state: &AgentState) -> Vec<String> {
+        let Some(links) = self.links.as_ref().filter(|_| state.here.links.is_remote) else {
+            return Vec::new();
+        };
+        let seeds = links.seeds();
+        if seeds.iter().any(|seed| links.host_at_seed(seed).is_some()) { Vec::new() } else { seeds }
+    }
+
     /// Counts the live hosts by their path.
     pub(crate) fn sample(&self, samples: &mut Samples, state: &AgentState) {
         let kinds: Vec<_> =

@@ -72,7 +72,13 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         output::note(&shared);
     }
     let has_changed = settings.save()? || is_certified || running.is_outdated();
-    let report = Report { config: config.clone(), has_joined: has_joined || args.joined, is_new_region, out };
+    let report = Report {
+        config: config.clone(),
+        has_joined: has_joined || args.joined,
+        is_new_region,
+        has_via: args.choices.via.is_some(),
+        out,
+    };
     if systemd::is_running() {
         let is_installed = systemd::install(&files, &mut progress)?;
         systemd::start(has_changed || is_installed, &mut progress)?;

@@ -156,8 +156,7 @@ fn weak_relays(paths: &Paths, state: &AgentState) -> Vec<Finding> {
 /// The addresses that this host dials in vain: those of invited hosts, and its seeds.
 fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     let (Some(links), mut findings) = (&paths.links, Vec::new()) else { return Vec::new() };
-    let is_silent = |seed: &String| links.host_at_seed(seed).is_none();
-    for seed in paths.calls.borrow().keys().filter(|seed| is_silent(seed)) {
+    for seed in paths.calls.borrow().keys().filter(|seed| links.host_at_seed(seed).is_none()) {
         let what = format!("the invited host at {seed} has not answered yet");
         findings.push(Finding::warning(
             "invited-host-silent",
@@ -166,10 +165,9 @@ fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
             "run the command with --wait there",
         ));
     }
-    let seeds = links.seeds();
     // The addresses of the relays are saved, so a host that reaches one needs no seed, even after a restart.
-    let needs_seed = state.here.links.is_remote && !reaches_relay(paths, state);
-    if needs_seed && !seeds.is_empty() && seeds.iter().all(is_silent) {
+    let seeds = paths.silent_seeds(state);
+    if !seeds.is_empty() && !reaches_relay(paths, state) {
         let what = format!("no seed answers ({})", seeds.join(", "));
         let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
         findings.push(Finding::warning("seeds-silent", &state.here.host, what, fix));

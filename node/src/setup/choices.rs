@@ -33,7 +33,7 @@ pub struct Choices {
     /// Address or name at which this host reaches the region, if the token does not have it. On a remote host, without a
     /// token: the new address of its relay
     #[arg(long, value_name = "ADDRESS")]
-    pub(super) via: Option<String>,
+    pub via: Option<String>,
     /// Join as a remote host, which others need not dial [default: if there is NAT on the way]
     #[arg(long, requires = "token")]
     pub(super) remote: bool,

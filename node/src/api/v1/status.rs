@@ -67,6 +67,9 @@ pub struct Status {
     /// Whether the configuration file has changed since the agent started.
     #[serde(default)]
     pub restart_needed: bool,
+    /// The seeds of a remote host, if none of them answers. That does no harm while it reaches another relay.
+    #[serde(default)]
+    pub silent_seeds: Vec<String>,
     /// The WireGuard implementation: `kernel` or `userspace`.
     pub wireguard: String,
     /// The engine process.
@@ -228,6 +231,7 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         certificate_expires: api.metrics.certificate_expiry(),
         issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
         restart_needed: api.config.changed_file().is_some(),
+        silent_seeds: api.agent.paths.silent_seeds(&state),
         wireguard: api.wireguard.to_owned(),
         engine: api.metrics.engine().map(EngineProcess::from),
         nameserver: api.config.dns.listen,

@@ -31,6 +31,8 @@ pub struct Report {
     pub config: Config,
     pub has_joined: bool,
     pub is_new_region: bool,
+    /// Whether `--via` was given.
+    pub has_via: bool,
     pub out: Output,
 }
 
@@ -86,6 +88,10 @@ impl Report {
             let fix =
                 "from another network, add `--via ADDRESS` to that command, with this host's public address";
             output::note(&format!("{} is a private address: {fix}", address.ip()));
+        }
+        if self.has_via && !status.silent_seeds.is_empty() {
+            let seeds = status.silent_seeds.join(", ");
+            output::note(&format!("no seed answers ({seeds}): check the address after --via"));
         }
         status.problems.iter().chain(&status.warnings).for_each(|text| output::note(text));
         Ok(())
