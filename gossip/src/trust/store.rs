@@ -20,6 +20,8 @@ pub struct TrustStore {
     save: Arc<OnceLock<Save>>,
     /// The newest certificate of each host, by node id.
     holders: Arc<Mutex<BTreeMap<String, NameHolder>>>,
+    /// Notifies when a name gets its first key, or another one.
+    new_holders: watch::Sender<()>,
 }
 
 /// The key that has a host's name. When a name gets a certificate for a new key, older keys lose it. That needs no
@@ -46,6 +48,7 @@ impl TrustStore {
             trust: Arc::new(watch::Sender::new(Arc::new(trust))),
             save: Arc::default(),
             holders: Arc::default(),
+            new_holders: watch::Sender::default(),
         }
     }
 
@@ -85,7 +88,19 @@ impl TrustStore {
     pub fn note_certificate(&self, node_id: &str, key: VerifyingKey, since: i64) {
         if !self.is_replaced(node_id, &key, since) {
             let authorities = self.current().authorities_version();
-            self.holders().insert(node_id.to_owned(), NameHolder { key, since, authorities });
+            let former = self.holders().insert(node_id.to_owned(), NameHolder { key, since, authorities });
+            if former.is_none_or(|former| former.key != key) {
+                self.new_holders.send_replace(());
+            }
+        }
+    }
+
+    /// Waits until a host's name has passed to another key after `since`.
+    pub(crate) async fn replaced(&self, node_id: &str, key: &VerifyingKey, since: i64) {
+        let mut changes = self.new_holders.subscribe();
+        while !self.is_replaced(node_id, key, since) {
+            // Cannot fail: `self` owns the channel's sender.
+            _ = changes.changed().await;
         }
     }
 

@@ -38,11 +38,16 @@ pub(super) async fn distrusted(connection: &Connection, trust: &TrustStore) -> R
     let mut changes = trust.subscribe();
     loop {
         changes.mark_unchanged();
-        if let Err(rejection) = verify(connection, trust) {
-            return rejection;
+        let certificate = match verify(connection, trust) {
+            Ok(certificate) => certificate,
+            Err(rejection) => return rejection,
+        };
+        let node_id = certificate.host.node_id();
+        tokio::select! {
+            // Cannot fail: `trust` owns the channel's sender.
+            _ = changes.changed() => {}
+            () = trust.replaced(&node_id, &certificate.key, certificate.validity.from) => {}
         }
-        // Cannot fail: `trust` owns the channel's sender.
-        _ = changes.changed().await;
     }
 }
 

@@ -68,6 +68,23 @@ pub(super) async fn answer(host: &Quic) {
     request.reply.send(request.body).unwrap();
 }
 
+#[tokio::test]
+async fn a_connection_ends_when_its_name_passes_to_another_machine() {
+    let ca = authority();
+    let [own, former, next] = ["a", "b", "b"].map(|name| identity(&ca, name));
+    let (here, old, new) = (bind(&own).await, bind(&former).await, bind(&next).await);
+    let (answered, ()) = tokio::join!(old.request(here.advertise(), vec![7]), answer(&here));
+    answered.unwrap();
+    let connection = here.shared.peer(old.advertise()).established().unwrap().connection;
+
+    own.trust.note_certificate(&next.host.node_id(), next.key.verifying_key(), validity().from + 1);
+    let replaced = async {
+        connection.closed().await;
+        tokio::join!(new.request(here.advertise(), vec![8]), answer(&here)).0
+    };
+    assert_eq!(time::timeout(patience(Duration::from_secs(5)), replaced).await.unwrap().unwrap(), [8]);
+}
+
 /// The revocation of a host, signed by its region's CA.
 fn revocation(ca: &Authority, revoked: &Identity) -> (Revocation, Statements) {
     let (region, host) = (revoked.region.clone(), revoked.host.clone());
