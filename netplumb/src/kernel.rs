@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use crate::error::Error;
 use crate::model::observed::{Observed, ObservedMember};
 use crate::model::op::Op;
-use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
+use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 use crate::model::tables::DeniedPackets;
 
 /// A host's kernel.
@@ -73,16 +73,11 @@ pub trait Kernel: Send + Sync + 'static {
         members: &BTreeMap<String, OwnedMember>,
     ) -> impl Future<Output = Result<BTreeMap<String, ObservedMember>, Error>> + Send;
 
-    /// Reads the firewall rules of these members. Leaves out members that have none, or whose rules cannot be read.
-    fn observe_guards(
+    /// Those of these members whose nftables another program may have changed. The caller has to observe them again.
+    fn touched_tables(
         &self,
         members: &BTreeMap<String, OwnedMember>,
-    ) -> impl Future<Output = BTreeMap<String, GuardRules>> + Send {
-        async move {
-            let observed = self.observe_members(members).await.unwrap_or_default();
-            observed.into_iter().filter_map(|(id, member)| Some((id, member.container?.guard?))).collect()
-        }
-    }
+    ) -> impl Future<Output = BTreeSet<String>> + Send;
 
     /// Applies one op. Ops are idempotent.
     fn apply(&self, op: &Op) -> impl Future<Output = Result<(), Error>> + Send;
@@ -193,11 +188,11 @@ impl<K: Kernel> Kernel for Arc<K> {
         (**self).observe_members(members)
     }
 
-    fn observe_guards(
+    fn touched_tables(
         &self,
         members: &BTreeMap<String, OwnedMember>,
-    ) -> impl Future<Output = BTreeMap<String, GuardRules>> + Send {
-        (**self).observe_guards(members)
+    ) -> impl Future<Output = BTreeSet<String>> + Send {
+        (**self).touched_tables(members)
     }
 
     fn apply(&self, op: &Op) -> impl Future<Output = Result<(), Error>> + Send {

@@ -155,16 +155,15 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Repairs changes that the kernel does not report. Checks the firewall rules of all members, and all other objects
+    /// Repairs changes that the kernel does not report. Checks the nftables of all members, and all other objects
     /// of as many members as the audit budget allows. Successive calls cycle through all members.
     pub async fn audit(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
         let (mut all, mut due) = (Vec::new(), BTreeSet::new());
         for (network, members) in &owned.networks {
-            let guards = self.kernel.observe_guards(members).await;
+            let touched = self.kernel.touched_tables(members).await;
             for id in members.keys() {
                 let location = Location { network: network.clone(), member: Some(id.clone()) };
-                let known = self.known.networks.get(network).and_then(|known| known.members.get(id));
-                if known.and_then(|known| known.container.as_ref()?.guard.as_ref()) != guards.get(id) {
+                if touched.contains(id) {
                     due.insert(location.clone());
                 }
                 all.push(location);
@@ -417,6 +416,11 @@ impl Report {
     /// Members whose firewall rules another program removed. They were unprotected and without DNS until now.
     pub fn flushed_guards(&self) -> impl Iterator<Item = &str> {
         self.drift.iter().filter(|op| op.is_guard()).filter_map(Op::member)
+    }
+
+    /// Members whose filter, balancer or flow counters another program had changed or removed, with the kind of each.
+    pub fn altered_tables(&self) -> impl Iterator<Item = (&str, &'static str)> {
+        self.drift.iter().filter(|op| op.is_own_table()).filter_map(|op| Some((op.member()?, op.kind())))
     }
 
     /// Ops that failed, with their errors.

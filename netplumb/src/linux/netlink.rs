@@ -45,7 +45,7 @@ use crate::kernel::{
 };
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
-use crate::model::state::{GuardRules, NetnsRef, OwnedMember, OwnedObjects, PublicKey};
+use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 use crate::model::tables::DeniedPackets;
 
 /// Which WireGuard implementation to use.
@@ -73,8 +73,6 @@ struct Host {
     /// Reports changes in the namespaces of owned objects.
     watch: NamespaceWatch,
     wireguard: Wireguard,
-    /// The last decoded guard of each member, with the fingerprint that its table had.
-    guards: Mutex<BTreeMap<String, ([u8; 32], GuardRules)>>,
     tables: MemberTables,
     cookie: u64,
     /// Whether firewall rules can be installed. Cached, because checking requires an nf_tables transaction.
@@ -109,7 +107,6 @@ impl NetlinkKernel {
             sockets: Mutex::default(),
             watch: NamespaceWatch::open(),
             wireguard,
-            guards: Mutex::default(),
             tables: MemberTables::new().map_err(failed)?,
             cookie: netns::cookie().map_err(failed)?,
             nf_tables: nft::is_supported(),
@@ -221,16 +218,15 @@ impl Kernel for NetlinkKernel {
         self.blocking(move |host| host.observe_members(&members)).await
     }
 
-    async fn observe_guards(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeMap<String, GuardRules> {
-        let members = members.clone();
-        let observe = move |host: &Host| {
-            let guard = |(id, member): (String, OwnedMember)| {
-                let rules = member.interface.netns.enter(|| host.observe_guard(&id)).ok()??;
-                Some((id, rules))
-            };
-            Ok(members.into_iter().filter_map(guard).collect())
+    async fn touched_tables(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeSet<String> {
+        let mut members = members.clone();
+        let check = move |host: &Host| {
+            members.retain(|id, member| {
+                !member.interface.netns.enter(|| host.tables.are_untouched(id)).unwrap_or(false)
+            });
+            Ok(members.into_keys().collect())
         };
-        self.blocking(observe).await.unwrap_or_default()
+        self.blocking(check).await.unwrap_or_default()
     }
 
     async fn apply(&self, op: &Op) -> Result<(), Error> {
@@ -289,19 +285,6 @@ impl Kernel for NetlinkKernel {
 impl Host {
     fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
         underlay::mtu_at(&mut lock(&self.underlay), address)
-    }
-
-    /// Reads a member's guard in the calling thread's namespace. Decodes it only if the table has changed.
-    fn observe_guard(&self, member: &str) -> Option<GuardRules> {
-        let fingerprint = nft::fingerprint().ok()?;
-        if let Some((_, rules)) = lock(&self.guards).get(member).filter(|(last, _)| *last == fingerprint) {
-            return Some(rules.clone());
-        }
-        let rules = nft::observe().ok()?.remove(member)?;
-        if nft::fingerprint().ok()? == fingerprint {
-            lock(&self.guards).insert(member.to_owned(), (fingerprint, rules.clone()));
-        }
-        Some(rules)
     }
 
     fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {

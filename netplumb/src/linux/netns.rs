@@ -66,7 +66,11 @@ pub fn current() -> io::Result<OwnedFd> {
 
 /// SO_NETNS_COOKIE of the calling thread's namespace (Linux 5.14).
 pub fn cookie() -> io::Result<u64> {
-    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::DGRAM, None)?;
+    cookie_of(socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::DGRAM, None)?.as_fd())
+}
+
+/// The cookie of a socket's namespace.
+pub(crate) fn cookie_of(socket: BorrowedFd<'_>) -> io::Result<u64> {
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;
     // SAFETY: the option writes at most `length` bytes to `cookie`, which is that long.

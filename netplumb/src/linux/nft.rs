@@ -7,7 +7,9 @@
 //!
 //! All functions work in the calling thread's network namespace.
 
+mod content;
 pub mod flows;
+mod messages;
 pub mod redirect;
 mod rule;
 mod socket;
@@ -17,14 +19,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
-use blake2::{Blake2s256, Digest as _};
 use ipnet::{Ipv4Net, Ipv6Net};
-use netlink_packet_netfilter::nftables::{
-    ChainAttribute, ChainMessage, InetHookNumber, ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage,
-    TableAttribute, TableFlags, TableMessage,
-};
+use netlink_packet_netfilter::nftables::{InetHookNumber, NfTablesMessage};
 
-use self::rule::{PortMapping, Rule, base_chain, is_chain, nat};
+use self::content::{FoundTable, NamedChain, TableContent, table_flags};
+use self::messages::{create_table, delete, delete_table, discard_table, flush};
+use self::rule::{PortMapping, base_chain, nat};
 use self::socket::{BatchEnd, NftSocket};
 pub use crate::error::NftError;
 use crate::model::state::GuardRules;
@@ -49,9 +49,15 @@ pub fn install(member: &str, rules: &GuardRules) -> Result<(), NftError> {
         return Err(NftError::Name(rules.ifname.clone()));
     }
     let mut socket = open()?;
-    let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-    let requests = |mapping| installation(&chain, rules, mapping, &table);
-    send_with_port_mapping(&mut socket, requests, BatchEnd::Commit, "install firewall rules")
+    let (mut found, action) = (part_of(&read(&socket)?, &chain), "install firewall rules");
+    if std::mem::take(&mut found.is_dormant) {
+        // The kernel refuses new hooks in the transaction that wakes up their table.
+        socket
+            .batch(vec![create_table(TABLE)], BatchEnd::Commit)
+            .map_err(|error| nft_error(action, error))?;
+    }
+    let requests = |mapping| guard(&chain, rules, mapping).repairs(&found);
+    send_with_port_mapping(&mut socket, requests, BatchEnd::Commit, action)
 }
 
 /// Sends the batch for the port mapping that suits the socket's namespace. Uses NAT in a user namespace without trying
@@ -81,12 +87,8 @@ fn send_with_port_mapping(
 pub fn remove(member: &str) -> Result<(), NftError> {
     let chain = chain_of(member)?;
     let removed = open().and_then(|mut socket| {
-        let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-        let (mut requests, own) =
-            (removal(&chain, &table), MEMBER_TABLES.map(|prefix| format!("{prefix}{member}")));
-        requests.extend(
-            own.iter().filter(|name| table.member_tables.contains(name)).flat_map(|name| discard_table(name)),
-        );
+        let mut requests = removal(&chain, &read(&socket)?);
+        requests.extend(removal_of_member_tables(&socket, |of| of == member)?);
         socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove firewall rules", error))
     });
     match removed {
@@ -99,9 +101,8 @@ pub fn remove(member: &str) -> Result<(), NftError> {
 /// Removes the table with the rules of all members, if it exists.
 pub fn remove_table() -> Result<(), NftError> {
     match open().and_then(|mut socket| {
-        let table = Table::read(&mut socket).map_err(|error| nft_error(READ, error))?;
-        let mut requests = if table.exists { delete_tables() } else { Vec::new() };
-        requests.extend(table.member_tables.iter().flat_map(|name| discard_table(name)));
+        let mut requests = if read(&socket)?.exists { delete_tables() } else { Vec::new() };
+        requests.extend(removal_of_member_tables(&socket, |_| true)?);
         socket.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove the nft table", error))
     }) {
         Err(NftError::Unsupported(_)) => Ok(()),
@@ -111,32 +112,15 @@ pub fn remove_table() -> Result<(), NftError> {
 
 /// Whether the table exists, complete or not.
 pub fn exists() -> bool {
-    open().is_ok_and(|mut socket| Table::read(&mut socket).is_ok_and(|table| table.exists))
+    open().is_ok_and(|socket| table_flags(&socket).is_ok_and(|tables| tables.contains_key(TABLE)))
 }
 
 /// The members with complete rules. Leaves out members whose chain was changed or flushed by another program,
 /// and all members if the shared DNS chain is incomplete or the table is dormant.
 pub fn observe() -> Result<BTreeMap<String, GuardRules>, NftError> {
-    let table = Table::read_with_rules(&mut open()?).map_err(|error| nft_error(READ, error))?;
-    Ok(table.intact_members())
-}
-
-/// A hash of the table, its chains and its rules. This is much faster than [`observe`], because it does not decode the
-/// rules.
-pub(crate) fn fingerprint() -> io::Result<[u8; 32]> {
-    let (socket, mut hash, name) = (NftSocket::open()?, Blake2s256::new(), format!("{TABLE}\0"));
-    for request in [
-        NfTablesMessage::GetTable(TableMessage { attributes: vec![] }),
-        NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }),
-        NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(TABLE.to_owned())] }),
-    ] {
-        for attributes in socket.dump_raw(request)? {
-            if attributes.windows(name.len()).any(|bytes| bytes == name.as_bytes()) {
-                hash.update(attributes);
-            }
-        }
-    }
-    Ok(hash.finalize().into())
+    let table = read(&open()?)?;
+    let members = table.chains.keys().filter_map(|chain| chain.strip_prefix(MEMBER));
+    Ok(members.filter_map(|member| Some((member.to_owned(), intact_guard(&table, member)?))).collect())
 }
 
 /// Whether the kernel supports all rules. Tries them in a transaction that is not committed.
@@ -150,159 +134,61 @@ pub fn is_supported() -> bool {
         listener: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1),
     };
     let tried = open().and_then(|mut socket| {
-        let requests = |mapping| installation("probe", &sample, mapping, &Table::default());
+        let requests = |mapping| guard("probe", &sample, mapping).repairs(&FoundTable::default());
         send_with_port_mapping(&mut socket, requests, BatchEnd::DryRun, "test firewall rules")
     });
     !matches!(tried, Err(NftError::Unsupported(_) | NftError::NoNat(_)))
 }
 
-/// The table's current content, by chain name.
-#[derive(Default)]
-struct Table {
-    exists: bool,
-    dormant: bool,
-    chains: BTreeMap<String, Chain>,
-    /// The names of the members' own tables in the same namespace.
-    member_tables: Vec<String>,
+fn read(socket: &NftSocket) -> Result<FoundTable, NftError> {
+    FoundTable::read(socket, TABLE, &[]).map_err(|error| nft_error(READ, error))
 }
 
-#[derive(Default)]
-struct Chain {
-    attributes: Vec<ChainAttribute>,
-    rules: Vec<Rule>,
+/// What the table should contain for the member with this chain.
+fn guard(chain: &str, rules: &GuardRules, mapping: PortMapping) -> TableContent {
+    let named = |name: &str, base, rules| NamedChain { name: name.to_owned(), base, rules };
+    let mut chains = vec![
+        named(chain, base_chain(MEMBER_HOOK), rule::guard(rules)),
+        named(DNS, base_chain(DNS_HOOK), rule::dns(rules.listener, mapping)),
+    ];
+    chains.extend(
+        (mapping == PortMapping::Nat).then(|| named(DNS_NAT, nat::chain(), nat::rules(rules.listener))),
+    );
+    let declarations = rule::fallback::sets(TABLE).map(NfTablesMessage::NewSet).into();
+    TableContent { name: TABLE.to_owned(), declarations, chains, ..TableContent::default() }
 }
 
-impl Table {
-    /// Reads the table and its chains. Leaves out the rules, which take milliseconds to decode.
-    fn read(socket: &mut NftSocket) -> io::Result<Table> {
-        let mut table = Table::default();
-        for found in socket.dump(&NfTablesMessage::GetTable(TableMessage { attributes: vec![] }))? {
-            table.add_table(found);
-        }
-        if table.exists {
-            for found in socket.dump(&NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }))? {
-                table.add_chain(found);
-            }
-        }
-        Ok(table)
-    }
-
-    fn read_with_rules(socket: &mut NftSocket) -> io::Result<Table> {
-        let mut table = Table::read(socket)?;
-        if table.exists {
-            let of_table = vec![RuleAttribute::Table(TABLE.to_owned())];
-            for found in socket.dump(&NfTablesMessage::GetRule(RuleMessage { attributes: of_table }))? {
-                table.add_rule(found);
-            }
-        }
-        Ok(table)
-    }
-
-    fn add_table(&mut self, found: NfTablesMessage) {
-        let NfTablesMessage::NewTable(TableMessage { attributes }) = found else { return };
-        self.member_tables.extend(attributes.iter().filter_map(|attribute| match attribute {
-            TableAttribute::Name(name) if MEMBER_TABLES.iter().any(|prefix| name.starts_with(prefix)) => {
-                Some(name.clone())
-            }
-            _ => None,
-        }));
-        if attributes.contains(&TableAttribute::Name(TABLE.to_owned())) {
-            self.exists = true;
-            self.dormant = attributes.iter().any(|attribute| {
-                matches!(attribute, TableAttribute::Flags(flags) if flags.contains(TableFlags::Dormant))
-            });
-        }
-    }
-
-    fn add_chain(&mut self, found: NfTablesMessage) {
-        if let NfTablesMessage::NewChain(ChainMessage { attributes }) = found
-            && attributes.contains(&ChainAttribute::Table(TABLE.to_owned()))
-            && let Some(name) = attributes.iter().find_map(|attribute| match attribute {
-                ChainAttribute::Name(name) => Some(name.clone()),
-                _ => None,
-            })
-        {
-            self.chains.insert(name, Chain { attributes, rules: Vec::new() });
-        }
-    }
-
-    fn add_rule(&mut self, found: NfTablesMessage) {
-        let NfTablesMessage::NewRule(RuleMessage { attributes }) = found else { return };
-        if !attributes.contains(&RuleAttribute::Table(TABLE.to_owned())) {
-            return;
-        }
-        let mut rule = Rule::new();
-        let mut chain = None;
-        for attribute in attributes {
-            match attribute {
-                RuleAttribute::Chain(name) => chain = self.chains.get_mut(&name),
-                RuleAttribute::Expressions(list) => {
-                    rule = list
-                        .into_iter()
-                        .map(|element| match element {
-                            ListAttribute::Element(expression) => expression,
-                            _ => Vec::new(),
-                        })
-                        .collect();
-                }
-                _ => (),
-            }
-        }
-        if let Some(chain) = chain {
-            chain.rules.push(rule);
-        }
-    }
-
-    fn intact_members(&self) -> BTreeMap<String, GuardRules> {
-        let dns = self.chains.get(DNS).filter(|dns| is_chain(&dns.attributes, &base_chain(DNS_HOOK)));
-        let nat = self.chains.get(DNS_NAT).filter(|found| is_chain(&found.attributes, &nat::chain()));
-        let (Some(dns), false) = (dns, self.dormant) else { return BTreeMap::new() };
-        let members = self.chains.iter().filter_map(|(name, chain)| {
-            let member = name.strip_prefix(MEMBER)?;
-            let rules = rule::parse(&chain.rules, &dns.rules, nat.map_or(&[], |nat| &nat.rules))?;
-            is_chain(&chain.attributes, &base_chain(MEMBER_HOOK)).then(|| (member.to_owned(), rules))
-        });
-        members.collect()
-    }
+/// The table without the chains of other members.
+fn part_of(table: &FoundTable, chain: &str) -> FoundTable {
+    let mut part = table.clone();
+    part.chains.retain(|name, _| [chain, DNS, DNS_NAT].contains(&name.as_str()));
+    part
 }
 
-/// The batch that changes `table` to contain `rules`.
-fn installation(
-    chain: &str,
-    rules: &GuardRules,
-    mapping: PortMapping,
-    table: &Table,
-) -> Vec<NfTablesMessage> {
-    let mut requests = vec![create_table(TABLE)];
-    requests.extend(rule::fallback::sets(TABLE).map(NfTablesMessage::NewSet));
-    requests.extend(replacement(chain, base_chain(MEMBER_HOOK), rule::guard(rules), table));
-    requests.extend(replacement(DNS, base_chain(DNS_HOOK), rule::dns(rules.listener, mapping), table));
-    if mapping == PortMapping::Nat {
-        requests.extend(replacement(DNS_NAT, nat::chain(), nat::rules(rules.listener), table));
-    } else if table.chains.contains_key(DNS_NAT) {
-        requests.extend([flush(TABLE, DNS_NAT), delete(TABLE, DNS_NAT)]);
-    }
-    requests
+/// A member's guard, unless another program has changed it.
+fn intact_guard(table: &FoundTable, member: &str) -> Option<GuardRules> {
+    let chain = format!("{MEMBER}{member}");
+    let (mapping, to_listener) = match table.chains.get(DNS_NAT) {
+        Some(nat) => (PortMapping::Nat, nat.rules.first()?),
+        None => (PortMapping::Rewrite, table.chains.get(DNS)?.rules.get(1)?),
+    };
+    let rules = rule::parse::guard_values(&table.chains.get(&chain)?.rules, to_listener)?;
+    guard(&chain, &rules, mapping).is_intact(&part_of(table, &chain)).then_some(rules)
 }
 
-fn replacement(
-    chain: &str,
-    base: Vec<ChainAttribute>,
-    rules: Vec<Rule>,
-    table: &Table,
-) -> Vec<NfTablesMessage> {
-    let mut requests = Vec::new();
-    match table.chains.get(chain) {
-        Some(found) if is_chain(&found.attributes, &base) => requests.push(flush(TABLE, chain)),
-        Some(_) => requests.extend([flush(TABLE, chain), delete(TABLE, chain), create(TABLE, chain, base)]),
-        None => requests.push(create(TABLE, chain, base)),
-    }
-    requests.extend(rules.into_iter().map(|rule| append(TABLE, chain, rule)));
-    requests
+/// The batch that removes the own tables of some members.
+fn removal_of_member_tables(
+    socket: &NftSocket,
+    is_removed: impl Fn(&str) -> bool,
+) -> Result<Vec<NfTablesMessage>, NftError> {
+    let names = table_flags(socket).map_err(|error| nft_error(READ, error))?.into_keys();
+    let is_of_member =
+        |name: &String| MEMBER_TABLES.iter().filter_map(|prefix| name.strip_prefix(prefix)).any(&is_removed);
+    Ok(names.filter(is_of_member).flat_map(|name| discard_table(&name)).collect())
 }
 
 /// The batch that removes `chain`, or the whole table if no other member has a chain.
-fn removal(chain: &str, table: &Table) -> Vec<NfTablesMessage> {
+fn removal(chain: &str, table: &FoundTable) -> Vec<NfTablesMessage> {
     let others = table.chains.keys().any(|name| name.starts_with(MEMBER) && name != chain);
     if !table.exists {
         Vec::new()
@@ -318,48 +204,6 @@ fn removal(chain: &str, table: &Table) -> Vec<NfTablesMessage> {
 /// Deletes our table, and any DNS redirect table that a previous agent left behind.
 fn delete_tables() -> Vec<NfTablesMessage> {
     [vec![delete_table(TABLE)], redirect::removal()].concat()
-}
-
-fn create_table(table: &str) -> NfTablesMessage {
-    let awake = TableAttribute::Flags(TableFlags::empty());
-    NfTablesMessage::NewTable(TableMessage {
-        attributes: vec![TableAttribute::Name(table.to_owned()), awake],
-    })
-}
-
-fn delete_table(table: &str) -> NfTablesMessage {
-    NfTablesMessage::DeleteTable(TableMessage { attributes: vec![TableAttribute::Name(table.to_owned())] })
-}
-
-/// Deletes a table if it exists. Creates it first, because deleting a missing table would fail the batch.
-fn discard_table(table: &str) -> Vec<NfTablesMessage> {
-    vec![create_table(table), delete_table(table)]
-}
-
-fn create(table: &str, chain: &str, base: Vec<ChainAttribute>) -> NfTablesMessage {
-    let mut attributes =
-        vec![ChainAttribute::Table(table.to_owned()), ChainAttribute::Name(chain.to_owned())];
-    attributes.extend(base);
-    NfTablesMessage::NewChain(ChainMessage { attributes })
-}
-
-fn delete(table: &str, chain: &str) -> NfTablesMessage {
-    let attributes = vec![ChainAttribute::Table(table.to_owned()), ChainAttribute::Name(chain.to_owned())];
-    NfTablesMessage::DeleteChain(ChainMessage { attributes })
-}
-
-fn flush(table: &str, chain: &str) -> NfTablesMessage {
-    let attributes = vec![RuleAttribute::Table(table.to_owned()), RuleAttribute::Chain(chain.to_owned())];
-    NfTablesMessage::DeleteRule(RuleMessage { attributes })
-}
-
-fn append(table: &str, chain: &str, rule: Rule) -> NfTablesMessage {
-    let attributes = vec![
-        RuleAttribute::Table(table.to_owned()),
-        RuleAttribute::Chain(chain.to_owned()),
-        RuleAttribute::Expressions(rule.into_iter().map(ListAttribute::Element).collect()),
-    ];
-    NfTablesMessage::NewRule(RuleMessage { attributes })
 }
 
 fn chain_of(member: &str) -> Result<String, NftError> {

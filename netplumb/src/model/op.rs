@@ -280,6 +280,12 @@ impl Op {
         matches!(self, Op::Container { change: ContainerChange::Guard(_), .. })
     }
 
+    /// Whether the op writes one of the tables that a member has beside its guard.
+    pub fn is_own_table(&self) -> bool {
+        use ContainerChange::{Balancer, Filter, FlowCounters};
+        matches!(self, Op::Container { change: Filter(_) | Balancer { source: None, .. } | FlowCounters, .. })
+    }
+
     /// Whether the member's remaining ops must be skipped if this op fails, because they would also fail or leave the
     /// container unprotected. If this op concerns a whole network, the network's remaining ops are skipped.
     pub fn is_essential(&self) -> bool {

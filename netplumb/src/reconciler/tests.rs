@@ -3,6 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::error::Error;
 use crate::model::op::ContainerChange;
+use crate::model::tables::Installed;
 use crate::plan::fixtures::*;
 use crate::testing::MemoryKernel;
 
@@ -154,7 +155,7 @@ fn a_new_interface_does_not_initiate_handshakes() {
 }
 
 #[test]
-fn in_a_large_network_an_audit_checks_every_guard_and_the_peers_of_one_member() {
+fn in_a_large_network_an_audit_checks_all_tables_and_the_peers_of_one_member() {
     let mut network = two_members();
     let (first, peer) =
         (network.members[&member_id(0)].clone(), network.peers.values().next().unwrap().clone());
@@ -187,6 +188,7 @@ fn in_a_large_network_an_audit_checks_every_guard_and_the_peers_of_one_member() 
         report.drift.iter().filter_map(Op::member).collect::<BTreeSet<_>>().len()
     };
     assert_eq!(repaired_after(|container| container.guard = None), 2);
+    assert_eq!(repaired_after(|container| container.filter = Some(Installed::Unknown(0))), 2);
     assert_eq!(repaired_after(|container| container.interface.as_mut().unwrap().peers.clear()), 1);
     assert_eq!([repaired_after(|_| ()), repaired_after(|_| ())], [1, 0]);
 }

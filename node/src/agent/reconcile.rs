@@ -50,7 +50,7 @@ pub(super) async fn reconcile<K: Kernel>(
     let mut backoff = BACKOFF.0;
     let mut retry: Option<Instant> = None;
     let mut audit = Instant::now() + AUDIT_PERIOD;
-    let mut flushed = BTreeMap::new();
+    let (mut flushed, mut altered) = (BTreeMap::new(), BTreeMap::new());
     let mut changes = ReportedChanges::default();
     let mut reached = 0;
     loop {
@@ -93,6 +93,7 @@ pub(super) async fn reconcile<K: Kernel>(
         };
         metrics.reconciled(&report, started.elapsed());
         report_repairs(&report, &target.names, &mut flushed, started);
+        note_altered_tables(&report, &mut altered, started);
         if is_complete {
             reached = target.revision;
             changes.last_reconciliation = Some(Instant::now());
@@ -100,7 +101,11 @@ pub(super) async fn reconcile<K: Kernel>(
             // Do not publish this report, because it omits the networks that still have to be reconciled.
             continue;
         }
-        let reported = KernelStatus { flushed: flushed.clone(), ..kernel_status(&target, &report) };
+        let reported = KernelStatus {
+            flushed: flushed.clone(),
+            altered: altered.clone(),
+            ..kernel_status(&target, &report)
+        };
         for error in &reported.errors {
             tracing::warn!(revision = target.revision, "{error}");
         }
@@ -136,6 +141,15 @@ fn report_repairs(
         tracing::warn!(%member, container, "restored the container's firewall rules, which another program had flushed");
         flushed.insert(member, now);
     }
+}
+
+fn note_altered_tables(
+    report: &Report,
+    altered: &mut BTreeMap<(MemberId, &'static str), Instant>,
+    now: Instant,
+) {
+    altered.retain(|_, restored| now - *restored < FLUSHED_REPORT);
+    altered.extend(report.altered_tables().filter_map(|(id, kind)| Some(((id.parse().ok()?, kind), now))));
 }
 
 fn kernel_status(target: &Target, report: &Report) -> KernelStatus {

@@ -63,6 +63,8 @@ pub struct KernelStatus {
     pub without_ipv6: BTreeSet<MemberId>,
     /// Members whose firewall rules were flushed within the last 10 minutes, and when they were restored.
     pub flushed: BTreeMap<MemberId, Instant>,
+    /// The same for the members' other tables, by the kind of operation that restored them.
+    pub altered: BTreeMap<(MemberId, &'static str), Instant>,
     /// The stable addresses that the members can reach.
     pub stable: Arc<StableZones>,
     /// Members that cannot reach any.

@@ -20,6 +20,7 @@ const JOINING_MAX: Duration = Duration::from_secs(20);
 pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) -> Vec<Finding> {
     let mut findings = stuck_members(&state.journal, kernel, gossip::unix_ns() / 1_000_000);
     findings.extend(flushed_rules(&state.journal, kernel));
+    findings.extend(altered_tables(&state.journal, kernel));
     findings.extend(full_conntrack(&state.journal));
     findings.extend(ignored_options(&state.journal));
     for entry in state.journal.live() {
@@ -63,6 +64,27 @@ fn flushed_rules(journal: &Journal, status: &KernelStatus) -> Vec<Finding> {
         Some(Finding::problem("nftables-flushed", Impact::Passing, container, what, fix))
     });
     flushed.collect()
+}
+
+/// Tables that another program has changed, unless it has flushed all of them.
+fn altered_tables(journal: &Journal, status: &KernelStatus) -> Vec<Finding> {
+    let altered = status.altered.iter().filter(|((member, _), at)| status.flushed.get(member) != Some(at));
+    let altered = altered.filter_map(|((member, kind), repaired)| {
+        let container = &journal.get(member)?.container;
+        let effect = match *kind {
+            "filter" => "rules between apps may not have applied",
+            "balancer" => "stable addresses may not have worked",
+            _ => "the map may have missed connections",
+        };
+        let what = format!(
+            "another program changed one of warren's nftables tables in container {container}, so {effect} there \
+             until the table was restored {} min ago",
+            repaired.elapsed().as_secs() / 60
+        );
+        let fix = "make that program leave the tables named warren-* alone, or run the container without CAP_NET_ADMIN";
+        Some(Finding::problem("nftables-altered", Impact::Passing, container, what, fix))
+    });
+    altered.collect()
 }
 
 /// A container whose table of connections is nearly full. Its new connections would be dropped.

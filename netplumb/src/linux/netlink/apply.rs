@@ -115,7 +115,6 @@ impl Host {
         match change {
             BindingChange::Namespace { alias } => self.create_namespace(binding, alias),
             BindingChange::RemoveNamespace => {
-                lock(&self.guards).remove(member);
                 self.tables.forget(member);
                 self.wireguard.close(member);
                 self.remove_namespace(binding)

@@ -262,20 +262,9 @@ pub(crate) fn observe(
         let mut rtnl = Rtnl::open().map_err(failed)?;
         let mut container = observe_objects(&mut rtnl, wireguard, member, interface).map_err(failed)?;
         container.unreachable.retain(|prefix| !other_prefixes.contains(prefix));
-        // A kernel without nf_tables has no rules.
-        let (guard, found) = match nft::observe() {
-            Ok(mut guards) => (guards.remove(member), tables.observe(member).map_err(failed)?),
-            Err(nft::NftError::Unsupported(_)) => (None, FoundTables::default()),
-            Err(error) => return Err(error.into()),
-        };
-        let counts_flows = guard.is_some() && found.has_flows;
-        Ok(ObservedContainer {
-            guard,
-            counts_flows,
-            balancer: found.balancer,
-            filter: found.filter,
-            ..container
-        })
+        let FoundTables { guard, has_flows, balancer, filter } = tables.observe(member, &interface.ifname)?;
+        let counts_flows = guard.is_some() && has_flows;
+        Ok(ObservedContainer { guard, counts_flows, balancer, filter, ..container })
     });
     match seen {
         Ok(container) => container.map(Some),

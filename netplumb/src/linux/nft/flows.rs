@@ -15,13 +15,14 @@ use netlink_packet_netfilter::nftables::{
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use netlink_sys::Socket;
 
+use super::content::{FoundTable, NamedChain, TableContent};
 use super::rule::{
     DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6,
     Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, base_chain, compare, expression,
     load, load_into, meta, padded_name, verdict,
 };
-use super::socket::{BatchEnd, NFGENMSG_BYTES, NftSocket};
-use super::{FLOWS, MEMBER, NftError, Table, append, create, create_table, nft_error, open};
+use super::socket::{NFGENMSG_BYTES, NftSocket};
+use super::{FLOWS, MEMBER, NftError, TABLE, nft_error, open};
 use crate::linux::dump::{attributes, dump, nested};
 
 /// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
@@ -101,7 +102,10 @@ pub struct Flows {
 pub fn read(member: &str) -> io::Result<Option<Flows>> {
     match read_table(&format!("{FLOWS}{member}")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            match Table::read(&mut NftSocket::open()?)?.chains.contains_key(&format!("{MEMBER}{member}")) {
+            match FoundTable::read(&NftSocket::open()?, TABLE, &[])?
+                .chains
+                .contains_key(&format!("{MEMBER}{member}"))
+            {
                 true => Ok(None),
                 false => Err(io::Error::other("the container does not have warren's firewall rules")),
             }
@@ -110,30 +114,29 @@ pub fn read(member: &str) -> io::Result<Option<Flows>> {
     }
 }
 
-/// Whether the member's table exists.
-fn exist(member: &str) -> io::Result<bool> {
-    Ok(Table::read(&mut NftSocket::open()?)?.member_tables.contains(&format!("{FLOWS}{member}")))
+/// Installs or repairs a member's counters.
+pub(crate) fn install(member: &str, ifname: &str) -> Result<(), NftError> {
+    let (mut socket, content) = (open()?, content(member, ifname));
+    let written =
+        FoundTable::read(&socket, &content.name, &[]).and_then(|found| content.write(&mut socket, &found));
+    written.map_err(|error| nft_error("install flow counters", error))
 }
 
-/// Installs a member's counters, unless they exist.
-pub(crate) fn install(member: &str, ifname: &str) -> Result<(), NftError> {
-    let failed = |error| nft_error("install flow counters", error);
-    if exist(member).map_err(failed)? {
-        return Ok(());
-    }
-    let table = format!("{FLOWS}{member}");
-    let mut requests = vec![create_table(&table)];
-    let sets = [ACCEPTED, REFUSED, REFUSED_PORTS, DATAGRAMS];
+pub(super) fn are_intact(socket: &NftSocket, member: &str, ifname: &str) -> io::Result<bool> {
+    let found = FoundTable::read(socket, &format!("{FLOWS}{member}"), &[])?;
+    Ok(found.exists && content(member, ifname).is_intact(&found))
+}
+
+fn content(member: &str, ifname: &str) -> TableContent {
+    let (name, sets) = (format!("{FLOWS}{member}"), [ACCEPTED, REFUSED, REFUSED_PORTS, DATAGRAMS]);
     let sets = sets.iter().flat_map(|set| FAMILIES.map(|family| (set, family)));
-    requests.extend(sets.zip(1..).map(|((set, family), id)| set.create(&table, &family, id)));
-    for (chain, hook, rules) in [
-        ("sent", InetHookNumber::LocalOut, tcp_rules(ifname)),
-        ("received", InetHookNumber::LocalIn, udp_rules(ifname)),
-    ] {
-        requests.push(create(&table, chain, base_chain(hook)));
-        requests.extend(rules.into_iter().map(|rule| append(&table, chain, rule)));
-    }
-    open()?.batch(requests, BatchEnd::Commit).map_err(failed)
+    let declarations = sets.zip(1..).map(|((set, family), id)| set.create(&name, &family, id)).collect();
+    let chain = |name: &str, hook, rules| NamedChain { name: name.to_owned(), base: base_chain(hook), rules };
+    let chains = vec![
+        chain("sent", InetHookNumber::LocalOut, tcp_rules(ifname)),
+        chain("received", InetHookNumber::LocalIn, udp_rules(ifname)),
+    ];
+    TableContent { name, declarations, chains, ..TableContent::default() }
 }
 
 /// Rules that count the member's replies to SYNs. Segments with data leave the chain at its first rule.
@@ -258,8 +261,8 @@ impl FlowSet {
 }
 
 fn read_table(table: &str) -> io::Result<Flows> {
-    let mut socket = NftSocket::open()?;
-    let handle = handle(&mut socket, table)?;
+    let socket = NftSocket::open()?;
+    let handle = handle(&socket, table)?;
     let read = |set: FlowSet| -> io::Result<FlowCounts> {
         let [four, six] = FAMILIES.map(|family| set.read(socket.inner(), table, &family));
         Ok(four?.into_iter().chain(six?).collect())
@@ -269,19 +272,11 @@ fn read_table(table: &str) -> io::Result<Flows> {
     Ok(Flows { table: handle, accepted, refused, refused_ports: read(REFUSED_PORTS)?, datagrams, is_full })
 }
 
-fn handle(socket: &mut NftSocket, table: &str) -> io::Result<Option<u64>> {
-    let name = TableAttribute::Name(table.to_owned());
-    let tables = socket.dump(&NfTablesMessage::GetTable(TableMessage { attributes: vec![] }))?;
-    let attributes = tables.into_iter().find_map(|found| match found {
-        NfTablesMessage::NewTable(TableMessage { attributes }) if attributes.contains(&name) => {
-            Some(attributes)
-        }
-        _ => None,
-    });
-    Ok(attributes.into_iter().flatten().find_map(|attribute| match attribute {
-        TableAttribute::Handle(handle) => Some(handle),
-        _ => None,
-    }))
+fn handle(socket: &NftSocket, table: &str) -> io::Result<Option<u64>> {
+    const NFTA_TABLE_HANDLE: u16 = 4;
+    let attributes = vec![TableAttribute::Name(table.to_owned())];
+    let found = socket.get(NfTablesMessage::GetTable(TableMessage { attributes }))?;
+    Ok(nested(&found, &[NFTA_TABLE_HANDLE]).and_then(|handle| handle.try_into().ok()).map(u64::from_be_bytes))
 }
 
 fn parse_element(element: &[u8]) -> Option<(SocketAddr, u64)> {

@@ -12,12 +12,10 @@ use netlink_packet_netfilter::nftables::{
     SetElementMessage, SetFlags, SetMessage, TableAttribute, TableFlags, TableMessage,
 };
 
+use super::messages::{append, create, create_table, delete_table, discard_table, flush};
 use super::rule::{PortMapping, base_chain, nat};
 use super::socket::{BatchEnd, NftSocket};
-use super::{
-    DNS, DNS_HOOK, DNS_NAT, NftError, append, create, create_table, delete_table, discard_table, flush,
-    nft_error, open, rule, send_with_port_mapping,
-};
+use super::{DNS, DNS_HOOK, DNS_NAT, NftError, nft_error, open, rule, send_with_port_mapping};
 
 /// The table for [`Bypass::Open`]. The kernel deletes it when the last copy of its owner's socket is closed.
 const TABLE: &str = "warren-redirect";

@@ -5,10 +5,10 @@
 
 pub(super) mod fallback;
 pub(super) mod nat;
+pub(super) mod parse;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
-use ipnet::{Ipv4Net, Ipv6Net};
 use netlink_packet_netfilter::nftables::{
     Bitwise, ChainAttribute, ChecksumType, Cmp, DataAttribute, ExpressionAttribute, Expressions, Hook,
     Immediate, InetHookNumber, Lookup, Meta, MetaKey, Operator, Payload, Register, Verdict, VerdictAttribute,
@@ -46,11 +46,6 @@ pub(super) const ICMP: u8 = 1;
 pub(super) const UDP: (u8, u32) = (17, 6);
 pub(super) const TCP: (u8, u32) = (6, 16);
 
-/// Positions of comparisons in a rule.
-const GUARD_IFNAME: usize = 0;
-const GUARD_ADDRESS: usize = 2;
-const DNS_ADDRESS: usize = 1;
-
 /// How queries for port 53 reach the listener's real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PortMapping {
@@ -71,16 +66,6 @@ pub(super) fn chain_of_type(kind: &str, hook: InetHookNumber, priority: u32) -> 
         ChainAttribute::Policy(NF_ACCEPT),
         ChainAttribute::Type(kind.to_owned()),
     ]
-}
-
-/// Whether `found` describes a chain with the `wanted` attributes.
-pub(super) fn is_chain(found: &[ChainAttribute], wanted: &[ChainAttribute]) -> bool {
-    wanted.iter().all(|wanted| {
-        found.iter().any(|attribute| match (wanted, attribute) {
-            (ChainAttribute::Hook(wanted), ChainAttribute::Hook(found)) => subset(wanted, found),
-            _ => wanted == attribute,
-        })
-    })
 }
 
 /// The rules of a member's chain.
@@ -146,7 +131,7 @@ pub(super) fn leased_dns(
         compare(Operator::NotEqual, source.octets().to_vec()),
     ];
     let mut rules = port_mapping(listener, mapping);
-    for query in rules.iter_mut().filter(|rule| loaded_from(rule) == Some(DESTINATION4)) {
+    for query in rules.iter_mut().filter(|rule| rule.contains(&load(NETWORK_HEADER, DESTINATION4, 4))) {
         // Replaces the comparison of the destination address.
         query.splice(3..4, condition.clone());
     }
@@ -166,31 +151,6 @@ pub(super) fn exclusive_dns(listener: SocketAddrV4, mapping: PortMapping) -> Vec
         verdict(NF_DROP),
     ]);
     rules
-}
-
-/// The [`GuardRules`] of the chains. None unless they are complete and unchanged. Without NAT, `found_nat` is empty.
-pub(super) fn parse(found_guard: &[Rule], found_dns: &[Rule], found_nat: &[Rule]) -> Option<GuardRules> {
-    let [accept, destination, source, ipv6 @ ..] = found_guard else { return None };
-    let mut rules = GuardRules {
-        ifname: name(comparison(accept, GUARD_IFNAME)?)?,
-        address: Ipv4Addr::from(array(comparison(destination, GUARD_ADDRESS)?)?),
-        subnet: Ipv4Net::new(array(comparison(source, GUARD_ADDRESS)?)?.into(), mask_length(source)?).ok()?,
-        address6: None,
-        ula: None,
-        listener: parse_listener(found_nat.first().or(found_dns.get(1))?)?,
-    };
-    for rule in ipv6 {
-        let address = Ipv6Addr::from(array(comparison(rule, GUARD_ADDRESS)?)?);
-        match loaded_from(rule)? {
-            DESTINATION6 => rules.address6 = Some(address),
-            _ => rules.ula = Some(Ipv6Net::new(address, mask_length(rule)?).ok()?),
-        }
-    }
-    let mapping = if found_nat.is_empty() { PortMapping::Rewrite } else { PortMapping::Nat };
-    let whole = same(&guard(&rules), found_guard)
-        && same(&dns(rules.listener, mapping), found_dns)
-        && (found_nat.is_empty() || same(&nat::rules(rules.listener), found_nat));
-    whole.then_some(rules)
 }
 
 /// `iifname != lo, <address at offset> in <address/length>: drop`.
@@ -349,112 +309,3 @@ pub(super) fn padded_name(name: &str) -> Vec<u8> {
     bytes.resize(IFNAMSIZ, 0);
     bytes
 }
-
-fn same(wanted: &[Rule], found: &[Rule]) -> bool {
-    wanted.len() == found.len() && wanted.iter().zip(found).all(|(wanted, found)| same_rule(wanted, found))
-}
-
-fn same_rule(wanted: &Rule, found: &Rule) -> bool {
-    wanted.len() == found.len()
-        && wanted.iter().zip(found).all(|(wanted, found)| {
-            wanted.iter().all(|attribute| found.iter().any(|other| same_attribute(attribute, other)))
-        })
-}
-
-fn same_attribute(wanted: &ExpressionAttribute, found: &ExpressionAttribute) -> bool {
-    let (ExpressionAttribute::Data(wanted), ExpressionAttribute::Data(found)) = (wanted, found) else {
-        return wanted == found;
-    };
-    match (wanted, found) {
-        (Expressions::Meta(wanted), Expressions::Meta(found)) => subset(wanted, found),
-        (Expressions::Cmp(wanted), Expressions::Cmp(found)) => subset(wanted, found),
-        (Expressions::Payload(wanted), Expressions::Payload(found)) => subset(wanted, found),
-        (Expressions::Bitwise(wanted), Expressions::Bitwise(found)) => subset(wanted, found),
-        (Expressions::Immediate(wanted), Expressions::Immediate(found)) => subset(wanted, found),
-        (Expressions::Lookup(wanted), Expressions::Lookup(found)) => subset(wanted, found),
-        (Expressions::Other { attributes: wanted, .. }, Expressions::Other { attributes: found, .. }) => {
-            subset(wanted, found)
-        }
-        _ => false,
-    }
-}
-
-fn subset<T: PartialEq>(wanted: &[T], found: &[T]) -> bool {
-    wanted.iter().all(|attribute| found.contains(attribute))
-}
-
-fn data(rule: &Rule) -> impl Iterator<Item = &Expressions> {
-    rule.iter().flatten().filter_map(|attribute| match attribute {
-        ExpressionAttribute::Data(data) => Some(data),
-        _ => None,
-    })
-}
-
-/// The value of the rule's `nth` comparison.
-fn comparison(rule: &Rule, nth: usize) -> Option<&[u8]> {
-    let mut comparisons = data(rule).filter_map(|expression| match expression {
-        Expressions::Cmp(cmp) => Some(cmp),
-        _ => None,
-    });
-    comparisons.nth(nth)?.iter().find_map(|attribute| match attribute {
-        Cmp::Data(data) => value(data),
-        _ => None,
-    })
-}
-
-/// The prefix length of the rule's mask.
-fn mask_length(rule: &Rule) -> Option<u8> {
-    let mask = data(rule).find_map(|expression| match expression {
-        Expressions::Bitwise(attributes) => attributes.iter().find_map(|attribute| match attribute {
-            Bitwise::Mask(mask) => value(mask),
-            _ => None,
-        }),
-        _ => None,
-    });
-    match mask {
-        Some(mask) => u8::try_from(mask.iter().map(|byte| byte.count_ones()).sum::<u32>()).ok(),
-        None => u8::try_from(comparison(rule, GUARD_ADDRESS)?.len() * 8).ok(),
-    }
-}
-
-/// The offset of the rule's first load.
-fn loaded_from(rule: &Rule) -> Option<u32> {
-    data(rule).find_map(|expression| match expression {
-        Expressions::Payload(attributes) => attributes.iter().find_map(|attribute| match attribute {
-            Payload::Offset(offset) => Some(*offset),
-            _ => None,
-        }),
-        _ => None,
-    })
-}
-
-fn parse_listener(rule: &Rule) -> Option<SocketAddrV4> {
-    let port = data(rule).find_map(|expression| match expression {
-        Expressions::Immediate(attributes) => attributes.iter().find_map(|attribute| match attribute {
-            Immediate::Data(data) => value(data),
-            _ => None,
-        }),
-        _ => None,
-    })?;
-    let address: [u8; 4] = array(comparison(rule, DNS_ADDRESS)?)?;
-    Some(SocketAddrV4::new(address.into(), u16::from_be_bytes(array(port)?)))
-}
-
-fn value(data: &DataAttribute) -> Option<&[u8]> {
-    match data {
-        DataAttribute::Value(bytes) => Some(bytes),
-        _ => None,
-    }
-}
-
-fn array<const N: usize>(bytes: &[u8]) -> Option<[u8; N]> {
-    bytes.try_into().ok()
-}
-
-fn name(bytes: &[u8]) -> Option<String> {
-    let text = bytes.split(|byte| *byte == 0).next()?;
-    String::from_utf8(text.to_vec()).ok()
-}
-
-#[cfg(test)]
-mod tests;

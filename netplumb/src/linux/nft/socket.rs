@@ -1,11 +1,11 @@
 //! A netfilter netlink socket with dumps and atomic batches (include/uapi/linux/netfilter/nfnetlink.h).
 
+pub(super) mod foreign;
+
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
-use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NetlinkMessage, NetlinkPayload,
-};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NetlinkMessage, NetlinkPayload};
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{
@@ -14,7 +14,7 @@ use netlink_packet_netfilter::{
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use crate::linux::dump::{connect, dump, encode, is_interrupted, messages, until_consistent};
+use crate::linux::dump::{connect, dump, encode, get, messages};
 
 /// The nftables subsystem id, sent in a batch's begin and end messages.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -79,12 +79,6 @@ impl NftSocket {
         owner.is_some_and(|owner| rustix::fs::fstat(owner).is_ok_and(|owner| owner.st_ino != INITIAL))
     }
 
-    /// Reads all replies to `request`. Skips objects that cannot be decoded, because another program must have created
-    /// or modified them.
-    pub(super) fn dump(&mut self, request: &NfTablesMessage) -> io::Result<Vec<NfTablesMessage>> {
-        until_consistent(|| self.dump_once(request))
-    }
-
     /// The undecoded attributes of each reply.
     pub(super) fn dump_raw(&self, request: NfTablesMessage) -> io::Result<Vec<Vec<u8>>> {
         let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request);
@@ -92,32 +86,10 @@ impl NftSocket {
         Ok(dump(&self.socket, request, usize::MAX, attributes)?.0)
     }
 
-    fn dump_once(&mut self, request: &NfTablesMessage) -> io::Result<Option<Vec<NfTablesMessage>>> {
-        let bytes = self.message(NLM_F_DUMP, 0, request.clone().into());
-        let sequence = self.sequence;
-        self.socket.send(&bytes, 0)?;
-        let mut found = Vec::new();
-        let mut interrupted = false;
-        loop {
-            for message in messages(&self.socket.recv_from_full()?.0) {
-                interrupted |= is_interrupted(message);
-                let Some(message) = decode(message).filter(|m| m.header.sequence_number == sequence) else {
-                    continue;
-                };
-                match message.payload {
-                    NetlinkPayload::InnerMessage(NetfilterMessage {
-                        inner: NetfilterMessageInner::NfTables(object),
-                        ..
-                    }) => found.push(object),
-                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
-                    NetlinkPayload::Done(done) if done.code < 0 => {
-                        return Err(io::Error::from_raw_os_error(-done.code));
-                    }
-                    NetlinkPayload::Done(_) => return Ok((!interrupted).then_some(found)),
-                    _ => (),
-                }
-            }
-        }
+    /// The undecoded attributes of the only reply.
+    pub(super) fn get(&self, request: NfTablesMessage) -> io::Result<Vec<u8>> {
+        let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request);
+        Ok(get(&self.socket, request)?.get(NFGENMSG_BYTES..).unwrap_or_default().to_vec())
     }
 
     /// Sends all `requests` as one batch and reads all replies.
@@ -154,8 +126,8 @@ impl NftSocket {
         if bytes.len() > SEND_BUFFER_BYTES {
             rustix::net::sockopt::set_socket_send_buffer_size_force(&self.socket, bytes.len())?;
         }
-        self.socket.send(&bytes, 0)?;
-        self.acknowledged(first..=self.sequence)
+        let send = || self.socket.send(&bytes, 0).and_then(|_| self.acknowledged(first..=self.sequence));
+        if end == BatchEnd::Commit { self.as_own(send) } else { send() }
     }
 
     /// Reads the first error for a message of the batch, or else the acknowledgement of its last request.

@@ -11,8 +11,8 @@ use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProto
 
 use super::balancer::DATAGRAMS;
 use super::expressions::UDP;
-use super::keys;
 use crate::linux::dump::{dump, encode, nested};
+use crate::linux::nft::content::elements;
 use crate::linux::nft::socket::{NFGENMSG_BYTES, NftSocket};
 use crate::model::tables::Balancer;
 
@@ -30,7 +30,7 @@ pub(super) fn end_outdated(
 ) -> io::Result<()> {
     let address = |bytes: &[u8]| bytes.first_chunk::<4>().map(|octets| Ipv4Addr::from(*octets));
     let mut changed: BTreeSet<Ipv4Addr> =
-        keys(socket, table, DATAGRAMS)?.iter().filter_map(|key| address(key)).collect();
+        elements(socket, table, DATAGRAMS)?.keys().filter_map(|key| address(key)).collect();
     changed.retain(|stable| {
         former.is_none_or(|former| former.destinations.get(stable) != balancer.destinations.get(stable))
     });

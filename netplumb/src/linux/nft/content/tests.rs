@@ -1,11 +1,30 @@
 //! Tests that rules can be read back, and that changed ones are rejected.
 
+use netlink_packet_netfilter::nftables::{Bitwise, ExpressionAttribute, Expressions, ListAttribute};
+
 use super::*;
+use crate::linux::nft::rule::{NF_ACCEPT, PortMapping, dns, guard, nat, verdict};
+use crate::linux::nft::{self, intact_guard};
+use crate::model::state::GuardRules;
+
+/// The guard in a table whose chains have these rules.
+fn parse(guard: &[Rule], dns: &[Rule], nat: &[Rule]) -> Option<GuardRules> {
+    let mapping = if nat.is_empty() { PortMapping::Rewrite } else { PortMapping::Nat };
+    let listed = |rule: &Rule| encoded(&Vec::from_iter(rule.iter().cloned().map(ListAttribute::Element)));
+    let mut table = FoundTable::default();
+    for (chain, rules) in nft::guard("member-m", &rules(), mapping).chains.into_iter().zip([guard, dns, nat])
+    {
+        let found =
+            FoundChain { attributes: encoded(&chain.base), rules: rules.iter().map(listed).collect() };
+        table.chains.insert(chain.name, found);
+    }
+    intact_guard(&table, "m")
+}
 
 fn rules() -> GuardRules {
     GuardRules {
         ifname: "wg0".to_owned(),
-        address: Ipv4Addr::new(10, 240, 0, 2),
+        address: [10, 240, 0, 2].into(),
         subnet: "10.240.0.0/22".parse().unwrap(),
         address6: Some("fd00::2".parse().unwrap()),
         ula: Some("fd00::/64".parse().unwrap()),
