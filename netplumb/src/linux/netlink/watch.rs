@@ -169,7 +169,9 @@ fn open_socket() -> io::Result<Socket> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.set_non_blocking(true)?;
     set_option(&socket, libc::SOL_NETLINK, libc::NETLINK_LISTEN_ALL_NSID, 1)?;
-    set_option(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER_BYTES as libc::c_int)?;
+    let enlarge = |option| set_option(&socket, libc::SOL_SOCKET, option, BUFFER_BYTES as libc::c_int);
+    // In a user namespace, the limit is net.core.rmem_max.
+    enlarge(libc::SO_RCVBUFFORCE).or_else(|_| enlarge(libc::SO_RCVBUF))?;
     socket.bind(&SocketAddr::new(0, GROUPS))?;
     Ok(socket)
 }

@@ -135,7 +135,7 @@ impl TableContent {
         self.repairs(found).is_empty()
     }
 
-    /// The batch that gives the table this content. Its order allows for a [batch in parts](NftSocket::batch): a chain is
+    /// The batch that gives the table this content. Its order allows for a [batch in parts](BatchEnd::CommitInParts): a chain is
     /// complete before an element leads to it, and the chains with hooks come last.
     pub(super) fn repairs(&self, found: &FoundTable) -> Vec<NfTablesMessage> {
         let table = &*self.name;
@@ -165,12 +165,10 @@ impl TableContent {
 
     /// Gives a table of one member this content.
     pub(super) fn write(&self, socket: &mut NftSocket, found: &FoundTable) -> io::Result<()> {
-        // Another program may have put something in the way.
-        socket.batch(self.repairs(found), BatchEnd::Commit).or_else(|_| {
-            socket.batch(
-                [discard_table(&self.name), self.repairs(&FoundTable::default())].concat(),
-                BatchEnd::Commit,
-            )
+        socket.batch(self.repairs(found), BatchEnd::CommitInParts).or_else(|error| {
+            // Another program may have put something in the way. In parts, this would leave the member without the table.
+            let anew = [discard_table(&self.name), self.repairs(&FoundTable::default())].concat();
+            socket.batch(anew, BatchEnd::Commit).map_err(|_| error)
         })
     }
 }

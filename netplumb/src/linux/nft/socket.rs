@@ -5,7 +5,9 @@ pub(super) mod foreign;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
+};
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{
@@ -13,6 +15,7 @@ use netlink_packet_netfilter::{
 };
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::net::sockopt;
 
 use crate::linux::dump::{connect, dump, encode, get, messages};
 
@@ -22,13 +25,16 @@ const NFNL_SUBSYS_NFTABLES: u16 = 10;
 /// Length of the netfilter header.
 pub(super) const NFGENMSG_BYTES: usize = 4;
 
-/// A batch has to fit into the socket's buffer, which has at least this size by default.
-const SEND_BUFFER_BYTES: usize = 200_000;
+/// What a batch needs of the socket's buffer beside its requests.
+const FRAME_BYTES: usize = 128;
 
 /// What the kernel does with a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BatchEnd {
     Commit,
+    /// Commit it, in several transactions if the socket's buffer is too small for one, as it may be in a user namespace.
+    /// The last transaction then has as many requests as fit.
+    CommitInParts,
     /// Check the batch without applying it.
     DryRun,
 }
@@ -94,19 +100,8 @@ impl NftSocket {
 
     /// Sends all `requests` as one batch and reads all replies.
     pub(super) fn batch(&mut self, requests: Vec<NfTablesMessage>, end: BatchEnd) -> io::Result<()> {
-        let result = self.send_batch(requests, end);
-        // A refused batch may have more errors, which the next dump would take for its reply.
-        while result.is_err() && self.socket.recv_from_full().is_ok() {}
-        result
-    }
-
-    fn send_batch(&mut self, requests: Vec<NfTablesMessage>, end: BatchEnd) -> io::Result<()> {
-        if requests.is_empty() {
-            return Ok(());
-        }
-        let mut bytes = self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchBegin.into());
-        let (first, count) = (self.sequence, requests.len());
-        for (number, request) in (1..).zip(requests) {
+        self.sequence += 1;
+        let encode = |request: NfTablesMessage| {
             let flags = match request {
                 NfTablesMessage::NewRule(_) => NLM_F_CREATE | NLM_F_APPEND,
                 NfTablesMessage::NewTable(_)
@@ -116,26 +111,50 @@ impl NftSocket {
                 | NfTablesMessage::NewSetElement(_) => NLM_F_CREATE,
                 _ => 0,
             };
-            // Errors are reported for every request. Acknowledgements for all of a large batch would overflow the socket.
-            let ack = if number == count { NLM_F_ACK } else { 0 };
-            bytes.extend(self.message(ack | flags, 0, request.into()));
+            self.message(flags, 0, request.into())
+        };
+        let requests = Vec::from_iter(requests.into_iter().map(encode));
+        let room = self.make_room(requests.iter().map(Vec::len).sum())?;
+        let room = if end == BatchEnd::CommitInParts { room } else { usize::MAX };
+        let result = parts(&requests, room).into_iter().try_for_each(|part| self.transaction(part, end));
+        // A refused batch may have more errors, which the next dump would take for its reply.
+        while result.is_err() && self.socket.recv_from_full().is_ok() {}
+        result
+    }
+
+    /// Enlarges the buffer if necessary. Returns how many bytes of requests it takes.
+    fn make_room(&self, bytes: usize) -> io::Result<usize> {
+        let room = || Ok(sockopt::socket_send_buffer_size(self)?.saturating_sub(FRAME_BYTES));
+        // Without privileges in the first user namespace, the limit is twice net.core.wmem_max.
+        if bytes > room()? && sockopt::set_socket_send_buffer_size_force(self, bytes).is_err() {
+            sockopt::set_socket_send_buffer_size(self, bytes)?;
         }
-        if end == BatchEnd::Commit {
+        room()
+    }
+
+    fn transaction(&self, requests: &[Vec<u8>], end: BatchEnd) -> io::Result<()> {
+        let mut bytes = self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchBegin.into());
+        let mut last = 0;
+        for request in requests {
+            last = bytes.len();
+            bytes.extend(request);
+        }
+        // Errors are reported for every request. Acknowledgements for all of a large batch would overflow the socket.
+        let mut last = NetlinkBuffer::new(&mut bytes[last..]);
+        last.set_flags(last.flags() | NLM_F_ACK);
+        if end != BatchEnd::DryRun {
             bytes.extend(self.message(0, NFNL_SUBSYS_NFTABLES, ControlMessage::BatchEnd.into()));
         }
-        if bytes.len() > SEND_BUFFER_BYTES {
-            rustix::net::sockopt::set_socket_send_buffer_size_force(&self.socket, bytes.len())?;
-        }
-        let send = || self.socket.send(&bytes, 0).and_then(|_| self.acknowledged(first..=self.sequence));
-        if end == BatchEnd::Commit { self.as_own(send) } else { send() }
+        let send = || self.socket.send(&bytes, 0).and_then(|_| self.acknowledged());
+        if end != BatchEnd::DryRun { self.as_own(send) } else { send() }
     }
 
     /// Reads the first error for a message of the batch, or else the acknowledgement of its last request.
-    fn acknowledged(&self, batch: std::ops::RangeInclusive<u32>) -> io::Result<()> {
+    fn acknowledged(&self) -> io::Result<()> {
         loop {
             for message in messages(&self.socket.recv_from_full()?.0).filter_map(decode) {
                 if let NetlinkPayload::Error(answer) = message.payload
-                    && batch.contains(&message.header.sequence_number)
+                    && message.header.sequence_number == self.sequence
                 {
                     return if answer.code.is_some() { Err(answer.to_io()) } else { Ok(()) };
                 }
@@ -143,8 +162,7 @@ impl NftSocket {
         }
     }
 
-    fn message(&mut self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {
-        self.sequence += 1;
+    fn message(&self, flags: u16, resource: u16, inner: NetfilterMessageInner) -> Vec<u8> {
         // The first and last message of a batch have no address family.
         let family = match inner {
             NetfilterMessageInner::None(_) => NetfilterProtoFamily::Unspec,
@@ -156,4 +174,33 @@ impl NftSocket {
 
 fn decode(message: &[u8]) -> Option<NetlinkMessage<NetfilterMessage>> {
     NetlinkMessage::deserialize(message).ok()
+}
+
+/// Splits requests into parts of at most `room` bytes, and fills the last part first.
+fn parts(mut requests: &[Vec<u8>], room: usize) -> Vec<&[Vec<u8>]> {
+    let mut parts = Vec::new();
+    while !requests.is_empty() {
+        let mut bytes = 0;
+        let fitting = requests.iter().rev().take_while(|request| {
+            bytes += request.len();
+            bytes <= room
+        });
+        let (rest, part) = requests.split_at(requests.len() - fitting.count().max(1));
+        parts.insert(0, part);
+        requests = rest;
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_large_batch_stays_in_one_transaction() {
+        let requests = [1, 2, 3, 4, 5].map(|number| vec![number; 10]);
+        assert_eq!(parts(&requests, 50), [&requests]);
+        assert_eq!(parts(&requests, 29), [&requests[..1], &requests[1..3], &requests[3..]]);
+        assert_eq!((parts(&requests, 1).len(), parts(&[], 1).len()), (5, 0));
+    }
 }
