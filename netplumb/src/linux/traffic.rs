@@ -5,5 +5,6 @@ mod sockets;
 mod statistics;
 
 pub use capture::{Capture, CapturedSegment, RequestSample};
+pub(crate) use sockets::accepted_connections;
 pub use sockets::{SocketState, TcpSocket, tcp_sockets};
 pub use statistics::{TcpStatistics, tcp_statistics};

@@ -4,6 +4,7 @@
 //! only set elements, without reading the table: this module remembers what it has installed.
 
 mod balancer;
+mod direction;
 mod expressions;
 mod filter;
 mod udp_flows;
@@ -44,6 +45,8 @@ trait Layout {
     /// Creates the sets and objects.
     fn declarations(table: &str) -> Vec<NfTablesMessage>;
     fn fixed_chains(&self, ifname: &str) -> Vec<NamedChain>;
+    /// Runs after the whole table was written.
+    fn finish(_: &mut NftSocket, _table: &str, _ifname: &str, _before: &FoundTable) {}
     fn shared(&self) -> BTreeSet<Self::Shared>;
     fn shared_chain(shared: &Self::Shared) -> NamedChain;
     fn entries(&self) -> &BTreeMap<Ipv4Addr, Self::Entry>;
@@ -196,6 +199,7 @@ fn set<T: Layout>(
     if former.is_none() {
         let found = FoundTable::read(socket, &table, T::SETS)?;
         content(&table, &**new, ifname).write(socket, &found)?;
+        T::finish(socket, &table, ifname, &found);
     }
     contents.insert(member.to_owned(), Remembered::Written(new.clone()));
     Ok(former)

@@ -1,5 +1,6 @@
 //! The TCP sockets of a namespace (sock_diag(7)).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 
@@ -53,13 +54,42 @@ pub struct TcpSocket {
 /// # Errors
 /// The kernel lacks the module `tcp_diag`.
 pub fn tcp_sockets() -> io::Result<(Vec<TcpSocket>, bool)> {
+    list(StateFlags::LISTEN | StateFlags::SYN_SENT | StateFlags::ESTABLISHED, ExtensionFlags::INFO, parse)
+}
+
+/// The client's and the server's port of each connection that a listening socket has accepted from outside.
+pub(crate) fn accepted_connections() -> io::Result<BTreeSet<(u16, u16)>> {
+    // A new container is spared the scan.
+    if super::statistics::has_accepted_none() {
+        return Ok(BTreeSet::new());
+    }
+    let header = |reply: &[u8]| Some(InetResponse::parse(reply).ok()?.header);
+    let (sockets, _) = list(
+        StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::SYN_SENT,
+        ExtensionFlags::empty(),
+        header,
+    )?;
+    let outer =
+        sockets.into_iter().filter(|socket| !socket.socket_id.source_address.to_canonical().is_loopback());
+    let (listening, connected): (Vec<_>, Vec<_>) = outer.partition(|socket| socket.state == TCP_LISTEN);
+    let listening = BTreeSet::from_iter(listening.iter().map(|socket| socket.socket_id.source_port));
+    let ports =
+        connected.iter().map(|socket| (socket.socket_id.destination_port, socket.socket_id.source_port));
+    Ok(ports.filter(|(_, own)| listening.contains(own)).collect())
+}
+
+fn list<T>(
+    states: StateFlags,
+    extensions: ExtensionFlags,
+    parse: fn(&[u8]) -> Option<T>,
+) -> io::Result<(Vec<T>, bool)> {
     let (mut sockets, mut is_complete) = (Vec::new(), true);
     for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
         let request = SockDiagMessage::InetRequest(InetRequest {
             family,
             protocol: IPPROTO_TCP,
-            extensions: ExtensionFlags::INFO,
-            states: StateFlags::LISTEN | StateFlags::SYN_SENT | StateFlags::ESTABLISHED,
+            extensions: extensions.clone(),
+            states: states.clone(),
             socket_id,
         });
         let socket = Socket::new(NETLINK_SOCK_DIAG)?;

@@ -29,3 +29,9 @@ fn counter(text: &str, name: &str) -> Option<u64> {
     let column = lines.next()?.split(' ').position(|word| word == name)?;
     lines.next()?.split(' ').nth(column)?.parse().ok()
 }
+
+/// Whether no socket of the calling thread's namespace has ever accepted a connection.
+pub(super) fn has_accepted_none() -> bool {
+    fs::read_to_string("/proc/thread-self/net/snmp")
+        .is_ok_and(|text| counter(&text, "PassiveOpens") == Some(0))
+}

@@ -112,7 +112,7 @@ pub(super) fn around(mapped: Vec<Rule>, listener: SocketAddrV4, mapping: PortMap
         field_is(QUOTED + DESTINATION_PORT, port),
         if is_rewritten { requote } else { Vec::new() },
         key(IPV4_HEADER + QUOTED),
-        vec![change_set(QUERIES, NFT_DYNSET_OP_DELETE)],
+        vec![remove_from_set(QUERIES)],
     ];
     let copies = [drop_copies(NFPROTO_IPV4, IPV4_HEADER), drop_copies(NFPROTO_IPV6, IPV6_HEADER)].concat();
     let (remember, refuse) = (vec![remember.concat()], vec![refuse.concat()]);
@@ -158,6 +158,11 @@ fn key(offset: u32) -> Rule {
 /// Adds the key in the first register to a set, or renews its timeout.
 pub(crate) fn update_set(set: &str) -> Vec<ExpressionAttribute> {
     change_set(set, NFT_DYNSET_OP_UPDATE)
+}
+
+/// Removes the key in the first register from a set.
+pub(crate) fn remove_from_set(set: &str) -> Vec<ExpressionAttribute> {
+    change_set(set, NFT_DYNSET_OP_DELETE)
 }
 
 fn change_set(set: &str, operation: u32) -> Vec<ExpressionAttribute> {

@@ -12,8 +12,8 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::expressions::{
-    ACK, ConntrackKey, Expression, INVALID, IPV4_ADDR, RST, SYN, TCP, UDP, conntrack, family, flags, is_in,
-    map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value,
+    ACK, ConntrackKey, Expression, INET_SERVICE, INVALID, IPV4_ADDR, RST, SYN, TCP, UDP, conntrack, family,
+    flags, is_in, map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value,
 };
 use super::{Element, Layout, NamedChain};
 use crate::linux::nft::BALANCER;
@@ -49,7 +49,6 @@ const COLLECTION_INTERVAL_MS: u32 = 10_000;
 const TRIES: usize = 3;
 
 /// nft's type ids.
-const INET_SERVICE: u32 = 13;
 const MARK: u32 = 19;
 const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFT_CT_MARK: u32 = 3;

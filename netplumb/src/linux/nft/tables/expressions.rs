@@ -16,6 +16,7 @@ pub(super) type Expression = Vec<ExpressionAttribute>;
 /// nft's type ids, which `nft list` needs.
 pub(super) const IPV4_ADDR: u32 = 7;
 pub(super) const IPV6_ADDR: u32 = 8;
+pub(super) const INET_SERVICE: u32 = 13;
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 
 pub(super) const TCP: u8 = 6;
@@ -124,4 +125,9 @@ pub(super) fn refusals(condition: &Rule) -> [Rule; 2] {
         [condition.clone(), protocol(TCP), vec![reset]].concat(),
         [condition.clone(), vec![unreachable]].concat(),
     ]
+}
+
+/// Whether conntrack takes the sender for the one who has opened the flow.
+pub(super) fn is_request() -> Rule {
+    vec![conntrack(ConntrackKey::Direction), compare(Operator::Equal, vec![0])]
 }

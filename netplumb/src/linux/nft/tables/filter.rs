@@ -14,16 +14,15 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::expressions::{
-    ACK, ConntrackKey, ESTABLISHED, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, conntrack, family,
-    flags, map, protocol, refusals, state, verdict_map, verdict_value,
+    ACK, ESTABLISHED, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, family, flags, is_request, map,
+    protocol, refusals, state, verdict_map, verdict_value,
 };
-use super::{Element, Layout, NamedChain, element_messages};
+use super::{Element, FoundTable, Layout, NamedChain, direction, element_messages};
 use crate::linux::nft::FILTER;
 use crate::linux::nft::flows::{FAMILIES, FlowSet, accept_unless};
 use crate::linux::nft::rule::{
     DESTINATION_PORT, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
-    SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, meta, padded_name,
-    verdict,
+    SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, padded_name, verdict,
 };
 use crate::linux::nft::socket::{BatchEnd, NftSocket};
 use crate::model::tables::{DeniedPackets, Filter, IpProtocol, Permit, PortRange, RulesVersion};
@@ -57,8 +56,6 @@ const PRIORITY: i32 = -190;
 /// The protocols and types of echo requests and replies.
 const ECHOES: [(u8, u8); 4] = [(ICMP, 8), (ICMP, 0), (ICMP6, 128), (ICMP6, 129)];
 const ICMP6: u8 = 58;
-/// Where Linux starts the range of clients' ports by default.
-const EPHEMERAL_PORTS_START: u16 = 32_768;
 
 impl Layout for Filter {
     const PREFIX: &str = FILTER;
@@ -75,7 +72,7 @@ impl Layout for Filter {
         let peers = [verdict_map(table, PEERS, (IPV4_ADDR, 4)), verdict_map(table, PEERS6, (IPV6_ADDR, 16))];
         let denied =
             DENIED.iter().flat_map(|(_, set)| FAMILIES.iter().map(|family| set.create(table, family, 1)));
-        peers.into_iter().chain(denied).collect()
+        peers.into_iter().chain(denied).chain(direction::sets(table)).collect()
     }
 
     fn fixed_chains(&self, ifname: &str) -> Vec<NamedChain> {
@@ -96,7 +93,15 @@ impl Layout for Filter {
         }
         rules.extend(refusals(&Rule::new()).into_iter().filter(|_| self.enforces));
         let base = chain_of_type("filter", InetHookNumber::PreRouting, PRIORITY as u32);
-        vec![NamedChain { name: "received".to_owned(), base, rules }]
+        vec![NamedChain { name: "received".to_owned(), base, rules }, direction::chain(ifname)]
+    }
+
+    fn finish(socket: &mut NftSocket, table: &str, ifname: &str, before: &FoundTable) {
+        if (before.is_dormant || !before.has(&direction::chain(ifname)))
+            && let Err(error) = direction::add_older_connections(socket, table)
+        {
+            tracing::warn!(table, %error, "cannot list a container's open connections, so some may outlive their rules");
+        }
     }
 
     fn shared(&self) -> BTreeSet<Arc<Permit>> {
@@ -116,8 +121,9 @@ impl Layout for Filter {
                 };
                 accept([has_port(SOURCE_PORT, ports), is_answer].concat())
             });
-            let is_ambiguous = calls.iter().any(|ports| ports.last >= EPHEMERAL_PORTS_START);
-            rules.splice(..0, requests.chain(is_ambiguous.then(leave_if_from_client)).chain(answers));
+            let protocols = BTreeSet::from_iter(calls.iter().map(|ports| ports.protocol));
+            let clients = protocols.into_iter().flat_map(direction::leave_if_from_client);
+            rules.splice(..0, requests.chain(clients).chain(answers));
         }
         NamedChain { name: chain_name(permit), base: Vec::new(), rules }
     }
@@ -139,29 +145,6 @@ impl Layout for Filter {
 
 fn accept(condition: Rule) -> Rule {
     [condition, vec![verdict(NF_ACCEPT)]].concat()
-}
-
-/// With a wide rule in the other direction, a client's packets would pass as answers. Conntrack tells them apart. It is
-/// asked only about ephemeral ports, because it guesses the direction of connections that are older than the filter.
-fn leave_if_from_client() -> Rule {
-    let first = EPHEMERAL_PORTS_START.to_be_bytes().to_vec();
-    let is_ephemeral =
-        vec![load(TRANSPORT_HEADER, SOURCE_PORT, 2), compare(Operator::GreatherThanEqual, first)];
-    let of_port = vec![meta(MetaKey::L4Proto), compare(Operator::NotEqual, vec![ICMP])];
-    let of_port6 = vec![compare(Operator::NotEqual, vec![ICMP6])];
-    [
-        of_port,
-        of_port6,
-        is_ephemeral,
-        state(ESTABLISHED),
-        is_request(),
-        vec![verdict(libc::NFT_RETURN as u32)],
-    ]
-    .concat()
-}
-
-fn is_request() -> Rule {
-    vec![conntrack(ConntrackKey::Direction), compare(Operator::Equal, vec![0])]
 }
 
 fn has_port(offset: u32, ports: &PortRange) -> Rule {
