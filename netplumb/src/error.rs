@@ -103,10 +103,10 @@ pub enum Error {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The container's filter is newer than the rules that the agent has.
+    /// The agent lacks rules that the container's filter or another host has.
     #[error(
-        "the agent has lost the latest rules of this network, so the container keeps its filter and gets no new peers \
-         until another host sends them: if none has them, set them again with `--rules enforce`, then `warren rules apply`"
+        "the agent lacks the latest rules of this network, so the container keeps its filter, if any, and gets no new \
+         peers until another host sends them: if none has them, set them again with `--rules enforce`, then `warren rules apply`"
     )]
     RulesLost,
     /// An object that the operation depends on is missing. The next observation notices it.

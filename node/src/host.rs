@@ -34,7 +34,7 @@ use self::allocation::Resources;
 use self::conflicts::Conflicts;
 use self::desired_kernel::DesiredKernel;
 use self::model::{Entry, Journal};
-use self::policy::FetchProgress;
+use self::policy::{RuleStanding, RuleSync};
 use self::projection::LocalHost;
 use self::update::OwnRecords;
 use crate::config::Relay;
@@ -61,9 +61,7 @@ pub(crate) struct HostState {
     pub(crate) conflicts: Conflicts,
     pub(crate) desired: DesiredKernel,
     pub(crate) kernel: Arc<KernelStatus>,
-    pub(crate) rules: FetchProgress,
-    /// Whether the kernel has missed changes while this host was waiting for the rules.
-    is_kernel_held: bool,
+    pub(crate) rules: RuleSync,
     pub(crate) events: EventLog,
     pub(crate) metrics: Arc<Metrics>,
     own: OwnRecords,
@@ -117,8 +115,7 @@ impl HostState {
             conflicts: Conflicts::default(),
             desired: DesiredKernel::default(),
             kernel: Arc::default(),
-            rules: FetchProgress::default(),
-            is_kernel_held: false,
+            rules: RuleSync::default(),
             events,
             metrics,
             own: OwnRecords::default(),
@@ -148,8 +145,12 @@ impl HostState {
         (self.standing, self.is_outdated) = (standing, true);
     }
 
-    pub(crate) fn set_rule_progress(&mut self, progress: FetchProgress) {
-        (self.rules, self.is_outdated) = (progress, true);
+    pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {
+        (self.rules, self.is_outdated) = (sync, true);
+    }
+
+    pub(crate) fn rule_standing(&self) -> RuleStanding {
+        self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, self.now)
     }
 
     /// Reports what has changed, and publishes a new underlay MTU.

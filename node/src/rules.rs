@@ -15,6 +15,7 @@ use gossip::trust::statement::Signed;
 use gossip::trust::{Trust, TrustStore};
 use netplumb::kernel::Kernel;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
 
 use self::denied::DenialCollector;
 pub(crate) use self::denied::ReportDenied;
@@ -25,7 +26,9 @@ use crate::agent::{
 use crate::certificates::Certificates;
 use crate::error::{Error, ErrorKind};
 use crate::host::model::{ItemFile, ItemId};
-use crate::host::policy::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode, Rulebook};
+use crate::host::policy::{
+    EditStamp, Policy, PolicyEdit, RULES_MAX, RULES_WAIT, RuleMode, RuleStanding, Rulebook,
+};
 use crate::host::{EventKind, HostState};
 use crate::metrics::Samples;
 use crate::networks::allocate::{Blocked, run_rounds};
@@ -61,7 +64,9 @@ impl Rules {
     ) -> Rules {
         registry.answer(handle, confirm);
         let trusted = trust.clone();
-        registry.findings.add(move |state, ledger| findings::all(state, ledger, &trusted.current()));
+        registry
+            .findings
+            .add(move |state, ledger| findings::all(state, ledger, &trusted.current(), Instant::now()));
         fetch::start(handle, registry, trust.clone(), accept);
         if let Some(certificates) = &certificates {
             registry.spawn(sign_again(handle.clone(), certificates.clone()));
@@ -95,6 +100,11 @@ impl Rules {
         edit: PolicyEdit,
         key: SigningKey,
     ) -> Result<Confirmations, Error> {
+        // An edit withdraws only the rules that this host has seen.
+        let is_settled = |state: &AgentState| {
+            matches!(state.rule_standing(Instant::now()), RuleStanding::Current | RuleStanding::Withheld(_))
+        };
+        drop(timeout(RULES_WAIT, self.handle.state.clone().wait_for(is_settled)).await);
         let (id, trust) = (network.id(&self.handle.region), self.trust.current());
         // A run never reuses the stamps of an earlier one, whose edits may have been lost here.
         let run =
@@ -143,13 +153,16 @@ fn edited(
     run: u64,
 ) -> Result<(Policy, EditStamp), Error> {
     let (id, book) = (network.id(&local.here.region), &local.journal.host.rules);
-    let awaited = local.rules.awaited(&local.gossiped, book, &local.here.host);
-    let awaited =
-        awaited.first().map(|(host, _)| format!("this host has not received the rules of host {host} yet"));
+    let awaited = match local.rule_standing() {
+        RuleStanding::Missing { holder, .. } => {
+            Some(format!("this host has not received the rules of host {holder} yet"))
+        }
+        _ => None,
+    };
     if let Some(reason) = local.not_joined().or(awaited) {
         return Err(Error::unavailable(reason).hint("try again when `warren status` shows no problem"));
     }
-    if let (Some(host), None) = (local.rules.unverified.get(&id), edit.mode) {
+    if let (Some(host), None) = (local.rules.unverified().get(&id), edit.mode) {
         let message = format!("host {host} has rules for {network} that this host cannot verify");
         return Err(Error::conflict(message).hint(format!(
             "save them there with `warren rules --network {network}`; then run `warren network update {network} --rules enforce` \

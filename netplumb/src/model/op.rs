@@ -157,7 +157,7 @@ pub enum ContainerChange {
     Filter(Arc<Filter>),
     /// Removes the filter.
     RemoveFilter,
-    /// Always fails: the filter is newer than the agent's rules, so the member must get no new peers.
+    /// Stands for the new peers that a member does not get while the agent lacks its rules. Always fails.
     AwaitRules,
     /// Creates the WireGuard interface with its key and port. The new interface is down and has no addresses or peers.
     Interface {

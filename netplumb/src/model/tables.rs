@@ -21,6 +21,8 @@ pub struct Tables {
     pub filters: BTreeMap<String, Arc<Filter>>,
     /// A filter of a later version is neither replaced nor removed: the agent has lost rules that it once had.
     pub rules_version: RulesVersion,
+    /// The agent does not know yet whether the network has rules, so members get no new peers.
+    pub awaits_rules: bool,
 }
 
 /// Where stable addresses lead.

@@ -1,23 +1,24 @@
 //! Compares observed and desired state: the network's own objects, then those of each member. Pure.
 
+mod fabric;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::model::observed::{
-    Bridge, BridgePort, Observed, ObservedBinding, ObservedContainer, ObservedFabric, ObservedInterface,
-    ObservedMember, ObservedNetwork, PeerTable, PortFlags, Vxlan, port_name,
+    BridgePort, Observed, ObservedBinding, ObservedContainer, ObservedFabric, ObservedInterface,
+    ObservedMember, ObservedNetwork, PeerTable, PortFlags, port_name,
 };
 use crate::model::op::{BindingChange, ContainerChange, FabricChange, Op};
 use crate::model::state::{
-    Desired, Fabric, InterfaceConfig, InterfaceRef, Mac, Member, Network, OwnedMember, OwnedObjects, Peer,
-    Vtep,
+    Desired, InterfaceConfig, InterfaceRef, Mac, Member, Network, OwnedMember, OwnedObjects, Peer,
 };
 use crate::model::tables::{STABLE_RANGE, Tables};
 use crate::plan::container::DesiredContainer;
-use crate::plan::peers::{self, PeerChanges};
-use crate::plan::{Plan, Prune, tables, tap};
+use crate::plan::peers::{self, PeerChanges, PeerNews};
+use crate::plan::{Plan, Prune, tables};
 
 /// Maximum number of entries or peers in one op. Keeps each op short.
 const CHUNK: usize = 256;
@@ -93,73 +94,6 @@ impl NetworkDiff<'_> {
         }
         if member.binding.is_some() {
             diff.remove_from_binding(BindingChange::RemoveNamespace);
-        }
-    }
-
-    fn fabric(&mut self, current: Option<&ObservedFabric>, fabric: &Fabric) {
-        if current.is_none_or(|current| current.alias != fabric.alias || !current.sysctls_ok) {
-            self.add_fabric(FabricChange::Namespace { alias: fabric.alias.clone() });
-        }
-        let mtu = fabric.mtu;
-        if current.and_then(|current| current.bridge) != Some(Bridge { mtu, up: true, snooping: false }) {
-            self.add_fabric(FabricChange::Bridge { mtu });
-        }
-        let kept = self.vxlan(current.and_then(|current| current.vxlan), fabric);
-        self.fdb(current.filter(|_| kept), fabric);
-        tap::changes(current, fabric, self.prune).into_iter().for_each(|change| self.add_fabric(change));
-    }
-
-    /// Plans the VXLAN device. Returns whether the existing device and its FDB entries are kept.
-    fn vxlan(&mut self, current: Option<Vxlan>, fabric: &Fabric) -> bool {
-        let Fabric { vni, local, mtu, .. } = *fabric;
-        // VNI, port and address family cannot change in place.
-        let same = |current: &Vxlan| {
-            (current.vni, current.local.port, current.learning) == (vni, local.port, false)
-                && current.local.address.is_ipv4() == local.address.is_ipv4()
-        };
-        let kept = current.filter(same);
-        if current.is_some() && kept.is_none() {
-            self.remove_fabric(FabricChange::RemoveVxlan);
-        }
-        if kept.is_none_or(|current| current.local != local || current.port.mtu != mtu) {
-            self.add_fabric(FabricChange::Vxlan { vni, local, mtu });
-        }
-        let port = BridgePort { up: true, in_bridge: true, flags: PortFlags::VXLAN, mtu };
-        if kept.is_none_or(|current| BridgePort { mtu, ..current.port } != port) {
-            self.add_fabric(FabricChange::VxlanPort);
-        }
-        kept.is_some()
-    }
-
-    fn fdb(&mut self, current: Option<&ObservedFabric>, fabric: &Fabric) {
-        let empty = BTreeMap::new();
-        let existing = current.map_or(&empty, |current| &current.fdb);
-        let mut stale_entries = BTreeSet::new();
-        for (mac, endpoints) in existing {
-            match fabric.fdb.get(mac) {
-                Some(vtep) => {
-                    // Setting an entry replaces only one endpoint, so remove any other stale endpoints first.
-                    let stale = endpoints
-                        .iter()
-                        .filter(|endpoint| *endpoint != vtep)
-                        .skip(usize::from(!endpoints.contains(vtep)));
-                    stale_entries.extend(stale.map(|endpoint| (*mac, *endpoint)));
-                }
-                None if self.prune == Prune::All => {
-                    stale_entries.extend(endpoints.iter().map(|endpoint| (*mac, *endpoint)))
-                }
-                None => {}
-            }
-        }
-        for chunk in chunks(stale_entries) {
-            self.remove_fabric(FabricChange::RemoveFdbEntries(chunk));
-        }
-        let missing = |(mac, vtep): &(&Mac, &Vtep)| {
-            !existing.get(mac).is_some_and(|endpoints| endpoints.contains(vtep))
-        };
-        let entries = fabric.fdb.iter().filter(missing).map(|(mac, vtep)| (*mac, *vtep));
-        for chunk in chunks::<_, BTreeMap<_, _>>(entries) {
-            self.add_fabric(FabricChange::FdbEntries(chunk));
         }
     }
 
@@ -279,7 +213,7 @@ impl MemberDiff<'_, '_> {
         let kept = self.interface(current.interface.as_ref(), binding.is_some(), member, &target);
         // The runtime starts the container before the agent can install a filter in it.
         if !network.tables.filters.get(self.id).is_some_and(|filter| filter.enforces) {
-            self.peers(kept, binding, member, network);
+            self.peers(kept, binding, (member, network), false);
         } else if let Some(ObservedInterface { peers, .. }) = kept.filter(|kept| !kept.peers.is_empty()) {
             self.remove_from_container(ContainerChange::EvictPeers(peers.keys().copied().collect()));
         }
@@ -309,10 +243,10 @@ impl MemberDiff<'_, '_> {
         let no_routes = BTreeMap::new();
         let routes = if kept.is_some() { &current.routes } else { &no_routes };
         self.routes(kept, routes, &target);
-        let has_new_peers = self.peers(kept, binding, member, network);
+        let has_newer_filter = member.rules.is_some() && tables::has_newer_filter(current, &network.tables);
+        let peers = self.peers(kept, binding, (member, network), has_newer_filter);
         if member.rules.is_some() {
-            let may_keep = self.diff.prune == Prune::LocalOnly && !has_new_peers;
-            let filter = tables::filter(current, self.id, &network.tables, may_keep);
+            let filter = tables::filter(current, self.id, &network.tables, (self.diff.prune, peers));
             let balancer = tables::balancer(current, routes, member, &network.tables);
             filter.into_iter().chain(balancer).for_each(|change| self.add_to_container(change));
         }
@@ -395,19 +329,18 @@ impl MemberDiff<'_, '_> {
         }
     }
 
-    /// Returns whether any peer is new or has a new address.
     fn peers(
         &mut self,
         current: Option<&ObservedInterface>,
         binding: Option<&ObservedBinding>,
-        member: &Member,
-        network: &Network,
-    ) -> bool {
+        (member, network): (&Member, &Network),
+        has_newer_filter: bool,
+    ) -> PeerNews {
         let none = PeerTable::default();
         let existing = current.map_or(&none, |current| &current.peers);
         let PeerChanges { changed, replaced, stale } = peers::compare(existing, binding, member, network);
-        let has_new = !changed.is_empty();
-        if has_new && network.tables != Tables::default() {
+        let news = PeerNews { has_new: !changed.is_empty(), has_unknown: !stale.is_empty() };
+        if news.has_new && (has_newer_filter || network.tables != Tables::default()) {
             let evicted = Some(tables::evicted(existing, &changed)).filter(|keys| !keys.is_empty());
             evicted
                 .into_iter()
@@ -421,6 +354,10 @@ impl MemberDiff<'_, '_> {
         for chunk in chunks::<_, BTreeMap<_, _>>(replaced) {
             self.add_to_container(ContainerChange::ReplacePeers(chunk));
         }
+        if has_newer_filter || news.has_new && network.tables.awaits_rules {
+            self.add_to_container(ContainerChange::AwaitRules);
+            return news;
+        }
         // A new interface does not initiate handshakes. Its peers have not added its key yet, and the kernel repeats a
         // lost initiation only after 5 s.
         let exists = current.is_some();
@@ -430,7 +367,7 @@ impl MemberDiff<'_, '_> {
         for chunk in chunks::<_, BTreeMap<_, _>>(updates) {
             self.add_to_container(ContainerChange::Peers(chunk));
         }
-        has_new
+        news
     }
 
     fn remove_container_objects(&mut self, current: &ObservedContainer) {
@@ -474,7 +411,9 @@ impl MemberDiff<'_, '_> {
         let (network, member) = (self.diff.network.to_owned(), self.id.to_owned());
         let stages = &mut self.diff.stages;
         let stage = match change {
-            ContainerChange::Peers(_) | ContainerChange::ReplacePeers(_) => &mut stages.peers,
+            ContainerChange::Peers(_) | ContainerChange::ReplacePeers(_) | ContainerChange::AwaitRules => {
+                &mut stages.peers
+            }
             _ => &mut stages.additions,
         };
         stage.push(Op::Container { network, member, interface: self.interface.clone(), change });

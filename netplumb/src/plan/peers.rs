@@ -16,6 +16,15 @@ pub(super) struct PeerChanges {
     pub(super) stale: Vec<PublicKey>,
 }
 
+/// What a filter has to know about [`PeerChanges`].
+#[derive(Clone, Copy)]
+pub(super) struct PeerNews {
+    /// A peer is new, or has a new address.
+    pub(super) has_new: bool,
+    /// The interface has a peer that the view lacks.
+    pub(super) has_unknown: bool,
+}
+
 /// Compares the `existing` peers with those that the member should have. The neighbour entries in `binding` show which
 /// member each address belonged to.
 pub(super) fn compare(

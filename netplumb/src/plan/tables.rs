@@ -12,7 +12,9 @@ use ipnet::IpNet;
 use crate::model::observed::{ObservedContainer, PeerTable};
 use crate::model::op::ContainerChange;
 use crate::model::state::{Member, Peer, PublicKey};
-use crate::model::tables::{Installed, STABLE_RANGE, Tables};
+use crate::model::tables::{Filter, Installed, Permit, STABLE_RANGE, Tables};
+use crate::plan::Prune;
+use crate::plan::peers::PeerNews;
 
 /// The existing peers that hold an address of a `changed` one.
 pub(super) fn evicted(existing: &PeerTable, changed: &BTreeMap<PublicKey, Peer>) -> BTreeSet<PublicKey> {
@@ -24,21 +26,35 @@ pub(super) fn evicted(existing: &PeerTable, changed: &BTreeMap<PublicKey, Peer>)
     losers.map(|(key, _)| *key).collect()
 }
 
-/// With `may_keep`, an earlier agent's filter of the same version stays: it may list peers that the view still lacks.
+/// Whether the agent has lost the rules that a container's filter was built from.
+pub(super) fn has_newer_filter(current: &ObservedContainer, tables: &Tables) -> bool {
+    match &current.filter {
+        Some(Installed::Known(filter)) => filter.version > tables.rules_version,
+        Some(Installed::Unknown(version)) => *version > tables.rules_version,
+        None => false,
+    }
+}
+
+/// With an incomplete view, an earlier agent's filter of the same version stays if it may know more about the peers.
 pub(super) fn filter(
     current: &ObservedContainer,
     id: &str,
     tables: &Tables,
-    may_keep: bool,
+    (prune, peers): (Prune, PeerNews),
 ) -> Option<ContainerChange> {
-    let version = current.filter.as_ref().map(|installed| match installed {
-        Installed::Known(filter) => filter.version,
-        Installed::Unknown(version) => *version,
-    });
+    let may_keep = |filter: &Filter| {
+        let has_pending = || filter.peers.values().any(|permit| **permit == Permit::Pending);
+        prune == Prune::LocalOnly && !peers.has_new && (peers.has_unknown || has_pending())
+    };
     match (&current.filter, tables.filters.get(id)) {
-        _ if version > Some(tables.rules_version) => Some(ContainerChange::AwaitRules),
+        _ if has_newer_filter(current, tables) => None,
+        (_, None) if tables.awaits_rules => None,
         (Some(Installed::Known(is)), Some(filter)) if is == filter => None,
-        (Some(Installed::Unknown(version)), Some(filter)) if may_keep && *version == filter.version => None,
+        (Some(Installed::Unknown(version @ 1..)), Some(filter))
+            if *version == filter.version && may_keep(filter) =>
+        {
+            None
+        }
         (_, Some(filter)) => Some(ContainerChange::Filter(filter.clone())),
         (Some(_), None) => Some(ContainerChange::RemoveFilter),
         (None, None) => None,
@@ -73,8 +89,7 @@ mod tests {
     use super::*;
     use crate::MemoryKernel;
     use crate::model::state::Network;
-    use crate::model::tables::{Balancer, Filter};
-    use crate::plan::Prune;
+    use crate::model::tables::Balancer;
     use crate::plan::fixtures::{
         self, block_on, converge, first_container, member_id, one_network, two_members,
     };
@@ -85,7 +100,12 @@ mod tests {
         let destinations = [(Ipv4Addr::new(244, 0, 0, version as u8), Vec::new())].into();
         let balancer = Balancer { destinations, may_be_incomplete: false };
         let filters = [(member_id(0), Arc::new(filter))].into();
-        network.tables = Tables { balancer: Some(Arc::new(balancer)), filters, rules_version: version };
+        network.tables = Tables {
+            balancer: Some(Arc::new(balancer)),
+            filters,
+            rules_version: version,
+            awaits_rules: false,
+        };
         network
     }
 
@@ -117,13 +137,36 @@ mod tests {
         block_on(async {
             let (kernel, mut network) = (fixtures::kernel(), two_members());
             converge(&kernel, &one_network(with_tables(two_members(), 5))).await;
-            assert_eq!(kinds(&kernel, two_members(), Prune::All).await, ["await-rules", "remove-balancer"]);
-            assert_eq!(kinds(&kernel, with_tables(two_members(), 4), Prune::All).await[0], "await-rules");
+            assert_eq!(kinds(&kernel, two_members(), Prune::All).await, ["remove-balancer", "await-rules"]);
+            assert_eq!(
+                kinds(&kernel, with_tables(two_members(), 4), Prune::All).await,
+                ["balancer", "await-rules"]
+            );
             network.tables.rules_version = 6;
             converge(&kernel, &one_network(network)).await;
             let container = first_container(&kernel);
             assert_eq!((container.filter, container.balancer), (None, None));
             assert!(container.routes.contains_key(&STABLE_RANGE.into()));
+        });
+    }
+
+    #[test]
+    fn without_rules_peers_are_removed_but_not_added() {
+        block_on(async {
+            let (kernel, mut network) = (fixtures::kernel(), two_members());
+            converge(&kernel, &one_network(network.clone())).await;
+            network.tables.awaits_rules = true;
+            assert_eq!(kinds(&kernel, network.clone(), Prune::All).await, [""; 0]);
+            let peer = network.peers.remove(&fixtures::key(0, 3, (1, 1, false)).public()).unwrap();
+            assert_eq!(kinds(&kernel, network.clone(), Prune::All).await, ["remove-peers"]);
+            network.peers.insert(PublicKey([7; 32]), peer.clone());
+            assert_eq!(
+                kinds(&kernel, network.clone(), Prune::All).await,
+                ["replace-peers"],
+                "a new key opens nothing"
+            );
+            network.peers.insert(PublicKey([7; 32]), Peer { mac: fixtures::mac(0, 5), ..peer });
+            assert_eq!(kinds(&kernel, network, Prune::LocalOnly).await, ["evict-peers", "await-rules"]);
         });
     }
 

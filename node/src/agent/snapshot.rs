@@ -8,11 +8,12 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::Key;
 use netplumb::state::Desired;
 use resolver::Zone;
+use tokio::time::Instant;
 
 use crate::dns::ReachableNames;
 use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
-use crate::host::policy::FetchProgress;
+use crate::host::policy::{RuleStanding, RuleSync};
 use crate::host::projection::LocalHost;
 use crate::host::{Event, HostFacts, HostState};
 
@@ -54,7 +55,7 @@ pub struct AgentState {
     /// The names that have no stable address, because another name has the same.
     pub(crate) stable_collisions: Vec<(NetworkId, String)>,
     /// Which rules this host may lack.
-    pub(crate) rules: FetchProgress,
+    pub(crate) rules: RuleSync,
 }
 
 impl AgentState {
@@ -80,6 +81,11 @@ impl AgentState {
             stable_collisions: local.desired.balancing.collisions().collect(),
             rules: local.rules.clone(),
         }
+    }
+
+    /// Whether this host may lack rules.
+    pub fn rule_standing(&self, now: Instant) -> RuleStanding {
+        self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, now)
     }
 
     /// Who holds which resources in the view.

@@ -99,6 +99,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) owned: &'a Arc<OwnedObjects>,
     pub(crate) prune: Prune,
     pub(crate) now: Instant,
+    /// Whether members must get no new peers.
+    pub(crate) awaits_rules: bool,
 }
 
 impl DesiredKernel {
@@ -122,6 +124,9 @@ impl DesiredKernel {
 
     /// Projects the changed networks, and gives the reconciler a new revision if anything differs.
     pub(crate) fn update(&mut self, sources: &Sources<'_>, changed: &ChangedNetworks) {
+        let has_turned =
+            self.state.networks.values().any(|network| network.tables.awaits_rules != sources.awaits_rules);
+        let changed = if has_turned { &ChangedNetworks::all() } else { changed };
         let mut own: BTreeMap<NetworkId, Vec<&Entry>> = BTreeMap::new();
         for entry in sources.journal.active() {
             own.entry(entry.network).or_default().push(entry);
@@ -189,6 +194,7 @@ impl DesiredKernel {
             rules_version: (sources.journal.host.rules.policy(id))
                 .filter(|policy| policy.mode_since_ms() > 0)
                 .map_or(0, |policy| policy.version()),
+            awaits_rules: sources.awaits_rules,
         };
         let outdated =
             self.state.networks.get_mut(&id.to_string()).filter(|network| network.tables != tables);

@@ -4,14 +4,14 @@
 
 mod book;
 mod denials;
-mod progress;
 mod rule;
 mod set;
+mod sync;
 #[cfg(test)]
 mod tests;
 
 pub use book::Rulebook;
 pub use denials::{DenialCount, Denials};
-pub use progress::{FetchProgress, is_source};
 pub use rule::{AllowRule, AppSelector, RulePorts, parse_rules};
 pub use set::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode};
+pub use sync::{FetchOutcome, RULES_WAIT, RuleStanding, RuleSync, is_source};

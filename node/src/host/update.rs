@@ -16,6 +16,7 @@ use super::allocation::{ChangedNetworks, ViewChanges};
 use super::desired_kernel::{KernelStatus, Sources};
 use super::event::EventKind;
 use super::model::{Entry, Journal};
+use super::policy::RuleStanding;
 use super::projection;
 
 /// State derived from the journal alone, cached until the journal changes.
@@ -207,11 +208,9 @@ impl HostState {
     }
 
     fn update_kernel(&mut self, changed: &ChangedNetworks) {
-        let is_held = self.rules.holds_kernel(&self.gossiped, &self.journal.host.rules, &self.here.host);
-        let (was_held, all) = (std::mem::replace(&mut self.is_kernel_held, is_held), ChangedNetworks::all());
-        if is_held {
-            return;
-        }
+        // The first condition saves a look at every host.
+        let awaits_rules = !self.rules.has_caught_up
+            && matches!(self.rule_standing(), RuleStanding::Missing { is_up: true, .. });
         let View { complete, seeds_unreachable, stale, isolated, .. } = *self.gossiped;
         // Other hosts' members are removed only if the view is complete and current.
         let is_complete = complete && !seeds_unreachable && !stale && !isolated;
@@ -222,9 +221,10 @@ impl HostState {
             journal: &self.journal,
             owned: &self.own.objects,
             now: self.now,
+            awaits_rules,
             prune: if is_complete { Prune::All } else { Prune::LocalOnly },
         };
-        self.desired.update(&sources, if was_held { &all } else { changed });
+        self.desired.update(&sources, changed);
     }
 
     fn report_region_changes(&mut self, old: &View) {

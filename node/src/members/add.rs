@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
-use crate::host::policy::RuleMode;
+use crate::host::policy::{RULES_WAIT, RuleMode, RuleStanding};
 use crate::host::{HostState, Standing};
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_forwarding, with_name};
@@ -49,7 +49,7 @@ pub(super) fn add_member(
     if let Some(entry) = local.journal.find(network, &name) {
         return Ok(AddOutcome::NameTaken(Box::new(entry.clone())));
     }
-    if let Some(reason) = check_accepts_members(local, network)? {
+    if let Some(reason) = check_accepts_members(local, network, attempt)? {
         return Err(Blocked::retry(local, reason));
     }
     let known = local.resources.ledger.networks.get(network);
@@ -150,7 +150,11 @@ fn add_again(local: &mut HostState, entry: Entry, name: &str, options: &AttachOp
 }
 
 /// Checks whether this host accepts new members. Returns a reason if the attach has to wait.
-pub(super) fn check_accepts_members(local: &HostState, network: NetworkId) -> Result<Option<String>, Error> {
+pub(super) fn check_accepts_members(
+    local: &HostState,
+    network: NetworkId,
+    attempt: &mut Attempt,
+) -> Result<Option<String>, Error> {
     if let Standing::Revoked { hint, .. } = local.standing {
         let message = format!("host {} was revoked and accepts no members", local.here.host);
         return Err(Error::conflict(message).hint(format!("start the container on another host; {hint}")));
@@ -168,12 +172,32 @@ pub(super) fn check_accepts_members(local: &HostState, network: NetworkId) -> Re
         ))
         .hint("start the container on another host, or remove `unguarded` from this host's configuration"));
     }
-    let (view, book, own) = (&local.gossiped, &local.journal.host.rules, &local.here.host);
-    // A change to the rules waits only for the hosts that have members.
-    let is_first = || local.journal.live().all(|entry| entry.network != network);
-    let source = local.rules.fetching_from(view, book, own).filter(|_| is_first());
-    let fetching = source.map(|host| format!("this host is fetching the rules of host {host}"));
-    Ok(local.rules.obstacle(network, view, book, own).or(fetching))
+    check_has_rules(local, network, local.now < attempt.began(local.now) + RULES_WAIT)
+}
+
+/// Returns a reason to wait for rules. After the wait, a host goes on with the rules that it has, if it has any.
+fn check_has_rules(local: &HostState, network: NetworkId, may_wait: bool) -> Result<Option<String>, Error> {
+    let unverified = local
+        .rules
+        .unverified()
+        .remove(&network)
+        .filter(|_| local.journal.host.rules.policy(network).is_none());
+    let reason = match (unverified, local.rule_standing()) {
+        (Some(host), _) => format!(
+            "no issuer has signed the network's rules, which host {host} has; start an issuer's agent"
+        ),
+        (_, RuleStanding::Missing { holder, .. }) => {
+            format!("this host has not received the region's rules; check the agent of host {holder}")
+        }
+        // A change to the rules waits only for the hosts that have members.
+        (_, RuleStanding::Fetching(host))
+            if may_wait && local.journal.live().all(|entry| entry.network != network) =>
+        {
+            format!("this host is fetching the rules of host {host}")
+        }
+        _ => return Ok(None),
+    };
+    if may_wait { Ok(Some(reason)) } else { Err(Error::unavailable(reason)) }
 }
 
 /// Fails while this host is being drained.

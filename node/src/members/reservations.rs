@@ -26,7 +26,7 @@ pub(super) fn reserve_address(
     attempt: &mut Attempt,
 ) -> Round<Entry> {
     let network = asked.network.id(&local.here.region);
-    if let Some(reason) = check_accepts_members(local, network)? {
+    if let Some(reason) = check_accepts_members(local, network, attempt)? {
         return Err(Blocked::retry(local, reason));
     }
     let known = local.resources.ledger.networks.get(network).map(|record| record.subnet);

@@ -1,9 +1,10 @@
 //! Fetches rules from hosts whose record has a digest that this host has not seen.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use gossip::id::{HostId, NetworkId};
 
 use gossip::trust::statement::Signed;
@@ -16,11 +17,11 @@ use tokio::time::{Instant, sleep_until};
 use crate::agent::{AgentState, Handle, HostRequest, Registry, stopping};
 use crate::error::Error;
 use crate::host::HostState;
-use crate::host::policy::{FetchProgress, Policy, Rulebook, is_source};
+use crate::host::policy::{FetchOutcome, Policy, RuleStanding, RuleSync, Rulebook, is_source};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The initial and maximum delay before a digest is tried again.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+/// The initial and maximum time between the starts of two attempts with one digest.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 /// The networks in one request, and the size at which a response takes no more of them.
 const NETWORKS_AT_ONCE: usize = 500;
 const PAGE_BYTES: usize = 512 * 1024;
@@ -49,23 +50,17 @@ struct Fetcher {
     handle: Handle,
     trust: TrustStore,
     accept: Accept,
-    /// The digests whose statements this host has merged.
-    merged: BTreeSet<u64>,
-    /// For the other digests: when to try again, and the last delay.
-    failed: BTreeMap<u64, (Instant, Duration)>,
-    /// The networks whose statements could not be verified, by digest.
-    unverified: BTreeMap<u64, (HostId, Vec<NetworkId>)>,
-    progress: FetchProgress,
 }
+
+/// For each digest that is not merged: when to try it again, and the last delay. The time is None during an attempt.
+type Retries = BTreeMap<u64, (Option<Instant>, Duration)>;
 
 pub(super) fn start(handle: &Handle, registry: &mut Registry, trust: TrustStore, accept: Accept) {
     registry.answer(handle, async |handle: Handle, _, ListRules| Some(book(&handle).fingerprints()));
     registry.answer(handle, async |handle: Handle, _, FetchRules(networks)| {
         Some(page(&book(&handle), &networks))
     });
-    let (merged, failed, unverified, progress) = Default::default();
-    registry
-        .spawn(Fetcher { handle: handle.clone(), trust, accept, merged, failed, unverified, progress }.run());
+    registry.spawn(Fetcher { handle: handle.clone(), trust, accept }.run());
 }
 
 fn book(handle: &Handle) -> Rulebook {
@@ -86,85 +81,81 @@ fn page(book: &Rulebook, networks: &[NetworkId]) -> Vec<Vec<Signed>> {
     fitting.collect()
 }
 
+/// The hosts that can be asked for each digest that is not merged. Forgets the digests that no host announces.
+fn sources<'s>(state: &'s AgentState, sync: &mut RuleSync) -> BTreeMap<u64, Vec<&'s HostId>> {
+    let mut sources: BTreeMap<u64, Vec<&HostId>> = BTreeMap::new();
+    for (id, host) in state.gossiped.hosts.iter().filter(|(id, _)| **id != state.here.host) {
+        let Some(digest) = host.records.host.rules else { continue };
+        sources.entry(digest).or_default().extend(is_source(host).then_some(id));
+    }
+    sync.outcomes.retain(|digest, outcome| {
+        sources.get(digest).is_some_and(|hosts| *outcome == FetchOutcome::Merged || !hosts.is_empty())
+    });
+    sync.outcomes.extend(state.journal.host.rules.digest().map(|own| (own, FetchOutcome::Merged)));
+    sources.retain(|digest, hosts| {
+        sync.outcomes.get(digest) != Some(&FetchOutcome::Merged) && !hosts.is_empty()
+    });
+    sources
+}
+
+fn note(
+    sync: &mut RuleSync,
+    (digest, host, began): (u64, HostId, Instant),
+    result: Result<Vec<NetworkId>, String>,
+) {
+    let outcome = sync.outcomes.entry(digest).or_insert(FetchOutcome::Failing(began));
+    match result {
+        Ok(unverified) if unverified.is_empty() => *outcome = FetchOutcome::Merged,
+        // A new issuer's statement can arrive before the list of issuers, so this is tried again too.
+        Ok(unverified) => *outcome = FetchOutcome::Unverified(host, unverified),
+        Err(why) => tracing::debug!(%host, "cannot fetch rules: {why}"),
+    }
+}
+
 impl Fetcher {
-    async fn run(mut self) -> Result<(), Error> {
-        let mut states = self.handle.state.clone();
+    /// Fetches each digest by itself, so that a host that stalls delays no other host's rules.
+    async fn run(self) -> Result<(), Error> {
+        let (mut states, fetcher) = (self.handle.state.clone(), &self);
+        let (mut sync, mut retries, mut fetching) =
+            (RuleSync::default(), Retries::new(), FuturesUnordered::new());
         loop {
-            let state = states.borrow_and_update().clone();
-            let retry = if state.not_joined.is_none() { self.round(&state).await? } else { None };
+            let state =
+                states.wait_for(|state| state.not_joined.is_none()).await.map_err(|_| stopping())?.clone();
+            let (sources, view, now) = (sources(&state, &mut sync), &state.gossiped, Instant::now());
+            retries.retain(|digest, (due, _)| due.is_none() || sources.contains_key(digest));
+            for (digest, hosts) in sources {
+                let (due, _) = retries.entry(digest).or_insert((Some(now), Duration::ZERO));
+                let host = due.take_if(|due| *due <= now).and_then(|_| hosts.choose(&mut rand::rng()));
+                let Some(host) = host.copied().cloned() else { continue };
+                fetching.push(async move { (fetcher.fetch(&host, digest).await, digest, host, now) });
+            }
+            if !sync.has_caught_up && view.complete && !view.seeds_unreachable {
+                let standing = sync.standing(view, &state.journal.host.rules, &state.here.host, now);
+                sync.has_caught_up = !matches!(standing, RuleStanding::Missing { .. });
+            }
+            if sync != state.rules {
+                let sync = sync.clone();
+                self.handle.change(|local| local.set_rule_sync(sync)).await?;
+            }
             drop(state);
+            let retry = retries.values().filter_map(|(due, _)| *due).min();
             tokio::select! {
                 changed = states.changed() => changed.map_err(|_| stopping())?,
-                () = sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
+                () = sleep_until(retry.unwrap_or(now)), if retry.is_some() => {}
+                Some((result, digest, host, began)) = fetching.next() => {
+                    let (due, delay) = retries.entry(digest).or_default();
+                    *delay = (*delay * 2).clamp(BACKOFF.0, BACKOFF.1);
+                    *due = Some(began + *delay);
+                    note(&mut sync, (digest, host, began), result);
+                }
             }
         }
-    }
-
-    /// Fetches from one host for each digest that is due. Returns when the next one is.
-    async fn round(&mut self, state: &AgentState) -> Result<Option<Instant>, Error> {
-        let (view, book) = (&state.gossiped, &state.journal.host.rules);
-        let mut holders: BTreeMap<u64, Vec<&HostId>> = BTreeMap::new();
-        for (id, host) in view.hosts.iter().filter(|(id, _)| **id != self.handle.host) {
-            let Some(digest) = host.records.host.rules else { continue };
-            holders.entry(digest).or_default().extend(is_source(host).then_some(id));
-        }
-        self.merged.retain(|digest| holders.contains_key(digest));
-        self.merged.extend(book.digest());
-        holders.retain(|digest, hosts| !self.merged.contains(digest) && !hosts.is_empty());
-        self.failed.retain(|digest, _| holders.contains_key(digest));
-        self.unverified.retain(|digest, _| holders.contains_key(digest));
-        let due = holders
-            .iter()
-            .filter(|(digest, _)| self.failed.get(digest).is_none_or(|(at, _)| *at <= Instant::now()));
-        let due: Vec<(u64, &HostId)> =
-            due.filter_map(|(digest, hosts)| Some((*digest, *hosts.choose(&mut rand::rng())?))).collect();
-        let (mut has_fetched, fetched) =
-            (false, join_all(due.iter().map(|(digest, host)| self.fetch(host, *digest, book))).await);
-        for ((digest, host), result) in due.into_iter().zip(fetched) {
-            has_fetched |= result.is_ok();
-            self.note(digest, host, result);
-        }
-        let is_current = view.complete && !view.seeds_unreachable;
-        let lacks_nothing = || {
-            book.digest().is_some()
-                || FetchProgress::default().awaited(view, book, &self.handle.host).is_empty()
-        };
-        let unverified = self
-            .unverified
-            .values()
-            .flat_map(|(host, networks)| networks.iter().map(|network| (*network, host.clone())));
-        // A host that does not send its rules must not block attaches for long.
-        let has_failed = self.failed.iter().filter(|(_, (_, delay))| *delay > BACKOFF.0);
-        let tried = has_failed.map(|(digest, _)| digest).chain(self.unverified.keys());
-        let settled: BTreeSet<u64> = self.merged.iter().chain(tried).copied().collect();
-        let is_settled = is_current && holders.keys().all(|digest| settled.contains(digest));
-        let is_done = self.progress.is_done || is_settled && (has_fetched || lacks_nothing());
-        let progress = FetchProgress { is_done, settled, unverified: unverified.collect() };
-        if progress != self.progress {
-            self.progress = progress.clone();
-            self.handle.change(|local| local.set_rule_progress(progress)).await?;
-        }
-        Ok(self.failed.values().map(|(at, _)| *at).min())
-    }
-
-    fn note(&mut self, digest: u64, host: &HostId, result: Result<Vec<NetworkId>, String>) {
-        let delay = self.failed.remove(&digest).map_or(BACKOFF.0, |(_, delay)| (delay * 2).min(BACKOFF.1));
-        match result {
-            Ok(unverified) if unverified.is_empty() => {
-                self.unverified.remove(&digest);
-                self.merged.insert(digest);
-                return;
-            }
-            // A new issuer's statement can arrive before the list of issuers.
-            Ok(unverified) => _ = self.unverified.insert(digest, (host.clone(), unverified)),
-            Err(why) => tracing::debug!(%host, "cannot fetch rules: {why}"),
-        }
-        self.failed.insert(digest, (Instant::now() + delay, delay));
     }
 
     /// Adds all of a host's statements at once. Returns the networks with statements that cannot be verified.
-    async fn fetch(&self, host: &HostId, digest: u64, book: &Rulebook) -> Result<Vec<NetworkId>, String> {
-        let (own, theirs) = (book.fingerprints(), self.handle.ask(host, &ListRules, TIMEOUT).await?);
+    async fn fetch(&self, host: &HostId, digest: u64) -> Result<Vec<NetworkId>, String> {
+        let (own, theirs) =
+            (book(&self.handle).fingerprints(), self.handle.ask(host, &ListRules, TIMEOUT).await?);
         let differing: Vec<NetworkId> = theirs
             .iter()
             .filter(|(network, of)| own.get(network) != Some(of))

@@ -4,23 +4,19 @@ use std::collections::BTreeSet;
 
 use gossip::id::NetworkId;
 use gossip::trust::Trust;
+use tokio::time::Instant;
 
 use crate::agent::{AgentState, old_hosts};
 use crate::finding::{Finding, Impact};
 use crate::host::allocation::Ledger;
-use crate::host::policy::RuleMode;
+use crate::host::policy::{RuleMode, RuleStanding};
 
 /// How many networks are named for one kind of problem.
 const NAMED_MAX: usize = 10;
 
-pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust) -> Vec<Finding> {
-    let (book, mut findings) = (&state.journal.host.rules, Vec::new());
-    if let Some((host, _)) = state.rules.awaited(&state.gossiped, book, &state.here.host).first() {
-        let what = "this host accepts no containers until it has the region's rules";
-        let fix = format!("start the agent of host {host}, or remove it with `warren hosts rm {host}`");
-        findings.push(Finding::problem("rules-awaited", Impact::Containers, host, what, fix));
-    }
-    for (network, host) in state.rules.unverified.iter().take(NAMED_MAX) {
+pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust, now: Instant) -> Vec<Finding> {
+    let (book, mut findings) = (&state.journal.host.rules, Vec::from_iter(lacking(state.rule_standing(now))));
+    for (network, host) in state.rules.unverified().iter().take(NAMED_MAX) {
         let network = ledger.networks.written(*network);
         let what = format!("host {host} has rules for {network} that no issuer has signed");
         let fix = format!(
@@ -39,6 +35,33 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust) -> Vec<Fin
     }
     findings.extend(not_enforced(state));
     findings
+}
+
+fn lacking(standing: RuleStanding) -> Option<Finding> {
+    let restart = |host| {
+        format!(
+            "run `warren status` on host {host}, and restart its agent; if you do not trust it, revoke it"
+        )
+    };
+    match &standing {
+        RuleStanding::Current | RuleStanding::Fetching(_) => None,
+        RuleStanding::Withheld(host) => {
+            let what = format!(
+                "host {host} does not send the rules that it announces, so this host's may be outdated"
+            );
+            Some(Finding::problem("rules-withheld", Impact::Containers, host, what, restart(host)))
+        }
+        RuleStanding::Missing { is_up, holder: host } => {
+            let what = "this host accepts no containers until it has the region's rules";
+            let fix = match is_up {
+                true => restart(host),
+                false => {
+                    format!("start the agent of host {host}, or remove it with `warren hosts rm {host}`")
+                }
+            };
+            Some(Finding::problem("rules-awaited", Impact::Containers, host, what, fix))
+        }
+    }
 }
 
 /// Hosts that cannot filter. An issuer reports all networks, and any other host those of its members.

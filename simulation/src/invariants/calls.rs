@@ -14,7 +14,7 @@ const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
 /// Time allowed for setting up a member: 250 ms to wait for other hosts, plus 500 ms to create the interfaces.
 /// Operations on an in-memory kernel take no time.
 const CREATION: Duration = Duration::from_millis(3 * 250);
-/// Time limit for a whole call while its host is joining, waits for rules, or has failing kernel operations.
+/// Time limit for a whole call while its host is joining or has failing kernel operations.
 const WHOLE_CALL: Duration = Duration::from_secs(15);
 /// Number of journal writes that an attach waits for: the claim and the member, each queued behind one write in
 /// progress.
@@ -47,11 +47,8 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     let host = &cluster.hosts[attach.host];
     let written = WRITES * host.slowest_write(attach.began);
     let joined = cluster.model.joined(&host.label()).filter(|joined| *joined <= attach.began + WHOLE_CALL);
-    // Each version of the rules that the host has heard of gets its own attempts.
-    let may_fetch_rules =
-        !cluster.known_rules.by_version.is_empty() && !was_undisturbed(cluster, attach.began);
     match joined {
-        Some(joined) if !host.kernel_may_be_faulty(attach.began) && !may_fetch_rules => {
+        Some(joined) if !host.kernel_may_be_faulty(attach.began) => {
             let until_joined = joined.max(attach.began) - attach.began;
             until_joined + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
         }

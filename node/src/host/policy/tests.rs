@@ -1,7 +1,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use gossip::View;
 use gossip::id::{IdOrName, NetworkId, Region};
 use gossip::liveness::Liveness;
 use gossip::trust::statement::{InvalidStatement, Signed};
@@ -176,24 +175,23 @@ fn attaches_wait_for_rules_that_another_host_has() {
         Arc::make_mut(&mut b.records).host.rules = Some(7);
         view
     };
-    let obstacle = |progress: &FetchProgress, view: &View| progress.obstacle(network, view, &book, &own);
-    let (alive, dead, mut progress) =
-        (with_rules(Liveness::Alive), with_rules(Liveness::Dead), FetchProgress::default());
-    for view in [&alive, &dead] {
-        assert!(obstacle(&progress, view).unwrap().contains("check the agent of host b"));
+    let (now, b): (_, gossip::id::HostId) = (tokio::time::Instant::now(), "b".parse().unwrap());
+    let standing = |sync: &RuleSync, liveness, seconds| {
+        sync.standing(&with_rules(liveness), &book, &own, now + std::time::Duration::from_secs(seconds))
+    };
+    let mut sync = RuleSync { has_caught_up: false, outcomes: [(7, FetchOutcome::Failing(now))].into() };
+    for (liveness, is_up) in [(Liveness::Alive, true), (Liveness::Dead, false)] {
+        assert_eq!(standing(&sync, liveness, 60), RuleStanding::Missing { is_up, holder: b.clone() });
     }
-    assert!(progress.holds_kernel(&alive, &book, &own) && !progress.holds_kernel(&dead, &book, &own));
-    assert_eq!(obstacle(&progress, &with_rules(Liveness::Expired)), None);
+    assert_eq!(standing(&sync, Liveness::Expired, 0), RuleStanding::Current);
 
-    // Later rules delay only a first attach, and only while their host can be asked.
-    progress.is_done = true;
-    assert_eq!(obstacle(&progress, &alive), None);
-    let source = progress.fetching_from(&alive, &book, &own).unwrap().clone();
-    assert_eq!((source.as_str(), progress.fetching_from(&dead, &book, &own)), ("b", None));
-    progress.settled.insert(7);
-    assert_eq!(progress.fetching_from(&alive, &book, &own), None);
+    // Later rules are awaited only for a while, and only while their host can be asked.
+    sync.has_caught_up = true;
+    assert_eq!(standing(&sync, Liveness::Alive, 9), RuleStanding::Fetching(b.clone()));
+    assert_eq!(standing(&sync, Liveness::Alive, 10), RuleStanding::Withheld(b.clone()));
+    assert_eq!(standing(&sync, Liveness::Dead, 0), RuleStanding::Current);
 
-    progress.unverified.insert(network, source);
-    assert!(obstacle(&progress, &alive).unwrap().contains("no issuer has signed"));
-    assert_eq!(progress.obstacle(NetworkId::random(), &alive, &book, &own), None);
+    sync.outcomes.insert(7, FetchOutcome::Unverified(b.clone(), vec![network]));
+    assert_eq!(standing(&sync, Liveness::Alive, 0), RuleStanding::Current);
+    assert_eq!(sync.unverified(), [(network, &b)].into());
 }

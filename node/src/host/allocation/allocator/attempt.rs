@@ -21,6 +21,8 @@ pub struct Attempt {
     pub(super) network: Option<Granted<NetworkRecord>>,
     pub(super) address: Option<Granted<Ipv4Addr>>,
     pub(super) ordinal: Option<Granted<u32>>,
+    /// When the attempt was first able to run.
+    began: Option<Instant>,
     /// When the attempt has to end. None before the first round.
     deadline: Option<Instant>,
     /// Number of request rounds so far.
@@ -78,12 +80,18 @@ impl Attempt {
     /// The shortest delay before hosts that declined are asked again.
     const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 
+    /// Starts the attempt's clock, and returns its start. Coordinators also become ready while it waits for other things.
+    pub fn began(&mut self, now: Instant) -> Instant {
+        *self.began.get_or_insert(now)
+    }
+
     /// Begins a round and returns the attempt's deadline. The deadline allows for `ROUNDS_MAX` timeouts, plus one
     /// stabilization period for a coordinator to become ready.
     pub(super) fn begin_round(&mut self, stabilization_period: Duration, now: Instant) -> Instant {
         self.retry_interval = stabilization_period / ROUNDS_MAX;
         self.silent_rounds += u32::from(std::mem::take(&mut self.is_silent));
-        *self.deadline.get_or_insert(now + stabilization_period + Self::RESPONSE_TIMEOUT * ROUNDS_MAX)
+        let ready = now.max(self.began(now) + stabilization_period);
+        *self.deadline.get_or_insert(ready + Self::RESPONSE_TIMEOUT * ROUNDS_MAX)
     }
 
     /// Whether there is no time for another round.
