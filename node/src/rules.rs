@@ -45,7 +45,7 @@ pub struct Rules {
     collector: Arc<DenialCollector>,
 }
 
-/// Respond as soon as this edit is in your kernel.
+/// Respond as soon as this edit is in your kernel and on your disk.
 #[derive(Serialize, Deserialize)]
 struct ConfirmRules(NetworkId, EditStamp);
 
@@ -171,6 +171,10 @@ fn edited(
     }
     let new = Policy::new(&local.here.region, network);
     let policy = book.policy(id).map_or(&new, |policy| policy);
+    if policy.is_lost() && !edit.replaces && edit.mode.is_none() {
+        return Err(Error::conflict(format!("this host has lost the rules of {network}"))
+            .hint(findings::restoring(network)));
+    }
     if let Some(unknown) = edit.withdraw.difference(policy.rules()).next() {
         let wider = policy.between(&unknown.from, &unknown.to).find(|rule| rule.ports.covers(&unknown.ports));
         let hint = wider.map_or(format!("`warren rules --network {network}` lists them"), |rule| {
@@ -222,9 +226,18 @@ async fn confirm(
     ConfirmRules(network, stamp): ConfirmRules,
 ) -> Option<Result<(), String>> {
     let has_arrived = |state: &AgentState| {
-        state.journal.host.rules.policy(network).is_some_and(|policy| policy.has_seen(stamp))
+        state
+            .journal
+            .host
+            .rules
+            .policy(network)
+            .is_some_and(|policy| policy.has_seen(stamp) && !policy.is_lost())
     };
-    let confirmed = confirm_change(&handle, &from, network, has_arrived).await;
+    let mut confirmed = confirm_change(&handle, &from, network, has_arrived).await;
+    if confirmed.is_ok() {
+        let saved = handle.wait_for_disk(ItemId::Host(ItemFile::RULES)).await;
+        confirmed = saved.map_err(|error| lost_at_restart(error).message);
+    }
     let state = handle.snapshot();
     let is_open = state.here.guard.is_none() && state.journal.host.rules.mode(network) != RuleMode::Off;
     Some(if is_open {

@@ -11,7 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, IfnamePrefix, NetworkId};
@@ -20,7 +20,7 @@ use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 
 use crate::host::Event;
-use crate::host::model::{Entry, HostItems, Item, ItemId};
+use crate::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
 
 pub use directory::{
     DirStore, damaged_files, forget_region, known_hosts, lock_directory, reached_address,
@@ -57,6 +57,11 @@ pub struct StoredState {
 }
 
 impl StoredState {
+    /// Whether this file could not be read.
+    pub fn is_damaged(&self, file: ItemFile) -> bool {
+        self.damaged.iter().any(|path| path.file_prefix() == Path::new(file.name).file_prefix())
+    }
+
     /// The items of the journal.
     pub fn items(&self) -> BTreeMap<ItemId, Item> {
         let members = self.entries.iter().map(|entry| Item::Member(Box::new(entry.clone())));

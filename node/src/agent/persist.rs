@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::host::Event;
-use crate::host::model::{Item, ItemId, Journal};
+use crate::host::model::{Item, ItemFile, ItemId, Journal};
 use crate::metrics::Metrics;
 use crate::store::Store;
 
@@ -113,6 +113,20 @@ async fn write<S: Store>(
     journal: &Journal,
 ) -> BTreeMap<ItemId, String> {
     let (changed, gone) = journal.diff(stored);
+    // A list that is ahead of the rules after a crash would mean that they are lost.
+    let (changed_last, changed) =
+        changed.into_iter().partition(|item| item.id() == ItemId::Host(ItemFile::ENFORCED));
+    let mut failed = write_together(store, stored, changed, gone).await;
+    failed.extend(write_together(store, stored, changed_last, Vec::new()).await);
+    failed
+}
+
+async fn write_together<S: Store>(
+    store: &S,
+    stored: &mut BTreeMap<ItemId, Item>,
+    changed: Vec<Item>,
+    gone: Vec<ItemId>,
+) -> BTreeMap<ItemId, String> {
     // Run concurrently: syncing many files takes about as long as syncing one.
     let removed = join_all(gone.iter().map(|id| store.remove(id)));
     let put = join_all(changed.iter().map(|item| put(store, item)));

@@ -234,7 +234,13 @@ fn list(client: &Client, network: Option<&IdOrName<NetworkId>>, out: &Output) ->
     out.one(&lists, &lists.iter().flat_map(rules).collect::<Vec<_>>().join("\n"), || {
         text.chain(none).collect()
     });
-    Ok(ExitCode::SUCCESS)
+    let mut code = ExitCode::SUCCESS;
+    for list in lists.iter().filter(|list| list.lost) {
+        let network = IdOrName::new(list.network, list.network_name.clone());
+        note(&format!("this host has lost the rules of {network}; see `warren status`"));
+        code = ExitCode::from(7);
+    }
+    Ok(code)
 }
 
 fn suggest(client: &Client, network: &IdOrName<NetworkId>, out: &Output) -> Result<ExitCode, Error> {

@@ -20,7 +20,7 @@ use crate::certificates::{Certificates, Issuer};
 use crate::config::Config;
 use crate::diagnosis;
 use crate::dns::{DnsService, DnsSockets};
-use crate::host::model::{Entry, Journal};
+use crate::host::model::{Entry, ItemFile, Journal};
 use crate::host::projection::{self, LinkUse, LocalHost};
 use crate::host::{EventKind, EventLog, HostState, Settings};
 use crate::members::{KeyRotation, Members, Search, release_dead_entries};
@@ -117,7 +117,8 @@ where
     certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));
     let dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
     let (events, now) = (restore_events(&stored, clock.clone()), Instant::now());
-    let restored = (restore_journal(stored, &config, now + cool_down), gossip.persisted_view(), events);
+    let journal = restore_journal(stored, &config, &identity, now + cool_down);
+    let restored = (journal, gossip.persisted_view(), events);
     let mut local = HostState::new((local_host(&config, mtu), settings, facts), restored, metrics, now);
     if let Some(revocation) = identity.revocation() {
         region::expel(&mut local, &revocation);
@@ -189,9 +190,16 @@ fn restore_events(stored: &StoredState, clock: WallClock) -> EventLog {
 }
 
 /// Released addresses are reused after `cool_down_ends`.
-fn restore_journal(stored: StoredState, config: &Config, cool_down_ends: Instant) -> Journal {
+fn restore_journal(
+    stored: StoredState,
+    config: &Config,
+    identity: &Identity,
+    cool_down_ends: Instant,
+) -> Journal {
+    let is_list_damaged = stored.is_damaged(ItemFile::ENFORCED);
     let mut journal = Journal::restore(stored.entries, stored.networks, cool_down_ends);
     journal.host = stored.host;
+    journal.restore_rules(&identity.trust.current(), is_list_damaged);
     journal
         .host
         .inventories

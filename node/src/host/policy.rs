@@ -13,5 +13,5 @@ mod tests;
 pub use book::Rulebook;
 pub use denials::{DenialCount, Denials};
 pub use rule::{AllowRule, AppSelector, RulePorts, parse_rules};
-pub use set::{EditStamp, Policy, PolicyEdit, RULES_MAX, RuleMode};
+pub use set::{EditStamp, Enforcement, Policy, PolicyEdit, RULES_MAX, RuleMode};
 pub use sync::{FetchOutcome, RULES_WAIT, RuleStanding, RuleSync, is_source};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gossip::id::NetworkId;
+use gossip::id::{IdOrName, NetworkId};
 use gossip::trust::Trust;
 use tokio::time::Instant;
 
@@ -33,8 +33,30 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust, now: Insta
         let fix = "start an issuer's agent, or copy ca.key into a host's state directory";
         findings.push(Finding::problem("rules-orphaned", Impact::Containers, network, what, fix));
     }
+    for network in
+        book.policies().filter(|policy| policy.is_lost()).take(NAMED_MAX).map(|policy| policy.written())
+    {
+        let what = format!(
+            "this host has lost the rules of {network}, so its new containers there accept no connections"
+        );
+        findings.push(Finding::problem(
+            "rules-lost",
+            Impact::Containers,
+            &network,
+            what,
+            restoring(&network),
+        ));
+    }
     findings.extend(not_enforced(state));
     findings
+}
+
+/// What to do about lost rules.
+pub(super) fn restoring(network: &IdOrName<NetworkId>) -> String {
+    format!(
+        "start the agent of a host that has them; if none has, run `warren rules apply --network {network} FILE` or \
+         `warren network update {network} --rules off` on an issuer"
+    )
 }
 
 fn lacking(standing: RuleStanding) -> Option<Finding> {

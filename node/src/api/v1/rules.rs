@@ -35,6 +35,9 @@ pub struct RuleList {
     /// The rules, such as `web db:5432`.
     #[schemars(with = "Vec<String>")]
     pub rules: BTreeSet<AllowRule>,
+    /// Whether the responding host has lost the rules, and so lists none.
+    #[serde(default)]
+    pub lost: bool,
 }
 
 /// A change to a network's rules. It applies completely or not at all.
@@ -69,7 +72,7 @@ pub struct ChangedRules {
 impl RuleList {
     fn of(policy: &Policy) -> RuleList {
         let (network_name, rules) = (policy.written().name().cloned(), policy.rules().clone());
-        RuleList { network: policy.network, network_name, mode: policy.mode(), rules }
+        RuleList { network: policy.network, network_name, mode: policy.mode(), rules, lost: policy.is_lost() }
     }
 }
 

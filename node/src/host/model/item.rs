@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths};
-use crate::host::policy::{Denials, Rulebook};
+use crate::host::policy::{Denials, Enforcement, Rulebook};
 
 /// A part of the journal.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,6 +44,10 @@ pub struct HostItems {
     pub paths: LearnedPaths,
     /// The rules of all networks.
     pub rules: Rulebook,
+    /// The same again, so that one damaged file loses none.
+    pub rules_copy: Rulebook,
+    /// The networks that enforce, so that they stay closed if both files are lost.
+    pub enforced: Arc<BTreeMap<NetworkId, Enforcement>>,
     /// The traffic that this host's members have denied.
     pub denials: Denials,
 }
@@ -58,6 +62,8 @@ impl HostItems {
             (ItemFile::INVENTORIES, &mut self.inventories),
             (ItemFile::PATHS, &mut self.paths),
             (ItemFile::RULES, &mut self.rules),
+            (ItemFile::RULES_COPY, &mut self.rules_copy),
+            (ItemFile::ENFORCED, &mut self.enforced),
             (ItemFile::DENIALS, &mut self.denials),
         ]
     }
@@ -93,6 +99,12 @@ impl ItemFile {
     pub const INVITATIONS: Self = Self { name: "invitations.json", is_essential: true };
     /// For [`HostItems::rules`].
     pub const RULES: Self = Self { name: "rules.json", is_essential: true };
+    /// For [`HostItems::rules_copy`].
+    pub const RULES_COPY: Self = Self { name: "rules-copy.json", is_essential: true };
+    /// For [`HostItems::enforced`].
+    pub const ENFORCED: Self = Self { name: "enforced.json", is_essential: true };
+    /// The files that a change to the rules is written to.
+    pub const OF_RULES: [Self; 3] = [Self::RULES, Self::RULES_COPY, Self::ENFORCED];
     /// For [`HostItems::former_addresses`].
     pub const FORMER_ADDRESSES: Self = Self { name: "former-addresses.json", is_essential: false };
     const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };

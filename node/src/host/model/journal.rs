@@ -1,18 +1,17 @@
 //! This host's own members, and the networks that were created on it. Everything else that the agent does follows from
 //! the journal and the view. This module is pure; the store writes the journal to disk.
 
+mod rules;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record};
-use gossip::trust::Trust;
-use gossip::trust::statement::Signed;
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
 use super::{Entry, HostItems, Item, ItemId, RuntimeEndpoint};
-use crate::host::policy::Policy;
 
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
@@ -258,12 +257,6 @@ impl Journal {
             .iter()
             .copied()
             .take(REMOVED_NETWORKS_MAX.saturating_sub(self.host.removed_hosts.len()))
-    }
-
-    /// Adds a verified statement with a network's rules.
-    pub fn add_rules(&mut self, signed: Signed, policy: Policy, trust: &Trust) {
-        self.changed.insert(policy.network);
-        self.host.rules.add(signed, policy, trust);
     }
 
     /// Stops publishing that a network was removed.

@@ -11,7 +11,7 @@ use gossip::trust::Trust;
 use gossip::trust::statement::{InvalidStatement, Signed};
 use serde::{Deserialize, Serialize};
 
-use super::set::{Policy, RuleMode};
+use super::set::{Enforcement, Policy, RuleMode};
 
 /// The signed policies that a host has. Copies are cheap.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -20,6 +20,8 @@ pub struct Rulebook {
     networks: Arc<BTreeMap<NetworkId, Arc<SignedPolicies>>>,
     /// The sum of the networks' fingerprints.
     sum: u64,
+    /// What stands in for lost policies. It hides older statements.
+    lost: Arc<BTreeMap<NetworkId, Arc<Policy>>>,
 }
 
 /// The statements about one network. There are several only after concurrent edits, until an issuer signs the result.
@@ -49,7 +51,7 @@ impl Rulebook {
 
     /// A network's rules, if it has ever had any.
     pub fn policy(&self, network: NetworkId) -> Option<&Arc<Policy>> {
-        self.networks.get(&network).map(|of| &of.merged)
+        self.lost.get(&network).or_else(|| self.networks.get(&network).map(|of| &of.merged))
     }
 
     /// A network's rules, unless they are off.
@@ -64,7 +66,26 @@ impl Rulebook {
 
     /// The rules of all networks.
     pub fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
-        self.networks.values().map(|of| &of.merged)
+        let signed = self.networks.values().map(|of| &of.merged);
+        signed.filter(|policy| !self.lost.contains_key(&policy.network)).chain(self.lost.values())
+    }
+
+    /// Adds what a stored copy has, and closes the `enforced` networks whose rules neither has. An older agent may have
+    /// left both behind in another region.
+    pub fn restore(&mut self, copy: &Rulebook, enforced: &BTreeMap<NetworkId, Enforcement>, trust: &Trust) {
+        let statements = copy.networks.values().flat_map(|of| &of.statements);
+        if self != copy {
+            for (signed, policy) in statements.filter(|(_, policy)| policy.region == *trust.region()) {
+                self.add(signed.clone(), Policy::clone(policy), trust);
+            }
+        }
+        for closed in enforced.iter().map(|(network, of)| of.clone().closed(*network)) {
+            if closed.region == *trust.region()
+                && !self.policy(closed.network).is_some_and(|own| own.makes_up_for(&closed))
+            {
+                Arc::make_mut(&mut self.lost).insert(closed.network, Arc::new(closed));
+            }
+        }
     }
 
     /// A hash of each network's statements.
@@ -124,6 +145,9 @@ impl Rulebook {
     fn set(&mut self, network: NetworkId, statements: Vec<(Signed, Arc<Policy>)>) {
         let policies = statements.iter().map(|(_, policy)| policy.clone());
         let Some(merged) = policies.reduce(|one, other| Arc::new(one.merged(&other))) else { return };
+        if self.lost.get(&network).is_some_and(|lost| merged.makes_up_for(lost)) {
+            Arc::make_mut(&mut self.lost).remove(&network);
+        }
         let hashes = statements
             .iter()
             .map(|(signed, _)| u64::from_be_bytes(Blake2b::<U8>::digest(signed.signature().0).into()));

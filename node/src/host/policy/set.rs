@@ -66,6 +66,40 @@ pub struct Policy {
     rules: BTreeMap<String, BTreeSet<EditStamp>>,
     #[serde(skip)]
     parsed: OnceLock<BTreeSet<AllowRule>>,
+    #[serde(skip)]
+    is_lost: bool,
+}
+
+/// What a host remembers about a network that enforces, apart from its rules.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Enforcement {
+    region: Region,
+    name: Option<Name>,
+    since_ms: u64,
+    /// The edits that the rules reflect. Empty if it is not even known whether the network enforces.
+    seen: BTreeMap<u64, u64>,
+}
+
+impl Enforcement {
+    /// For a network that may have enforced.
+    pub fn assumed(region: Region, name: Option<Name>) -> Enforcement {
+        Enforcement { region, name, since_ms: 1, seen: BTreeMap::new() }
+    }
+
+    /// The policy that stands in for the lost one, and allows nothing.
+    pub(super) fn closed(self, network: NetworkId) -> Policy {
+        let (Enforcement { region, name, since_ms, seen }, (rules, parsed)) = (self, Default::default());
+        Policy {
+            region,
+            network,
+            name,
+            mode: (since_ms, RuleMode::Enforce.to_string()),
+            seen,
+            rules,
+            parsed,
+            is_lost: true,
+        }
+    }
 }
 
 /// A change to a policy.
@@ -92,7 +126,16 @@ impl Policy {
     pub fn new(region: &Region, network: &IdOrName<NetworkId>) -> Policy {
         let (seen, rules, parsed) = Default::default();
         let (name, mode) = (network.name().cloned(), (0, RuleMode::Off.to_string()));
-        Policy { region: region.clone(), network: network.id(region), name, mode, seen, rules, parsed }
+        Policy {
+            region: region.clone(),
+            network: network.id(region),
+            name,
+            mode,
+            seen,
+            rules,
+            parsed,
+            is_lost: false,
+        }
     }
 
     /// The network, by name if it has one.
@@ -103,6 +146,27 @@ impl Policy {
     /// The mode. An unknown one enforces.
     pub fn mode(&self) -> RuleMode {
         clap::ValueEnum::from_str(&self.mode.1, false).unwrap_or(RuleMode::Enforce)
+    }
+
+    /// Whether this host has lost the rules. Then this policy allows nothing, and no other host has it.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    /// Whether this policy has all that a lost one had, or a mode that was set afterwards.
+    pub(super) fn makes_up_for(&self, lost: &Policy) -> bool {
+        self.includes(lost) && self.mode.0 >= lost.mode.0 || self.mode.0 > lost.latest_ms()
+    }
+
+    /// None unless the mode is `enforce`.
+    pub fn enforcement(&self) -> Option<Enforcement> {
+        let (region, name, seen) = (self.region.clone(), self.name.clone(), self.seen.clone());
+        (self.mode() == RuleMode::Enforce).then_some(Enforcement {
+            region,
+            name,
+            since_ms: self.mode.0,
+            seen,
+        })
     }
 
     /// When the mode was set, in milliseconds since 1970.
@@ -135,7 +199,8 @@ impl Policy {
     /// Grows with every edit and every merge that adds one.
     pub fn version(&self) -> RulesVersion {
         let sum = self.seen.values().fold(0, |sum: u64, time| sum.saturating_add(*time));
-        u128::from(self.latest_ms()) << 64 | u128::from(sum)
+        // A filter with the lost rules is better than one that allows nothing.
+        (u128::from(self.latest_ms()) << 64 | u128::from(sum)).saturating_sub(self.is_lost.into())
     }
 
     /// The time of the latest edit.
@@ -159,7 +224,12 @@ impl Policy {
         let stamp = EditStamp(run, now_ms.max(self.latest_ms().saturating_add(1)));
         let [allow, withdraw] = [&edit.allow, &edit.withdraw]
             .map(|rules| rules.iter().map(AllowRule::to_string).collect::<BTreeSet<_>>());
-        let mut next = Policy { parsed: OnceLock::new(), ..self.clone() };
+        let mut next = Policy { parsed: OnceLock::new(), is_lost: false, ..self.clone() };
+        if self.is_lost {
+            next.mode.0 = stamp.1;
+            // Unless they are replaced, the lost rules count again if a host with a copy returns.
+            next.seen.retain(|_, _| edit.replaces);
+        }
         next.rules.retain(|rule, _| !withdraw.contains(rule) && (!edit.replaces || allow.contains(rule)));
         for rule in allow {
             next.rules.entry(rule).or_insert_with(|| [stamp].into());
@@ -193,7 +263,16 @@ impl Policy {
         }
         let mode = std::cmp::max_by_key(self, other, |policy| (policy.mode.0, policy.mode())).mode.clone();
         let (region, name) = (self.region.clone(), self.name.clone().or_else(|| other.name.clone()));
-        Policy { region, network: self.network, name, mode, seen, rules, parsed: OnceLock::new() }
+        Policy {
+            region,
+            network: self.network,
+            name,
+            mode,
+            seen,
+            rules,
+            parsed: OnceLock::new(),
+            is_lost: false,
+        }
     }
 }
 

@@ -1,0 +1,47 @@
+//! Keeps the three items with the rules in step: the book, its copy, and the networks that enforce. Pure.
+
+use std::sync::Arc;
+
+use gossip::id::NetworkId;
+use gossip::trust::Trust;
+use gossip::trust::statement::Signed;
+
+use super::Journal;
+use crate::host::policy::{Enforcement, Policy};
+
+impl Journal {
+    /// Restores each of the items from the others. `is_list_damaged` is about the networks that enforce: if the rules
+    /// are gone too, that could be any network.
+    pub fn restore_rules(&mut self, trust: &Trust, is_list_damaged: bool) {
+        let mut enforced = std::mem::take(&mut self.host.enforced);
+        if is_list_damaged && self.host.rules.digest().or(self.host.rules_copy.digest()).is_none() {
+            let networks = self.network_records().into_iter();
+            enforced = Arc::new(
+                networks
+                    .map(|(id, of)| (id, Enforcement::assumed(trust.region().clone(), of.name)))
+                    .collect(),
+            );
+        }
+        self.host.rules.restore(&self.host.rules_copy, &enforced, trust);
+        self.copy_rules(self.host.rules.policies().map(|policy| policy.network).collect());
+    }
+
+    /// Adds a verified statement with a network's rules.
+    pub fn add_rules(&mut self, signed: Signed, policy: Policy, trust: &Trust) {
+        let network = policy.network;
+        self.host.rules.add(signed, policy, trust);
+        self.changed.insert(network);
+        self.copy_rules(vec![network]);
+    }
+
+    fn copy_rules(&mut self, changed: Vec<NetworkId>) {
+        self.host.rules_copy = self.host.rules.clone();
+        for network in changed {
+            let enforced = Arc::make_mut(&mut self.host.enforced);
+            match self.host.rules.policy(network).and_then(|policy| policy.enforcement()) {
+                Some(enforcement) => enforced.insert(network, enforcement),
+                None => enforced.remove(&network),
+            };
+        }
+    }
+}
