@@ -11,6 +11,7 @@ use std::sync::Arc;
 use gossip::id::HostId;
 use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
+use gossip::trust::statement::{Authorities, Revocation};
 use gossip::{KnownHost, View};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -26,6 +27,8 @@ const VIEW: &str = "view.json";
 const PUBLISHED: &str = "published.json";
 /// The file that stores the region's statements.
 const STATEMENTS: &str = "statements.json";
+/// Its copy: without the statements, this host would trust revoked hosts again.
+const STATEMENTS_COPY: &str = "statements-copy.json";
 /// A marker file that exists while this host is draining.
 const DRAINING: &str = "draining";
 /// The file that stores the address at which the region's second host reached this one.
@@ -103,6 +106,27 @@ impl DirStore {
         Ok(host)
     }
 
+    /// Reads the statements or their copy, and restores the other file.
+    fn read_statements(&self, damaged: &mut Vec<PathBuf>) -> io::Result<Statements> {
+        let is_whole = |Statements { authorities, revocations }: &Statements| {
+            authorities.iter().all(|signed| signed.verify::<Authorities>().is_ok())
+                && revocations.iter().all(|signed| signed.verify::<Revocation>().is_ok())
+        };
+        let mut read = |name: &str| match read_json(&self.dir.join(name), damaged)? {
+            Some(statements) if !is_whole(&statements) => {
+                set_aside(&self.dir.join(name), damaged).map(|()| None)
+            }
+            statements => Ok(statements.filter(|statements| *statements != Statements::default())),
+        };
+        let (first, copy) = (read(STATEMENTS)?, read(STATEMENTS_COPY)?);
+        let (differ, statements) = (first != copy, first.or(copy).unwrap_or_default());
+        // The agent must start on a full disk too.
+        if differ && let Err(error) = self.set_statements(&statements) {
+            tracing::warn!("the region's revocations and authorities have only one copy: {error}");
+        }
+        Ok(statements)
+    }
+
     fn read_numbers(&self, name: &str, damaged: &mut Vec<PathBuf>) -> io::Result<Vec<u64>> {
         let path = self.dir.join(name);
         let Some(bytes) = if_found(fs::read(&path))? else { return Ok(Vec::new()) };
@@ -168,7 +192,9 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
     for (file, _) in HostItems::default().fields() {
         remove(&dir.join(file.name))?;
     }
-    [VIEW, PUBLISHED, STATEMENTS, EVENTS, REACHED_ADDRESS].iter().try_for_each(|file| remove(&dir.join(file)))
+    [VIEW, PUBLISHED, STATEMENTS_COPY, STATEMENTS, EVENTS, REACHED_ADDRESS]
+        .iter()
+        .try_for_each(|file| remove(&dir.join(file)))
 }
 
 /// Reads a JSON file. None if it is missing or damaged.
@@ -221,7 +247,7 @@ impl Store for DirStore {
         let generation = self.read_numbers("generation", &mut damaged)?.first().copied().unwrap_or(0);
         let starts = self.read_numbers("starts", &mut damaged)?;
         let known = read_json(&self.dir.join(VIEW), &mut damaged)?.unwrap_or_default();
-        let statements = read_json(&self.dir.join(STATEMENTS), &mut damaged)?.unwrap_or_default();
+        let statements = self.read_statements(&mut damaged)?;
         let host = self.read_host_items(&mut damaged)?;
         // Do not report damage to the following files: that would start a search for lost members.
         let published = read_json(&self.dir.join(PUBLISHED), &mut Vec::new())?;
@@ -284,7 +310,9 @@ impl Store for DirStore {
 
     fn set_statements(&self, statements: &Statements) -> io::Result<()> {
         let bytes = serde_json::to_vec(statements)?;
-        replace(&self.dir.join(STATEMENTS), &bytes, Durability::ContentAndName)
+        [STATEMENTS, STATEMENTS_COPY]
+            .iter()
+            .try_for_each(|name| replace(&self.dir.join(name), &bytes, Durability::ContentAndName))
     }
 
     fn set_starts(&self, starts: &[u64]) -> io::Result<()> {
