@@ -62,6 +62,8 @@ pub(crate) struct HostState {
     pub(crate) desired: DesiredKernel,
     pub(crate) kernel: Arc<KernelStatus>,
     pub(crate) rules: RuleSync,
+    /// Until when peers that the view lacks are removed even if the view is incomplete.
+    distrust_until: Option<Instant>,
     pub(crate) events: EventLog,
     pub(crate) metrics: Arc<Metrics>,
     own: OwnRecords,
@@ -116,6 +118,7 @@ impl HostState {
             desired: DesiredKernel::default(),
             kernel: Arc::default(),
             rules: RuleSync::default(),
+            distrust_until: None,
             events,
             metrics,
             own: OwnRecords::default(),
@@ -143,6 +146,13 @@ impl HostState {
             self.resources.coordinators.set_published(self.now);
         }
         (self.standing, self.is_outdated) = (standing, true);
+    }
+
+    /// Removes the peers that the view lacks, because they may belong to a revoked host.
+    pub(crate) fn distrust_unknown_peers(&mut self) {
+        /// Long enough for the reconciler to repeat a removal that has failed.
+        const DISTRUST: Duration = Duration::from_secs(60);
+        (self.distrust_until, self.is_outdated) = (Some(self.now + DISTRUST), true);
     }
 
     pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {

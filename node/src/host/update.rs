@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gossip::View;
 use gossip::id::MemberId;
 use gossip::record::{HostRecord, MemberState};
-use gossip::view::{Host, HostRecords};
+use gossip::view::{Host, HostChange, HostRecords};
 use netplumb::plan::Prune;
 use netplumb::state::OwnedObjects;
 use tokio::time::Instant;
@@ -118,6 +118,13 @@ impl HostState {
             self.desired.balancing.add_young(young.cloned(), now);
             self.desired.add_recent_members(news.new_members, now);
         }
+        // Any other host expires before it leaves the view.
+        let is_revoked = |change: &HostChange<'_>| {
+            change.new.is_none() && change.old.is_some_and(|old| old.liveness != gossip::Liveness::Expired)
+        };
+        if changes.hosts.iter().any(is_revoked) {
+            self.distrust_unknown_peers();
+        }
         let of_region = |view: &View| {
             (view.complete, view.seeds_unreachable, view.stale, view.isolated, view.duplicate_host)
         };
@@ -222,7 +229,11 @@ impl HostState {
             owned: &self.own.objects,
             now: self.now,
             awaits_rules,
-            prune: if is_complete { Prune::All } else { Prune::LocalOnly },
+            prune: if is_complete || self.distrust_until.is_some_and(|until| self.now < until) {
+                Prune::All
+            } else {
+                Prune::LocalOnly
+            },
         };
         self.desired.update(&sources, changed);
     }
