@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::error::Error;
 use crate::kernel::{Kernel, Location};
 use crate::model::observed::{Observed, ObservedNetwork};
-use crate::model::op::Op;
+use crate::model::op::{ContainerChange, Op};
 use crate::model::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 use crate::plan::{Plan, Prune, diff};
 
@@ -421,6 +421,16 @@ impl Report {
     /// Members whose filter, balancer or flow counters another program had changed or removed, with the kind of each.
     pub fn altered_tables(&self) -> impl Iterator<Item = (&str, &'static str)> {
         self.drift.iter().filter(|op| op.is_own_table()).filter_map(|op| Some((op.member()?, op.kind())))
+    }
+
+    /// An error that has left a former peer in place, or may have.
+    pub fn failed_peer_removal(&self) -> Option<&Error> {
+        let mut undone = self.results.iter().filter(|result| !matches!(result.outcome, Outcome::Done));
+        let removal = undone.find(|result| {
+            matches!(result.op, Op::Container { change: ContainerChange::RemovePeers(_), .. })
+        });
+        let error = removal.and_then(|removal| self.member_error(removal.op.network(), removal.op.member()?));
+        error.or(self.unobserved.first().map(|(_, error)| error))
     }
 
     /// Ops that failed, with their errors.

@@ -16,7 +16,8 @@ mod unapplied;
 
 pub use confirmations::Confirmations;
 pub(crate) use confirmations::{
-    ask_hosts, ask_network, confirm_change, hosts_of, old_hosts, wait_for_change,
+    TIMEOUT as CONFIRMATION_TIMEOUT, ask_hosts, ask_network, confirm_change, hosts_of, old_hosts,
+    wait_for_change,
 };
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
 pub(crate) use findings::Findings;

@@ -45,7 +45,7 @@ pub use v1::map::RequestLog;
 pub use v1::members::MemberRow;
 pub use v1::names::NameRow;
 pub use v1::networks::{NetworkCheck, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings};
-pub use v1::region::{RegionDetail, SignedStatements};
+pub use v1::region::{ConfirmedRevocation, RegionDetail, RevokedKey, SignedStatements};
 pub use v1::reset::{ResetRequest, ResetResponse};
 pub use v1::rotate_keys::{KeyRow, RotateKeysRequest};
 pub use v1::rules::{ChangedRules, RuleList, RulesRequest};

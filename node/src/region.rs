@@ -1,6 +1,7 @@
 //! This host in its region: joining, draining and leaving it, and removing other hosts.
 
 pub mod address;
+mod confirm_revocation;
 mod door;
 mod findings;
 mod join;
@@ -14,11 +15,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gossip::id::HostId;
+use gossip::trust::key::VerifyingKey;
 use gossip::{Identity, Wire};
 use netplumb::kernel::Kernel;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+pub use confirm_revocation::RevocationSpread;
 pub(crate) use findings::{not_ready, seeds_unreachable};
 pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
@@ -72,6 +75,9 @@ impl Presence {
             joiner.store.clone(),
             timings,
         ));
+        registry.answer(&presence, async |own: Presence, _, request| {
+            Some(confirm_revocation::confirm(&own.handle, &own.identity, &request).await)
+        });
         registry.spawn(presence.clone().expire_removals());
         if !joiner.seeds.is_empty() {
             registry.spawn(warn_if_isolated(handle.clone(), joiner.seeds.join(", "), timings.stabilization));
@@ -99,6 +105,11 @@ impl Presence {
     pub async fn set_draining(&self, draining: bool) -> Result<(), Error> {
         self.handle.change(move |local| set_draining(local, draining)).await?;
         self.handle.wait_for_disk(ItemId::Draining).await.map_err(lost_at_restart)
+    }
+
+    /// Waits until the revocation of a key is in force on all live hosts, or for a few seconds.
+    pub async fn confirm_revocation(&self, key: VerifyingKey) -> RevocationSpread {
+        confirm_revocation::ask(&self.handle, &self.identity, key).await
     }
 
     /// Removes a dead host from the region. The removal is on disk when this returns.

@@ -2,7 +2,6 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::Error;
-use crate::model::op::ContainerChange;
 use crate::model::tables::Installed;
 use crate::plan::fixtures::*;
 use crate::testing::MemoryKernel;

@@ -16,7 +16,7 @@ use super::requests::HostRequest;
 use super::snapshot::AgentState;
 
 /// How long a host waits for a change and for its kernel.
-const TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
 /// How long it waits for a pushed record before it pulls it. Eager push reaches a thousand hosts within 30 ms. With a
 /// shorter wait, every host of the network would send a needless request.
 const PUSH_TIMEOUT: Duration = Duration::from_millis(60);

@@ -167,6 +167,7 @@ fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
             }
         }
     }
+    status.unremoved = report.failed_peer_removal().map(ToString::to_string);
     status.errors = target.names.errors(report);
     status
 }

@@ -154,6 +154,10 @@ fn trust_routes() -> ApiRouter<ApiState> {
             ),
         )
         .api_route(
+            "/v1/region/revocations/confirm",
+            post_with(region::confirm_revocation, operation("confirmRevocation", "Asks all live hosts whether a revocation is in force.", &[Conflict])),
+        )
+        .api_route(
             "/v1/region/statements",
             post_with(
                 region::add_statements,

@@ -69,6 +69,8 @@ pub struct KernelStatus {
     pub stable: Arc<StableZones>,
     /// Members that cannot reach any.
     pub unbalanced: BTreeSet<MemberId>,
+    /// Why a former peer may still be in the kernel.
+    pub unremoved: Option<String>,
     /// Failed operations, as text.
     pub errors: Vec<String>,
 }

@@ -15,7 +15,7 @@ pub struct Confirmed {
     /// The hosts that have the change in their kernels.
     #[schemars(with = "Vec<schema::HostId>")]
     pub applied: Vec<HostId>,
-    /// The network's other hosts, each with the reason. They apply the change when they can.
+    /// The other hosts that it concerns, each with the reason. They apply the change when they can.
     #[schemars(with = "BTreeMap<String, String>")]
     pub missing: BTreeMap<HostId, String>,
 }

@@ -12,6 +12,7 @@ use gossip::trust::{Statements, Trust};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::confirmed::Confirmed;
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::certificates::holders::{awaiting_renewal, host_certificates, keys};
@@ -191,4 +192,46 @@ pub(crate) async fn add_statements(
                 .hint("free up space in state_dir, or make it writable")
         })?;
     Ok(Json(detail(&api)))
+}
+
+/// A revocation that the responding agent has.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RevokedKey {
+    /// The revoked public key, in base64.
+    #[schemars(with = "String")]
+    pub key: VerifyingKey,
+}
+
+/// The hosts on which a revocation is in force.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ConfirmedRevocation {
+    /// Whether no live host is missing, and the responding host is not the only one within reach.
+    pub confirmed: bool,
+    /// The live hosts that can confirm it.
+    #[serde(flatten)]
+    pub hosts: Confirmed,
+    /// Hosts that are down or cut off.
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub away: Vec<HostId>,
+    /// Live hosts whose version cannot confirm it.
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub older: Vec<HostId>,
+}
+
+pub(crate) async fn confirm_revocation(
+    State(api): State<ApiState>,
+    Body(RevokedKey { key }): Body<RevokedKey>,
+) -> Result<Json<ConfirmedRevocation>, Error> {
+    if !api.identity.trust.current().revoked().contains_key(&key) {
+        return Err(Error::conflict(format!("the key {key} is not revoked")).hint("add its revocation first"));
+    }
+    let spread = api.agent.region.confirm_revocation(key).await;
+    let confirmed = spread.is_confirmed();
+    Ok(Json(ConfirmedRevocation {
+        confirmed,
+        hosts: spread.asked.into(),
+        away: spread.away,
+        older: spread.older,
+    }))
 }

@@ -3,21 +3,24 @@
 use std::process::ExitCode;
 
 use gossip::id::HostId;
+use gossip::trust::key::VerifyingKey;
 use serde::Serialize;
 
 use super::signing;
-use crate::api::{HostRow, RegionDetail};
+use crate::api::{ConfirmedRevocation, RegionDetail, RevokedKey};
 use crate::certificates::statements::{hosts_losing_trust, revoke};
+use crate::cli::confirmed;
 use crate::cli::output::{self, Output};
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Expel a host from the region permanently, for example because it was stolen. The other hosts close \
                   their connections to it at once and remove its containers from DNS and from their networks. \
                   This cannot be undone, but the machine can join again after `warren down`, which removes its \
-                  key.\n\nTo release a dead host's addresses and ordinals, use `warren hosts rm`."
+                  key.\n\nExits with 7 if a live host has not confirmed the revocation, or if all other hosts are out of \
+                  reach. Run it again to ask them again.\n\nTo release a dead host's addresses and ordinals, use `warren hosts rm`."
 )]
 pub struct RevokeArgs {
     /// The host, as `warren region show` lists it
@@ -30,6 +33,8 @@ pub struct RevokeArgs {
 struct Revoked<'a> {
     revoked: &'a HostId,
     hosts_to_rejoin: &'a [HostId],
+    #[serde(flatten)]
+    spread: Option<&'a ConfirmedRevocation>,
 }
 
 pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode, Error> {
@@ -39,6 +44,10 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
         return Err(Error::conflict(format!("{host} is this host")).hint("run the command on another host"));
     }
     let trust = region.trust()?;
+    let earlier = trust.revoked().values().filter(|of| of.host == *host).max_by_key(|of| of.at);
+    if let Some(earlier) = earlier.filter(|_| !region.keys.contains_key(host)) {
+        return report(client, (host, earlier.key), &[], out);
+    }
     let authority = args.signing.authority(&region, &trust)?;
     let now = gossip::unix_s();
     let statements = revoke(&trust, &authority, host, region.key(host)?, now)?;
@@ -57,22 +66,59 @@ pub fn run(client: &Client, args: &RevokeArgs, out: &Output) -> Result<ExitCode,
             region.host
         )));
     }
-    let hosts: Vec<HostRow> = client.get("/v1/hosts")?;
     signing::publish(client, &statements)?;
-    let revoked = Revoked { revoked: host, hosts_to_rejoin: &hosts_to_rejoin };
-    out.one(&revoked, host.as_str(), || {
-        let others = hosts_to_rejoin
-            .iter()
-            .map(|other| format!("{other} must join again: {host} issued its certificate"));
-        [format!("revoked {host}")].into_iter().chain(others).collect()
+    report(client, (host, region.key(host)?), &hosts_to_rejoin, out)
+}
+
+/// Waits for the hosts' confirmations, and prints them.
+fn report(
+    client: &Client,
+    (host, key): (&HostId, VerifyingKey),
+    hosts_to_rejoin: &[HostId],
+    out: &Output,
+) -> Result<ExitCode, Error> {
+    let spread: Option<ConfirmedRevocation> =
+        match client.post("/v1/region/revocations/confirm", &RevokedKey { key }) {
+            Err(error) if error.kind == ErrorKind::NotFound => None,
+            spread => Some(spread?),
+        };
+    out.one(&Revoked { revoked: host, hosts_to_rejoin, spread: spread.as_ref() }, host.as_str(), || {
+        let what = format!("revoked {host}");
+        let mut lines =
+            spread.as_ref().map(|spread| confirmed::lines(&what, &spread.hosts)).unwrap_or(vec![what]);
+        lines.extend(
+            hosts_to_rejoin
+                .iter()
+                .map(|other| format!("{other} must join again: {host} issued its certificate")),
+        );
+        lines
     });
-    let is_away = |other: &&HostRow| other.host != *host && !matches!(&*other.liveness, "alive" | "suspect");
-    let away = Vec::from_iter(hosts.iter().filter(is_away).map(|other| other.host.as_str()));
-    if !away.is_empty() {
-        output::note(&format!(
-            "hosts that are out of reach trust {host} until they connect to a host with the revocation: {}",
-            away.join(", ")
-        ));
+    let Some(ConfirmedRevocation { confirmed, away, older, .. }) = &spread else {
+        output::note(
+            "this host's agent is too old to ask for confirmations; check `warren region show` on the other hosts",
+        );
+        return Ok(ExitCode::SUCCESS);
+    };
+    for (hosts, what) in [
+        (
+            older,
+            "hosts with an older warren cannot confirm, so check `warren region show` on them".to_owned(),
+        ),
+        (
+            away,
+            format!(
+                "hosts that are out of reach trust {host} until they connect to a host with the revocation"
+            ),
+        ),
+    ] {
+        if !hosts.is_empty() {
+            output::note(&format!("{what}: {}", Vec::from_iter(hosts.iter().map(HostId::as_str)).join(", ")));
+        }
     }
-    Ok(ExitCode::SUCCESS)
+    if !confirmed {
+        output::note(
+            "the revocation is not confirmed; keep this host running, and run the command again to check",
+        );
+    }
+    Ok(ExitCode::from(if *confirmed { 0 } else { 7 }))
 }
