@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use netplumb::Kernel as _;
@@ -38,11 +38,32 @@ pub(super) async fn require_own_name(
     next: Next,
 ) -> Response {
     // Proxies pass on their own name for these paths, which release 0.1.0 served under any name.
-    let is_open = ["/metrics", "/healthz", "/readyz"].contains(&request.uri().path());
+    let is_open = match request.uri().path() {
+        "/healthz" | "/readyz" => true,
+        "/metrics" => !is_from_browser(&request),
+        _ => false,
+    };
     match request.headers().get(header::HOST) {
         Some(host) if !is_open && !is_own(host, &names) => misdirected(host, &names).into_response(),
         _ => next.run(request).await,
     }
+}
+
+/// Whether a browser has sent a request, without a proxy in between. A page's script can add a proxy's headers, and in
+/// some browsers replace `user-agent`. It cannot touch `connection` or `sec-fetch-*`.
+fn is_from_browser(request: &Request) -> bool {
+    let has = |name: &str| request.headers().contains_key(name);
+    let text =
+        |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let names_proxy = ["via", "forwarded", "x-forwarded-for", "x-real-ip"].into_iter().any(has);
+    let is_proxied =
+        (names_proxy || request.version() == Version::HTTP_10) && text("connection") != "keep-alive";
+    // Node's `fetch` also sends a language, with `sec-fetch-mode` alone.
+    let has_language = has("accept-language") && !has("sec-fetch-mode");
+    let is_browser = text("user-agent").contains("Gecko")
+        || has_language
+        || ["sec-fetch-site", "origin", "priority"].into_iter().any(has);
+    is_browser && !is_proxied
 }
 
 /// Whether a `host` header names this host. IP addresses are always accepted, because DNS rebinding needs a name.
@@ -90,6 +111,26 @@ pub(super) async fn ready(State(api): State<ApiState>) -> (StatusCode, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn browsers_are_told_from_scrapers_and_proxies() {
+        let chromium = "user-agent: Mozilla/5.0 (KHTML, like Gecko) Chrome/140|accept-language: en";
+        for (headers, expected) in [
+            (&*format!("{chromium}|connection: keep-alive"), true),
+            (&format!("{chromium}|connection: keep-alive|x-forwarded-for: 192.0.2.1"), true),
+            ("user-agent: Prometheus/3.5.0|accept-language: *|connection: keep-alive", true),
+            (&format!("{chromium}|x-forwarded-for: 192.0.2.1"), false),
+            ("user-agent: Prometheus/3.5.0|accept-encoding: gzip", false),
+            ("user-agent: python-requests/2.32|connection: keep-alive", false),
+            ("user-agent: node|accept-language: *|sec-fetch-mode: cors|connection: keep-alive", false),
+            ("user-agent: Mozilla/5.0 (Windows NT 10.0) PowerShell/7.5", false),
+        ] {
+            let pairs = headers.split('|').map(|header| header.split_once(": ").unwrap());
+            let request =
+                pairs.fold(Request::builder(), |request, (name, value)| request.header(name, value));
+            assert_eq!(is_from_browser(&request.body(().into()).unwrap()), expected, "{headers}");
+        }
+    }
 
     #[test]
     fn s07_only_requests_for_a_name_of_this_host_are_served() {

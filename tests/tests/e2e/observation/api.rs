@@ -340,6 +340,8 @@ fn s07_foreign_host_headers_are_rejected(host: &Host) {
         ("/", "localhost:9479", "200"),
         ("/", "a", "200"),
         ("/metrics", "proxy.example", "200"),
+        ("/metrics", "evil.example\r\nuser-agent: Mozilla/5.0 Gecko/20100101 Firefox/140.0", "421"),
+        ("/metrics", "localhost\r\nuser-agent: Mozilla/5.0 Gecko/20100101 Firefox/140.0", "200"),
     ] {
         let mut stream = host.netns().enter(|| TcpStream::connect("127.0.0.1:9479").unwrap());
         write!(stream, "GET {path} HTTP/1.1\r\nhost: {name}\r\nconnection: close\r\n\r\n").unwrap();
