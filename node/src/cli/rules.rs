@@ -1,8 +1,9 @@
 //! `warren allow` and `warren rules`.
 
+mod input;
+
 use std::collections::BTreeSet;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
@@ -12,13 +13,10 @@ use super::output::{self, Output, note};
 use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
-use crate::host::policy::{AllowRule, RULES_MAX, RuleMode, parse_rules};
+use crate::host::policy::{AllowRule, RuleMode};
 use crate::rules::observed::{self, Suggestion, Suggestions};
 use crate::text::{count, duration};
 use crate::traffic::TrafficMap;
-
-/// The longest file with rules.
-const FILE_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -91,9 +89,10 @@ impl NetworkArg {
 
 impl RuleArgs {
     fn parse(&self) -> Result<BTreeSet<AllowRule>, Error> {
-        AllowRule::parse_list(&format!("{} {}", self.from, self.to))
-            .map(BTreeSet::from_iter)
-            .map_err(Error::invalid)
+        let text = format!("{} {}", self.from, self.to);
+        let rules = AllowRule::parse_list(&text).map_err(Error::invalid)?;
+        input::mixed_protocols(&text).inspect(|warning| note(warning));
+        Ok(BTreeSet::from_iter(rules))
     }
 }
 
@@ -108,9 +107,15 @@ pub fn run(client: &Client, args: &RulesArgs, out: &Output) -> Result<ExitCode, 
         Some(RulesCommand::Suggest) => return suggest(client, &args.network.resolve(client)?, out),
         Some(RulesCommand::Rm(rule)) => RulesRequest { withdraw: rule.parse()?, ..RulesRequest::default() },
         Some(RulesCommand::Apply { file, yes }) => {
-            let allow = read(file)?;
+            let input::RulesFile { rules: allow, network: source } = input::read(file)?;
+            let network = args.network.resolve(client)?;
+            let before: RuleList = client.get(&path(&network))?;
+            let own = [before.network.into(), IdOrName::new(before.network, before.network_name.clone())];
+            if let Some(source) = source.filter(|source| !own.contains(source)) {
+                note(&format!("{} was written for the network {source}, not for {network}", file.display()));
+            }
             if !yes {
-                confirm_cuts(client, &args.network.resolve(client)?, &allow)?;
+                confirm_cuts(client, &network, &before, &allow)?;
             }
             RulesRequest { allow, replace: true, ..RulesRequest::default() }
         }
@@ -122,9 +127,9 @@ pub fn run(client: &Client, args: &RulesArgs, out: &Output) -> Result<ExitCode, 
 fn confirm_cuts(
     client: &Client,
     network: &IdOrName<NetworkId>,
+    before: &RuleList,
     rules: &BTreeSet<AllowRule>,
 ) -> Result<(), Error> {
-    let before: RuleList = client.get(&path(network))?;
     if before.mode != RuleMode::Enforce || before.rules.is_subset(rules) {
         return Ok(());
     }
@@ -278,37 +283,4 @@ fn line(Suggestion { rule, packets, last_ms }: &Suggestion) -> String {
 
 fn ago(at_ms: u64) -> String {
     duration((gossip::unix_ns() / 1_000_000).saturating_sub(at_ms) / 1000)
-}
-
-fn read(file: &Path) -> Result<BTreeSet<AllowRule>, Error> {
-    let (mut bytes, shown) = (Vec::new(), file.display());
-    let source = std::fs::File::open(if file == "-" { Path::new("/dev/stdin") } else { file });
-    source
-        .and_then(|source| source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|error| Error::invalid(format!("cannot read {shown}: {error}")))?;
-    let refused = |why: String| Error::invalid(format!("{shown}: {why}; nothing was changed"));
-    // A redirection from a command that has failed leaves an empty file.
-    if bytes.is_empty() {
-        return Err(
-            refused("it is empty".to_owned()).hint("to withdraw all rules, apply a file with only a comment")
-        );
-    }
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(refused(format!("it is longer than {} MB", FILE_BYTES_MAX >> 20)));
-    }
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&Vec::from_iter(bytes.as_chunks().0.iter().copied().map(unit)))
-    };
-    let text = match bytes[..] {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(&bytes).into_owned(),
-    };
-    match parse_rules(&text).map_err(refused)? {
-        rules if rules.len() > RULES_MAX => {
-            Err(refused(format!("it has {} rules, and the limit is {RULES_MAX}", rules.len()))
-                .hint("use port ranges, whole apps or *"))
-        }
-        rules => Ok(rules),
-    }
 }
