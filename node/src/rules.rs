@@ -4,6 +4,7 @@ mod denied;
 mod fetch;
 mod findings;
 pub(crate) mod observed;
+pub(crate) mod range_offers;
 
 use std::sync::Arc;
 

@@ -15,6 +15,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::host::policy::{AllowRule, RuleMode};
 use crate::rules::observed::{self, Suggestion, Suggestions};
+use crate::rules::range_offers::RangeOffer;
 use crate::text::{count, duration};
 use crate::traffic::TrafficMap;
 
@@ -165,6 +166,12 @@ pub fn confirm_mode(
             .missing
             .iter()
             .map(|missing| format!("no rule allows {}", line(missing)))
+            .chain(
+                seen.ranges
+                    .iter()
+                    .filter(|offer| offer.likely)
+                    .map(|offer| format!("{}; `{}` would allow it", why_range(offer), offer.rule)),
+            )
             .chain(unknown)
             .collect();
         if seen.mode != RuleMode::Enforce && !risks.is_empty() {
@@ -263,6 +270,14 @@ fn suggest(client: &Client, network: &IdOrName<NetworkId>, out: &Output) -> Resu
         true => format!("# {}; probably a client's port", line(missing)),
         false => line(missing),
     }));
+    for offer in &seen.ranges {
+        lines.push(format!("# {}.", why_range(offer)));
+        lines.push(
+            "# Use this rule instead of the single ports, or better the range in the server's configuration:"
+                .to_owned(),
+        );
+        lines.push(format!("# {}", offer.rule));
+    }
     seen.gaps.iter().for_each(|gap| note(&format!("incomplete: host {}: {}", gap.host, gap.reason)));
     let rules = seen
         .rules
@@ -279,6 +294,14 @@ fn line(Suggestion { rule, packets, last_ms }: &Suggestion) -> String {
         }
         None => format!("{rule}  # in the map"),
     }
+}
+
+fn why_range(RangeOffer { rule, ports, .. }: &RangeOffer) -> String {
+    let examples = Vec::from_iter(ports.iter().take(3).map(u16::to_string)).join(", ");
+    format!(
+        "{} seems to choose random ports ({examples}), as passive FTP does, so its next one would be denied",
+        rule.to
+    )
 }
 
 fn ago(at_ms: u64) -> String {

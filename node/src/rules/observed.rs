@@ -9,6 +9,7 @@ use netplumb::tables::IpProtocol;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::range_offers::{self, RangeOffer};
 use crate::host::policy::{AllowRule, AppSelector, DenialCount, Policy, RuleMode, RulePorts};
 use crate::traffic::{Edge, Gap, TrafficMap, Workload};
 
@@ -27,6 +28,9 @@ pub struct Suggestions {
     pub rules: BTreeSet<AllowRule>,
     /// The missing rules.
     pub missing: Vec<Suggestion>,
+    /// Wider rules for servers that seem to choose ports at random.
+    #[serde(default)]
+    pub ranges: Vec<RangeOffer>,
     /// Hosts whose traffic is missing or incomplete.
     pub gaps: Vec<Gap>,
 }
@@ -57,7 +61,7 @@ pub fn suggest(
     apps: &BTreeSet<AppSelector>,
     mut seen: BTreeMap<AllowRule, DenialCount>,
     edges: &[Edge],
-) -> Vec<Suggestion> {
+) -> (Vec<Suggestion>, Vec<RangeOffer>) {
     edges.iter().flat_map(traffic_of).for_each(|traffic| _ = seen.entry(traffic).or_default());
     let mut types: BTreeMap<&Option<IdOrName<AppId>>, BTreeSet<_>> = BTreeMap::new();
     for app in apps.iter().chain(seen.keys().flat_map(|traffic| [&traffic.from, &traffic.to])) {
@@ -73,7 +77,11 @@ pub fn suggest(
             packets: count.packets,
             last_ms: (count.packets > 0).then_some(count.last_ms),
         });
-    missing.collect()
+    let mut ranges = range_offers::offers(policy, &seen);
+    for RangeOffer { rule, .. } in &mut ranges {
+        (rule.from, rule.to) = (short(&rule.from), short(&rule.to));
+    }
+    (missing.collect(), ranges)
 }
 
 /// Marks the ports that no rule allows, and adds edges for attempts that were refused before the map could count them.

@@ -145,8 +145,8 @@ pub(crate) async fn suggest(
             .filter(|gap| !gaps.iter().any(|known| known.host == gap.host))
             .collect::<Vec<_>>(),
     );
-    let missing =
+    let (missing, ranges) =
         observed::suggest(&policy, &observed::apps_of(&state.view, policy.network), denied, &map.edges);
     let (mode, mode_since_ms, rules) = (policy.mode(), policy.mode_since_ms(), policy.rules().clone());
-    Ok(Json(Suggestions { mode, mode_since_ms, rules, missing, gaps }))
+    Ok(Json(Suggestions { mode, mode_since_ms, rules, missing, ranges, gaps }))
 }

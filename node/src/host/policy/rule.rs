@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
@@ -69,6 +70,11 @@ impl RulePorts {
     /// A single port.
     pub fn one(protocol: IpProtocol, port: u16) -> RulePorts {
         RulePorts { first: port, last: port, protocol: Some(protocol) }
+    }
+
+    /// A range of TCP ports.
+    pub fn tcp(ports: RangeInclusive<u16>) -> RulePorts {
+        RulePorts { first: *ports.start(), last: *ports.end(), protocol: Some(IpProtocol::Tcp) }
     }
 
     /// Whether these ports include all of the others.
