@@ -65,9 +65,9 @@ impl Rules {
     ) -> Rules {
         registry.answer(handle, confirm);
         let trusted = trust.clone();
-        registry
-            .findings
-            .add(move |state, ledger| findings::all(state, ledger, &trusted.current(), Instant::now()));
+        registry.findings.add(move |state, ledger| {
+            findings::all(state, ledger, &trusted.current(), (Instant::now(), gossip::unix_ns() / 1_000_000))
+        });
         fetch::start(handle, registry, trust.clone(), accept);
         if let Some(certificates) = &certificates {
             registry.spawn(sign_again(handle.clone(), certificates.clone()));

@@ -1,20 +1,28 @@
 //! What keeps the rules between apps from working. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::{IdOrName, NetworkId};
 use gossip::trust::Trust;
 use tokio::time::Instant;
 
+use super::observed::apps_of;
 use crate::agent::{AgentState, old_hosts};
 use crate::finding::{Finding, Impact};
 use crate::host::allocation::Ledger;
-use crate::host::policy::{RuleMode, RuleStanding};
+use crate::host::policy::{AllowRule, AppSelector, Policy, RuleMode, RuleStanding};
 
 /// How many networks are named for one kind of problem.
 const NAMED_MAX: usize = 10;
+/// How long a denied attempt counts as a sign of a renamed app.
+const DENIAL_MS: u64 = 3_600_000;
 
-pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust, now: Instant) -> Vec<Finding> {
+pub(super) fn all(
+    state: &AgentState,
+    ledger: &Ledger,
+    trust: &Trust,
+    (now, now_ms): (Instant, u64),
+) -> Vec<Finding> {
     let (book, mut findings) = (&state.journal.host.rules, Vec::from_iter(lacking(state.rule_standing(now))));
     for (network, host) in state.rules.unverified().iter().take(NAMED_MAX) {
         let network = ledger.networks.written(*network);
@@ -48,6 +56,12 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, trust: &Trust, now: Insta
         ));
     }
     findings.extend(not_enforced(state));
+    let own = BTreeSet::from_iter(state.journal.live().map(|entry| entry.network));
+    let enforced = own
+        .into_iter()
+        .filter_map(|network| book.policy(network))
+        .filter(|policy| policy.mode() == RuleMode::Enforce);
+    findings.extend(enforced.flat_map(|policy| renamed_apps(state, policy, now_ms)).take(NAMED_MAX));
     findings
 }
 
@@ -84,6 +98,52 @@ fn lacking(standing: RuleStanding) -> Option<Finding> {
             Some(Finding::problem("rules-awaited", Impact::Containers, host, what, fix))
         }
     }
+}
+
+/// Rules for an app without containers, while another app is denied just what they allow.
+fn renamed_apps(state: &AgentState, policy: &Policy, now_ms: u64) -> Vec<Finding> {
+    let (id, network) = (policy.network, policy.written());
+    let (mut denied, _) = state.journal.host.denials.of(id);
+    denied.retain(|_, count| count.last_ms.saturating_add(DENIAL_MS) > now_ms);
+    if denied.is_empty() {
+        return Vec::new();
+    }
+    let apps = apps_of(&state.view, id);
+    denied.retain(|traffic, _| apps.contains(&traffic.from) && apps.contains(&traffic.to));
+    let mut findings = BTreeMap::new();
+    for rule in policy.rules() {
+        let [from_is_gone, to_is_gone] =
+            [&rule.from, &rule.to].map(|end| !apps.iter().any(|app| end.covers(app, id)));
+        let end = |rule: &AllowRule| if from_is_gone { rule.from.clone() } else { rule.to.clone() };
+        let renamed = |is_gone: bool, old: &AppSelector, new: &AppSelector| match is_gone {
+            true => Some(new.clone().shortened()),
+            false => old.covers(new, id).then(|| old.clone()),
+        };
+        let same_ports =
+            denied.keys().filter(|traffic| (from_is_gone || to_is_gone) && rule.ports.covers(&traffic.ports));
+        let successors = same_ports.filter_map(|traffic| {
+            let (from, to) = (
+                renamed(from_is_gone, &rule.from, &traffic.from)?,
+                renamed(to_is_gone, &rule.to, &traffic.to)?,
+            );
+            Some((AllowRule { from, to, ports: rule.ports }, traffic))
+        });
+        // This measure favours a common start, as in `web-v2`.
+        let similarity =
+            |new: &AllowRule| strsim::jaro_winkler(&end(new).to_string(), &end(rule).to_string());
+        let closest = successors.max_by(|(one, _), (other, _)| similarity(one).total_cmp(&similarity(other)));
+        let Some((new, _)) = closest.filter(|(_, traffic)| !policy.allows(traffic)) else { continue };
+        let (gone, closest) = (end(rule), end(&new));
+        let what = format!(
+            "the rule `{rule}` of {network} names {gone}, which has no containers, while the same traffic of \
+             another app is denied; the closest name is {closest}"
+        );
+        let quoted = new.to_string().replace('*', "'*'");
+        let fix =
+            format!("if {closest} has replaced {gone}, run `warren allow --network {network} {quoted}`");
+        findings.entry(gone.clone()).or_insert(Finding::warning("rules-app-gone", gone, what, fix));
+    }
+    findings.into_values().collect()
 }
 
 /// Hosts that cannot filter. An issuer reports all networks, and any other host those of its members.
