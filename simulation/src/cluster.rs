@@ -10,8 +10,9 @@ mod reference_model;
 mod remote_hosts;
 mod revoked_host;
 pub mod tables;
+mod withholding;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,6 +93,8 @@ pub struct Cluster {
     pub checked_zones: BTreeMap<usize, AgentState>,
     /// The rules that the checks have seen.
     pub known_rules: tables::KnownRules,
+    /// The peers that should have been removed at the last check, by host.
+    pub due_removals: BTreeSet<(usize, netplumb::state::PublicKey)>,
     /// Each running change to rules or stable addresses holds a copy.
     pub pending_edits: Arc<()>,
     /// The gossip interval.
@@ -123,6 +126,7 @@ impl Cluster {
             last_contact: BTreeMap::new(),
             checked_zones: BTreeMap::new(),
             known_rules: tables::KnownRules::default(),
+            due_removals: BTreeSet::new(),
             pending_edits: Arc::default(),
             region: "simulated".parse()?,
             thresholds: thresholds(timings),
@@ -155,7 +159,7 @@ impl Cluster {
         ensure!(host.agent.is_none(), "{} is already running", host.id);
         let identity = testing::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
-        let wire = Arc::new(wire);
+        let wire = Arc::new(withholding::WithholdingWire(wire, host.withholds_rules.clone()));
         let counters = wire.counters();
         let environment = Environment {
             links: None,
@@ -239,6 +243,7 @@ impl Cluster {
 
     /// Deletes the state directory of a host whose agent is down.
     pub fn delete_state(&mut self, host: usize) {
+        self.known_rules.before_loss.retain(|(of, _), _| *of != host);
         let host = &mut self.hosts[host];
         self.trace.add(format_args!("{} loses its state directory", host.label()));
         host.store.wipe();

@@ -13,6 +13,7 @@ mod liveness;
 mod members;
 mod packets;
 mod quiet_kernels;
+mod removals;
 mod revocations;
 mod tables;
 #[cfg(test)]
@@ -73,6 +74,7 @@ pub fn check_all(cluster: &mut Cluster) -> anyhow::Result<()> {
     liveness::update_contacts(cluster);
     liveness::check_dead_hosts(cluster).context(Invariant::DeadHostsLeaveDns)?;
     revocations::check_revoked_hosts(cluster).context(Invariant::RevokedHostsUnknown)?;
+    removals::check_removals(cluster).context(Invariant::RemovalsProceed)?;
     packets::check_no_wrong_container(cluster).context(Invariant::NoWrongContainer)?;
     tables::check_stable_addresses(cluster).context(Invariant::StableAddressesLeadHome)?;
     tables::check_rules(cluster).context(Invariant::RulesHold)?;

@@ -80,6 +80,11 @@ pub enum Operation {
     /// workload covers its whole app.
     ToggleRule(usize, Workload, Workload, u16),
 
+    /// Kills an agent, and harms its stored rules.
+    LoseRules(usize, RulesLoss),
+    /// Makes a host leave requests for its rules unanswered.
+    WithholdRules(usize),
+
     /// Drops all messages from the first host to the second.
     Cut(usize, usize),
     /// Drops all messages between these groups of hosts. A host in no group reaches all others.
@@ -107,6 +112,8 @@ pub enum Operation {
 
     /// Waits until the filters of all members have the newest rules that any agent has, and records how long that took.
     AwaitRules,
+    /// Checks how many running agents have lost rules, or have received none.
+    ExpectWithoutRules(usize),
     /// Checks the number of members of a network.
     ExpectMembers(usize, usize),
     /// Checks how many attaches have failed since the start.
@@ -196,6 +203,15 @@ pub enum Disk {
     Slow(Duration),
 }
 
+/// What happens to this number of the files with a host's rules: the rules, their copy, and the networks that enforce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RulesLoss {
+    /// They cannot be read.
+    Damage(usize),
+    /// They are gone.
+    Delete(usize),
+}
+
 /// A change to a host's kernel objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelFault {
@@ -213,11 +229,15 @@ pub enum KernelFault {
     RemoveNetworks,
     /// Enables MAC learning and flooding on bridge ports.
     EnableFlooding,
+    /// Changes the members' filters, so that they accept everything.
+    AlterFilters,
+    /// Removes the members' filters.
+    RemoveFilters,
 }
 
 impl KernelFault {
     /// All faults.
-    pub const ALL: [KernelFault; 7] = [
+    pub const ALL: [KernelFault; 9] = [
         KernelFault::RemoveFdbEntries,
         KernelFault::RedirectFdbEntries,
         KernelFault::RemoveVxlan,
@@ -225,6 +245,8 @@ impl KernelFault {
         KernelFault::RemovePeers,
         KernelFault::RemoveNetworks,
         KernelFault::EnableFlooding,
+        KernelFault::AlterFilters,
+        KernelFault::RemoveFilters,
     ];
 }
 
@@ -244,6 +266,7 @@ impl Operation {
                 | Operation::AwaitRules
                 | Operation::ExpectMembers(..)
                 | Operation::ExpectFailedAttaches(_)
+                | Operation::ExpectWithoutRules(_)
                 | Operation::ExpectNoMoves
                 | Operation::ExpectMoves(_)
                 | Operation::ExpectKeyChanges(_)

@@ -12,7 +12,7 @@ use gossip::id::{AppId, NetworkId};
 use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{COOL_DOWN, Cluster};
+use crate::cluster::{COOL_DOWN, Cluster, tables};
 use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, QuietKernels};
 use crate::operation::Operation;
 use crate::progress::Progress;
@@ -140,6 +140,7 @@ impl Runner {
                     .with_context(|| format!("{one_holder_after:?} after the last fault"))
                     .context(Invariant::OneHolder)?;
             }
+            tables::replace_lost_rules(&mut self.cluster)?;
             sleep(SETTLE_STEP).await;
             self.check()?;
         }

@@ -56,6 +56,8 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere; the host returns and is later removed";
     "revoked-host", 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
     "rules", 6, scripts::rules, "both sides of a partition edit rules, agents restart, and other apps reuse addresses";
+    "lost-rules", 3, scripts::lost_rules, "all hosts reboot with damaged or deleted rules";
+    "withheld-rules", 4, scripts::withheld_rules, "a host announces rules and does not deliver them, while members and hosts leave";
     "rule-changes", 100, scripts::rule_changes, "measures how long changes of the rules take to reach all filters";
     "suspended-vm", 5, scripts::suspended_vm, "a virtual machine is suspended for five minutes";
     "cloned-host", 5, scripts::cloned_host, "two machines have the same name and disk";

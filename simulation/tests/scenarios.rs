@@ -35,6 +35,8 @@ scenarios! {
     long_partition: "long-partition" "6";
     outdated_claims: "outdated-claims" "5";
     rules: "rules" "6";
+    lost_rules: "lost-rules" "3";
+    withheld_rules: "withheld-rules" "4";
     suspended_vm: "suspended-vm" "5";
     cloned_host: "cloned-host" "5";
     crash_loop: "crash-loop" "8";

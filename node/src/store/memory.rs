@@ -49,6 +49,16 @@ impl MemoryStore {
         self.with(|contents| contents.tear_next = true);
     }
 
+    /// Damages an item, so that the next load cannot read it.
+    pub fn damage(&self, id: ItemId) {
+        self.with(|contents| contents.torn.insert(id));
+    }
+
+    /// Deletes an item behind the agent's back.
+    pub fn delete(&self, id: &ItemId) {
+        self.with(|contents| contents.journal.remove(id));
+    }
+
     /// Delays writes to the journal. A write that is cancelled meanwhile does not happen.
     pub fn slow_writes(&self, delay: Duration) {
         self.with(|contents| contents.write_delay = delay);

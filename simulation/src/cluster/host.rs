@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use gossip::WallClock;
@@ -77,6 +77,10 @@ pub struct Host {
     pub is_clone: bool,
     /// When the host was revoked.
     pub revoked_at: Option<Instant>,
+    /// Whether `warren region revoke` would have reported success for this host.
+    pub(super) is_revocation_confirmed: Arc<AtomicBool>,
+    /// Whether the host leaves requests for its rules unanswered.
+    pub withholds_rules: Arc<AtomicBool>,
     /// The agent, which keeps running after the host is revoked.
     pub(super) revoked_agent: Option<RunningAgent>,
     /// Whether some kernel operations fail.
@@ -236,6 +240,8 @@ impl Host {
             draining: false,
             is_clone: false,
             revoked_at: None,
+            is_revocation_confirmed: Arc::default(),
+            withholds_rules: Arc::default(),
             revoked_agent: None,
             kernel_fails: false,
             config,

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use gossip::id::NetworkId;
 use netplumb::tables::RulesVersion;
-use node::host::policy::{Policy, PolicyEdit};
+use node::host::model::{Item, ItemFile, ItemId};
+use node::host::policy::{Policy, PolicyEdit, RuleMode, Rulebook};
 use node::networks::NetworkChange;
 
 use super::{Cluster, running_agent};
+use crate::operation::RulesLoss;
 
 /// The rules that agents had at the checks so far.
 #[derive(Default)]
@@ -17,6 +20,8 @@ pub struct KnownRules {
     pub by_version: BTreeMap<(usize, NetworkId, RulesVersion), Arc<Policy>>,
     /// Each host's versions at the last check.
     pub last: BTreeMap<(usize, NetworkId), RulesVersion>,
+    /// The versions that hosts enforced and had on disk when their files were harmed, until they have later ones.
+    pub before_loss: BTreeMap<(usize, NetworkId), RulesVersion>,
 }
 
 /// Starts an edit. It fails on a host that has not joined.
@@ -44,4 +49,45 @@ pub fn set_balance(cluster: &mut Cluster, host: usize, network: NetworkId, on: b
     let changing = async move { drop((pending, features.networks.update(network.into(), change).await)) };
     agent.calls.spawn_on(changing, &cluster.shards.of(host).runtime);
     Ok(())
+}
+
+/// Harms the files of a host whose agent is down, if it has all of them.
+pub fn lose_rules(cluster: &mut Cluster, host: usize, loss: RulesLoss) -> anyhow::Result<()> {
+    let (store, files) = (&cluster.hosts[host].store, ItemFile::OF_RULES.map(ItemId::Host));
+    let items = store.items();
+    let [Some(Item::Host(_, rules)), Some(_), Some(_)] = files.each_ref().map(|file| items.get(file)) else {
+        return Ok(());
+    };
+    let book: Rulebook = serde_json::from_slice(&rules.encode()?)?;
+    for policy in book.policies().filter(|policy| policy.mode() == RuleMode::Enforce) {
+        cluster.known_rules.by_version.insert((host, policy.network, policy.version()), policy.clone());
+        cluster.known_rules.before_loss.insert((host, policy.network), policy.version());
+    }
+    match loss {
+        RulesLoss::Damage(count) => files.into_iter().take(count).for_each(|file| store.damage(file)),
+        RulesLoss::Delete(count) => files.iter().take(count).for_each(|file| store.delete(file)),
+    }
+    Ok(())
+}
+
+/// Does what the finding `rules-lost` says, once no host has other rules to send.
+pub fn replace_lost_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let joined = cluster.agents().filter(|(.., state)| state.not_joined.is_none());
+    let books = Vec::from_iter(joined.map(|(host, _, state)| (host, state.journal.host.rules.clone())));
+    let is_final =
+        books.len() == cluster.agents().count() && books.iter().all(|(_, book)| *book == books[0].1);
+    let lost = books
+        .iter()
+        .find_map(|(host, book)| Some((*host, book.policies().find(|policy| policy.is_lost())?.network)));
+    let Some((host, network)) = lost.filter(|_| is_final && Arc::strong_count(&cluster.pending_edits) == 1)
+    else {
+        return Ok(());
+    };
+    cluster.trace.add(format_args!("the lost rules of {network} are replaced on host {host}"));
+    edit_rules(cluster, host, network, PolicyEdit { replaces: true, ..PolicyEdit::default() })
+}
+
+/// Whether any host withholds its rules.
+pub fn are_rules_withheld(cluster: &Cluster) -> bool {
+    cluster.hosts.iter().any(|host| host.withholds_rules.load(Ordering::Relaxed))
 }

@@ -7,6 +7,7 @@ use node::error::ErrorKind;
 use tokio::time::Instant;
 
 use super::claims::was_undisturbed;
+use crate::cluster::tables::are_rules_withheld;
 use crate::cluster::{AttachResult, Cluster};
 
 /// Time allowed for trying five unresponsive coordinators, excluding the stabilization period of a new coordinator.
@@ -59,7 +60,16 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
 fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {
     let host = &cluster.hosts[attach.host];
     let joined = cluster.model.joined(&host.label()).is_some_and(|joined| joined <= attach.began);
-    joined && was_undisturbed(cluster, attach.began) && !host.kernel_may_be_faulty(attach.began)
+    // A host that has no rules opens nothing.
+    let lacks_rules = are_rules_withheld(cluster)
+        && attach
+            .error
+            .as_ref()
+            .is_some_and(|error| error.message.contains("not received the region's rules"));
+    joined
+        && !lacks_rules
+        && was_undisturbed(cluster, attach.began)
+        && !host.kernel_may_be_faulty(attach.began)
 }
 
 /// Checks that detaches finish within their time limit.

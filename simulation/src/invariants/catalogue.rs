@@ -30,6 +30,7 @@ pub enum Invariant {
     StableAddressesLeadHome = 22,
     RulesHold = 23,
     TablesFollowView = 24,
+    RemovalsProceed = 25,
 }
 
 impl Invariant {
@@ -63,10 +64,13 @@ impl Invariant {
             Invariant::StableAddressesLeadHome => {
                 "A stable address leads only to members of its app and type."
             }
-            Invariant::RulesHold => "No member accepts a packet that its host's rules deny.",
+            Invariant::RulesHold => "No member accepts a packet that the last rules known to its host deny.",
             Invariant::TablesFollowView => {
                 "In a quiet region, all hosts have the same rules, what they allow passes, and stable addresses \
                  lead to all their members."
+            }
+            Invariant::RemovalsProceed => {
+                "Released members and those of revoked hosts stop being peers at once."
             }
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
             Invariant::NoForgedRecords => {

@@ -137,7 +137,8 @@ pub fn check_stable_addresses(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-/// A filter follows the rules of its version. Rules that an agent has had since the last check are in its filters.
+/// A filter follows the rules of its version. Rules that an agent has had since the last check are in its filters, even
+/// if their files were harmed.
 pub fn check_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut known = std::mem::take(&mut cluster.known_rules);
     let last = std::mem::take(&mut known.last);
@@ -146,7 +147,12 @@ pub fn check_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
             known.by_version.insert((number, policy.network, policy.version()), policy.clone());
             known.last.insert((number, policy.network), policy.version());
         }
+        known
+            .before_loss
+            .retain(|key, lost| known.last.get(key).is_none_or(|version| version <= lost) || key.0 != number);
     }
+    let before_loss = known.before_loss.iter().filter(|((host, _), _)| cluster.hosts[*host].is_running());
+    known.last.extend(before_loss);
     if !known.by_version.is_empty() {
         check_each(cluster, |member| {
             let (network, key) = (member.origin.network, (member.host, member.origin.network));
@@ -185,6 +191,13 @@ pub fn check_complete(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.agents().all(|(_, _, state)| state.journal.host.rules == *book),
         "the hosts have different rules"
     );
+    for (_, host, state) in cluster.agents() {
+        ensure!(
+            state.journal.host.rules.policies().all(|policy| !policy.is_lost()),
+            "{} has lost rules",
+            host.label()
+        );
+    }
     let networks: BTreeSet<NetworkId> =
         cluster.model.members.values().map(|member| member.entry.network).collect();
     let balanced: BTreeSet<NetworkId> = networks

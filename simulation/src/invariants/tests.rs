@@ -88,7 +88,11 @@ planted! {
         an_honest_host_named_as_a_forger: "names Some",
     }
     StableAddressesLeadHome { a_stable_address_that_leads_to_another_app: "leads to", }
-    RulesHold { a_missing_filter: "it accepts", }
+    RulesHold {
+        a_missing_filter: "it accepts",
+        a_member_that_is_open_after_a_loss_of_rules: "it accepts",
+    }
+    RemovalsProceed { a_peer_on_a_revoked_host: "still has the peer", }
     TablesFollowView { rules_that_miss_a_host: "different rules", }
 }
 

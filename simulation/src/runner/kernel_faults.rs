@@ -3,6 +3,7 @@
 use anyhow::Context as _;
 use netplumb::observed::{ObservedNetwork, PortFlags};
 use netplumb::state::{SmallSet, Vtep};
+use netplumb::tables::Installed;
 use tokio::time::Instant;
 
 use super::Runner;
@@ -44,7 +45,7 @@ fn change_network(network: &mut ObservedNetwork, fault: KernelFault, other: Vtep
             KernelFault::EnableFlooding => {
                 fabric.ports.values_mut().for_each(|port| port.flags = PortFlags::DEFAULT);
             }
-            KernelFault::RemoveInterfaces | KernelFault::RemovePeers | KernelFault::RemoveNetworks => {}
+            _ => {}
         }
     }
     for container in network.members.values_mut().filter_map(|member| member.container.as_mut()) {
@@ -56,6 +57,10 @@ fn change_network(network: &mut ObservedNetwork, fault: KernelFault, other: Vtep
             KernelFault::RemovePeers => {
                 container.interface.iter_mut().for_each(|interface| interface.peers.clear());
             }
+            KernelFault::AlterFilters => {
+                container.filter.iter_mut().for_each(|filter| *filter = Installed::Unknown(0))
+            }
+            KernelFault::RemoveFilters => container.filter = None,
             _ => {}
         }
     }

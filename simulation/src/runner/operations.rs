@@ -1,15 +1,16 @@
 //! Performs each operation on the region.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use gossip::id::{MemberId, NetworkId};
 use gossip::testing::{Delay, Link};
-use node::host::policy::{PolicyEdit, parse_rules};
+use node::host::policy::{PolicyEdit, RuleStanding, parse_rules};
 use tokio::time::Instant;
 
 use super::{KERNEL_REPAIR, Runner};
-use crate::cluster::tables::{edit_rules, set_balance};
+use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
 use crate::cluster::{Choice, HostState};
 use crate::operation::{Disk, LinkQuality, Operation, Workload};
 
@@ -115,6 +116,10 @@ impl Runner {
             Operation::SetBalance(host, network, on) => {
                 set_balance(&mut self.cluster, host, self.networks[network], on)
             }
+            Operation::LoseRules(host, loss) => {
+                self.cluster.crash(host);
+                lose_rules(&mut self.cluster, host, loss)
+            }
             Operation::SetRuleMode(host, network, mode) => {
                 let edit = PolicyEdit { mode: Some(mode), ..PolicyEdit::default() };
                 edit_rules(&mut self.cluster, host, self.networks[network], edit)
@@ -151,6 +156,9 @@ impl Runner {
             Operation::Reconnect => self.cluster.conditions.reconnect(),
             Operation::SetLinks(quality) => self.set_links(*quality),
             Operation::DelayHost(host, delay) => self.cluster.delay_host(*host, *delay),
+            Operation::WithholdRules(host) => {
+                self.cluster.hosts[*host].withholds_rules.store(true, Ordering::Relaxed)
+            }
             Operation::Suspend(host) => self.suspend(*host),
             Operation::Resume(host) => self.resume(*host),
             Operation::SetDisk(host, disk) => self.set_disk(*host, *disk),
@@ -180,6 +188,14 @@ impl Runner {
             Operation::ExpectFailedAttaches(expected) => {
                 let failed = self.cluster.model.failed_attaches.len();
                 ensure!(expected.contains(&failed), "failed attaches: {failed}");
+            }
+            Operation::ExpectWithoutRules(expected) => {
+                let without = self.cluster.agents().filter(|(.., state)| {
+                    state.journal.host.rules.policies().any(|policy| policy.is_lost())
+                        || matches!(state.rule_standing(Instant::now()), RuleStanding::Missing { .. })
+                });
+                let without = Vec::from_iter(without.map(|(host, ..)| host));
+                ensure!(without.len() == *expected, "hosts without rules: {without:?}");
             }
             Operation::ExpectNoMoves => ensure!(moves() == 0, "member moves: {}", moves()),
             Operation::ExpectKeyChanges(expected) => {
@@ -323,6 +339,9 @@ impl Runner {
         for host in 0..self.cluster.hosts.len() {
             self.cluster.delay_host(host, Duration::ZERO);
             self.set_disk(host, Disk::Healthy);
+            if self.cluster.hosts[host].withholds_rules.swap(false, Ordering::Relaxed) {
+                self.cluster.conditions.disturb();
+            }
             if self.cluster.hosts[host].kernel_fails {
                 self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
             }
@@ -335,7 +354,7 @@ impl Runner {
                 self.cluster.start(host).await.context("failed to start an agent")?;
             }
         }
-        self.cluster.repeat_lost_revocations().await?;
+        self.cluster.repeat_failed_revocations().await?;
         self.repeat_detaches()
     }
 

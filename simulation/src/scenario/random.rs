@@ -7,9 +7,10 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
+use crate::cluster::tables::are_rules_withheld;
 use crate::cluster::{EXPIRY, HostState, SEEDS};
 use crate::invariants::PORTS;
-use crate::operation::{Disk, KernelFault, LinkQuality, Operation, Workload};
+use crate::operation::{Disk, KernelFault, LinkQuality, Operation, RulesLoss, Workload};
 use crate::runner::Runner;
 
 /// Range for the number of hosts.
@@ -42,6 +43,10 @@ pub async fn run(runner: &mut Runner, rng: &mut SmallRng, duration: Duration) ->
         for _ in 0..burst {
             if let Some(operation) = draw(runner, rng) {
                 runner.run(&operation).await?;
+                if let Operation::LoseRules(host, _) = operation {
+                    let start = if rng.random() { Operation::Reboot(host) } else { Operation::Start(host) };
+                    runner.run_all([start, Operation::AttachMany(host, workload(rng), 2)]).await?;
+                }
             }
         }
         runner.run(&Operation::Wait(pause(rng))).await?;
@@ -207,6 +212,11 @@ const RULES: &[Rule] = &[
         Some(Operation::SetRuleMode(up(runner, rng)?, rng.random_range(0..NETWORKS), mode))
     }),
     (10, |runner, rng| Some(toggle_rule(up(runner, rng)?, rng))),
+    (6, |runner, rng| {
+        let loss = [RulesLoss::Damage, RulesLoss::Delete].choose(rng)?(rng.random_range(1..=2));
+        Some(Operation::LoseRules(up(runner, rng)?, loss))
+    }),
+    (6, |runner, rng| Some(Operation::WithholdRules(up(runner, rng)?))),
     (8, |runner, rng| Some(Operation::Crash(up(runner, rng)?))),
     (4, |runner, rng| Some(Operation::Crash(relay(runner, rng)?))),
     (12, |runner, rng| Some(Operation::Start(down(runner, rng)?))),
@@ -298,7 +308,9 @@ fn recoverable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     };
     let others = |host: usize| (0..cluster.hosts.len()).filter(|other| can_help(host, *other)).count();
     let conditions = &cluster.conditions;
-    let is_undisturbed = conditions.are_normal() && conditions.last_disturbance().elapsed() > SPREAD;
+    let is_undisturbed = conditions.are_normal()
+        && !are_rules_withheld(cluster)
+        && conditions.last_disturbance().elapsed() > SPREAD;
     let fits = |host: usize| cluster.hosts[host].is_running() && is_spread(host) && others(host) > 1;
     // The members' interfaces must be intact, because recovery reads the keys from them.
     let has_interfaces = |host: usize| !cluster.hosts[host].kernel_may_be_faulty(tokio::time::Instant::now());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Size;
 use crate::cluster::{CHITCHAT_GRACE, COOL_DOWN, EXPIRY, RESTART_WINDOW, RETENTION};
 use crate::operation::Operation::{self, *};
-use crate::operation::{KernelFault, Workload};
+use crate::operation::{KernelFault, RulesLoss, Workload};
 
 const WEB: Workload = Workload { network: 0, app: 0, worker: false };
 const WORKER: Workload = Workload { network: 0, app: 0, worker: true };
@@ -71,6 +71,52 @@ pub(super) fn rules(Size { hosts, .. }: Size) -> Vec<Operation> {
         vec![seconds(6), RestartWithoutState(last), Settle, Redeploy(0), CoolDown],
         attach(0..hosts, other),
         vec![Settle],
+    ]
+    .concat()
+}
+
+pub(super) fn lost_rules(Size { hosts, .. }: Size) -> Vec<Operation> {
+    let enforce = SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce);
+    let everywhere = |(loss, without)| {
+        [
+            (0..hosts).map(|host| LoseRules(host, loss)).chain((0..hosts).map(Reboot)).collect(),
+            // Until then, the saved records of the other hosts announce rules.
+            vec![seconds(10)],
+            attach(0..hosts, WEB),
+            vec![
+                seconds(20),
+                ExpectMembers(0, hosts),
+                ExpectWithoutRules(without),
+                Settle,
+                ExpectWithoutRules(0),
+            ],
+        ]
+        .concat()
+    };
+    let losses = [(RulesLoss::Damage(1), 0), (RulesLoss::Delete(2), hosts), (RulesLoss::Damage(3), hosts)];
+    [region(hosts), vec![enforce, Settle], losses.map(everywhere).concat()].concat()
+}
+
+pub(super) fn withheld_rules(Size { hosts, .. }: Size) -> Vec<Operation> {
+    let (enforce, unused) =
+        (SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce), Workload { network: 2, ..API });
+    [
+        start(0..hosts),
+        vec![seconds(10)],
+        attach(0..hosts, WEB),
+        attach(0..hosts, WORKER),
+        vec![
+            Settle,
+            WithholdRules(0),
+            enforce,
+            seconds(1),
+            Attach(2, unused),
+            seconds(10),
+            ExpectMembers(2, 1),
+        ],
+        vec![Restart(1), seconds(10), ExpectWithoutRules(1), Attach(1, WEB), Attach(2, WEB)],
+        vec![Detach(1, 0), Detach(2, 0), Revoke(0, hosts - 1), seconds(20), ExpectWithoutRules(1)],
+        vec![ExpectFailedAttaches(1..=1), Heal, Settle, CoolDown],
     ]
     .concat()
 }

@@ -13,9 +13,9 @@ use node::host::projection;
 use tokio::time::{Instant, sleep};
 
 use super::{check, member, use_tables};
-use crate::cluster::{Cluster, lock};
-use crate::invariants::{check_quiet, kernels, packets};
-use crate::operation::{KernelFault, Operation};
+use crate::cluster::{Cluster, lock, tables};
+use crate::invariants::{check_all, check_quiet, kernels, packets};
+use crate::operation::{KernelFault, Operation, RulesLoss};
 use crate::runner::Runner;
 
 /// Changes the only network of host 1.
@@ -128,4 +128,24 @@ pub async fn a_missing_filter(mut cluster: Cluster) -> anyhow::Result<()> {
     use_tables(&mut cluster).await;
     edit_container(&cluster, |container| container.filter = None);
     check(&mut cluster)
+}
+
+/// With all three files deleted, the agent cannot know that it had rules.
+pub async fn a_member_that_is_open_after_a_loss_of_rules(mut cluster: Cluster) -> anyhow::Result<()> {
+    use_tables(&mut cluster).await;
+    (0..super::HOSTS).for_each(|host| cluster.crash(host));
+    tables::lose_rules(&mut cluster, 1, RulesLoss::Delete(3)).unwrap();
+    edit_container(&cluster, |container| container.filter = None);
+    cluster.start(1).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    check_all(&mut cluster)
+}
+
+pub async fn a_peer_on_a_revoked_host(mut cluster: Cluster) -> anyhow::Result<()> {
+    let before = cluster.hosts[1].kernel.state();
+    cluster.revoke(0, super::REMOTE).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    cluster.hosts[1].kernel.edit(|kernel| kernel.clone_from(&before));
+    check_all(&mut cluster).unwrap();
+    check_all(&mut cluster)
 }
