@@ -110,7 +110,7 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,convergence,datapath,deploy,dns,paths,runtimes,simulation,tables (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,convergence,datapath,deploy,dns,paths,runtimes,simulation,tables (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation

@@ -36,10 +36,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 11] = [
+const BENCHES: [&str; 12] = [
     "agent",
     "allocation",
     "attach",
+    "audit",
     "convergence",
     "datapath",
     "deploy",
@@ -106,7 +107,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if ["agent", "attach", "datapath", "deploy", "dns", "paths", "tables"].into_iter().any(wanted) {
+    if ["agent", "attach", "audit", "datapath", "deploy", "dns", "paths", "tables"].into_iter().any(wanted) {
         enter(&target)
     } else {
         ExitCode::SUCCESS
@@ -176,7 +177,9 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     };
     let paths = || simple("paths", datapath::paths::measure);
     let (deploy, tables) = (|| simple("deploy", deploy::measure), || simple("tables", tables::measure));
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 7] = [
+    let audit = || simple("audit", tables::audits);
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); 8] = [
+        ("audit", &audit),
         ("agent", &agent),
         ("attach", &attach),
         ("datapath", &datapath),

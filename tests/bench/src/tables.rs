@@ -134,6 +134,36 @@ fn many_local_members() -> Row {
     .at_most(50.0)
 }
 
+/// The mean time of three audits of 100 members under rules: with idle containers, and if a program in each has
+/// changed a table of its own.
+pub fn audits() -> io::Result<Vec<Row>> {
+    let lab = Lab::new("bench-audit");
+    let host = &lab.region(&["a"])[0];
+    configure(host, &["plain", "stable", "ruled"].map(String::from), "app")?;
+    let containers = Vec::from_iter((0..100).map(|n| host.bare_container(&format!("c{n}"))));
+    containers.iter().for_each(|container| _ = container.join("ruled", "app", "web"));
+    let total = |part: &str| host.metric(&format!("warren_audit_duration_seconds_{part}"), &[]);
+    let next_ms = || {
+        let (count, sum) = (total("count"), total("sum"));
+        eventually(seconds(60), "an audit", || {
+            // A scrape competes with the audit.
+            pause(seconds(7));
+            want(total("count") > count, ())
+        });
+        1000.0 * (total("sum") - sum)
+    };
+    next_ms();
+    let idle: f64 = (0..3).map(|_| next_ms()).sum();
+    let touch = |round| {
+        containers.iter().for_each(|of| _ = of.netns().run(&format!("nft add table inet own{round}")))
+    };
+    let touched: f64 = (0..3).map(touch).map(|()| next_ms()).sum();
+    Ok(vec![
+        Row::millis("audit, 100 members with rules", idle / 3.0),
+        Row::millis("the same, after a change to nftables in each", touched / 3.0),
+    ])
+}
+
 fn rules_on_many_hosts() -> io::Result<Row> {
     let (mut run, mut printed) =
         (simulation::start("simulation", &["--scenario", "rule-changes"], Stdio::piped())?, String::new());
