@@ -295,7 +295,9 @@ fn two_issuers_admit_and_revoke_hosts_during_a_partition() {
         host.start_agent();
         host.wait_ready();
     }
-    b.warren(&["region", "revoke", "c"]).ok();
+    // Until b has noticed the partition, it misses the confirmation of a.
+    let revoked = b.warren(&["region", "revoke", "c"]);
+    assert_eq!(revoked.code, if revoked.stdout.contains("not on a: ") { 7 } else { 0 }, "{revoked:?}");
     [&a, &b, &c, &d, &e].iter().for_each(|host| host.stop_ignoring());
     for host in [&a, &b, &d, &e] {
         wait_for_status(host, |text| text.contains("hosts      4 alive\n"));

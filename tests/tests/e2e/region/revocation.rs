@@ -144,3 +144,41 @@ fn a_revoked_host_is_out_within_a_second_and_stays_out() {
     }
     lab.assert_clean();
 }
+
+#[test]
+fn a_revocation_succeeds_only_when_other_hosts_have_it() {
+    let lab = Lab::new("revocation-alone");
+    let hosts = lab.region(&["a", "b", "c"]);
+    let [a, b, c] = &hosts[..] else { unreachable!() };
+    a.make_issuer();
+    let members = [a.web(), c.web()];
+    let _echoes = members.each_ref().map(|(container, _)| container.echo(PORT));
+    all_reach(&members);
+    // The thief stops the agent, so that it does not remove its own peers.
+    c.kill_agent();
+    b.cut();
+    // With only the saved records of the others, an agent normally removes no peers.
+    a.stop_agent();
+    a.start_agent();
+    a.wait_serving();
+    all_reach(&members);
+    let revoke = || a.warren(&["region", "revoke", "c"]);
+    let alone = revoke();
+    assert!(alone.code == 7 && alone.stderr.contains("not confirmed"), "{alone:?}");
+    assert!(!reaches(&members[1].0, &members[0].1));
+
+    a.kill_agent();
+    std::fs::write(a.dir().join("state/statements.json"), "").unwrap();
+    std::fs::remove_file(a.dir().join("state/starts")).unwrap();
+    a.start_agent();
+    a.wait_serving();
+    assert_eq!(a.warren(&["region", "show", "-o", "json"]).json()["revocations"][0]["host"], "c");
+    b.heal();
+    eventually(seconds(30), "b confirms", || {
+        let again = revoke();
+        want(again.code == 0 && again.stdout == "revoked c on 2 of 2 hosts\n", again)
+    });
+    b.cut();
+    let silent = revoke();
+    assert!(silent.code == 7 && silent.stdout.contains("on 1 of 2 hosts\nnot on b: "), "{silent:?}");
+}

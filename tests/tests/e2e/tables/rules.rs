@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use tests::flow::Flow;
 use tests::wait::{clock, pause};
-use tests::{Host, Lab, Outcome, eventually, seconds, want};
+use tests::{Host, Lab, eventually, seconds, want};
 
-use super::shop::{App, PORT, assert_refused, prints, region, stable, warren};
+use super::shop::{App, PORT, apply, assert_refused, prints, region, stable, warren};
 
-fn apply(host: &Host, text: impl AsRef<[u8]>) -> Outcome {
-    let file = host.dir().join("shop.rules");
-    fs::write(&file, text).unwrap();
-    warren(host, &format!("rules apply --network shop {}", file.display()))
+/// Leaves no trace of the rules on a host's disk.
+fn delete_rules(host: &Host) {
+    for file in node::host::model::ItemFile::OF_RULES {
+        fs::remove_file(host.dir().join("state").join(file.name)).unwrap();
+    }
 }
 
 #[test]
@@ -218,7 +219,7 @@ fn nothing_opens_by_accident() {
         // Without its rules and without the other host, the agent keeps the filter.
         a.kill_agent();
         b.kill_agent();
-        fs::write(b.dir().join("state/rules.json"), "{").unwrap();
+        delete_rules(b);
         b.start_agent();
         b.wait_serving();
         prints(b, "status", "rules");
@@ -278,7 +279,7 @@ fn rules_outlive_members_hosts_and_authorities() {
     warren(a, "region rotate").ok();
     // A host without the rules has to verify them with the new CA.
     c.kill_agent();
-    fs::remove_file(c.dir().join("state/rules.json")).unwrap();
+    delete_rules(c);
     c.restart_agent();
     let new = App::start(c, "new", "db", "");
     assert_eq!(web.ask(&new).unwrap(), "new");
@@ -315,4 +316,30 @@ fn the_rules_of_a_thousand_networks_reach_a_new_host() {
     [a, b].into_iter().for_each(Host::start_agent);
     b.wait_serving();
     eventually(seconds(60), "b has all rules", || want(warren(b, "rules -o json").rows().len() == 1000, ()));
+}
+
+#[test]
+fn an_agent_in_a_user_namespace_takes_all_rules_and_notices_drift() {
+    if fs::read_to_string("/proc/self/uid_map").unwrap().contains(&u32::MAX.to_string()) {
+        let mut again = std::process::Command::new("unshare");
+        again.args(["--map-root-user", "--net", "--mount"]);
+        again.arg(std::env::current_exe().unwrap());
+        let output = again.args(["--exact", std::thread::current().name().unwrap()]).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        return assert!(output.status.success() && printed.contains(" 1 passed"), "{printed}{output:?}");
+    }
+    let lab = Lab::new("rules-userns");
+    let [a] = &region(&lab, ["a"], "--rules enforce");
+    let [web, db] = ["web", "db"].map(|app| App::start(a, app, app, ""));
+    // Well before the first audit.
+    web.container.netns().run("ip link set wg0 down");
+    eventually(seconds(5), "the interface is up again", || {
+        want(web.container.netns().run("ip link show wg0").contains(",UP"), ())
+    });
+    let applied = apply(a, (0..2000).map(|n| format!("web db:{}\n", PORT - n)).collect::<String>());
+    // A debug build may need longer than the command waits.
+    assert!(applied.code == 0 || applied.stdout.contains("in time"), "{applied:?}");
+    eventually(seconds(30), "the rules are in force", || web.ask(&db).map_err(|error| error.to_string()));
+    assert_refused(db.ask(&web));
+    assert!(!a.log().contains("cannot watch") && !a.log().contains("operation failed"), "{}", a.log());
 }

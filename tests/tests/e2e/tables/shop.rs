@@ -72,3 +72,9 @@ pub fn prints(host: &Host, line: &str, text: &str) -> Outcome {
 pub fn assert_refused(result: io::Result<String>) {
     assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
 }
+
+pub fn apply(host: &Host, text: impl AsRef<[u8]>) -> Outcome {
+    let file = host.dir().join("shop.rules");
+    std::fs::write(&file, text).unwrap();
+    warren(host, &format!("rules apply --network shop {}", file.display()))
+}

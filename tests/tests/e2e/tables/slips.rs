@@ -1,0 +1,67 @@
+//! Rules that are valid, but probably not what their author meant.
+
+use tests::findings::break_and_repair;
+use tests::{Lab, seconds};
+
+use super::shop::{App, apply, assert_refused, prints, region, warren};
+
+#[test]
+fn slips_at_the_keyboard_are_refused_or_named() {
+    let lab = Lab::new("slips");
+    let [a] = &region(&lab, ["a"], "--rules enforce");
+    warren(a, "network create staging").ok();
+    warren(a, "allow --network staging * db:80").ok();
+    apply(a, "web db:3000\n").ok();
+    let [all, own, staging, suggested] =
+        ["", "--network shop", "--network staging", "suggest --network staging"]
+            .map(|options| warren(a, &format!("rules {options}")).ok().stdout.clone());
+    for several in [all.replace('\n', "\r\n"), all, format!("{own}{suggested}")] {
+        apply(a, several).refused(2, &["several networks", "shop", "staging"]);
+    }
+    for blank in [&b"\n"[..], b" \t\r\n", b"\xef\xbb\xbf", b"\xef\xbb\xbf\n", b"\xff\xfe\r\0\n\0", b"\0\0"] {
+        apply(a, blank).refused(2, &["it is empty", "only a comment"]);
+    }
+    assert_eq!(warren(a, "rules --network shop").stdout, own);
+    assert!(!apply(a, own).ok().stderr.contains("written for"));
+    assert!(apply(a, staging).ok().stderr.contains("written for the network staging, not for shop"));
+
+    for mixed in
+        [warren(a, "allow --network shop web dns:53,5353/udp"), apply(a, "web dns:53,5353/udp # mdns\n")]
+    {
+        assert!(
+            mixed.ok().stderr.contains("`web dns:53/udp,5353/udp`; for TCP, `web dns:53/tcp,5353/udp`"),
+            "{mixed:?}"
+        );
+    }
+    assert_eq!(warren(a, "rules --network shop -o name").stdout, "web dns:53\nweb dns:5353/udp\n");
+    assert!(apply(a, "# none\n").ok().stdout.contains("0 rules"));
+}
+
+#[test]
+fn random_ports_get_a_range_and_a_renamed_app_gets_a_finding() {
+    let lab = Lab::new("slips-traffic");
+    let [a] = &region(&lab, ["a"], "--rules audit");
+    let [web, ftp] = ["web", "ftp"].map(|app| App::start(a, app, app, ""));
+    let transfer = |port: u16| {
+        let _server = ftp.container.echo(port);
+        web.ask(&ftp).and_then(|_| web.container.ask_tcp(ftp.attached.address, port)).unwrap();
+    };
+    [41_234, 57_001].into_iter().for_each(transfer);
+    let suggested = prints(a, "rules suggest", "ftp seems to choose random ports (41234, 57001)").stdout;
+    apply(a, &suggested).ok();
+    warren(a, "network update shop --rules enforce").refused(6, &["`web ftp:32768-60999` would allow it"]);
+    apply(a, suggested.replace("# web ftp:32768", "web ftp:32768")).ok();
+    warren(a, "network update shop --rules enforce").ok();
+    transfer(33_333);
+
+    let [job, successor] = ["job", "web-v2"].map(|app| App::start(a, app, app, ""));
+    [&job, &successor].into_iter().for_each(|client| assert_refused(client.ask(&ftp)));
+    prints(a, "rules suggest", "web-v2 ftp:3000");
+    break_and_repair(
+        a,
+        ("rules-app-gone", "the closest name is web-v2"),
+        seconds(10),
+        || _ = web.container.detach("shop").ok(),
+        |()| _ = warren(a, "allow web-v2 ftp:3000").ok(),
+    );
+}
