@@ -54,6 +54,8 @@ pub struct StoredState {
     pub events: Arc<VecDeque<Event>>,
     /// Damaged files. The store has renamed them.
     pub damaged: Vec<PathBuf>,
+    /// Whether a member's renamed file is left. An earlier run may have ended before it recovered that member.
+    pub has_damaged_members: bool,
 }
 
 impl StoredState {

@@ -173,7 +173,7 @@ async fn check_entries<K: Kernel>(
 ) -> anyhow::Result<Option<Search>> {
     stored.entries = release_dead_entries(std::mem::take(&mut stored.entries), boot_id, kernel).await;
     // An empty journal is indistinguishable from a lost one.
-    if !stored.damaged.is_empty() || stored.entries.is_empty() {
+    if !stored.damaged.is_empty() || stored.has_damaged_members || stored.entries.is_empty() {
         return Ok(Some(Search::new(stored.published.as_ref())));
     }
     kernel.remove_orphans(&projection::owned_objects(&stored.entries)).await?;

@@ -267,6 +267,9 @@ impl Store for DirStore {
             statements,
             events,
             damaged,
+            has_damaged_members: damaged_files(&self.dir)
+                .iter()
+                .any(|file| file.starts_with(self.dir.join("members"))),
         })
     }
 

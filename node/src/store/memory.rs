@@ -33,6 +33,7 @@ struct Contents {
     events: Arc<VecDeque<Event>>,
     /// Items that were written only in part.
     torn: BTreeSet<ItemId>,
+    has_damaged_members: bool,
     full: bool,
     tear_next: bool,
     write_delay: Duration,
@@ -118,6 +119,7 @@ impl Store for MemoryStore {
     fn load(&self) -> io::Result<StoredState> {
         self.with(|contents| {
             let torn = std::mem::take(&mut contents.torn);
+            contents.has_damaged_members |= torn.iter().any(|id| matches!(id, ItemId::Member(_)));
             contents.journal.retain(|id, _| !torn.contains(id));
             let known = contents.known_hosts.as_ref().map(|(own, view, at)| view.known_hosts(own, *at));
             let mut stored = StoredState {
@@ -127,6 +129,7 @@ impl Store for MemoryStore {
                 statements: contents.statements.clone(),
                 events: contents.events.clone(),
                 damaged: torn.iter().map(|id| format!("{id}.damaged").into()).collect(),
+                has_damaged_members: contents.has_damaged_members,
                 ..StoredState::default()
             };
             for item in contents.journal.values().cloned() {

@@ -164,6 +164,7 @@ async fn damaged_files_are_renamed_and_the_others_loaded() {
     assert_eq!(stored.entries.len(), 1);
     assert_eq!(stored.damaged.len(), 3);
     assert!(dir.path().join("members/00000000000000bb.damaged").exists(), "nothing is deleted");
+    assert!(store.load().unwrap().has_damaged_members, "the next start searches for the member too");
 }
 
 #[test]
