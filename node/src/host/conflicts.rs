@@ -36,6 +36,14 @@ impl HostState {
         };
         let created: BTreeMap<NetworkId, _> =
             self.journal.created_networks().iter().filter_map(outdated).collect();
+        // A member in cool-down still publishes its network, so it gives up a lost claim too.
+        let has_lost = |e: &Entry, new: &NetworkRecord| {
+            (new.vni, new.counter) != (e.claim.vni, e.claim.counter) && new.subnet == e.claim.subnet
+        };
+        let released = self.journal.all().filter(|e| e.state == MemberState::Released);
+        let released = Vec::from_iter(released.filter_map(|e| {
+            Some((e.member.clone(), winner(e.network, &e.claim).filter(|new| has_lost(e, new))?))
+        }));
         let mut changes = created.clone();
         changes.extend(members.iter().map(|(e, new)| (e.network, (e.claim.clone(), new.clone()))));
         for (network, (old, new)) in &changes {
@@ -47,7 +55,10 @@ impl HostState {
         for (entry, claim) in members {
             self.change_entry(Entry { claim, ..entry });
         }
-        !changes.is_empty()
+        for (member, claim) in &released {
+            self.journal_mut().set_claim(member, claim.clone());
+        }
+        !(changes.is_empty() && released.is_empty())
     }
 
     fn report_network_change(&mut self, network: NetworkId, old: &NetworkRecord, new: &NetworkRecord) {

@@ -151,6 +151,14 @@ impl Journal {
         Some(entry)
     }
 
+    /// Replaces a member's copy of its network's record, also in its cool-down.
+    pub fn set_claim(&mut self, member: &MemberId, claim: NetworkRecord) {
+        if let Some(entry) = self.entries.get_mut(member) {
+            entry.claim = claim;
+            self.changed.insert(entry.network);
+        }
+    }
+
     /// Gives a live member a new key. Its record keeps the former one until [`publish_key`](Self::publish_key).
     pub fn replace_key(&mut self, member: &MemberId, key: PrivateKey, now_ms: u64) {
         let mut former = None;
