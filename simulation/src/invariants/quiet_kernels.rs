@@ -21,7 +21,8 @@ impl QuietKernels {
     pub fn watch(cluster: &Cluster) -> QuietKernels {
         let (since, mut watched) = (Instant::now(), Vec::new());
         for (number, host) in cluster.hosts.iter().enumerate() {
-            if host.kernel_may_be_faulty(since) {
+            // A revoked host is not a part of the region, and removes its peers whenever it learns that.
+            if host.kernel_may_be_faulty(since) || host.revoked_at.is_some() {
                 continue;
             }
             let (sender, ops) = mpsc::channel();
