@@ -87,6 +87,8 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
     let is_lost = state.journal.host.invitations.renewable_until == Some(expires)
         && (state.view.complete || !state.view.removed_hosts.is_empty())
         && !state.host.issues
+        // A revoked host sees no others.
+        && certificates.identity.revocation().is_none()
         && state.view.issuers().next().is_none();
     if !is_lost {
         return None;

@@ -279,6 +279,7 @@ fn s42_a_host_that_was_removed_can_still_be_revoked() {
     a.warren(&["region", "revoke", "c"]).ok();
     c.start_agent();
     wait_for_status(&c, |text| text.contains("revoked this host"));
+    assert!(!c.warren(&["status"]).stdout.contains("[issuer-missing]"));
 }
 
 #[test]
