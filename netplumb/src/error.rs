@@ -106,7 +106,8 @@ pub enum Error {
     /// The agent lacks rules that the container's filter or another host has.
     #[error(
         "the agent lacks the latest rules of this network, so the container keeps its filter, if any, and gets no new \
-         peers until another host sends them: if none has them, set them again with `--rules enforce`, then `warren rules apply`"
+         peers until another host sends them: if none has them, run `warren rules apply` on an issuer, and set \
+         `--rules enforce` again if that is not enough"
     )]
     RulesLost,
     /// An object that the operation depends on is missing. The next observation notices it.

@@ -20,6 +20,7 @@ use crate::host::policy::{AllowRule, Policy, PolicyEdit, RuleMode};
 use crate::rules::check_hosts_enforce;
 use crate::rules::observed::{self, Suggestions};
 use crate::text::schema;
+use crate::traffic::Gap;
 
 /// The rules of a network.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -145,6 +146,11 @@ pub(crate) async fn suggest(
             .filter(|gap| !gaps.iter().any(|known| known.host == gap.host))
             .collect::<Vec<_>>(),
     );
+    if policy.is_lost() {
+        let reason =
+            "it has lost the rules, so this lists what was denied, and not what they allowed".to_owned();
+        gaps.push(Gap { host: state.here.host.clone(), reason });
+    }
     let (missing, ranges) =
         observed::suggest(&policy, &observed::apps_of(&state.view, policy.network), denied, &map.edges);
     let (mode, mode_since_ms, rules) = (policy.mode(), policy.mode_since_ms(), policy.rules().clone());

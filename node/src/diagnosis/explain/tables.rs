@@ -48,6 +48,14 @@ pub fn rules_step(
     (from, to): (AppSelector, AppSelector),
     ports: Option<RulePorts>,
 ) -> Step {
+    if policy.is_lost() {
+        return failed(
+            StepKind::Rules,
+            None,
+            format!("this host has lost the rules of {network}"),
+            "see `warren status`",
+        );
+    }
     let wanted = ports.map(|ports| AllowRule { from: from.clone(), to: to.clone(), ports });
     let is_match = |rule: &&AllowRule| wanted.as_ref().is_none_or(|wanted| rule.ports.covers(&wanted.ports));
     let rules: Vec<&AllowRule> = policy.between(&from, &to).filter(is_match).collect();

@@ -147,6 +147,32 @@ fn books_converge_in_any_order_and_refuse_other_signers() {
 }
 
 #[test]
+fn older_rules_do_not_stand_in_for_lost_ones() {
+    let (ca, host) =
+        (gossip::testing::authority(&region()), gossip::testing::identity(&region(), &"a".parse().unwrap()));
+    let (trust, network) = (host.trust.current(), empty().network);
+    let (older, _) = empty().edited(&PolicyEdit { mode: Some(RuleMode::Enforce), ..allow("a b:1") }, 1, 10);
+    let (last, _) = older.edited(&PolicyEdit { replaces: true, ..allow("a b:2") }, 1, 20);
+    let after = |received: &[&Policy]| {
+        let mut book = Rulebook::default();
+        book.restore(&Rulebook::default(), &[(network, last.enforcement().unwrap())].into(), &trust);
+        received
+            .iter()
+            .for_each(|policy| book.add(Signed::new(*policy, ca.key()), Policy::clone(policy), &trust));
+        book.policy(network).unwrap().clone()
+    };
+    let closed = after(&[&older, &older.edited(&allow("a b:3"), 2, 30).0]);
+    assert!(closed.is_lost() && closed.rules().is_empty() && closed.mode() == RuleMode::Enforce);
+    assert_eq!(after(&[&older, &last]).rules(), last.rules());
+
+    // The clock is behind, and a host with the lost rules returns afterwards.
+    let (replaced, _) = closed.edited(&PolicyEdit { replaces: true, ..allow("a b:4") }, 3, 5);
+    assert_eq!(after(&[&replaced, &last]).rules(), replaced.rules());
+    let (off, _) = closed.edited(&PolicyEdit { mode: Some(RuleMode::Off), ..PolicyEdit::default() }, 3, 5);
+    assert_eq!((after(&[&off]).mode(), after(&[&off, &last]).rules()), (RuleMode::Off, last.rules()));
+}
+
+#[test]
 fn the_longest_rules_fit_into_a_statement() {
     let [app, process] = ["a", "p"].map(|letter| letter.repeat(63));
     let rules = (0..RULES_MAX).map(|n| format!("{process}.{app} {process}.{app}:{}-65535/udp\n", 10_000 + n));

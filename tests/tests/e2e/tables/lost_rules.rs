@@ -51,7 +51,13 @@ fn a_lone_host_stays_closed_when_its_files_are_damaged() {
     old_web.ask(&old_db).unwrap();
     assert_refused(old_job.ask(&old_db));
     assert!(a.container("late").attach("shop", "db", &[]).ok().stderr.contains("is cut off"));
-    assert_eq!(warren(a, "rules").code, 7);
+    for command in ["rules", "rules suggest", "explain web2 db2:3000"] {
+        let told = warren(a, command);
+        assert!(
+            told.code == 7 && format!("{}{}", told.stdout, told.stderr).contains("has lost the rules"),
+            "{told:?}"
+        );
+    }
     warren(a, "allow job db:3000").refused(6, &["has lost the rules of shop"]);
     assert!(apply(a, "web db:3000\n").ok().stdout.contains("1 rule, enforced on 1 of 1"));
     wait_for_no_finding(a, "rules-lost", seconds(10));
