@@ -273,6 +273,9 @@ fn revoking_an_issuer_expels_the_hosts_that_it_admitted() {
 fn s42_a_host_that_was_removed_can_still_be_revoked() {
     let lab = Lab::new("removed-revoked");
     let [a, _b, c] = region_with_two_issuers(&lab);
+    eventually(seconds(10), "c remembers that the region has an issuer", || {
+        want(c.dir().join("state/invitations.json").exists(), ())
+    });
     c.kill_agent();
     wait_for_status(&a, |text| text.contains("1 dead"));
     a.warren(&["hosts", "rm", "c"]).ok();

@@ -79,7 +79,8 @@ fn open_connections_last_exactly_as_long_as_their_rules() {
     let never_allowed = OpenConnection::of_all_kinds(job, db, 20);
     let mut withdrawn = OpenConnection::of_all_kinds(db, web, 40);
     warren(a, "network update shop --rules enforce --yes").ok();
-    assert_work(&allowed, true);
+    // A wrong guess of conntrack counts only once it has seen both directions.
+    (0..2).for_each(|_| assert_work(&allowed, true));
     assert_work(&never_allowed, false);
 
     withdrawn.extend(OpenConnection::of_all_kinds(db, web, 60));
