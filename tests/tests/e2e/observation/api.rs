@@ -145,6 +145,7 @@ fn responses_match_the_openapi_description() {
     let attach =
         json!({ "app": AP, "ports": ["tcp/3000:http"], "netns": { "path": webs[0].0.netns().path() } });
     let unknown = format!("/v1/networks/{PN}/members/nobody");
+    let trusted = json!({ "key": hosts[0].warren(&["region", "show", "-o", "json"]).json()["keys"]["b"] });
     let changes = [
         ("DELETE", &member, Value::Null, 204),
         ("PUT", &member, attach, 200),
@@ -161,6 +162,7 @@ fn responses_match_the_openapi_description() {
         ("DELETE", &"/v1/hosts/b".to_owned(), Value::Null, 409),
         ("POST", &"/v1/invitations".to_owned(), json!({ "uses": 2 }), 200),
         ("POST", &"/v1/region/statements".to_owned(), json!({}), 200),
+        ("POST", &"/v1/region/revocations/confirm".to_owned(), trusted, 409),
         ("POST", &"/v1/drain".to_owned(), json!({ "draining": true }), 200),
         ("POST", &"/v1/drain".to_owned(), json!({ "draining": false }), 200),
         ("POST", &"/v1/reset".to_owned(), json!({ "host": "a" }), 200),
