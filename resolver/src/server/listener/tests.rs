@@ -62,9 +62,17 @@ impl TestServer {
 
 /// Starts an upstream on UDP and TCP that answers each query with `replies(query)`.
 async fn upstream(replies: fn(&[u8]) -> Vec<Vec<u8>>) -> SocketAddr {
-    let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let mut bound = None;
+    // A port that is free for UDP may be in use for TCP.
+    for _ in 0..20 {
+        let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()).await {
+            bound = Some((udp, tcp));
+            break;
+        }
+    }
+    let (udp, tcp) = bound.expect("a port is free for both protocols");
     let address = udp.local_addr().unwrap();
-    let tcp = TcpListener::bind(address).await.unwrap();
     tokio::spawn(async move {
         let mut query = [0; 512];
         while let Ok((length, from)) = udp.recv_from(&mut query).await {
