@@ -246,7 +246,7 @@ pub(super) fn load_into(
     )
 }
 
-fn store(offset: u32, length: u32, checksum: u32) -> Vec<ExpressionAttribute> {
+pub(super) fn store(offset: u32, length: u32, checksum: u32) -> Vec<ExpressionAttribute> {
     expression(
         "payload",
         Expressions::Payload(vec![
@@ -279,7 +279,7 @@ pub(super) fn and(mask: Vec<u8>) -> Vec<ExpressionAttribute> {
     )
 }
 
-fn immediate(value: Vec<u8>) -> Vec<ExpressionAttribute> {
+pub(super) fn immediate(value: Vec<u8>) -> Vec<ExpressionAttribute> {
     immediate_into(Register::Reg1, value)
 }
 

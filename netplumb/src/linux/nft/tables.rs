@@ -7,7 +7,7 @@ mod balancer;
 mod direction;
 mod expressions;
 mod filter;
-mod udp_flows;
+pub(crate) mod translations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,6 +28,24 @@ use crate::model::tables::{Balancer, DeniedPackets, Filter, Installed, RulesVers
 /// An empty chain with this prefix holds the table's version in its name.
 const VERSION: &str = "version-";
 
+/// Where a table is installed.
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    /// The member's interface.
+    ifname: &'a str,
+    /// Whether rules may change packets. Current kernels refuse that in a container's own user namespace.
+    may_rewrite: bool,
+    /// Whether the kernel has `CONFIG_NF_CONNTRACK_TIMEOUT`.
+    has_timeouts: bool,
+}
+
+impl Place<'_> {
+    fn of<'a>(socket: &mut NftSocket, ifname: &'a str) -> Place<'a> {
+        let (may_rewrite, has_timeouts) = (!socket.is_in_user_namespace(), balancer::has_timeouts(socket));
+        Place { ifname, may_rewrite, has_timeouts }
+    }
+}
+
 /// How a value becomes a table.
 trait Layout {
     /// The start of the table's name. The member's id follows.
@@ -43,10 +61,10 @@ trait Layout {
     /// Tables with the same version have the same fixed chains.
     fn version(&self) -> RulesVersion;
     /// Creates the sets and objects.
-    fn declarations(table: &str) -> Vec<NfTablesMessage>;
-    fn fixed_chains(&self, ifname: &str) -> Vec<NamedChain>;
+    fn declarations(table: &str, place: Place<'_>) -> Vec<NfTablesMessage>;
+    fn fixed_chains(&self, place: Place<'_>) -> Vec<NamedChain>;
     /// Runs after the whole table was written.
-    fn finish(_: &mut NftSocket, _table: &str, _ifname: &str, _before: &FoundTable) {}
+    fn finish(_: &mut NftSocket, table: &str, place: Place<'_>, before: &FoundTable);
     fn shared(&self) -> BTreeSet<Self::Shared>;
     fn shared_chain(shared: &Self::Shared) -> NamedChain;
     fn entries(&self) -> &BTreeMap<Ipv4Addr, Self::Entry>;
@@ -108,7 +126,7 @@ impl MemberTables {
     ) -> Result<(), Error> {
         let set = self.with_socket(|socket| {
             let former = set(&self.balancers, socket, member, ifname, balancer)?;
-            udp_flows::end_outdated(socket, &format!("{BALANCER}{member}"), former.as_deref(), balancer)
+            translations::end_outdated(socket, &format!("{BALANCER}{member}"), former.as_deref(), balancer)
         });
         set.map_err(error::<Balancer>)
     }
@@ -198,8 +216,9 @@ fn set<T: Layout>(
         former.filter(|former| socket.batch(changes(&table, &**former, new), BatchEnd::Commit).is_ok());
     if former.is_none() {
         let found = FoundTable::read(socket, &table, T::SETS)?;
-        content(&table, &**new, ifname).write(socket, &found)?;
-        T::finish(socket, &table, ifname, &found);
+        let place = Place::of(socket, ifname);
+        content(&table, &**new, place).write(socket, &found)?;
+        T::finish(socket, &table, place, &found);
     }
     contents.insert(member.to_owned(), Remembered::Written(new.clone()));
     Ok(former)
@@ -212,7 +231,7 @@ fn remove<T: Layout>(contents: &Contents<T>, socket: &mut NftSocket, member: &st
 
 fn observe<T: Layout>(
     contents: &Contents<T>,
-    socket: &NftSocket,
+    socket: &mut NftSocket,
     member: &str,
     ifname: &str,
 ) -> io::Result<Option<Installed<T>>> {
@@ -226,7 +245,9 @@ fn observe<T: Layout>(
     let remembered =
         contents.entry(member.to_owned()).or_insert_with(|| Remembered::Inherited(found.clone()));
     Ok(Some(match remembered {
-        Remembered::Written(value) if content(&table, &**value, ifname).is_intact(&found) => {
+        Remembered::Written(value)
+            if content(&table, &**value, Place::of(socket, ifname)).is_intact(&found) =>
+        {
             Installed::Known(value.clone())
         }
         Remembered::Inherited(first) if *first == found && !found.is_dormant => {
@@ -240,8 +261,8 @@ fn observe<T: Layout>(
     }))
 }
 
-fn content<T: Layout>(table: &str, value: &T, ifname: &str) -> TableContent {
-    let mut chains = value.fixed_chains(ifname);
+fn content<T: Layout>(table: &str, value: &T, place: Place<'_>) -> TableContent {
+    let mut chains = value.fixed_chains(place);
     chains.extend(value.shared().iter().map(T::shared_chain));
     chains.push(NamedChain {
         name: format!("{VERSION}{}", value.version()),
@@ -249,7 +270,7 @@ fn content<T: Layout>(table: &str, value: &T, ifname: &str) -> TableContent {
         rules: Vec::new(),
     });
     let elements = value.entries().iter().flat_map(|(address, entry)| value.elements(*address, entry, None));
-    let (name, declarations) = (table.to_owned(), T::declarations(table));
+    let (name, declarations) = (table.to_owned(), T::declarations(table, place));
     TableContent { name, declarations, chains, sets: T::SETS, elements: elements.collect() }
 }
 

@@ -1,64 +1,52 @@
-//! The table `inet warren-balance-<member>`: it translates stable addresses in a client's namespace. Pure.
+//! The table `inet warren-balance-<member>`: it translates stable addresses in a client's namespace.
 //!
 //! TCP's own retry of a SYN does the failover: see docs/design/stable-addresses.md.
+
+mod answers;
+#[cfg(test)]
+mod namespace_tests;
+mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use netlink_packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED};
 use netlink_packet_netfilter::nftables::{
     DataAttribute, InetHookNumber, MetaKey, NfTablesMessage, Operator, Register, SetAttribute, SetFlags,
     Verdict,
 };
 
+use self::answers::{AVOIDED, YOUNG};
+pub(super) use self::timeouts::has_timeouts;
 use super::expressions::{
-    ACK, ConntrackKey, Expression, INET_SERVICE, INVALID, IPV4_ADDR, RST, SYN, TCP, UDP, conntrack, family,
-    flags, is_in, map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value,
+    ConntrackKey, Expression, INVALID, IPV4_ADDR, MARK, TCP, UDP, conntrack, family, in_stable_range, is_in,
+    map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value, was_stable,
 };
-use super::{Element, Layout, NamedChain};
+use super::{Element, FoundTable, Layout, NamedChain, NftSocket, Place};
 use crate::linux::nft::BALANCER;
 use crate::linux::nft::rule::fallback::update_set;
 use crate::linux::nft::rule::nat::{number, other};
 use crate::linux::nft::rule::{
-    DESTINATION_PORT, DESTINATION4, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, Rule,
-    SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, and, chain_of_type, compare, load, load_into, padded_name,
-    verdict,
+    DESTINATION_PORT, DESTINATION4, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, Rule, TRANSPORT_HEADER,
+    chain_of_type, compare, immediate, load, load_into, meta, padded_name, verdict,
 };
-use crate::model::tables::{Balancer, Destination, RulesVersion, STABLE_RANGE};
+use crate::model::tables::{Balancer, Destination, RulesVersion};
 
 /// Stable address → the chain for its number of destinations.
 const NAMES: &str = "names";
 /// Stable address and index → destination.
 const DESTINATIONS: &str = "destinations";
-/// Stable address and young destination.
-const YOUNG: &str = "young";
-/// Destinations and ports that have just refused a connection.
-const AVOIDED: &str = "avoided";
-/// Connections that were refused once, by their initial sequence number.
-const RETRIED: &str = "retried";
 /// The stable addresses that the container has sent datagrams to.
 pub(super) const DATAGRAMS: &str = "datagrams";
-/// The conntrack policy that forgets an unanswered SYN after a second, so that its retry chooses again.
-const QUICK: &str = "quick";
+/// Datagrams without a destination go here, and are dropped on arrival. A drop on the way out would fail the `sendto`.
+const SINK: Ipv4Addr = Ipv4Addr::new(127, 244, 0, 0);
 
-const AVOIDED_MS: u64 = 2000;
-/// Longer than the longest pause between two SYNs.
-const RETRIED_MS: u64 = 70_000;
-const COLLECTION_INTERVAL_MS: u32 = 10_000;
 /// How many random destinations, and then how many fixed ones, are tried to find one that is not avoided.
 const TRIES: usize = 3;
 
-/// nft's type ids.
-const MARK: u32 = 19;
-const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFT_CT_MARK: u32 = 3;
 const NFTA_CT_DREG: u16 = 1;
 const NFTA_CT_KEY: u16 = 2;
 const NFTA_CT_SREG: u16 = 4;
-/// Offsets in the TCP header.
-const SEQUENCE: u32 = 4;
-const ACKNOWLEDGEMENT: u32 = 8;
-const HOST_UNREACHABLE: [u8; 2] = [3, 1];
 
 impl Layout for Balancer {
     const PREFIX: &str = BALANCER;
@@ -73,69 +61,89 @@ impl Layout for Balancer {
         self.may_be_incomplete.into()
     }
 
-    fn declarations(table: &str) -> Vec<NfTablesMessage> {
-        let pair = |second: u32| (IPV4_ADDR << 6 | second, 8);
-        let expiring = |timeout_ms| {
-            vec![
-                SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
-                SetAttribute::Timeout(timeout_ms),
-                SetAttribute::GarbageCollectionInterval(COLLECTION_INTERVAL_MS),
-            ]
-        };
+    fn declarations(table: &str, place: Place<'_>) -> Vec<NfTablesMessage> {
         let addresses = vec![
             SetAttribute::Flags(SetFlags::Map),
             SetAttribute::DataType(IPV4_ADDR),
             SetAttribute::DataLen(4),
         ];
-        vec![
+        let sets = [
             verdict_map(table, NAMES, (IPV4_ADDR, 4)),
-            set(table, DESTINATIONS, pair(MARK), addresses),
-            set(table, YOUNG, pair(IPV4_ADDR), Vec::new()),
-            set(table, AVOIDED, pair(INET_SERVICE), expiring(AVOIDED_MS)),
-            set(table, RETRIED, (MARK, 4), expiring(RETRIED_MS)),
+            set(table, DESTINATIONS, (IPV4_ADDR << 6 | MARK, 8), addresses),
             set(table, DATAGRAMS, (IPV4_ADDR, 4), vec![SetAttribute::Flags(SetFlags::Eval)]),
-            quick_timeout(table),
-        ]
+        ];
+        sets.into_iter()
+            .chain(answers::sets(table))
+            .chain(place.has_timeouts.then(|| timeouts::object(table)))
+            .collect()
     }
 
-    fn fixed_chains(&self, ifname: &str) -> Vec<NamedChain> {
-        use InetHookNumber::{LocalOut, PostRouting, PreRouting};
+    fn fixed_chains(&self, place: Place<'_>) -> Vec<NamedChain> {
+        use InetHookNumber::{Forward, LocalIn, LocalOut, PostRouting, PreRouting};
         let chain = |name: &str, kind, hook, priority: i32, rules| NamedChain {
             name: name.to_owned(),
             base: chain_of_type(kind, hook, priority as u32),
             rules,
         };
-        let is_stable = in_range(destination());
-        let quick = other("objref", vec![number(1, NFT_OBJECT_CT_TIMEOUT), text(2, QUICK)]);
-        let choose = [family(NFPROTO_IPV4), vec![destination(), map(NAMES, Register::Verdict)]];
-        let invalid = [is_stable.clone(), state(INVALID), vec![verdict(NF_DROP)]].concat();
+        let (is_stable, drop) = (in_stable_range(destination()), vec![verdict(NF_DROP)]);
+        let prepare = [is_stable.clone(), protocol(TCP), vec![timeouts::reference()]].concat();
+        let prepare = Vec::from_iter(place.has_timeouts.then_some(prepare));
+        let choose =
+            vec![[family(NFPROTO_IPV4), vec![destination(), map(NAMES, Register::Verdict)]].concat()];
         let unknown = match self.may_be_incomplete {
-            true => vec![[is_stable.clone(), vec![verdict(NF_DROP)]].concat()],
-            false => [vec![invalid], refusals(&is_stable).into()].concat(),
+            true => vec![[is_stable.clone(), drop.clone()].concat()],
+            false => {
+                let silent = [state(INVALID), protocol(UDP)]
+                    .map(|kind| [is_stable.clone(), kind, drop.clone()].concat());
+                [silent, refusals(&is_stable)].concat()
+            }
         };
-        // In a container with several networks, the route to the range may have given the packet another source.
-        let source =
-            [meta_is(MetaKey::Oifname, padded_name(ifname)), was_stable(), vec![other("masq", Vec::new())]];
+        let sink = [is_stable, protocol(UDP), vec![immediate(SINK.octets().to_vec()), translate()]].concat();
+        let is_sunk =
+            [was_stable(), vec![destination(), compare(Operator::Equal, SINK.octets().to_vec())]].concat();
+        let note_sunk =
+            [is_sunk.clone(), vec![conntrack(ConntrackKey::Destination), update_set(DATAGRAMS)]].concat();
+        let received =
+            [prepare.clone(), vec![[is_sunk, drop.clone()].concat()], answers::rules(place)].concat();
+        // In a container with several networks, the route to the range may have given the packet another source. A
+        // forwarded packet keeps its source, or any container with two networks would connect them.
+        let source = [
+            meta_is(MetaKey::Oifname, padded_name(place.ifname)),
+            meta_is(MetaKey::Iif, vec![0; 4]),
+            was_stable(),
+            vec![other("masq", Vec::new())],
+        ];
+        // The guard has seen only the stable address of a packet that now has the container's own.
+        let is_foreign = vec![meta(MetaKey::Iifname), compare(Operator::NotEqual, padded_name("lo"))];
         vec![
-            chain(
-                "prepare",
-                "filter",
-                LocalOut,
-                -150,
-                vec![[is_stable.clone(), protocol(TCP), vec![quick]].concat()],
-            ),
-            chain("choose", "nat", LocalOut, -110, vec![choose.concat()]),
-            chain("unknown", "filter", LocalOut, 0, unknown),
+            chain("prepare", "filter", LocalOut, -150, prepare),
+            chain("choose", "nat", LocalOut, -110, choose.clone()),
+            // After the tables of all the container's networks have had their choice.
+            chain("sink", "nat", LocalOut, -105, vec![sink]),
+            chain("unknown", "filter", LocalOut, 0, [vec![note_sunk], unknown.clone()].concat()),
             chain("source", "nat", PostRouting, 100, vec![source.concat()]),
-            chain("answers", "filter", PreRouting, -150, answers(ifname)),
+            chain("answers", "filter", PreRouting, -150, received),
+            chain("choose-forwarded", "nat", PreRouting, -110, choose),
+            chain("unknown-forwarded", "filter", Forward, 0, unknown),
+            chain("guard", "nat", LocalIn, 90, vec![[is_foreign, was_stable(), drop].concat()]),
         ]
     }
 
+    fn finish(_: &mut NftSocket, table: &str, place: Place<'_>, _: &FoundTable) {
+        if let Err(error) = timeouts::set_sysctls(place.has_timeouts) {
+            tracing::warn!(table, %error, "cannot set a container's conntrack sysctls, so its failovers may be slow");
+        }
+    }
+
     fn shared(&self) -> BTreeSet<usize> {
-        self.destinations.values().map(Vec::len).filter(|count| *count > 0).collect()
+        self.destinations.values().map(Vec::len).collect()
     }
 
     fn shared_chain(count: &usize) -> NamedChain {
+        if *count == 0 {
+            let wait = vec![meta(MetaKey::L4Proto), compare(Operator::NotEqual, vec![UDP]), verdict(NF_DROP)];
+            return NamedChain { name: chain_name(0), base: Vec::new(), rules: vec![wait] };
+        }
         let pick = |modulus: usize, offset: usize| {
             let attributes =
                 [Register::Reg32_01.into(), modulus as u32, libc::NFT_NG_RANDOM as u32, offset as u32];
@@ -143,9 +151,7 @@ impl Layout for Balancer {
                 other("numgen", (1..).zip(attributes).map(|(kind, value)| number(kind, value)).collect());
             [family(NFPROTO_IPV4), vec![destination(), index, map(DESTINATIONS, Register::Reg1)]].concat()
         };
-        let attributes = [libc::NFT_NAT_DNAT as u32, NFPROTO_IPV4.into(), Register::Reg1.into()];
-        let translate =
-            vec![other("nat", (1..).zip(attributes).map(|(kind, value)| number(kind, value)).collect())];
+        let translate: Rule = vec![translate()];
         // The choice passes through the connection's mark, because `nft list` aborts if a map's value is looked up.
         let mark = |register: u16| {
             other("ct", vec![number(register, Register::Reg1.into()), number(NFTA_CT_KEY, NFT_CT_MARK)])
@@ -176,10 +182,7 @@ impl Layout for Balancer {
         let key = |second: [u8; 4]| [stable.octets(), second].concat();
         let mut elements = Vec::new();
         if other.map(Vec::len) != Some(destinations.len()) {
-            let verdict = match destinations.len() {
-                0 => verdict_value(Verdict::Other(NF_DROP), None),
-                count => verdict_value(Verdict::Goto, Some(chain_name(count))),
-            };
+            let verdict = verdict_value(Verdict::Goto, Some(chain_name(destinations.len())));
             elements.push(Element { set: NAMES, key: stable.octets().to_vec(), data: Some(verdict) });
         }
         let other = other.map_or(&[][..], Vec::as_slice);
@@ -199,43 +202,10 @@ impl Layout for Balancer {
     }
 }
 
-/// Rules that hide a failed attempt to connect from the client, so that it sends its SYN again.
-fn answers(ifname: &str) -> Vec<Rule> {
-    // Only the reset that answers a SYN has the sequence number 0. Conntrack has already forgotten that connection.
-    let refusal = [
-        protocol(TCP),
-        flags(SYN | RST | ACK, Operator::Equal, RST | ACK),
-        vec![load(TRANSPORT_HEADER, SEQUENCE, 4), compare(Operator::Equal, vec![0; 4])],
-        meta_is(MetaKey::Iifname, padded_name(ifname)),
-        was_stable(),
-    ]
-    .concat();
-    let connection = || load(TRANSPORT_HEADER, ACKNOWLEDGEMENT, 4);
-    let is_final = vec![
-        conntrack(ConntrackKey::Destination),
-        load_into(Register::Reg32_01, NETWORK_HEADER, SOURCE4, 4),
-        is_in(YOUNG, false),
-        connection(),
-        is_in(RETRIED, true),
-        verdict(NF_ACCEPT),
-    ];
-    let avoid = vec![
-        load(NETWORK_HEADER, SOURCE4, 4),
-        load_into(Register::Reg32_01, TRANSPORT_HEADER, SOURCE_PORT, 2),
-        update_set(AVOIDED),
-    ];
-    // If the set is full, the rule ends before the drop, so no connection waits forever.
-    let hide = vec![connection(), update_set(RETRIED), verdict(NF_DROP)];
-    // WireGuard reports a peer that has just been removed.
-    let departed = [
-        protocol(ICMP),
-        vec![load(TRANSPORT_HEADER, 0, 2), compare(Operator::Equal, HOST_UNREACHABLE.to_vec())],
-        vec![conntrack(ConntrackKey::Protocol), compare(Operator::Equal, vec![TCP])],
-        was_stable(),
-        vec![verdict(NF_DROP)],
-    ];
-    let resets = [avoid, is_final, hide].map(|end| [refusal.clone(), end].concat());
-    resets.into_iter().chain([departed.concat()]).collect()
+/// Changes the destination to the address in the first register.
+fn translate() -> Expression {
+    let attributes = [libc::NFT_NAT_DNAT as u32, NFPROTO_IPV4.into(), Register::Reg1.into()];
+    other("nat", (1..).zip(attributes).map(|(kind, value)| number(kind, value)).collect())
 }
 
 fn chain_name(count: usize) -> String {
@@ -246,34 +216,6 @@ fn destination() -> Expression {
     load(NETWORK_HEADER, DESTINATION4, 4)
 }
 
-/// Whether the packet's flow was addressed to a stable address.
-fn was_stable() -> Rule {
-    in_range(conntrack(ConntrackKey::Destination))
-}
-
-fn in_range(address: Expression) -> Rule {
-    let [mask, range] =
-        [STABLE_RANGE.netmask(), STABLE_RANGE.network()].map(|address| address.octets().to_vec());
-    [family(NFPROTO_IPV4), vec![address, and(mask), compare(Operator::Equal, range)]].concat()
-}
-
-/// `ct timeout quick { protocol tcp; l3proto ip; policy = { syn_sent: 1 } }`.
-fn quick_timeout(table: &str) -> NfTablesMessage {
-    const CTA_TIMEOUT_TCP_SYN_SENT: u16 = 1;
-    let nest = |kind: u16, attributes: &[DefaultNla]| {
-        let mut bytes = vec![0; attributes.buffer_len()];
-        attributes.emit(&mut bytes);
-        DefaultNla::new(kind | NLA_F_NESTED, bytes)
-    };
-    let policy = nest(3, &[number(CTA_TIMEOUT_TCP_SYN_SENT, 1)]);
-    let data = nest(4, &[DefaultNla::new(1, vec![0, NFPROTO_IPV4]), DefaultNla::new(2, vec![TCP]), policy]);
-    NfTablesMessage::NewObject(vec![text(1, table), text(2, QUICK), number(3, NFT_OBJECT_CT_TIMEOUT), data])
-}
-
-fn text(kind: u16, text: &str) -> DefaultNla {
-    DefaultNla::new(kind, [text.as_bytes(), b"\0"].concat())
-}
-
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
@@ -281,6 +223,7 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
+    use crate::model::tables::STABLE_RANGE;
 
     fn elements(
         of: &Vec<Destination>,

@@ -9,7 +9,8 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use crate::linux::nft::rule::nat::{number, other};
-use crate::linux::nft::rule::{Rule, TRANSPORT_HEADER, and, compare, expression, load, meta};
+use crate::linux::nft::rule::{NFPROTO_IPV4, Rule, TRANSPORT_HEADER, and, compare, expression, load, meta};
+use crate::model::tables::STABLE_RANGE;
 
 pub(super) type Expression = Vec<ExpressionAttribute>;
 
@@ -17,6 +18,7 @@ pub(super) type Expression = Vec<ExpressionAttribute>;
 pub(super) const IPV4_ADDR: u32 = 7;
 pub(super) const IPV6_ADDR: u32 = 8;
 pub(super) const INET_SERVICE: u32 = 13;
+pub(super) const MARK: u32 = 19;
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 
 pub(super) const TCP: u8 = 6;
@@ -114,6 +116,17 @@ pub(super) fn state(state: u32) -> Rule {
         and(state.to_ne_bytes().to_vec()),
         compare(Operator::NotEqual, vec![0; 4]),
     ]
+}
+
+/// Whether the packet's flow was addressed to a stable address.
+pub(super) fn was_stable() -> Rule {
+    in_stable_range(conntrack(ConntrackKey::Destination))
+}
+
+pub(super) fn in_stable_range(address: Expression) -> Rule {
+    let [mask, range] =
+        [STABLE_RANGE.netmask(), STABLE_RANGE.network()].map(|address| address.octets().to_vec());
+    [family(NFPROTO_IPV4), vec![address, and(mask), compare(Operator::Equal, range)]].concat()
 }
 
 /// Rules that refuse the packets that match `condition` as a closed port does.

@@ -17,7 +17,7 @@ use super::expressions::{
     ACK, ESTABLISHED, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, family, flags, is_request, map,
     protocol, refusals, state, verdict_map, verdict_value,
 };
-use super::{Element, FoundTable, Layout, NamedChain, direction, element_messages};
+use super::{Element, FoundTable, Layout, NamedChain, Place, direction, element_messages};
 use crate::linux::nft::FILTER;
 use crate::linux::nft::flows::{FAMILIES, FlowSet, accept_unless};
 use crate::linux::nft::rule::{
@@ -68,14 +68,14 @@ impl Layout for Filter {
         self.version
     }
 
-    fn declarations(table: &str) -> Vec<NfTablesMessage> {
+    fn declarations(table: &str, _: Place<'_>) -> Vec<NfTablesMessage> {
         let peers = [verdict_map(table, PEERS, (IPV4_ADDR, 4)), verdict_map(table, PEERS6, (IPV6_ADDR, 16))];
         let denied =
             DENIED.iter().flat_map(|(_, set)| FAMILIES.iter().map(|family| set.create(table, family, 1)));
         peers.into_iter().chain(denied).chain(direction::sets(table)).collect()
     }
 
-    fn fixed_chains(&self, ifname: &str) -> Vec<NamedChain> {
+    fn fixed_chains(&self, Place { ifname, .. }: Place<'_>) -> Vec<NamedChain> {
         let mut rules = vec![
             accept_unless(MetaKey::Iifname, padded_name(ifname)),
             [family(NFPROTO_IPV4), vec![load(NETWORK_HEADER, SOURCE4, 4), map(PEERS, Register::Verdict)]]
@@ -96,7 +96,7 @@ impl Layout for Filter {
         vec![NamedChain { name: "received".to_owned(), base, rules }, direction::chain(ifname)]
     }
 
-    fn finish(socket: &mut NftSocket, table: &str, ifname: &str, before: &FoundTable) {
+    fn finish(socket: &mut NftSocket, table: &str, Place { ifname, .. }: Place<'_>, before: &FoundTable) {
         if (before.is_dormant || !before.has(&direction::chain(ifname)))
             && let Err(error) = direction::add_older_connections(socket, table)
         {
