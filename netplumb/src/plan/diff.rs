@@ -247,7 +247,7 @@ impl MemberDiff<'_, '_> {
         let peers = self.peers(kept, binding, (member, network), has_newer_filter);
         if member.rules.is_some() {
             let filter = tables::filter(current, self.id, &network.tables, (self.diff.prune, peers));
-            let balancer = tables::balancer(current, routes, member, &network.tables);
+            let balancer = tables::balancer(current, routes, member, (&network.tables, self.diff.prune));
             filter.into_iter().chain(balancer).for_each(|change| self.add_to_container(change));
         }
         if member.rules.as_ref().is_some_and(|rules| rules.counts_flows) && !current.counts_flows {

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use crate::model::observed::{ObservedContainer, PeerTable};
 use crate::model::op::ContainerChange;
 use crate::model::state::{Member, Peer, PublicKey};
-use crate::model::tables::{Filter, Installed, Permit, STABLE_RANGE, Tables};
+use crate::model::tables::{Balancer, Filter, Installed, Permit, STABLE_RANGE, Tables};
 use crate::plan::Prune;
 use crate::plan::peers::PeerNews;
 
@@ -66,13 +66,19 @@ pub(super) fn balancer(
     current: &ObservedContainer,
     routes: &BTreeMap<IpNet, IpAddr>,
     member: &Member,
-    tables: &Tables,
+    (tables, prune): (&Tables, Prune),
 ) -> Option<ContainerChange> {
-    let Some(balancer) = &tables.balancer else {
-        return current.balancer.is_some().then_some(ContainerChange::RemoveBalancer);
+    // An incomplete view may lack the members that ask for a stable address, and open connections need the table.
+    let waiting = || Arc::new(Balancer { may_be_incomplete: true, ..Balancer::default() });
+    let balancer = match (&tables.balancer, &current.balancer) {
+        (Some(balancer), _) => balancer.clone(),
+        (None, None) => return None,
+        (None, Some(Installed::Unknown(_))) if prune == Prune::LocalOnly => waiting(),
+        (None, Some(Installed::Known(is))) if prune == Prune::LocalOnly && *is == waiting() => waiting(),
+        (None, Some(_)) => return Some(ContainerChange::RemoveBalancer),
     };
     // The address of a member that has lost it would lead back to that member.
-    let balancer = if member.address_conflict { Arc::default() } else { balancer.clone() };
+    let balancer = if member.address_conflict { Arc::default() } else { balancer };
     let range = STABLE_RANGE.into();
     let is_routed =
         routes.get(&range) == Some(&member.address.into()) && current.unreachable.contains(&range);
@@ -89,7 +95,6 @@ mod tests {
     use super::*;
     use crate::MemoryKernel;
     use crate::model::state::Network;
-    use crate::model::tables::Balancer;
     use crate::plan::fixtures::{
         self, block_on, converge, first_container, member_id, one_network, two_members,
     };
@@ -147,6 +152,23 @@ mod tests {
             let container = first_container(&kernel);
             assert_eq!((container.filter, container.balancer), (None, None));
             assert!(container.routes.contains_key(&STABLE_RANGE.into()));
+        });
+    }
+
+    #[test]
+    fn an_earlier_agents_balancer_makes_connections_wait_until_the_view_is_complete() {
+        block_on(async {
+            let (kernel, mut network) = (fixtures::kernel(), two_members());
+            network.tables.balancer = Some(Arc::default());
+            converge(&kernel, &one_network(network)).await;
+            kernel.edit(|state| {
+                let members = state.networks.values_mut().flat_map(|network| network.members.values_mut());
+                for container in members.filter_map(|member| member.container.as_mut()) {
+                    container.balancer = container.balancer.take().map(|_| Installed::Unknown(0));
+                }
+            });
+            assert_eq!(kinds(&kernel, two_members(), Prune::LocalOnly).await, ["balancer"]);
+            assert_eq!(kinds(&kernel, two_members(), Prune::All).await, ["remove-balancer"]);
         });
     }
 
