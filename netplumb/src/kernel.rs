@@ -13,6 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use crate::error::Error;
 use crate::model::observed::{Observed, ObservedMember};
 use crate::model::op::Op;
+use crate::model::sockets::{Listener, Unanswered};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 use crate::model::tables::DeniedPackets;
 
@@ -118,6 +119,28 @@ pub trait Kernel: Send + Sync + 'static {
         std::future::ready(Vec::new())
     }
 
+    /// The ports on which a container listens.
+    fn listeners(&self, netns: &NetnsRef) -> impl Future<Output = Result<BTreeSet<Listener>, Error>> + Send;
+
+    /// The TCP connections that a container's servers have queued, or have not answered yet.
+    fn unanswered(
+        &self,
+        netns: &NetnsRef,
+    ) -> impl Future<Output = Result<BTreeSet<Unanswered>, Error>> + Send;
+
+    /// The other ends of a container's TCP connections. A stable address counts as the member behind it.
+    fn connected_peers(
+        &self,
+        netns: &NetnsRef,
+    ) -> impl Future<Output = Result<BTreeSet<IpAddr>, Error>> + Send;
+
+    /// Aborts a container's TCP connections with these [peers](Kernel::connected_peers).
+    fn abort_connections(
+        &self,
+        netns: &NetnsRef,
+        peers: &BTreeSet<IpAddr>,
+    ) -> impl Future<Output = Result<(), Error>> + Send;
+
     /// Sends one ICMP echo request with "don't fragment" set, and waits for the reply.
     ///
     /// Errors: [`Error::NetnsGone`], [`Error::NetnsRecycled`], [`Error::NotPermitted`]. A timeout is a
@@ -133,6 +156,32 @@ pub trait Kernel: Send + Sync + 'static {
 impl<K: Kernel> Kernel for Arc<K> {
     fn take_denied(&self, member: &str, netns: &NetnsRef) -> impl Future<Output = Vec<DeniedPackets>> + Send {
         (**self).take_denied(member, netns)
+    }
+
+    fn listeners(&self, netns: &NetnsRef) -> impl Future<Output = Result<BTreeSet<Listener>, Error>> + Send {
+        (**self).listeners(netns)
+    }
+
+    fn unanswered(
+        &self,
+        netns: &NetnsRef,
+    ) -> impl Future<Output = Result<BTreeSet<Unanswered>, Error>> + Send {
+        (**self).unanswered(netns)
+    }
+
+    fn connected_peers(
+        &self,
+        netns: &NetnsRef,
+    ) -> impl Future<Output = Result<BTreeSet<IpAddr>, Error>> + Send {
+        (**self).connected_peers(netns)
+    }
+
+    fn abort_connections(
+        &self,
+        netns: &NetnsRef,
+        peers: &BTreeSet<IpAddr>,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
+        (**self).abort_connections(netns, peers)
     }
 
     fn preflight(&self) -> impl Future<Output = Vec<Problem>> + Send {

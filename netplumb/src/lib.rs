@@ -24,7 +24,7 @@ pub use kernel::{
 pub use linux::netlink::probe::{Feature, can_use_vxlan_port, probe_features, vxlan_devices};
 pub use linux::netlink::{Backend, NetlinkKernel};
 pub use linux::{netlink, netns, nft, tap, traffic};
-pub use model::{observed, op, state, tables};
+pub use model::{observed, op, sockets, state, tables};
 pub use reconciler::{Reconciler, Report};
 #[cfg(feature = "testing")]
 pub use testing::MemoryKernel;

@@ -4,5 +4,6 @@ pub(crate) mod dump;
 pub mod netlink;
 pub mod netns;
 pub mod nft;
+mod peers;
 pub mod tap;
 pub mod traffic;

@@ -2,5 +2,6 @@
 
 pub mod observed;
 pub mod op;
+pub mod sockets;
 pub mod state;
 pub mod tables;

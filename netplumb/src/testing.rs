@@ -16,6 +16,7 @@ use crate::kernel::{
 };
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwork};
 use crate::model::op::{ContainerChange, Op};
+use crate::model::sockets::{Listener, Unanswered};
 use crate::model::state::{InterfaceRef, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 
 /// One host's kernel. Clones share their state, just as successive agents on a host share the real kernel.
@@ -56,6 +57,18 @@ impl std::fmt::Debug for MemoryHost {
 struct RunningContainer {
     pid: Option<u32>,
     container: Container,
+    sockets: ContainerSockets,
+}
+
+/// The sockets of a container. A new container has none.
+#[derive(Debug, Clone, Default)]
+pub struct ContainerSockets {
+    /// See [`Kernel::listeners`].
+    pub listeners: BTreeSet<Listener>,
+    /// See [`Kernel::unanswered`].
+    pub unanswered: BTreeSet<Unanswered>,
+    /// See [`Kernel::connected_peers`].
+    pub peers: BTreeSet<IpAddr>,
 }
 
 impl MemoryKernel {
@@ -88,7 +101,8 @@ impl MemoryKernel {
             nf_tables: true,
             has_leftovers: false,
         };
-        host.containers.insert(path, RunningContainer { pid, container });
+        host.containers
+            .insert(path, RunningContainer { pid, container, sockets: ContainerSockets::default() });
         netns
     }
 
@@ -97,6 +111,21 @@ impl MemoryKernel {
         if let Some(running) = self.host().containers.get_mut(path.as_ref()) {
             edit(&mut running.container);
         }
+    }
+
+    /// Reads or changes the sockets of a running container.
+    ///
+    /// # Errors
+    /// The container has ended.
+    pub fn with_sockets<T>(
+        &self,
+        netns: &NetnsRef,
+        work: impl FnOnce(&mut ContainerSockets) -> T,
+    ) -> Result<T, Error> {
+        let mut host = self.host();
+        host.find(netns)?;
+        let running = host.containers.get_mut(&netns.path);
+        running.map(|running| work(&mut running.sockets)).ok_or_else(|| Error::NetnsGone(netns.path.clone()))
     }
 
     /// Stops a container and removes its namespace.
@@ -324,6 +353,22 @@ impl Kernel for MemoryKernel {
             }
         }
         traffic
+    }
+
+    async fn listeners(&self, netns: &NetnsRef) -> Result<BTreeSet<Listener>, Error> {
+        self.with_sockets(netns, |sockets| sockets.listeners.clone())
+    }
+
+    async fn unanswered(&self, netns: &NetnsRef) -> Result<BTreeSet<Unanswered>, Error> {
+        self.with_sockets(netns, |sockets| sockets.unanswered.clone())
+    }
+
+    async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {
+        self.with_sockets(netns, |sockets| sockets.peers.clone())
+    }
+
+    async fn abort_connections(&self, netns: &NetnsRef, peers: &BTreeSet<IpAddr>) -> Result<(), Error> {
+        self.with_sockets(netns, |sockets| sockets.peers.retain(|peer| !peers.contains(peer)))
     }
 
     /// No packets are simulated, so there is never a reply.

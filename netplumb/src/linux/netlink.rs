@@ -37,6 +37,7 @@ use super::netns::{self, Namespaces};
 use super::nft;
 use super::nft::tables::MemberTables;
 use super::tap::TapDevice;
+use super::{peers, traffic};
 use crate::engine::EngineClient;
 use crate::error::Error;
 use crate::kernel::{
@@ -45,6 +46,7 @@ use crate::kernel::{
 };
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
+use crate::model::sockets::{Listener, Unanswered};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 use crate::model::tables::DeniedPackets;
 
@@ -136,6 +138,16 @@ impl NetlinkKernel {
     pub async fn is_tap_open(&self, network: &str) -> bool {
         let opened = self.open_tap(network).await;
         matches!(opened, Err(Error::Netlink { source, .. }) if source.raw_os_error() == Some(libc::EBUSY))
+    }
+
+    async fn in_container<T: Send + 'static>(
+        &self,
+        netns: &NetnsRef,
+        what: &'static str,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let netns = netns.clone();
+        self.blocking(move |_| netns.enter(work)?.map_err(|error| Error::kernel(what, error))).await
     }
 
     /// Runs `work` on a blocking thread, because netlink calls may wait for the machine-wide RTNL lock.
@@ -264,6 +276,23 @@ impl Kernel for NetlinkKernel {
         let taken =
             self.blocking(move |host| netns.enter(|| host.tables.take_denied(&member).unwrap_or_default()));
         taken.await.unwrap_or_default()
+    }
+
+    async fn listeners(&self, netns: &NetnsRef) -> Result<BTreeSet<Listener>, Error> {
+        self.in_container(netns, "list a container's sockets", traffic::listeners).await
+    }
+
+    async fn unanswered(&self, netns: &NetnsRef) -> Result<BTreeSet<Unanswered>, Error> {
+        self.in_container(netns, "list a container's sockets", traffic::unanswered).await
+    }
+
+    async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {
+        self.in_container(netns, "list a container's sockets", peers::connected).await
+    }
+
+    async fn abort_connections(&self, netns: &NetnsRef, peers: &BTreeSet<IpAddr>) -> Result<(), Error> {
+        let aborted = peers.clone();
+        self.in_container(netns, "abort a connection", move || peers::abort(&aborted)).await
     }
 
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {

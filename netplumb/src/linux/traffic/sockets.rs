@@ -10,7 +10,9 @@ use netlink_packet_sock_diag::constants::{
     AF_INET, AF_INET6, IPPROTO_TCP, TCP_ESTABLISHED, TCP_LISTEN, TCP_SYN_SENT,
 };
 use netlink_packet_sock_diag::inet::nlas::Nla;
-use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, InetResponseHeader, SocketId, StateFlags,
+};
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
@@ -54,7 +56,8 @@ pub struct TcpSocket {
 /// # Errors
 /// The kernel lacks the module `tcp_diag`.
 pub fn tcp_sockets() -> io::Result<(Vec<TcpSocket>, bool)> {
-    list(StateFlags::LISTEN | StateFlags::SYN_SENT | StateFlags::ESTABLISHED, ExtensionFlags::INFO, parse)
+    let states = StateFlags::LISTEN | StateFlags::SYN_SENT | StateFlags::ESTABLISHED;
+    list(IPPROTO_TCP, states, ExtensionFlags::INFO, parse)
 }
 
 /// The client's and the server's port of each connection that a listening socket has accepted from outside.
@@ -63,12 +66,7 @@ pub(crate) fn accepted_connections() -> io::Result<BTreeSet<(u16, u16)>> {
     if super::statistics::has_accepted_none() {
         return Ok(BTreeSet::new());
     }
-    let header = |reply: &[u8]| Some(InetResponse::parse(reply).ok()?.header);
-    let (sockets, _) = list(
-        StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::SYN_SENT,
-        ExtensionFlags::empty(),
-        header,
-    )?;
+    let sockets = headers(IPPROTO_TCP, StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::SYN_SENT)?;
     let outer =
         sockets.into_iter().filter(|socket| !socket.socket_id.source_address.to_canonical().is_loopback());
     let (listening, connected): (Vec<_>, Vec<_>) = outer.partition(|socket| socket.state == TCP_LISTEN);
@@ -78,43 +76,51 @@ pub(crate) fn accepted_connections() -> io::Result<BTreeSet<(u16, u16)>> {
     Ok(ports.filter(|(_, own)| listening.contains(own)).collect())
 }
 
-fn list<T>(
+pub(crate) fn headers(protocol: u8, states: StateFlags) -> io::Result<Vec<InetResponseHeader>> {
+    Ok(list(protocol, states, ExtensionFlags::empty(), |socket| Some(socket.header))?.0)
+}
+
+pub(super) fn list<T>(
+    protocol: u8,
     states: StateFlags,
     extensions: ExtensionFlags,
-    parse: fn(&[u8]) -> Option<T>,
+    parse: impl Fn(InetResponse) -> Option<T>,
 ) -> io::Result<(Vec<T>, bool)> {
     let (mut sockets, mut is_complete) = (Vec::new(), true);
     for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
         let request = SockDiagMessage::InetRequest(InetRequest {
             family,
-            protocol: IPPROTO_TCP,
+            protocol,
             extensions: extensions.clone(),
             states: states.clone(),
             socket_id,
         });
         let socket = Socket::new(NETLINK_SOCK_DIAG)?;
-        let (found, has_all) = dump(&socket, request, DUMP_BYTES_MAX, parse)?;
+        let (found, has_all) =
+            dump(&socket, request, DUMP_BYTES_MAX, |reply| parse(InetResponse::parse(reply).ok()?))?;
         sockets.extend(found);
         is_complete &= has_all;
     }
     Ok((sockets, is_complete))
 }
 
-fn parse(reply: &[u8]) -> Option<TcpSocket> {
-    let InetResponse { header, nlas } = InetResponse::parse(reply).ok()?;
-    let field = |offset: usize| {
-        nlas.iter().find_map(|nla| match nla {
-            Nla::TcpInfo(bytes) => Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?)),
-            _ => None,
-        })
-    };
+/// A field of the socket's `struct tcp_info`.
+pub(super) fn tcp_info(socket: &InetResponse, offset: usize) -> Option<u32> {
+    socket.nlas.iter().find_map(|nla| match nla {
+        Nla::TcpInfo(bytes) => Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?)),
+        _ => None,
+    })
+}
+
+fn parse(socket: InetResponse) -> Option<TcpSocket> {
+    let (header, field) = (&socket.header, |offset| tcp_info(&socket, offset));
     let state = match header.state {
         TCP_LISTEN => SocketState::Listening,
         TCP_SYN_SENT => SocketState::Connecting,
         TCP_ESTABLISHED => SocketState::Established,
         _ => return None,
     };
-    let id = header.socket_id;
+    let id = &header.socket_id;
     Some(TcpSocket {
         state,
         local: SocketAddr::new(id.source_address.to_canonical(), id.source_port),

@@ -32,6 +32,14 @@ fn counter(text: &str, name: &str) -> Option<u64> {
 
 /// Whether no socket of the calling thread's namespace has ever accepted a connection.
 pub(super) fn has_accepted_none() -> bool {
-    fs::read_to_string("/proc/thread-self/net/snmp")
-        .is_ok_and(|text| counter(&text, "PassiveOpens") == Some(0))
+    is_zero("PassiveOpens")
+}
+
+/// Whether no socket of the calling thread's namespace is connected.
+pub(crate) fn has_no_connections() -> bool {
+    is_zero("CurrEstab")
+}
+
+fn is_zero(name: &str) -> bool {
+    fs::read_to_string("/proc/thread-self/net/snmp").is_ok_and(|text| counter(&text, name) == Some(0))
 }

@@ -21,6 +21,7 @@ use crate::linux::nft::rule::{
 };
 use crate::linux::nft::socket::{BatchEnd, NftSocket};
 use crate::linux::traffic::accepted_connections;
+use crate::model::sockets::EPHEMERAL_PORTS_START;
 use crate::model::tables::IpProtocol;
 
 /// The TCP ports on which the member has accepted a connection.
@@ -29,8 +30,6 @@ const SERVED: &str = "served";
 const OLDER: &str = "older";
 /// After the container's own NAT has given a packet the port that the client knows.
 const PRIORITY: u32 = 200;
-/// Where Linux starts the range of clients' ports by default.
-const EPHEMERAL_PORTS_START: u16 = 32_768;
 
 pub(super) fn sets(table: &str) -> [NfTablesMessage; 2] {
     [(SERVED, (INET_SERVICE, 2)), (OLDER, (INET_SERVICE << 6 | INET_SERVICE, 8))]
