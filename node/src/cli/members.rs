@@ -15,7 +15,7 @@ use super::network::Switch;
 use super::output::{Output, note};
 use crate::client::{Client, container_path, member_path};
 use crate::error::Error;
-use crate::members::attach::{AttachOptions, AttachResponse, Netns, app_of_container};
+use crate::members::attach::{AttachOptions, AttachResponse, Balance, Netns, app_of_container};
 
 #[derive(Debug, Args)]
 pub struct AttachArgs {
@@ -55,9 +55,9 @@ pub struct What {
     /// Whether all containers in the network can resolve public names [default: unchanged, or on for a new network]
     #[arg(long)]
     pub forward: Option<Switch>,
-    /// With off, the container's names resolve to containers even in a network with stable addresses
+    /// Whether the container's names resolve to a stable address [default: on]
     #[arg(long)]
-    pub balance: Option<Switch>,
+    pub balance: Option<Balance>,
     /// How long to wait for the other hosts to confirm the member, in milliseconds
     #[arg(long, default_value_t = 250, value_name = "MS")]
     pub wait: u64,
@@ -145,7 +145,8 @@ pub fn call(
         address: what.address,
         ports: what.ports,
         forward: what.forward.map(|forward| forward == Switch::On),
-        balance: what.balance.map(|balance| balance == Switch::On),
+        balance: what.balance,
+        is_starting: false,
         netns: container.netns,
         resolv_conf: container.resolv_conf,
         // Like the names that the agent reads from a runtime's API socket.

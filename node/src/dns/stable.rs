@@ -31,12 +31,17 @@ impl ReachableNames {
             if local.kernel.revision == 0 { &local.desired.target.stable } else { &local.kernel.stable };
         ReachableNames { zones: zones.clone(), unbalanced: local.kernel.unbalanced.clone() }
     }
+
+    /// Whether any app of a member's network has a stable address.
+    pub(crate) fn concern(&self, entry: &Entry) -> bool {
+        entry.claim.balances() || entry.discovery.stable || self.zones.contains_key(&entry.network)
+    }
 }
 
 impl StableScope {
     /// Adds the network of one of the container's members.
     pub fn add(&mut self, entry: &Entry, reachable: &ReachableNames) {
-        if entry.claim.balances() {
+        if reachable.concern(entry) {
             let zone =
                 reachable.zones.get(&entry.network).filter(|_| !reachable.unbalanced.contains(&entry.member));
             self.zones.insert(entry.network.to_string(), zone.cloned().unwrap_or_default());

@@ -177,8 +177,8 @@ impl DesiredKernel {
             changed.get(&id).filter(|_| !self.ambiguous.contains(&id)).unwrap_or(&ChangedMembers::All);
         let network = self.state.networks.get(&id.to_string()).filter(|_| here.guard.is_some());
         let peers = network.map(|network| PeerRecords { view, ledger, id, network, changed });
-        match peers.as_ref().filter(|_| ledger.networks.balances(id)) {
-            Some(peers) => self.balancing.update(peers),
+        match &peers {
+            Some(peers) => self.balancing.update(peers, ledger.networks.balances(id)),
             None => self.balancing.remove(id),
         }
         match peers.zip(journal.host.rules.in_effect(id)) {

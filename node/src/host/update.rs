@@ -114,8 +114,7 @@ impl HostState {
             }
         }
         if self.is_joined() {
-            let young = news.new_members.iter().filter(|key| self.resources.ledger.networks.balances(key.1));
-            self.desired.balancing.add_young(young.cloned(), now);
+            self.desired.balancing.add_young(news.new_members.iter().cloned(), now);
             self.desired.add_recent_members(news.new_members, now);
         }
         // Any other host expires before it leaves the view.

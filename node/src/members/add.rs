@@ -8,7 +8,7 @@ use gossip::record::{DEFAULT_IFNAME_PREFIX, Discovery, MEMBERS_MAX, MemberState,
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
 
-use super::attach::{AttachOptions, AttachRequest, PODMAN_RESOLV_CONF, interface};
+use super::attach::{AttachOptions, AttachRequest, Balance, PODMAN_RESOLV_CONF, interface};
 use crate::error::Error;
 use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use crate::host::allocation::{Attempt, Requirements};
@@ -99,17 +99,18 @@ pub(super) fn add_member(
         key_since_ms: local.events.now_ms(),
         private_key,
         ports: options.ports,
-        discovery: Discovery {
-            aliases: options.aliases,
-            plain: options.balance == Some(false),
-            ..Discovery::default()
-        },
+        discovery: discovery(options.aliases, options.balance, options.is_starting),
         state: MemberState::Joining,
         endpoint: None,
         resolv_conf: options.resolv_conf.filter(|path| path.ends_with(PODMAN_RESOLV_CONF)),
     };
     local.journal_mut().insert(entry.clone());
     Ok(AddOutcome::New(Box::new(entry)))
+}
+
+fn discovery(aliases: Vec<gossip::id::Name>, balance: Option<Balance>, starting: bool) -> Discovery {
+    let [plain, stable] = [Balance::Off, Balance::Always].map(|value| balance == Some(value));
+    Discovery { aliases, plain, stable, starting, ..Discovery::default() }
 }
 
 /// The name of a new member's interface. `network` is None if no host publishes the network yet.
@@ -207,7 +208,7 @@ fn check_not_draining(local: &HostState) -> Result<(), Error> {
     }
     let message = format!("host {} is being drained and accepts no new members", local.here.host);
     Err(Error::conflict(message)
-        .hint("start the container on another host, or end the drain with `warren drain --off`"))
+        .hint("start the container on another host, or end the drain with `warren drain --host --off`"))
 }
 
 fn check_capacity(local: &HostState) -> Result<(), Error> {

@@ -1,5 +1,6 @@
 //! Attach requests and responses. Pure.
 
+mod balance;
 mod endpoint;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use netplumb::kernel::Container;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use balance::Balance;
 pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
 
 use crate::error::Error;
@@ -92,9 +94,13 @@ pub struct AttachOptions {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<schema::Name>")]
     pub aliases: Vec<Name>,
-    /// False keeps the member's names resolving to containers in a network with stable addresses. Default: true.
+    /// "always" gives the member's app a stable address in any network. False keeps the member's names resolving to
+    /// containers in a network with stable addresses. Default: true, which follows the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub balance: Option<bool>,
+    pub balance: Option<Balance>,
+    /// Whether the container has a health check that has not passed yet.
+    #[serde(skip)]
+    pub is_starting: bool,
     /// What the container's user asked for but will not get. Listed in the agent's status while the member exists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -118,6 +124,7 @@ impl AttachOptions {
             stable_name: None,
             aliases: Vec::new(),
             balance: None,
+            is_starting: false,
             warnings: Vec::new(),
         }
     }
@@ -125,15 +132,6 @@ impl AttachOptions {
 
 pub(crate) fn web() -> ProcessType {
     "web".parse().expect("`web` is a process type")
-}
-
-/// Reads the value of the label or annotation `warren.balance`.
-pub(crate) fn parse_balance(value: &str) -> Result<bool, String> {
-    match value.trim().to_ascii_lowercase().as_str() {
-        "on" | "true" | "yes" | "1" => Ok(true),
-        "off" | "false" | "no" | "0" => Ok(false),
-        _ => Err(format!("{value:?} is not on or off")),
-    }
 }
 
 /// The default app of a container: the container's name in lower case, with `-` for every dot.

@@ -20,7 +20,7 @@ use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
 use crate::client::{Client, member_path};
 use crate::error::{Error, ErrorKind};
-use crate::members::attach::{AttachOptions, AttachResponse, Netns, parse_balance};
+use crate::members::attach::{AttachOptions, AttachResponse, Balance, Netns};
 
 /// What release 0.1.0 put before the container ID to name an attachment.
 const OLD_PREFIX: &str = "cni-";
@@ -170,7 +170,7 @@ struct MemberOptions {
     ordinal: Option<u32>,
     /// The preferred ordinal, used if it is free.
     index: Option<u32>,
-    balance: Option<bool>,
+    balance: Option<Balance>,
 }
 
 struct Invocation {
@@ -269,7 +269,7 @@ impl Invocation {
                 .unwrap_or_else(crate::members::attach::web),
             ordinal: given("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
             balance: given("balance")
-                .map(|text| parse_balance(&text).map_err(|e| bad("balance", &e)))
+                .map(|text| text.parse::<Balance>().map_err(|e| bad("balance", &e)))
                 .transpose()?,
             index: index.and_then(|index| index.checked_add(1)),
         })

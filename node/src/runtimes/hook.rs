@@ -15,7 +15,7 @@ use super::hints::Caller;
 use super::spelling;
 use crate::client::{Client, container_path, member_path};
 use crate::error::Error;
-use crate::members::attach::{AttachOptions, Netns, app_of_container, parse_balance};
+use crate::members::attach::{AttachOptions, Netns, app_of_container};
 
 /// The hook's arguments.
 #[derive(Debug, clap::Args)]
@@ -101,13 +101,11 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         },
     };
     let name = state.name();
-    let balance = own.get::<String>("balance")?.as_deref().map(parse_balance).transpose();
     let request = AttachOptions {
         app: Some(own.app(name.as_deref())?),
         process: own.get("type")?.unwrap_or_else(crate::members::attach::web),
         ordinal: own.get("ordinal")?,
-        balance: balance
-            .map_err(|e| Error::invalid(format!("annotation warren.balance of the container: {e}")))?,
+        balance: own.get("balance")?,
         resolv_conf: state.resolv_conf(),
         container_id: Some(state.id.clone()),
         aliases: name.iter().filter_map(|name| name.to_ascii_lowercase().parse().ok()).collect(),

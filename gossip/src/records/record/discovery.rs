@@ -23,7 +23,8 @@ pub struct Discovery {
     /// Whether its health check is failing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,
-    /// Whether its health check has not passed yet. Published only in networks with stable addresses.
+    /// Whether it does not listen yet, or its health check has not passed yet. Published only in networks with stable
+    /// addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
     /// Whether its runtime has told it to stop. Published only in networks with stable addresses.
@@ -35,19 +36,24 @@ pub struct Discovery {
     /// Whether its names resolve to containers even in a network with stable addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub plain: bool,
+    /// Whether its app has a stable address in any network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stable: bool,
 }
 
 impl Discovery {
     /// Adds from `former` what a runtime does not know.
     #[must_use]
     pub fn keeping(self, former: &Discovery) -> Discovery {
-        Discovery { drained: former.drained, plain: self.plain || former.plain, ..self }
+        let (plain, stable) = (self.plain || former.plain, self.stable || former.stable);
+        Discovery { drained: former.drained, plain, stable, ..self }
     }
 
     /// Leaves out the names that do not fit into a record with these ports.
     #[must_use]
     pub fn fit(mut self, ports: &[Port]) -> Discovery {
         // Only the strongest of these has an effect.
+        self.stable &= !self.plain;
         self.stopping &= !self.drained;
         self.starting &= !(self.drained || self.stopping || self.unhealthy);
         let quoted = |text: &str| text.len() + r#""","#.len();

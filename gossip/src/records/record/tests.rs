@@ -168,7 +168,8 @@ fn the_longest_member_fits() {
         starting: true,
         stopping: true,
         drained: false,
-        plain: true,
+        plain: false,
+        stable: true,
     };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);

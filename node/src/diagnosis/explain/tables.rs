@@ -34,7 +34,7 @@ pub fn balance_step(address: Ipv4Addr, from: &PathEnd, near: &HostSide) -> Step 
             host,
             format!("the stable address {address} leads nowhere"),
             format!(
-                "check that `warren network inspect` shows `balance on` and that a container is ready; then run `warren status` on {}",
+                "check that a ready container has `warren.balance=always`, or that the network has `balance on`; then run `warren status` on {}",
                 from.host
             ),
         ),

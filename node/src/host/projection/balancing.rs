@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::View;
-use gossip::id::{Name, NetworkId};
+use gossip::id::{AppId, Name, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::network::PeerRecords;
 use super::stable_name::StableName;
-use crate::host::allocation::MemberKey;
+use crate::host::allocation::{ChangedMembers, MemberKey};
 
 /// How long connections wait for an app without containers, or for a new container to listen.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -42,9 +42,13 @@ pub struct Balancing {
 
 #[derive(Default)]
 struct BalancedNetwork {
+    /// Whether all of its apps have stable addresses, or only those that ask for one.
+    is_whole: bool,
     candidates: BTreeMap<Ipv4Addr, Backend>,
     names: BTreeMap<StableName, BalancedName>,
     balancer: Arc<Balancer>,
+    /// Whether the balancer lacks a name, because another has the same address.
+    has_collisions: bool,
     /// The names in DNS.
     listed: Vec<Ipv4Addr>,
     /// Until when the view may lack names that clients know, as after a restart of the agent.
@@ -74,6 +78,16 @@ struct BalancedName {
     members: BTreeSet<Ipv4Addr>,
     /// When the name lost its last member that is not leaving.
     vacant_since: Option<Instant>,
+    /// Whether it is to have a stable address. This does not change while it is vacant.
+    is_wanted: bool,
+    /// Until when clients can still use its address, after it has ceased to be wanted.
+    kept_until: Option<Instant>,
+}
+
+impl BalancedName {
+    fn is_served(&self) -> bool {
+        self.is_wanted || self.kept_until.is_some()
+    }
 }
 
 impl Readiness {
@@ -108,13 +122,22 @@ impl Balancing {
         !self.outdated.is_empty()
     }
 
-    /// Takes in the changed members of a network.
-    pub fn update(&mut self, peers: &PeerRecords<'_>) {
-        let id = peers.id;
-        if !self.networks.contains_key(&id) {
+    /// Takes in the changed members of a network. Unless it `is_whole`, it gets a balancer with the first member that asks
+    /// for a stable address, and then keeps it: clients may still send to that address.
+    pub fn update(&mut self, peers: &PeerRecords<'_>, is_whole: bool) {
+        let (id, mut peers) = (peers.id, PeerRecords { ..*peers });
+        if !is_whole && self.networks.get(&id).is_some_and(|network| network.is_whole) {
+            self.remove(id);
+            peers.changed = &ChangedMembers::All;
+        }
+        if !is_whole && !self.networks.contains_key(&id) && !peers.has_new_stable() {
+            return;
+        }
+        if self.networks.get(&id).is_none_or(|network| network.is_whole != is_whole) {
             self.outdated.insert(id);
         }
         let (network, mut added) = (self.networks.entry(id).or_default(), Vec::new());
+        network.is_whole = is_whole;
         for address in peers.changed(&network.candidates) {
             let new = peers
                 .at(address)
@@ -159,6 +182,7 @@ impl Balancing {
         for id in &outdated {
             let Some(network) = self.networks.get_mut(id) else { continue };
             let is_unique = |address: &Ipv4Addr| self.uses.get(address).is_some_and(|uses| uses.len() == 1);
+            network.choose_names(now);
             network.build_balancer(is_unique, &self.young, now);
             if network.list() || !self.zones.contains_key(id) {
                 Arc::make_mut(&mut self.zones).insert(*id, Arc::new(network.zone()));
@@ -179,18 +203,15 @@ impl Balancing {
 
     /// The names with members that have no stable address, because another name has the same.
     pub fn collisions(&self) -> impl Iterator<Item = (NetworkId, String)> {
-        self.networks
-            .iter()
-            .filter(|(_, network)| network.names.len() > network.balancer.destinations.len())
-            .flat_map(|(id, network)| {
-                let names = network
-                    .names
-                    .iter()
-                    .filter(|(_, of)| !network.balancer.destinations.contains_key(&of.address));
-                names.filter_map(|(name, of)| {
-                    Some((*id, name.written(&network.candidates.get(of.members.first()?)?.record)))
-                })
+        self.networks.iter().filter(|(_, network)| network.has_collisions).flat_map(|(id, network)| {
+            let names = network
+                .names
+                .iter()
+                .filter(|(_, of)| of.is_wanted && !network.balancer.destinations.contains_key(&of.address));
+            names.filter_map(|(name, of)| {
+                Some((*id, name.written(&network.candidates.get(of.members.first()?)?.record)))
             })
+        })
     }
 }
 
@@ -211,7 +232,14 @@ impl BalancedNetwork {
             let name = self.names.entry(name).or_insert_with_key(|name| {
                 let (address, app_name) = (name.address(id), candidate.record.app_name.clone());
                 added.push(address);
-                BalancedName { address, app_name, members: BTreeSet::new(), vacant_since: None }
+                BalancedName {
+                    address,
+                    app_name,
+                    members: BTreeSet::new(),
+                    vacant_since: None,
+                    is_wanted: false,
+                    kept_until: None,
+                }
             });
             name.members.insert(address);
             if name.app_name.is_none() && candidate.record.app_name.is_some() {
@@ -232,6 +260,21 @@ impl BalancedNetwork {
         ended.map(|(_, name)| name.address).collect()
     }
 
+    /// Decides which names are wanted.
+    fn choose_names(&mut self, now: Instant) {
+        let records = self.candidates.values().map(|of| &of.record);
+        let apps: BTreeSet<AppId> = records.filter(|of| of.discovery.stable).map(|of| of.app).collect();
+        for name in self.names.values_mut() {
+            let is_asked = |address| apps.contains(&self.candidates[address].record.app);
+            let is_wanted = self.is_whole
+                || name.members.iter().any(is_asked)
+                || (name.is_wanted && name.members.is_empty());
+            let kept_until = if name.is_wanted { Some(now + PATIENCE) } else { name.kept_until };
+            (name.is_wanted, name.kept_until) =
+                (is_wanted, kept_until.filter(|until| !is_wanted && *until > now));
+        }
+    }
+
     fn build_balancer(
         &mut self,
         is_unique: impl Fn(&Ipv4Addr) -> bool,
@@ -249,15 +292,17 @@ impl BalancedNetwork {
                 .map(|(address, of)| Destination { address, is_young: young.contains_key(&of.key) })
                 .collect()
         };
-        let names = self.names.values().filter(|name| is_unique(&name.address));
-        let destinations = names.map(|name| (name.address, destinations(name))).collect();
+        let served = || self.names.values().filter(|name| name.is_served());
+        let names = served().filter(|name| is_unique(&name.address));
+        let destinations: BTreeMap<_, _> = names.map(|name| (name.address, destinations(name))).collect();
+        self.has_collisions = served().count() > destinations.len();
         let complete_at = Some(*self.complete_at.get_or_insert(now + PATIENCE)).filter(|at| *at > now);
         let balancer = Balancer { destinations, may_be_incomplete: complete_at.is_some() };
         if *self.balancer != balancer {
             self.balancer = Arc::new(balancer);
         }
-        let waits =
-            self.names.values().filter_map(|name| Some(name.vacant_since? + PATIENCE)).chain(complete_at);
+        let ends = |name: &BalancedName| [name.vacant_since.map(|since| since + PATIENCE), name.kept_until];
+        let waits = self.names.values().flat_map(ends).flatten().chain(complete_at);
         self.due = waits.chain(self.candidates.values().filter_map(|of| young.get(&of.key).copied())).min();
     }
 
@@ -265,7 +310,7 @@ impl BalancedNetwork {
     fn in_dns(&self) -> impl Iterator<Item = (&StableName, &BalancedName)> {
         self.names.iter().filter(|(_, name)| {
             let is_plain = name.members.iter().any(|address| self.candidates[address].record.discovery.plain);
-            !is_plain && self.balancer.destinations.contains_key(&name.address)
+            name.is_wanted && !is_plain && self.balancer.destinations.contains_key(&name.address)
         })
     }
 

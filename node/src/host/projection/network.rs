@@ -214,6 +214,15 @@ impl<'a> PeerRecords<'a> {
         }
     }
 
+    /// Whether one of the changed members asks for a stable address.
+    pub(super) fn has_new_stable(&self) -> bool {
+        let is_stable = |address| self.at(address).is_some_and(|(.., record)| record.discovery.stable);
+        match self.changed {
+            ChangedMembers::Addresses(addresses) => addresses.iter().copied().any(is_stable),
+            ChangedMembers::All => self.network.peers.values().map(|peer| *peer.endpoint.ip()).any(is_stable),
+        }
+    }
+
     pub(super) fn at(&self, address: Ipv4Addr) -> Option<(MemberKey, &'a Host, &'a MemberRecord)> {
         let found = held(self.view, self.id, self.ledger.claims(self.id).address_holder(address)?)?;
         (*self.network.peers.get(&PublicKey(found.2.key.0))?.endpoint.ip() == address).then_some(found)

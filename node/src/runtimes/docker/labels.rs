@@ -7,7 +7,7 @@ use gossip::record::Discovery;
 
 use crate::error::Error;
 use crate::host::model::RuntimeLabels;
-use crate::members::attach::{MemberSpec, app_of_container, parse_balance};
+use crate::members::attach::{Balance, MemberSpec, app_of_container};
 use crate::runtimes::spelling;
 
 /// The label with a container's replica number in its Compose service.
@@ -58,11 +58,17 @@ pub(crate) fn compose_service(labels: &RuntimeLabels) -> Option<(&str, &str)> {
     (!is_one_off).then_some((labels.get(COMPOSE_PROJECT)?, labels.get(COMPOSE_SERVICE)?))
 }
 
+/// The label `warren.balance`, if it is valid.
+pub(crate) fn balance(labels: &RuntimeLabels) -> Option<Balance> {
+    labels.get("warren.balance")?.parse().ok()
+}
+
 /// A container's aliases and Compose project, without names that are invalid in DNS. The result is marked healthy.
 pub(crate) fn discovery(name: &str, aliases: &[String], labels: &BTreeMap<String, String>) -> Discovery {
     let mut discovery = Discovery {
         project: labels.get(COMPOSE_PROJECT).and_then(|project| project_name(project)),
-        plain: labels.get("warren.balance").is_some_and(|value| parse_balance(value) == Ok(false)),
+        plain: balance(labels) == Some(Balance::Off),
+        stable: balance(labels) == Some(Balance::Always),
         ..Discovery::default()
     };
     let names = std::iter::once(name).chain(aliases.iter().map(String::as_str));
@@ -124,7 +130,7 @@ pub(crate) fn naming(name: &str, labels: &BTreeMap<String, String>) -> Result<Me
         .transpose()?;
     let of_compose = || labels.get(COMPOSE_NUMBER).and_then(|n| n.parse().ok()).filter(|n| *n > 0);
     let ports = label("publish").unwrap_or_default().split(',').map(str::trim).filter(|p| !p.is_empty());
-    label("balance").map(parse_balance).transpose().map_err(|e| unread("balance", &e))?;
+    label("balance").map(str::parse::<Balance>).transpose().map_err(|e| unread("balance", &e))?;
     Ok(MemberSpec {
         container: name.to_owned(),
         app,

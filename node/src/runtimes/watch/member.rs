@@ -25,7 +25,10 @@ pub(super) fn current_spec(
     let mut discovery = labels::discovery(name, settings.map_or(&[], |settings| settings.names()), labels);
     discovery = discovery.keeping(&entry.discovery);
     discovery.unhealthy = container.is_unhealthy();
-    discovery.starting = container.is_starting() && entry.claim.balances();
+    // Docker reports a health check only once the container runs.
+    discovery.starting =
+        if container.state.pid == 0 { entry.discovery.starting } else { container.is_starting() };
+    discovery.stopping = entry.discovery.stopping;
     let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
@@ -77,7 +80,8 @@ pub(super) fn request(
         process: spec.process,
         ordinal: spec.ordinal.filter(|_| spec.ordinal_required),
         ports: spec.ports,
-        balance: spec.discovery.plain.then_some(false),
+        balance: labels::balance(labels),
+        is_starting: container.is_starting(),
         resolv_conf: container.resolv_conf_path.clone(),
         container_id: Some(container.id.clone()),
         ..AttachOptions::new(Netns::Pid { id: container.state.pid, inode: None })

@@ -1,5 +1,5 @@
 use super::*;
-use crate::host::allocation::{ChangedMembers, Ledger};
+use crate::host::allocation::Ledger;
 use crate::host::model::Entry;
 use crate::host::projection::desired;
 use crate::host::projection::fixtures::{entry, here, pn, view};
@@ -20,8 +20,13 @@ fn address(name: &str) -> Ipv4Addr {
 }
 
 /// The last bytes of the destinations of `name`, after host b has come to have these members.
-fn after(
+fn after(balancing: &mut Balancing, host: (Liveness, &[Entry]), now: Instant, name: &str) -> Option<Vec<u8>> {
+    after_in(balancing, true, host, now, name)
+}
+
+fn after_in(
     balancing: &mut Balancing,
+    is_whole: bool,
     (liveness, members): (Liveness, &[Entry]),
     now: Instant,
     name: &str,
@@ -32,13 +37,10 @@ fn after(
     let desired = desired(&view, &ledger, &here(), &own, |_| false);
     let network = &desired.networks[&pn().to_string()];
     balancing.tick(now);
-    balancing.update(&PeerRecords {
-        view: &view,
-        ledger: &ledger,
-        id: pn(),
-        network,
-        changed: &ChangedMembers::All,
-    });
+    balancing.update(
+        &PeerRecords { view: &view, ledger: &ledger, id: pn(), network, changed: &ChangedMembers::All },
+        is_whole,
+    );
     balancing.settle(now);
     Some(
         balancing
@@ -49,6 +51,26 @@ fn after(
             .map(|to| to.address.octets()[3])
             .collect(),
     )
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_member_gives_its_app_a_stable_address_and_no_other() {
+    let (mut balancing, start) = (Balancing::default(), Instant::now());
+    let members =
+        [member(1, "db", |_| ()), member(2, "api", |_| ()), member(3, "api", |e| e.discovery.stable = true)];
+    let mut at = |seconds, is_whole, count| {
+        let (host, now) = ((Liveness::Alive, &members[..count]), start + Duration::from_secs(seconds));
+        let [db, api] = ["db", "api"].map(|name| after_in(&mut balancing, is_whole, host, now, name));
+        let in_dns = balancing.networks.get(&pn()).map(|network| network.listed.contains(&address("api")));
+        (db, api, in_dns)
+    };
+    assert_eq!(at(0, false, 2), (None, None, None));
+    assert_eq!(at(1, false, 3), (None, Some(vec![2, 3]), Some(true)));
+    assert_eq!(at(2, false, 1), (None, Some(vec![]), Some(true)), "the app is being recreated");
+    assert_eq!(at(3, false, 2), (None, Some(vec![2]), Some(false)), "clients may have the address");
+    assert_eq!(at(33, false, 2), (None, None, Some(false)));
+    assert_eq!(at(34, true, 3), (Some(vec![1]), Some(vec![2, 3]), Some(true)));
+    assert_eq!(at(35, false, 3), (None, Some(vec![2, 3]), Some(true)));
 }
 
 #[test]
