@@ -19,6 +19,7 @@ mod keys;
 mod reallocate;
 mod recover;
 mod reservations;
+mod stopping;
 #[cfg(test)]
 mod tests;
 
@@ -69,6 +70,7 @@ impl<K: Kernel> Members<K> {
     ) -> Arc<Members<K>> {
         let builds = BuildQueue::start(handle, registry);
         let recovery = Recovery::start(handle, registry, kernel.clone(), search, builds.pause.clone());
+        stopping::start(handle, registry);
         let pending = PendingAttaches::default();
         let members =
             Arc::new(Members { handle: handle.clone(), kernel, unguarded, pending, builds, recovery });

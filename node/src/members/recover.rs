@@ -201,7 +201,8 @@ fn rebuild_entry(
         claim,
         app: record.app,
         app_name: record.app_name.clone(),
-        discovery: record.discovery.clone(),
+        // Only a watcher would clear this flag again, and it sets it if it applies.
+        discovery: gossip::record::Discovery { starting: false, ..record.discovery.clone() },
         process: record.process_type.clone(),
         ordinal: record.ordinal,
         ordinal_chosen: record.ordinal_chosen,

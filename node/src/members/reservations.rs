@@ -7,6 +7,7 @@ use gossip::record::{MemberState, PublicKey};
 
 use super::add::{address_requirement, check_accepts_members};
 use super::attach::{EndpointBinding, MemberSpec, Reservation, web};
+use crate::dns::ReachableNames;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
@@ -101,7 +102,9 @@ pub(super) fn bind_endpoint(
         None => Entry { container: format!("endpoint-{:.12}", binding.endpoint), ..entry },
     };
     let endpoint = RuntimeEndpoint::Created { id: binding.endpoint, sandbox: binding.sandbox };
-    let entry = Entry { endpoint: Some(endpoint), ..entry };
+    let mut entry = Entry { endpoint: Some(endpoint), ..entry };
+    // Until the watcher can ask Docker whether the container has a health check.
+    entry.discovery.starting = ReachableNames::of(local).concern(&entry);
     local.change_entry(entry.clone());
     Ok(entry)
 }

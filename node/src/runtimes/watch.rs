@@ -100,8 +100,8 @@ struct Watcher {
     findings: watch::Sender<Vec<Finding>>,
     /// By id.
     failed: BTreeMap<String, Failed>,
-    /// The containers that got their stop signal, each with the time by which it should have exited.
-    stopping: BTreeMap<String, Instant>,
+    /// The containers that got their stop signal, or have started again, until their members say so.
+    stopping: BTreeMap<String, bool>,
 }
 
 impl Watcher {
@@ -124,13 +124,13 @@ impl Watcher {
             self.report(&journal).await?;
             match self.next(backlog, &journal).await {
                 Some(RuntimeEvent::Started(id)) => {
-                    self.stopping.remove(&id);
+                    self.stopping.insert(id.clone(), false);
                     self.adopt(&id, true).await;
                 }
                 Some(RuntimeEvent::Signalled(id, signal)) => {
-                    let timeout =
-                        self.survey.containers.get(&id).and_then(|of| of.container.stops_within(signal));
-                    self.stopping.extend(timeout.map(|timeout| (id.clone(), Instant::now() + timeout)));
+                    if self.survey.containers.get(&id).is_some_and(|of| of.container.is_stopped_by(signal)) {
+                        self.stopping.insert(id.clone(), true);
+                    }
                     self.adopt(&id, false).await;
                 }
                 Some(RuntimeEvent::Changed(id)) => self.adopt(&id, false).await,
@@ -143,8 +143,7 @@ impl Watcher {
     /// The next change, or the next container that is due for a retry. None if the findings may have changed since the
     /// `reported` journal: the agent can learn an interface's name after the runtime's last event.
     async fn next(&self, backlog: &watch::Sender<Backlog>, reported: &Arc<Journal>) -> Option<RuntimeEvent> {
-        let retries = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id)));
-        let due = retries.chain(self.stopping.iter().map(|(id, until)| (*until, id))).min();
+        let due = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id))).min();
         let (mut queued, mut event) = (backlog.subscribe(), None);
         let (mut state, is_incomplete) =
             (self.api.state.clone(), reported.live().any(Entry::is_awaiting_runtime));
@@ -207,13 +206,13 @@ impl Watcher {
 
     async fn adopt(&mut self, id: &str, is_new: bool) {
         let is_new = is_new || self.failed.get(id).is_some_and(|failed| failed.is_new);
-        self.stopping.retain(|other, until| other != id || *until > Instant::now());
         match self.update(id, is_new).await {
             Ok(()) => {
                 self.failed.remove(id);
             }
             Err(error) => self.note(id, is_new, error),
         }
+        self.stopping.retain(|other, _| self.failed.contains_key(other));
     }
 
     /// Schedules a retry unless the error is permanent, and logs each error once.
@@ -242,7 +241,9 @@ impl Watcher {
         let attached = if joins { self.attach(container, &labels).await } else { Ok(()) };
         for entry in self.members(container) {
             let mut spec = current_spec(&entry, container, &labels)?;
-            spec.discovery.stopping = self.stopping.contains_key(id) && entry.claim.balances();
+            let (is_balanced, of) = (self.api.state.borrow().stable.concern(&entry), &mut spec.discovery);
+            of.stopping = self.stopping.get(id).copied().unwrap_or(of.stopping) && is_balanced;
+            of.starting &= is_balanced;
             if (&spec.container, &spec.discovery) != (&entry.container, &entry.discovery) {
                 self.api.agent.members.identify_member(&entry.member, spec).await?;
             }

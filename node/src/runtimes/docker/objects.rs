@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -146,8 +145,8 @@ impl Container {
         self.state.health.status == "starting"
     }
 
-    /// How long it may take to exit, if this signal stops it.
-    pub fn stops_within(&self, signal: u32) -> Option<Duration> {
+    /// Whether this signal tells it to exit.
+    pub fn is_stopped_by(&self, signal: u32) -> bool {
         const NAMES: [(&str, u32); 10] = [
             ("", 15),
             ("HUP", 1),
@@ -169,8 +168,7 @@ impl Container {
             .map(|(_, number)| *number)
             .or_else(real_time)
             .or(name.parse().ok());
-        let timeout_s = self.config.stop_timeout.as_u64().unwrap_or(10).min(86_400);
-        (signal == 9 || Some(signal) == stop).then_some(Duration::from_secs(timeout_s))
+        signal == 9 || Some(signal) == stop
     }
 }
 
@@ -220,8 +218,6 @@ impl EndpointSettings {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerConfig {
     stop_signal: Value,
-    /// In seconds.
-    stop_timeout: Value,
     /// Its labels. A container's include those of its image.
     #[serde(deserialize_with = "or_default")]
     pub labels: RuntimeLabels,
@@ -268,12 +264,8 @@ mod tests {
             let json = serde_json::json!({ "Id": "1", "Name": "/c", "State": { "Pid": 1 }, "Config": { "StopSignal": name } });
             let container: Container = serde_json::from_value(json).unwrap();
             let found: Vec<u32> =
-                (1..65).filter(|signal| *signal != 9 && container.stops_within(*signal).is_some()).collect();
-            assert_eq!(
-                (found, container.stops_within(9)),
-                (vec![stops], Some(Duration::from_secs(10))),
-                "{name}"
-            );
+                (1..65).filter(|signal| *signal != 9 && container.is_stopped_by(*signal)).collect();
+            assert_eq!((found, container.is_stopped_by(9)), (vec![stops], true), "{name}");
         }
     }
 }
