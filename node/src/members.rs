@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | an attach | `attaching`, with its steps `add` and `confirm` |
 //! | Docker, which asks for an address before the container exists | `endpoints`, `reservations` |
-//! | containers that will end, or have ended | `drain`, `containers` |
+//! | containers that are starting | `listeners` |
 //! | lost addresses, lost journal entries, new keys | `reallocate`, `recover`, `keys` |
 
 mod add;
@@ -16,6 +16,7 @@ mod drain;
 mod endpoints;
 mod findings;
 mod keys;
+pub(crate) mod listeners;
 mod reallocate;
 mod recover;
 mod reservations;
@@ -37,6 +38,7 @@ pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
 
 use self::attaching::{BuildQueue, PendingAttaches};
+use self::listeners::Starts;
 use crate::agent::{Confirmations, Handle, Registry, lost_at_restart};
 use crate::error::Error;
 use crate::host::HostState;
@@ -56,6 +58,7 @@ pub struct Members<K> {
     unguarded: bool,
     pending: PendingAttaches,
     builds: BuildQueue,
+    starts: Starts,
     pub(crate) recovery: Arc<Recovery<K>>,
 }
 
@@ -70,10 +73,17 @@ impl<K: Kernel> Members<K> {
     ) -> Arc<Members<K>> {
         let builds = BuildQueue::start(handle, registry);
         let recovery = Recovery::start(handle, registry, kernel.clone(), search, builds.pause.clone());
+        let (pending, starts) = (PendingAttaches::default(), Starts::start(handle, registry, &kernel));
         stopping::start(handle, registry);
-        let pending = PendingAttaches::default();
-        let members =
-            Arc::new(Members { handle: handle.clone(), kernel, unguarded, pending, builds, recovery });
+        let members = Arc::new(Members {
+            handle: handle.clone(),
+            kernel,
+            unguarded,
+            pending,
+            builds,
+            starts,
+            recovery,
+        });
         let confirming = handle.clone();
         registry.handle(move |from, asked, responder| {
             confirm::answer(confirming.clone(), from, asked, responder)

@@ -16,7 +16,7 @@ use crate::error::Error;
 pub struct ExplainArgs {
     /// The container that connects
     from: String,
-    /// The container to reach, optionally with a port for the rules, such as db:5432
+    /// The container to reach, optionally with a port, such as db:5432
     to: String,
 }
 

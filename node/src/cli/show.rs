@@ -86,7 +86,11 @@ pub fn local_offset(at_ms: u64) -> UtcOffset {
 }
 
 pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Error> {
-    let mut members: Vec<MemberRow> = client.get("/v1/members")?;
+    let mut members: Vec<MemberRow> = client.get(match (out.is_wide(), args.all) {
+        (false, _) => "/v1/members",
+        (true, false) => "/v1/members?listens=host",
+        (true, true) => "/v1/members?listens=region",
+    })?;
     members.retain(|m| m.state != MemberState::Released && (args.all || m.container.is_some()));
     members.retain(|m| match &args.network {
         None => true,
@@ -94,7 +98,7 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
         network => m.network_name.as_ref() == network.as_ref().and_then(IdOrName::name),
     });
     let head = ["MEMBER", "NAME", "ADDRESS", "STATE", "HOST", "INTERFACE", "CONTAINER"];
-    out.wide_rows(&members, &head, &["NETWORK ID", "APP ID"], |m| {
+    out.wide_rows(&members, &head, &["NETWORK ID", "APP ID", "LISTENS"], |m| {
         let state = match (m.state, m.conflict) {
             (_, true) => "conflict",
             (MemberState::Joining | MemberState::Ready, _) if m.liveness == "dead" => "unreachable",
@@ -114,6 +118,9 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
             m.container_name(),
             m.network.to_string(),
             m.app.to_string(),
+            m.listens
+                .as_ref()
+                .map_or("?".into(), |all| if all.is_empty() { "-".into() } else { all.join(",") }),
         ]
     });
     Ok(ExitCode::SUCCESS)
@@ -144,7 +151,7 @@ fn text(status: &Status) -> Vec<String> {
         states.map(move |(state, count)| format!("{resource} {state}: {count}"))
     });
     let claims = list(claims.collect());
-    let draining = if status.draining { ", draining; `warren drain --off` undoes this" } else { "" };
+    let draining = if status.draining { ", draining; `warren drain --host --off` undoes this" } else { "" };
     let mut lines = vec![
         format!("warren {} on {} in {}", status.version, status.host, status.region),
         format!("state      {}{draining}", if status.ready { "ready" } else { "not ready" }),

@@ -1,6 +1,7 @@
 //! Checks every step of the path from one container to another, to find the first one that fails. Pure: the agents of
 //! both hosts collect the facts ([`PathState`], [`ProbeResults`]), and [`check_path`] evaluates them.
 
+mod listen;
 mod state;
 mod steps;
 mod tables;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::text::schema;
 
 pub use crate::paths::echoes::PingResult;
+pub use listen::listen_step;
 pub use state::PathInputs;
 pub use steps::{check_path, outdated_host};
 pub use tables::{balance_step, rules_step};
@@ -205,6 +207,8 @@ pub enum StepKind {
     Handshake,
     /// A ping passes from container to container.
     Ping,
+    /// A server listens where the other container can reach it.
+    Listen,
 }
 
 /// The name in JSON.

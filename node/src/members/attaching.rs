@@ -15,6 +15,7 @@ use super::Members;
 use super::add::{self, AddOutcome};
 use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
+use super::listeners::Starts;
 use crate::agent::{Handle, Registry, kernel_timeout, stopping};
 use crate::dns::DnsService;
 use crate::error::Error;
@@ -222,8 +223,9 @@ impl<K: Kernel> Members<K> {
 
     /// Publishes the member as ready, and waits for the disk.
     pub(super) async fn mark_ready(&self, member: &MemberId) -> Result<Entry, Error> {
-        let built = member.clone();
-        let entry = self.handle.change_with_dns(move |local, dns| mark_ready(local, dns, &built)).await??;
+        let (built, starts) = (member.clone(), self.starts.clone());
+        let entry =
+            self.handle.change_with_dns(move |local, dns| mark_ready(local, dns, &starts, &built)).await??;
         self.handle.wait_for_disk(ItemId::Member(member.clone())).await?;
         Ok(entry)
     }
@@ -237,7 +239,13 @@ impl<K: Kernel> Members<K> {
 }
 
 /// Publishes a member as ready once its kernel objects exist, and opens its DNS listener.
-fn mark_ready(local: &mut HostState, dns: &mut DnsService, member: &MemberId) -> Result<Entry, Error> {
+fn mark_ready(
+    local: &mut HostState,
+    dns: &mut DnsService,
+    starts: &Starts,
+    member: &MemberId,
+) -> Result<Entry, Error> {
+    let was_joining = local.journal.get(member).is_some_and(|e| e.state == MemberState::Joining);
     let has_refused_ipv6 = local.kernel.without_ipv6.contains(member);
     let entry = local.journal_mut().change(member, |e| {
         if e.is_identified() {
@@ -248,6 +256,9 @@ fn mark_ready(local: &mut HostState, dns: &mut DnsService, member: &MemberId) ->
     });
     let detached = || Error::conflict("the member was detached while it was being attached");
     let entry = entry.cloned().ok_or_else(detached)?;
+    if was_joining && entry.state == MemberState::Ready {
+        starts.follow(local, &entry);
+    }
     // Listen only after the member is built: a socket that is bound while `lo` is down responds from another
     // address.
     dns.listen(&entry, &local.journal)?;

@@ -22,11 +22,12 @@ use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::diagnosis::explain::{
     Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, balance_step, check_path,
-    outdated_host, rules_step,
+    listen_step, outdated_host, rules_step,
 };
 use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
 use crate::host::policy::{AppSelector, RulePorts};
+use crate::members::listeners;
 use crate::networks::subnets::hidden_routes;
 use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
 use crate::paths::fault::PathEvidence;
@@ -51,7 +52,7 @@ const PACKET_BYTES_MIN: u32 = 28;
 pub(crate) struct ExplainQuery {
     /// The container that connects: a member, a container on this host, an address or a private name.
     from: String,
-    /// The container to reach, optionally with a port for the rules: `db:5432`.
+    /// The container to reach, optionally with a port: `db:5432`.
     to: String,
 }
 
@@ -88,14 +89,18 @@ pub(crate) async fn explain_path(
         let request = DescribePath(Some(to.host.clone()).filter(|host| *host != from.host)?);
         api.agent.handle.ask(&from.host, &request, STATE_TIMEOUT).await.ok()
     };
-    let ((near, far), path) = tokio::join!(sides(api, &from, &to, stable), path);
+    let listening = listeners::ask(&api.agent.handle, vec![(to.host.clone(), to.member.clone())]);
+    let ((near, far), path, listening) = tokio::join!(sides(api, &from, &to, stable), path, listening);
     let state = api.state.borrow().clone();
     let app = |end: &PathEnd| find::record(&state.view, end).map(AppSelector::of);
     let rules = state.journal.host.rules.in_effect(to.network).zip(app(&from).zip(app(&to)));
     let rules = rules.map(|(policy, apps)| rules_step(&policy.written(), policy, apps, ports));
-    let of_tables =
-        stable.map(|address| balance_step(address, &from, &near)).into_iter().chain(rules).collect();
-    check_path(from, to, &near, &far, path.and_then(link_state).as_ref(), of_tables)
+    let (balance, listen) = (
+        stable.map(|address| balance_step(address, &from, &near)),
+        listen_step(&to, listening.get(&to.member), ports),
+    );
+    let others = balance.into_iter().chain(rules).chain([listen]).collect();
+    check_path(from, to, &near, &far, path.and_then(link_state).as_ref(), others)
 }
 
 /// None for VXLAN, which the other steps cover.

@@ -19,8 +19,8 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::host::projection;
-use crate::members::Propagation;
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
+use crate::members::{Propagation, listeners};
 use crate::region::seeds_unreachable;
 use crate::text::{self, schema};
 
@@ -72,6 +72,13 @@ pub struct MemberRow {
     /// Whether the container is drained, or its runtime is stopping it.
     #[serde(default)]
     pub leaving: bool,
+    /// Whether stable addresses avoid the container, because it is new and does not listen or is not healthy yet.
+    #[serde(default)]
+    pub starting: bool,
+    /// The ports on which the container listens, such as `tcp/80` or `tcp/127.0.0.1:8080`. Null unless the query asks for
+    /// them and the member's host has answered.
+    #[serde(default)]
+    pub listens: Option<Vec<String>>,
     /// Its other names in DNS: the container's name, and its network aliases.
     #[serde(default)]
     #[schemars(with = "Vec<schema::Name>")]
@@ -98,8 +105,32 @@ impl MemberRow {
     }
 }
 
-pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<MemberRow>> {
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(crate) struct ListQuery {
+    /// Also read the ports on which the containers of this host or of the whole region listen.
+    listens: Option<ListensOf>,
+}
+
+#[derive(Debug, PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+enum ListensOf {
+    Host,
+    Region,
+}
+
+pub(crate) async fn list(
+    State(api): State<ApiState>,
+    Query(query): Query<ListQuery>,
+) -> Json<Vec<MemberRow>> {
     let state = api.state.borrow().clone();
+    let asked = state.view.members().filter(|(host, liveness, .., record)| {
+        let is_asked =
+            query.listens.as_ref().is_some_and(|of| *of == ListensOf::Region || **host == state.here.host);
+        is_asked && liveness.is_up() && record.state != MemberState::Released
+    });
+    let asked = asked.map(|(host, _, _, member, _)| (host.clone(), member.clone())).collect();
+    let listening = listeners::ask(&api.agent.handle, asked).await;
     let ledger = state.ledger();
     let rows = state.view.members().map(|(host, standing, network, member, record)| {
         let key = (host.clone(), *network, member.clone());
@@ -123,6 +154,8 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<MemberRow>> {
                 && (ledger.has_lost_address(&key, record) || ledger.has_lost_ordinal(&key, record)),
             unhealthy: record.discovery.unhealthy,
             leaving: record.discovery.drained || record.discovery.stopping,
+            starting: record.discovery.starting,
+            listens: listening.get(member).map(listeners::written),
             aliases: record.discovery.aliases.clone(),
             container: own.map(|e| e.container.clone()),
             ifname: own.map(|e| e.ifname.clone()),

@@ -15,20 +15,22 @@ const SESSION_S: u64 = 180;
 const REPAIRED: &str = "the agent repairs this within 30 s. If it does not, `warren status` says why. If it happens again and \
                         again (metric warren_drift_total), another program is changing these objects";
 
-/// Checks the path from one member to another, given what both hosts reported. `of_tables` are the steps for stable
-/// addresses and rules.
+/// Checks the path from one member to another, given what both hosts reported. `others` are the steps for stable
+/// addresses, rules and listeners.
 pub fn check_path(
     from: PathEnd,
     to: PathEnd,
     near: &HostSide,
     far: &HostSide,
     link: Option<&LinkState>,
-    of_tables: Vec<Step>,
+    others: Vec<Step>,
 ) -> Explanation {
     let path = PathCheck { from: &from, to: &to, near, far, is_link: link.is_some() };
     let both = |step: fn(&PathEnd, &PathEnd, &HostSide) -> Step| {
         [step(path.from, path.to, path.near), step(path.to, path.from, path.far)]
     };
+    let (last, of_tables): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|step| step.step == StepKind::Listen);
     let mut steps = [vec![path.dns()], of_tables].concat();
     steps.extend(both(record));
     steps.extend(both(claim));
@@ -49,6 +51,7 @@ pub fn check_path(
         StepState::Failed if is_denied => unknown(step.step, None, "no ping passes without a rule"),
         _ => step,
     }));
+    steps.extend(last);
     let failed_step = steps.iter().find(|step| step.state == StepState::Failed).map(|step| step.step);
     Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }
 }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use gossip::id::{MemberId, NetworkId};
-use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record};
+use gossip::record::{
+    Discovery, MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record,
+};
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
@@ -22,6 +24,8 @@ pub struct Journal {
     released: BTreeMap<MemberId, Released>,
     /// Members whose new key is not published yet, with the key that other hosts still use.
     former_keys: BTreeMap<MemberId, PublicKey>,
+    /// New members that do not listen yet. This set is not saved to disk.
+    silent: BTreeSet<MemberId>,
     /// Networks that were created on this host. They exist even without members.
     created: BTreeMap<NetworkId, NetworkRecord>,
     /// Networks that were removed through this host, the latest first. This list is not saved to disk.
@@ -178,6 +182,16 @@ impl Journal {
         self.change(member, |_| {})
     }
 
+    /// Publishes a member as starting while it is silent.
+    pub fn set_silent(&mut self, member: &MemberId, is_silent: bool) {
+        if is_silent {
+            self.silent.insert(member.clone())
+        } else {
+            self.silent.remove(member)
+        };
+        self.change(member, |_| {});
+    }
+
     /// Records that a member is on disk.
     pub fn mark_durable(&mut self, member: &MemberId) {
         self.durable.insert(member.clone());
@@ -275,7 +289,10 @@ impl Journal {
     /// The records of this host's members.
     pub fn member_records(&self) -> BTreeMap<(NetworkId, MemberId), MemberRecord> {
         let record = |e: &Entry| {
-            let record = e.record();
+            let mut record = e.record();
+            if self.silent.contains(&e.member) {
+                record.discovery = Discovery { starting: true, ..record.discovery }.fit(&e.ports);
+            }
             MemberRecord { key: self.former_keys.get(&e.member).copied().unwrap_or(record.key), ..record }
         };
         self.entries.values().map(|e| ((e.network, e.member.clone()), record(e))).collect()

@@ -1,0 +1,46 @@
+//! The last step: whether a server listens where the client can reach it. Pure.
+
+use std::collections::BTreeSet;
+
+use netplumb::sockets::{EPHEMERAL_PORTS_START, Listener};
+use netplumb::tables::IpProtocol;
+
+use super::steps::{failed, not_reported, ok};
+use super::{PathEnd, Step, StepKind};
+use crate::host::policy::RulePorts;
+use crate::host::projection::address6;
+use crate::members::listeners::written;
+
+/// `ports` are those that the client connects to, if that is known.
+pub fn listen_step(to: &PathEnd, listeners: Option<&BTreeSet<Listener>>, ports: Option<RulePorts>) -> Step {
+    let (kind, host) = (StepKind::Listen, Some(&to.host));
+    // UDP sockets on the ports of clients are not listed.
+    let is_listed = |ports: &RulePorts| {
+        ports.ranges().all(|of| of.protocol == IpProtocol::Tcp || of.first < EPHEMERAL_PORTS_START)
+    };
+    let Some(listeners) = listeners else { return not_reported(kind, &to.host) };
+    let ports = ports.filter(is_listed);
+    let meant = listeners
+        .iter()
+        .filter(|of| ports.is_none_or(|ports| ports.covers(&RulePorts::one(of.protocol, of.port))));
+    let (open, closed): (Vec<&Listener>, Vec<&Listener>) =
+        meant.partition(|of| of.has(to.address) || of.has(address6(to.network, to.address)));
+    let all = if listeners.is_empty() { "no port".to_owned() } else { written(listeners).join(", ") };
+    match (open.is_empty(), closed.first(), ports) {
+        (true, Some(Listener { address, port, .. }), _) => failed(
+            kind,
+            host,
+            format!(
+                "the server on port {port} listens only on {address}, which other containers cannot reach"
+            ),
+            "make it listen on 0.0.0.0",
+        ),
+        (true, None, Some(ports)) => failed(
+            kind,
+            host,
+            format!("nothing listens on port {ports}; the container listens on {all}"),
+            "check the port, and the container's log",
+        ),
+        _ => ok(kind, host, format!("the container listens on {all}")),
+    }
+}
