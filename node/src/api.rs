@@ -37,7 +37,7 @@ pub(crate) use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
 pub use v1::confirmed::Confirmed;
 pub use v1::diagnose::{HostDiagnosis, PingReply, RemoteHost};
-pub use v1::drain::{DrainRequest, DrainResponse, DrainedContainer};
+pub use v1::drain::{DrainRequest, DrainResponse, DrainedContainer, DrainsRequest};
 pub use v1::hosts::HostRow;
 pub use v1::invitations::{Invitation, InvitationRequest};
 pub use v1::lookup::Lookup;

@@ -5,6 +5,8 @@
 //! | an attach | `attaching`, with its steps `add` and `confirm` |
 //! | Docker, which asks for an address before the container exists | `endpoints`, `reservations` |
 //! | containers that are starting | `listeners` |
+//! | containers that will end | `drain`, `replicas`, `stopping` |
+//! | containers that have ended | `containers`, `departures` |
 //! | lost addresses, lost journal entries, new keys | `reallocate`, `recover`, `keys` |
 
 mod add;
@@ -19,6 +21,7 @@ mod keys;
 pub(crate) mod listeners;
 mod reallocate;
 mod recover;
+mod replicas;
 mod reservations;
 mod stopping;
 #[cfg(test)]
@@ -33,13 +36,15 @@ use netplumb::kernel::Kernel;
 use tokio::time::Instant;
 
 pub use confirm::Propagation;
+pub use drain::DrainOutcome;
 pub(crate) use findings::ignored_option;
 pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
+pub(crate) use replicas::has_stable_address;
 
 use self::attaching::{BuildQueue, PendingAttaches};
 use self::listeners::Starts;
-use crate::agent::{Confirmations, Handle, Registry, lost_at_restart};
+use crate::agent::{Handle, Registry, lost_at_restart};
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::{Entry, ItemId};
@@ -100,9 +105,15 @@ impl<K: Kernel> Members<K> {
         members
     }
 
-    /// Stops new connections to these members, or undoes that. Returns when the hosts of their networks have responded.
-    pub async fn drain(&self, entries: Vec<Entry>, drained: bool) -> Result<Confirmations, Error> {
-        drain::drain(&self.handle, entries, drained).await
+    /// Stops new connections to containers, each given by its members. Returns when they can stop unnoticed, or after
+    /// half a minute. `ttl_s` is that of DNS answers.
+    pub async fn drain(&self, containers: &[Vec<Entry>], ttl_s: u32) -> Result<Vec<DrainOutcome>, Error> {
+        drain::drain((&self.handle, &*self.kernel), containers, ttl_s).await
+    }
+
+    /// Undoes [`drain`](Self::drain).
+    pub async fn undrain(&self, containers: &[Vec<Entry>]) -> Result<Vec<DrainOutcome>, Error> {
+        drain::undo(&self.handle, containers).await
     }
 
     /// Cancels the attaches of a container that are in progress, and waits until they have ended.

@@ -1,11 +1,12 @@
 //! `warren drain`.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use super::confirmed;
 use super::docker::DockerHost;
 use super::output::{Output, note};
-use crate::api::{DrainRequest, DrainResponse, DrainedContainer};
+use crate::api::{DrainRequest, DrainResponse, DrainedContainer, DrainsRequest};
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::error::{Error, ErrorKind};
@@ -13,16 +14,22 @@ use crate::text::count as count_of;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Stop new connections to a container before you stop it, or to this whole host before maintenance.\n\n\
-                  With CONTAINER: returns when no host sends it new connections through a stable address, and removes it \
-                  from names that have other containers. Exits with 7 if a live host has not confirmed that.\n\nWithout: \
-                  this host accepts no containers, and its members leave DNS. It stays drained until `warren drain --off`, \
-                  even after a restart.\n\nContainers keep their addresses and connections until they stop."
+    long_about = "Stop new connections to containers before you stop them, or to this whole host before maintenance.\n\n\
+                  With CONTAINER: waits until a successor that is starting can serve. Then stops connections through \
+                  stable addresses on every host, removes the container from names that have others, and waits until it \
+                  has answered its requests. After 30 s, it drains anyway and warns. Exits with 7 if a live host has not \
+                  confirmed. With several containers, the JSON is a list.\n\nWith --host, or without a container: this \
+                  host accepts no containers, and its members leave DNS. It stays drained until \
+                  `warren drain --host --off`, even after a restart.\n\nContainers keep their addresses and connections \
+                  until they stop."
 )]
 pub struct DrainArgs {
-    /// The name or ID of a container on this host, or a member [default: the whole host]
-    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    container: Option<String>,
+    /// Names or IDs of containers on this host, or members. One argument may list several, as `docker ps -q` does
+    #[arg(value_name = "CONTAINER", value_parser = names)]
+    containers: Vec<String>,
+    /// Drain this whole host
+    #[arg(long, conflicts_with = "containers")]
+    host: bool,
     /// Undo the drain
     #[arg(long)]
     off: bool,
@@ -30,22 +37,52 @@ pub struct DrainArgs {
     docker_host: DockerHost,
 }
 
+fn names(text: &str) -> Result<String, &'static str> {
+    match text.trim() {
+        "" => Err("a value is required: name a container, or pass --host to drain the whole host"),
+        text => Ok(text.to_owned()),
+    }
+}
+
+fn drain_containers(client: &Client, args: &DrainArgs, out: &Output) -> Result<ExitCode, Error> {
+    let asked =
+        Vec::from_iter(args.containers.iter().flat_map(|text| text.split_whitespace()).map(str::to_owned));
+    let draining = !args.off;
+    let drain = |containers: Vec<String>| match &containers[..] {
+        [one] => client
+            .post(&format!("/v1/drain/{}", segment(one)), &DrainRequest { draining })
+            .map(|one| vec![one]),
+        _ => client.post("/v1/drains", &DrainsRequest { containers, draining }),
+    };
+    // The agent knows Docker's containers only by name.
+    let by_name = |text: &String| {
+        let is_id = text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id.then(|| args.docker_host.netns(text).ok()).flatten().map_or(text.clone(), |found| found.name)
+    };
+    let all: Vec<DrainedContainer> = match drain(asked.clone()) {
+        Err(error) if error.kind == ErrorKind::NotFound => drain(asked.iter().map(by_name).collect())?,
+        all => all?,
+    };
+    BTreeSet::from_iter(all.iter().flat_map(|of| &of.notes)).into_iter().for_each(|text| note(text));
+    let state = if draining { "drained" } else { "no longer drained" };
+    let text = || {
+        Vec::from_iter(
+            all.iter()
+                .flat_map(|of| confirmed::lines(&format!("{} is {state}", of.container), &of.confirmed)),
+        )
+    };
+    let names = Vec::from_iter(all.iter().map(|of| of.container.as_str())).join("\n");
+    match &all[..] {
+        [one] if asked.len() == 1 => out.one(one, &names, text),
+        _ => out.one(&all, &names, text),
+    }
+    let unconfirmed = all.iter().find(|of| !of.confirmed.missing.is_empty());
+    Ok(unconfirmed.map_or(ExitCode::SUCCESS, |of| confirmed::exit_code(&of.confirmed)))
+}
+
 pub fn run(client: &Client, args: &DrainArgs, out: &Output) -> Result<ExitCode, Error> {
-    if let Some(container) = &args.container {
-        let drain = |name: &str| {
-            client.post(&format!("/v1/drain/{}", segment(name)), &DrainRequest { draining: !args.off })
-        };
-        let drained: DrainedContainer = drain(container).or_else(|error| {
-            // The agent knows Docker's containers only by name.
-            let is_id =
-                error.kind == ErrorKind::NotFound && container.bytes().all(|byte| byte.is_ascii_hexdigit());
-            drain(&is_id.then(|| args.docker_host.netns(container).ok()).flatten().ok_or(error)?.name)
-        })?;
-        drained.notes.iter().for_each(|text| note(text));
-        let what =
-            format!("{} is {}", drained.container, if args.off { "no longer drained" } else { "drained" });
-        out.one(&drained, &drained.container, || confirmed::lines(&what, &drained.confirmed));
-        return Ok(confirmed::exit_code(&drained.confirmed));
+    if !args.containers.is_empty() {
+        return drain_containers(client, args, out);
     }
     let drained: DrainResponse = client.post("/v1/drain", &DrainRequest { draining: !args.off })?;
     out.one(&drained, if drained.draining { "draining" } else { "not draining" }, || vec![text(&drained)]);

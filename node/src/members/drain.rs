@@ -1,15 +1,39 @@
-//! Draining a member: other members stop opening connections to it.
+//! Draining containers: wait for their successors, stop new connections to them, and wait for their last answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use futures::future::{join_all, try_join_all};
 use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::record::MemberState;
+use netplumb::kernel::Kernel;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
+use super::listeners;
+use super::replicas::{self, has_stable_address, obstacle, successors};
 use crate::agent::{
     AgentState, Confirmations, Handle, HostRequest, ask_network, confirm_change, lost_at_restart,
 };
 use crate::error::Error;
 use crate::host::model::{Entry, ItemId};
+use crate::host::projection::PATIENCE;
+use crate::text::count;
+
+/// The limit for all waits of a drain together.
+const LIMIT: Duration = Duration::from_secs(30);
+/// How long the last container waits for a successor to appear. A runtime's command can return before the attach.
+const APPEARANCE: Duration = Duration::from_secs(1);
+/// The pause between two checks. It also lets connections arrive that were on their way when their host confirmed.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of draining one container.
+pub struct DrainOutcome {
+    /// The responses of its networks' live hosts.
+    pub confirmations: Confirmations,
+    /// Why clients may notice when it stops.
+    pub notes: Vec<String>,
+}
 
 /// Respond as soon as your kernel follows this state of my member.
 #[derive(Serialize, Deserialize)]
@@ -24,18 +48,119 @@ impl HostRequest for ConfirmDrain {
     type Response = Result<(), String>;
 }
 
-/// Drains members, or undoes that. Returns the responses of their networks' live hosts.
-pub(crate) async fn drain(
-    handle: &Handle,
-    entries: Vec<Entry>,
-    drained: bool,
-) -> Result<Confirmations, Error> {
+/// Drains containers, each given by its members.
+pub(super) async fn drain<K: Kernel>(
+    (handle, kernel): (&Handle, &K),
+    containers: &[Vec<Entry>],
+    ttl_s: u32,
+) -> Result<Vec<DrainOutcome>, Error> {
+    let (deadline, leaving) = (Instant::now() + LIMIT, &containers.concat());
+    let wait = |entries: &Vec<Entry>| {
+        join_all(
+            entries
+                .clone()
+                .into_iter()
+                .map(|entry| wait_for_successor((handle, kernel), entry, leaving, deadline)),
+        )
+    };
+    let obstacles = join_all(containers.iter().map(wait)).await;
+    let finish = async |entries: &Vec<Entry>, obstacles: Vec<Option<String>>| {
+        let confirmations = publish(handle, entries, true).await?;
+        let state = handle.snapshot();
+        let mut notes = Vec::from_iter(obstacles.into_iter().flatten());
+        notes.extend(entries.iter().filter_map(|entry| note(&state, entry, leaving, ttl_s)));
+        if let Some(entry) = entries.first() {
+            notes.extend(wait_for_answers(kernel, entry, deadline).await);
+        }
+        Ok(DrainOutcome { confirmations, notes })
+    };
+    try_join_all(Vec::from_iter(containers.iter().zip(obstacles).map(|(entries, of)| finish(entries, of))))
+        .await
+}
+
+/// Undoes the drain of containers, and the effect of a stop signal that they have survived.
+pub(super) async fn undo(handle: &Handle, containers: &[Vec<Entry>]) -> Result<Vec<DrainOutcome>, Error> {
+    let all = try_join_all(containers.iter().map(|entries| publish(handle, entries, false))).await?;
+    Ok(all.into_iter().map(|confirmations| DrainOutcome { confirmations, notes: Vec::new() }).collect())
+}
+
+/// Returns a warning if it has waited in vain.
+async fn wait_for_successor<K: Kernel>(
+    (handle, kernel): (&Handle, &K),
+    entry: Entry,
+    leaving: &[Entry],
+    deadline: Instant,
+) -> Option<String> {
+    let mut served = listeners::of_member(kernel, &entry).await.ok()?;
+    served.retain(|listener| listener.has(entry.address));
+    if served.is_empty() || entry.discovery.drained {
+        return None;
+    }
+    // Docker may not have said yet which app a new container belongs to.
+    let unidentified = |state: &AgentState| {
+        let all = replicas::of_network(&state.view, entry.network)
+            .filter(|of| of.record.app == Entry::unidentified_app());
+        BTreeSet::from_iter(all.map(|of| of.member.clone()))
+    };
+    let (earlier, appeared) = (unidentified(&handle.snapshot()), Instant::now() + APPEARANCE);
+    loop {
+        let state = handle.snapshot();
+        let others = successors(&state.view, &entry, leaving);
+        let ready = others.iter().filter(|of| of.record.state == MemberState::Ready);
+        let known = match others.iter().any(|of| of.is_starting()) {
+            true => BTreeMap::new(),
+            false => {
+                listeners::ask(handle, ready.map(|of| (of.host.clone(), of.member.clone())).collect()).await
+            }
+        };
+        let may_appear =
+            others.is_empty() && (Instant::now() < appeared || !unidentified(&state).is_disjoint(&earlier));
+        let why = obstacle(&others, &served, &known);
+        if (why.is_none() && !may_appear) || Instant::now() >= deadline {
+            return why.map(|why| {
+                format!("{} was drained after {} s, although {why}", entry.container, LIMIT.as_secs())
+            });
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Waits for the connections that a drained container has not answered. Later ones do not count: they come from clients
+/// that have its own address. Returns a warning if it has waited in vain.
+async fn wait_for_answers<K: Kernel>(kernel: &K, entry: &Entry, deadline: Instant) -> Option<String> {
+    let mut open: Option<BTreeSet<_>> = None;
+    while !entry.is_awaiting_runtime() {
+        sleep(INTERVAL).await;
+        let now = match kernel.unanswered(&entry.netns).await {
+            Ok(now) => now,
+            Err(_) if !kernel.netns_exists(&entry.netns, entry.inode).await => break,
+            Err(error) => {
+                return Some(format!("{} may still be answering requests: {error}", entry.container));
+            }
+        };
+        let open = open.insert(open.as_ref().map_or(now.clone(), |before| before & &now));
+        let first = open.first()?;
+        if Instant::now() >= deadline {
+            let (container, connections) = (&entry.container, count(open.len(), "connection"));
+            let example = format!("such as that from {} to port {}", first.client.ip(), first.port);
+            return Some(format!(
+                "after {} s, {container} has not answered {connections}, {example}",
+                LIMIT.as_secs()
+            ));
+        }
+    }
+    None
+}
+
+/// Sets the flag of a container's members. Returns the responses of their networks' live hosts.
+async fn publish(handle: &Handle, entries: &[Entry], drained: bool) -> Result<Confirmations, Error> {
     let mut confirmations = BTreeMap::new();
-    for Entry { network, member, .. } in entries {
+    for Entry { network, member, .. } in entries.iter().cloned() {
         let id = member.clone();
-        handle
-            .change(move |local| _ = local.journal_mut().change(&id, |e| e.discovery.drained = drained))
-            .await?;
+        let set = move |e: &mut Entry| {
+            (e.discovery.drained, e.discovery.stopping) = (drained, e.discovery.stopping && drained)
+        };
+        handle.change(move |local| _ = local.journal_mut().change(&id, set)).await?;
         handle.wait_for_disk(ItemId::Member(member.clone())).await.map_err(lost_at_restart)?;
         for (host, response) in ask_network(handle, network, &ConfirmDrain { network, member, drained }).await
         {
@@ -48,6 +173,27 @@ pub(crate) async fn drain(
     let view = handle.snapshot().view;
     confirmations.retain(|host, _| view.hosts.get(host).is_some_and(|host| host.liveness.is_up()));
     Ok(confirmations)
+}
+
+fn note(state: &AgentState, entry: &Entry, leaving: &[Entry], ttl_s: u32) -> Option<String> {
+    let (app, network, others) = (entry.app(), entry.network(), successors(&state.view, entry, leaving));
+    let is_last = !others.iter().any(|of| of.record.state == MemberState::Ready);
+    Some(match (has_stable_address(&state.view, entry.network, &entry.record()), is_last) {
+        (true, false) if others.iter().all(|of| of.record.discovery.unhealthy) => {
+            format!("all other containers of {app} in {network} are unhealthy")
+        }
+        (true, false) => return None,
+        (true, true) => format!(
+            "{app} has no other container in {network}: new connections wait up to {} s for one",
+            PATIENCE.as_secs()
+        ),
+        (false, true) => format!(
+            "{app} has no other container and no stable address in {network}, so DNS still lists this one"
+        ),
+        (false, false) => format!(
+            "{app} has no stable address in {network}: clients may use cached DNS answers for {ttl_s} s, and some for longer"
+        ),
+    })
 }
 
 pub(super) async fn answer(handle: Handle, from: HostId, asked: ConfirmDrain) -> Option<Result<(), String>> {

@@ -3,11 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use gossip::id::NetworkId;
+use gossip::liveness::Liveness;
+use gossip::view::Host;
 use netplumb::netlink::default_address;
 use netplumb::netns;
 
 use super::attach::NEEDS_BRIDGE;
-use crate::agent::{AgentState, old_hosts};
+use super::replicas;
+use crate::agent::{AgentState, hosts_of, old_hosts};
 use crate::finding::{Finding, Impact};
 use crate::host::KernelStatus;
 use crate::host::allocation::Ledger;
@@ -21,7 +25,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) ->
     let mut findings = stuck_members(&state.journal, kernel, gossip::unix_ns() / 1_000_000);
     findings.extend(flushed_rules(&state.journal, kernel));
     findings.extend(altered_tables(&state.journal, kernel));
-    findings.extend(full_conntrack(&state.journal));
+    findings.extend(full_conntrack(state));
     findings.extend(ignored_options(&state.journal));
     for entry in state.journal.live() {
         findings.extend(unlisted_domains(entry));
@@ -29,6 +33,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) ->
     }
     findings.extend(too_many_stopped_services(state));
     findings.extend(missing_stable_addresses(state, ledger));
+    findings.extend(only_drained(state, ledger));
     findings
 }
 
@@ -88,9 +93,9 @@ fn altered_tables(journal: &Journal, status: &KernelStatus) -> Vec<Finding> {
 }
 
 /// A container whose table of connections is nearly full. Its new connections would be dropped.
-fn full_conntrack(journal: &Journal) -> Option<Finding> {
+fn full_conntrack(AgentState { journal, stable, .. }: &AgentState) -> Option<Finding> {
     let is_tracked =
-        |entry: &&Entry| entry.claim.balances() || journal.host.rules.in_effect(entry.network).is_some();
+        |entry: &&Entry| stable.concern(entry) || journal.host.rules.in_effect(entry.network).is_some();
     let tracked: Vec<_> =
         journal.durable().filter(is_tracked).filter(|entry| !entry.is_awaiting_runtime()).collect();
     if tracked.is_empty() {
@@ -177,6 +182,28 @@ fn too_many_stopped_services(state: &AgentState) -> Option<Finding> {
     (published < all).then(|| Finding::warning("services-too-many", &state.here.host, what, fix))
 }
 
+fn only_drained(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
+    let of_network = |id: NetworkId| {
+        let (network, apps) = (ledger.networks.written(id), replicas::drained_apps(&state.view, id));
+        let what = format!("all containers of {} in {network} are drained", apps.join(", "));
+        let fix = "start another container, or undo a drain on its host: `warren drain --off CONTAINER`";
+        (!apps.is_empty()).then(|| Finding::warning("app-drained", &network, what, fix))
+    };
+    BTreeSet::from_iter(state.journal.live().map(|entry| entry.network))
+        .into_iter()
+        .filter_map(of_network)
+        .collect()
+}
+
+/// The hosts of a network whose agents ignore `warren.balance=always`.
+fn hosts_without_always(state: &AgentState, network: NetworkId) -> Option<String> {
+    let is_old = |host: &Host| host.predates_rules() || host.release() == Some("0.3.0");
+    let old =
+        hosts_of(&state.view, network).filter(|(_, host)| host.liveness != Liveness::Expired && is_old(host));
+    let old = Vec::from_iter(old.map(|(host, _)| host.as_str()));
+    (!old.is_empty()).then(|| old.join(", "))
+}
+
 fn missing_stable_addresses(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (network, name) in &state.stable_collisions {
@@ -184,11 +211,15 @@ fn missing_stable_addresses(state: &AgentState, ledger: &Ledger) -> Vec<Finding>
         let what = format!("{name} in {network} has no stable address, because another name has the same");
         findings.push(Finding::warning("stable-address-collision", name, what, "rename one of them"));
     }
-    let balanced = state.journal.live().filter(|entry| entry.claim.balances());
-    for id in balanced.map(|entry| entry.network).collect::<BTreeSet<_>>() {
-        let network = ledger.networks.written(id);
+    for id in BTreeSet::from_iter(state.journal.live().map(|entry| entry.network)) {
+        let (network, is_whole) = (ledger.networks.written(id), ledger.networks.balances(id));
+        if !is_whole && !replicas::of_network(&state.view, id).any(|of| of.record.discovery.stable) {
+            continue;
+        }
         let missing = |what, fix| Finding::warning("stable-addresses-missing", &network, what, fix);
-        if let Some(hosts) = old_hosts(&state.view, id) {
+        if let Some(hosts) =
+            if is_whole { old_hosts(&state.view, id) } else { hosts_without_always(state, id) }
+        {
             let what = format!("the containers on {hosts} get no stable addresses in {network}");
             findings.push(missing(what, "upgrade warren there"));
         }

@@ -1,18 +1,17 @@
-//! `POST /v1/drain` and `/v1/drain/{id}`.
+//! `POST /v1/drain`, `/v1/drain/{id}` and `/v1/drains`.
 
 use axum::Json;
 use axum::extract::State;
-use gossip::record::{MemberRecord, MemberState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::confirmed::Confirmed;
 use super::find;
-use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::model::Entry;
+use crate::members::DrainOutcome;
 
 /// Whether to drain. Without a body, the answer is yes.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -63,57 +62,66 @@ pub struct DrainedContainer {
     pub notes: Vec<String>,
 }
 
+/// Several containers to drain together. None of them counts as a successor of another.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DrainsRequest {
+    /// Members, or names or ids of containers on this host. If one is unknown, none is drained.
+    pub containers: Vec<String>,
+    /// True to drain; false to undo that.
+    pub draining: bool,
+}
+
 pub(crate) async fn drain_container(
     State(api): State<ApiState>,
     Path(ContainerPath { id }): Path<ContainerPath>,
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainedContainer>, Error> {
-    let (draining, state) = (body.is_none_or(|Body(request)| request.draining), api.state.borrow().clone());
-    let has_id = |e: &Entry| id.len() >= 12 && e.container_id().is_some_and(|own| own.starts_with(&id));
+    let request =
+        DrainsRequest { containers: vec![id], draining: body.is_none_or(|Body(request)| request.draining) };
+    let Json(mut drained) = drain_containers(State(api), Body(request)).await?;
+    drained.pop().map(Json).ok_or_else(|| Error::failed("the drain has no result"))
+}
+
+pub(crate) async fn drain_containers(
+    State(api): State<ApiState>,
+    Body(DrainsRequest { containers: ids, draining }): Body<DrainsRequest>,
+) -> Result<Json<Vec<DrainedContainer>>, Error> {
+    let mut containers: Vec<Vec<Entry>> = Vec::new();
+    for id in &ids {
+        let entries = members_of(&api, id)?;
+        containers.extend((!containers.contains(&entries)).then_some(entries));
+    }
+    let outcomes = match draining {
+        true => api.agent.members.drain(&containers, api.config.dns.ttl_s).await?,
+        false => api.agent.members.undrain(&containers).await?,
+    };
+    let drained = containers.iter().zip(outcomes).map(|(entries, DrainOutcome { confirmations, notes })| {
+        DrainedContainer {
+            container: entries[0].container.clone(),
+            draining,
+            confirmed: confirmations.into(),
+            notes,
+        }
+    });
+    Ok(Json(drained.collect()))
+}
+
+/// The members that `id` names: at least one.
+fn members_of(api: &ApiState, id: &str) -> Result<Vec<Entry>, Error> {
+    let state = api.state.borrow().clone();
+    let has_id = |e: &Entry| id.len() >= 12 && e.container_id().is_some_and(|own| own.starts_with(id));
     // Of the names that `find` takes, only that in `warren ps` is sure to mean one container.
-    let found = find::find(&state, &api.config.dns.zone, &id);
+    let found = find::find(&state, &api.config.dns.zone, id);
     let is_listed = |e: &Entry| id.contains('/') && found.iter().any(|end| end.member == e.member);
     let is_it = |e: &&Entry| e.member.as_str() == id || e.container == id || has_id(e) || is_listed(e);
     let entries: Vec<Entry> = state.journal.live().filter(is_it).cloned().collect();
-    let missing = || {
-        let hint = match &found[..] {
-            [end] if end.host != state.here.host => {
-                format!("run `warren drain {}` on {}", end.member, end.host)
-            }
-            _ => "name one container, on its host; `warren ps` lists them".to_owned(),
-        };
-        Error::not_found(format!("container {id} is not attached on this host")).hint(hint)
+    if !entries.is_empty() {
+        return Ok(entries);
+    }
+    let hint = match &found[..] {
+        [end] if end.host != state.here.host => format!("run `warren drain {}` on {}", end.member, end.host),
+        _ => "name one container, on its host; `warren ps` lists them".to_owned(),
     };
-    let container = entries.first().ok_or_else(missing)?.container.clone();
-    let notes = entries
-        .iter()
-        .filter(|_| draining)
-        .filter_map(|entry| note(&state, entry, api.config.dns.ttl_s))
-        .collect();
-    let confirmed = api.agent.members.drain(entries, draining).await?.into();
-    Ok(Json(DrainedContainer { container, draining, confirmed, notes }))
-}
-
-fn note(state: &AgentState, entry: &Entry, ttl_s: u32) -> Option<String> {
-    let (app, network) = (entry.app(), entry.network());
-    let is_replica = |of: &MemberRecord| {
-        (of.app, &of.process_type) == (entry.app, &entry.process) && of.state == MemberState::Ready
-    };
-    let mut others = state.view.members().filter(|(_, liveness, of, member, _)| {
-        liveness.is_up() && **of == entry.network && **member != entry.member
-    });
-    let is_last = !others.any(|(.., of)| is_replica(of) && !of.discovery.drained && !of.discovery.stopping);
-    Some(match (entry.claim.balances() && !entry.discovery.plain, is_last) {
-        (true, false) => return None,
-        (true, true) => format!(
-            "{app} has no other container in {network}: new connections wait up to {} s for one",
-            crate::host::projection::PATIENCE.as_secs()
-        ),
-        (false, true) => format!(
-            "{app} has no other container and no stable address in {network}, so DNS still lists this one"
-        ),
-        (false, false) => format!(
-            "{app} has no stable address in {network}: clients may use cached DNS answers for {ttl_s} s, and some for longer"
-        ),
-    })
+    Err(Error::not_found(format!("container {id} is not attached on this host")).hint(hint))
 }

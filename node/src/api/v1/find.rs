@@ -12,6 +12,7 @@ use crate::diagnosis::explain::PathEnd;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
 use crate::host::projection::{self, StableName};
+use crate::members::has_stable_address;
 use crate::text::member_name;
 
 /// The live members that `text` names, the ready ones first.
@@ -75,7 +76,7 @@ pub fn stable_address(state: &AgentState, text: &str, from: &PathEnd, to: &PathE
     let name = network_name(&state.view, &to.host, network);
     let text = without_network(&state.view, network, name, text).unwrap_or(text);
     let in_network = name.and_then(|name| text.strip_suffix(&format!(".{name}.internal")));
-    let balances = Networks::settings(&state.view, network)?.balances() && !other.discovery.plain;
+    let balances = has_stable_address(&state.view, network, other);
     let own_names = StableName::all_of(network, own);
     let is_meant = |stable: &StableName| match stable {
         _ if text.parse() == Ok(stable.address(network)) => true,

@@ -151,6 +151,7 @@ fn responses_match_the_openapi_description() {
         ("PUT", &member, attach, 200),
         ("POST", &"/v1/rotate-keys".to_owned(), json!({ "member": "c-a" }), 200),
         ("POST", &"/v1/drain/c-a".to_owned(), json!({ "draining": true }), 200),
+        ("POST", &"/v1/drains".to_owned(), json!({ "containers": ["c-a"], "draining": true }), 200),
         ("PATCH", &format!("/v1/networks/{PN}/rules"), json!({ "mode": "audit", "allow": ["a b:1"] }), 200),
         ("GET", &format!("/v1/networks/{PN}/rules"), Value::Null, 200),
         ("GET", &"/v1/rules".to_owned(), Value::Null, 200),

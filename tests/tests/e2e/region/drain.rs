@@ -61,12 +61,12 @@ fn a_drained_host_refuses_new_members_and_keeps_running_ones() {
         assert_eq!(known(observer, a), (false, vec!["ready".to_owned()]));
     }
     let status = b.warren(&["status", "--check"]).ok().stdout.clone();
-    assert!(status.contains("ready, draining") && status.contains("warren drain --off"), "{status}");
+    assert!(status.contains("ready, draining") && status.contains("warren drain --host --off"), "{status}");
     assert_eq!((a.metric("warren_draining", &[]), b.metric("warren_draining", &[])), (0.0, 1.0));
 
     // New members are refused. Attaching an existing member still succeeds.
     let late = b.container("late");
-    late.attach(PN, AP, &[]).refused(6, &["host b is being drained", "warren drain --off"]);
+    late.attach(PN, AP, &[]).refused(6, &["host b is being drained", "warren drain --host --off"]);
     assert_eq!(there.join(PN, AP, "web").member, two.member);
     assert_eq!(here.ask_tcp(second, PORT).unwrap(), there.name(), "the address is still reachable");
 
