@@ -14,6 +14,7 @@ pub mod attach;
 mod attaching;
 mod confirm;
 mod containers;
+mod departures;
 mod drain;
 mod endpoints;
 mod findings;
@@ -79,6 +80,7 @@ impl<K: Kernel> Members<K> {
         let builds = BuildQueue::start(handle, registry);
         let recovery = Recovery::start(handle, registry, kernel.clone(), search, builds.pause.clone());
         let (pending, starts) = (PendingAttaches::default(), Starts::start(handle, registry, &kernel));
+        departures::start(handle, registry, &kernel);
         stopping::start(handle, registry);
         let members = Arc::new(Members {
             handle: handle.clone(),

@@ -1,0 +1,126 @@
+//! Aborts TCP connections to addresses that have been released. If the container at the other end could not close them,
+//! as after a power cut, they would hang for a quarter of an hour. The addresses of a host that is only silent stay held.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::View;
+use gossip::id::NetworkId;
+use gossip::record::MemberState;
+use netplumb::kernel::Kernel;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::agent::{AgentState, Handle, Registry, TICK, interval};
+use crate::finding::Finding;
+use crate::host::model::Entry;
+use crate::host::projection;
+
+/// Listing a container's sockets scans those of the whole host. A pause after each round keeps that cheap on a full host.
+const PAUSE_FACTOR: u32 = 50;
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// What a view says about the addresses of a network.
+#[derive(Default)]
+struct KnownAddresses {
+    held: BTreeSet<Ipv4Addr>,
+    released: BTreeSet<Ipv4Addr>,
+    /// Whether an address without a record is free.
+    is_complete: bool,
+}
+
+impl KnownAddresses {
+    /// Those of this host's networks.
+    fn of(state: &AgentState) -> BTreeMap<NetworkId, KnownAddresses> {
+        let View { complete, seeds_unreachable, stale, isolated, .. } = *state.gossiped;
+        let is_complete = complete && !seeds_unreachable && !stale && !isolated;
+        let none =
+            |entry: &Entry| (entry.network, KnownAddresses { is_complete, ..KnownAddresses::default() });
+        let mut all = BTreeMap::from_iter(state.journal.live().map(none));
+        let listed = state.view.hosts.values().flat_map(|host| &host.records.members);
+        // A host that has lost its journal may recover its members.
+        let vanished = state.view.vanished_members.iter().map(|((_, network, _), of)| (network, &of.record));
+        for (network, record) in listed.map(|((network, _), record)| (network, record)).chain(vanished) {
+            match all.get_mut(network) {
+                Some(known) if record.state == MemberState::Released => known.released.insert(record.address),
+                Some(known) => known.held.insert(record.address),
+                None => false,
+            };
+        }
+        all
+    }
+
+    fn may_have_lost_any(&self, before: &KnownAddresses) -> bool {
+        !before.held.is_subset(&self.held)
+            || !self.released.is_subset(&before.released)
+            || (self.is_complete && !before.is_complete)
+    }
+
+    /// Whether a member's peer is an address of its network that nobody holds.
+    fn is_gone(&self, entry: &Entry, peer: IpAddr) -> bool {
+        let address = match peer {
+            IpAddr::V4(address) => address,
+            IpAddr::V6(address) if projection::ula(entry.network).contains(&address) => {
+                Ipv4Addr::from_bits(address.to_bits() as u32)
+            }
+            IpAddr::V6(_) => return false,
+        };
+        entry.claim.subnet.contains(&address)
+            && !self.held.contains(&address)
+            && (self.is_complete || self.released.contains(&address))
+    }
+}
+
+pub(super) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
+    let (failure, failed) = watch::channel(None::<Finding>);
+    registry.findings.add(move |state, _| {
+        Vec::from_iter(
+            failed.borrow().clone().filter(|of| state.journal.live().any(|e| e.container == of.subject)),
+        )
+    });
+    registry.spawn(follow(handle.clone(), kernel.clone(), failure));
+}
+
+async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sender<Option<Finding>>) {
+    let (mut tick, mut seen, mut before) = (interval(TICK), std::sync::Weak::new(), BTreeMap::new());
+    loop {
+        tick.tick().await;
+        let view = Arc::downgrade(&handle.state.borrow().view);
+        if std::mem::replace(&mut seen, view).ptr_eq(&seen) {
+            continue;
+        }
+        let (state, started) = (handle.snapshot(), Instant::now());
+        let now = KnownAddresses::of(&state);
+        let is_affected = |entry: &&Entry| {
+            entry.state == MemberState::Ready
+                && before
+                    .get(&entry.network)
+                    .is_none_or(|before| now[&entry.network].may_have_lost_any(before))
+        };
+        for entry in Vec::from_iter(state.journal.active().filter(is_affected)) {
+            let Ok(mut peers) = kernel.connected_peers(&entry.netns).await else { continue };
+            peers.retain(|peer| now[&entry.network].is_gone(entry, *peer));
+            if !peers.is_empty() {
+                // A member may have joined and connected since the snapshot.
+                let latest =
+                    KnownAddresses::of(&handle.snapshot()).remove(&entry.network).unwrap_or_default();
+                peers.retain(|peer| latest.is_gone(entry, *peer));
+                let result = kernel.abort_connections(&entry.netns, &peers).await;
+                failure.send_replace(result.err().map(|error| finding(entry, &error)));
+            }
+        }
+        before = now;
+        sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+    }
+}
+
+fn finding(entry: &Entry, error: &netplumb::Error) -> Finding {
+    let what = format!(
+        "connections of container {} may hang, because their other end is gone: {error}",
+        entry.container
+    );
+    let fix = "restart the container, and use a kernel with CONFIG_INET_DIAG_DESTROY";
+    Finding::warning("connections-hang", &entry.container, what, fix)
+}
