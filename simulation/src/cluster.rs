@@ -9,6 +9,7 @@ mod observer;
 mod reference_model;
 mod remote_hosts;
 mod revoked_host;
+pub mod servers;
 pub mod tables;
 mod withholding;
 
@@ -93,9 +94,11 @@ pub struct Cluster {
     pub checked_zones: BTreeMap<usize, AgentState>,
     /// The rules that the checks have seen.
     pub known_rules: tables::KnownRules,
+    /// The programs in the containers.
+    pub servers: servers::Servers,
     /// The peers that should have been removed at the last check, by host.
     pub due_removals: BTreeSet<(usize, netplumb::state::PublicKey)>,
-    /// Each running change to rules or stable addresses holds a copy.
+    /// Each running drain, and each change to rules or stable addresses, holds a copy.
     pub pending_edits: Arc<()>,
     /// The gossip interval.
     pub interval: Duration,
@@ -126,6 +129,7 @@ impl Cluster {
             last_contact: BTreeMap::new(),
             checked_zones: BTreeMap::new(),
             known_rules: tables::KnownRules::default(),
+            servers: servers::Servers::default(),
             due_removals: BTreeSet::new(),
             pending_edits: Arc::default(),
             region: "simulated".parse()?,
@@ -299,8 +303,9 @@ impl Cluster {
         choice: Choice,
         delay: Duration,
     ) -> anyhow::Result<()> {
-        let (request, netns) = self.hosts[host].start_container(network, app, process, choice);
-        let attach = AttachCall { host, request, netns, began: Instant::now() + delay };
+        let (mut request, netns) = self.hosts[host].start_container(network, app, process, choice);
+        servers::start(self, host, netns.clone(), &mut request);
+        let attach = AttachCall { host, request, netns: netns.path, began: Instant::now() + delay };
         let shard = self.shards.of(host);
         let sender = self.model.begin_attach(&attach, shard.number);
         let agent = running_agent(&mut self.hosts, host)?;

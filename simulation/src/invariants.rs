@@ -15,6 +15,7 @@ mod packets;
 mod quiet_kernels;
 mod removals;
 mod revocations;
+mod servers;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -77,6 +78,8 @@ pub fn check_all(cluster: &mut Cluster) -> anyhow::Result<()> {
     removals::check_removals(cluster).context(Invariant::RemovalsProceed)?;
     packets::check_no_wrong_container(cluster).context(Invariant::NoWrongContainer)?;
     tables::check_stable_addresses(cluster).context(Invariant::StableAddressesLeadHome)?;
+    servers::check_starts(cluster).context(Invariant::ServersListenFirst)?;
+    servers::check_open_connections(cluster).context(Invariant::ConnectionsEndWithAddress)?;
     tables::check_rules(cluster).context(Invariant::RulesHold)?;
     packets::check_paths(cluster).context(Invariant::PathsStay)
 }
@@ -93,6 +96,7 @@ pub fn check_quiet(cluster: &mut Cluster) -> anyhow::Result<()> {
     kernels::check_entries(cluster).context(Invariant::KernelFollowsView)?;
     kernels::check_leftovers(cluster).context(Invariant::NothingLeft)?;
     tables::check_complete(cluster).context(Invariant::TablesFollowView)?;
+    servers::check_hanging_connections(cluster).context(Invariant::ConnectionsEndWithAddress)?;
     packets::check_relays(cluster).context(Invariant::AllMembersReachable)?;
     packets::check_all_reachable(cluster).context(Invariant::AllMembersReachable)
 }

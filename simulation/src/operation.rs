@@ -67,6 +67,8 @@ pub enum Operation {
     Detach(usize, usize),
     /// Kills the container of a member, by its index on the host.
     KillContainer(usize, usize),
+    /// Drains a member of a host, by its index, or undoes that if it is drained.
+    ToggleDrain(usize, usize),
     /// Detaches all members of a network and attaches the same number on the same hosts.
     Redeploy(usize),
     /// Gives all members of a host new keys.

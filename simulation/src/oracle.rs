@@ -13,7 +13,7 @@ use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
 
-pub use self::dns::{Names, ServedNames, add_names, check_zones, served_names};
+pub use self::dns::{Names, ServedNames, check_zones, names_of, served_names};
 
 /// A member of a view that is joining or ready, on a host that has not expired.
 #[derive(Clone, Copy)]

@@ -12,7 +12,7 @@ use gossip::id::{AppId, NetworkId};
 use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{COOL_DOWN, Cluster, tables};
+use crate::cluster::{COOL_DOWN, Cluster, servers, tables};
 use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, QuietKernels};
 use crate::operation::Operation;
 use crate::progress::Progress;
@@ -71,6 +71,13 @@ impl Runner {
             planned: Duration::ZERO,
             run_log: None,
         }
+    }
+
+    /// From now on, some servers are slow to listen, and some containers of the second app may have a stable address of
+    /// their own.
+    pub fn vary_servers(&mut self, has_labels: bool) {
+        self.cluster.servers.are_uneven = true;
+        self.cluster.servers.labelled_app = has_labels.then_some(self.apps[1]);
     }
 
     /// Runs several operations.
@@ -150,6 +157,7 @@ impl Runner {
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
         kernels.check(&self.cluster).context(Invariant::KernelFollowsView)?;
+        servers::connect(&mut self.cluster);
         self.cluster.trace.add("the region is quiet, and all invariants hold");
         Ok(())
     }

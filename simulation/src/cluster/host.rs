@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -412,11 +411,11 @@ impl Host {
         app: AppId,
         process: ProcessType,
         choice: Choice,
-    ) -> (AttachRequest, PathBuf) {
+    ) -> (AttachRequest, netplumb::state::NetnsRef) {
         self.containers += 1;
         let container = format!("c{}", self.containers);
-        let path = self.kernel.start_container(format!("/run/netns/{container}"), None).path;
-        let netns = Netns::Path(path.clone());
+        let started = self.kernel.start_container(format!("/run/netns/{container}"), None);
+        let netns = Netns::Path(started.path.clone());
         let (ordinal, address) = match choice {
             Choice::None => (None, None),
             Choice::Ordinal(ordinal) => (Some(ordinal), None),
@@ -424,7 +423,7 @@ impl Host {
         };
         let options =
             AttachOptions { app: Some(app.into()), process, ordinal, address, ..AttachOptions::new(netns) };
-        (AttachRequest { network: network.into(), container, options }, path)
+        (AttachRequest { network: network.into(), container, options }, started)
     }
 }
 

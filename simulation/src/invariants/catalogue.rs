@@ -31,6 +31,8 @@ pub enum Invariant {
     RulesHold = 23,
     TablesFollowView = 24,
     RemovalsProceed = 25,
+    ServersListenFirst = 26,
+    ConnectionsEndWithAddress = 27,
 }
 
 impl Invariant {
@@ -67,10 +69,16 @@ impl Invariant {
             Invariant::RulesHold => "No member accepts a packet that the last rules known to its host deny.",
             Invariant::TablesFollowView => {
                 "In a quiet region, all hosts have the same rules, what they allow passes, and stable addresses \
-                 lead to all their members."
+                 lead to exactly the members that can serve."
             }
             Invariant::RemovalsProceed => {
                 "Released members and those of revoked hosts stop being peers at once."
+            }
+            Invariant::ServersListenFirst => {
+                "A new member is starting until it listens, for at most its grace period."
+            }
+            Invariant::ConnectionsEndWithAddress => {
+                "A connection is aborted once its server's address is released, and never before."
             }
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
             Invariant::NoForgedRecords => {

@@ -10,7 +10,7 @@ use node::host::model::Entry;
 
 use super::check_each_agent;
 use crate::cluster::{Cluster, HostState};
-use crate::oracle::{Names, ServedNames, add_names, check_zones, served_names};
+use crate::oracle::{Names, ServedNames, check_zones, names_of, served_names};
 
 /// Checks that no observer has found an incorrect zone. In small regions, observers check zones whenever a view
 /// changes.
@@ -54,17 +54,17 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
         let first = ordinal_holders.entry(ordinal_of(entry)).or_insert_with(|| age.clone());
         *first = age.min(first.clone());
     }
-    let mut expected: BTreeMap<NetworkId, Names> = BTreeMap::new();
+    let mut listed = Vec::new();
     for (_, entry) in &entries {
         // A chosen ordinal never changes. While another member holds it, this member gets no `n.type.app` name.
         let holder = ordinal_holders.get(&ordinal_of(entry));
         let is_holder = holder.is_some_and(|(.., member)| *member == entry.member);
-        let names = expected.entry(entry.network).or_default();
-        add_names(names, entry.network, &entry.record(), entry.ordinal.filter(|_| is_holder));
+        listed.push((entry.network, entry.record(), entry.ordinal.filter(|_| is_holder)));
     }
     for (network, record) in cluster.byzantine_host.iter().flat_map(|host| host.listed_members()) {
-        add_names(expected.entry(network).or_default(), network, record, None);
+        listed.push((network, record.clone(), None));
     }
+    let expected = names_of(&listed);
     check_each_agent(cluster, |(), _, _, state| {
         for (network, zone) in &*state.zones {
             let (served, none) = (served_names(zone), Names::new());

@@ -1,18 +1,22 @@
 //! Checks that agents leave their kernels alone in a quiet region.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
 
 use anyhow::ensure;
+use gossip::id::NetworkId;
 use netplumb::observed::Observed;
 use netplumb::op::{ContainerChange, Op};
 use tokio::time::Instant;
 
-use super::tables::waits;
+use super::tables::{names, waits};
 use crate::cluster::Cluster;
 
 /// Records the operations on all kernels, except on those that may still be under repair.
 pub struct QuietKernels {
     since: Instant,
+    /// The networks with a member that was starting.
+    starting: BTreeSet<NetworkId>,
     /// For each host, its kernel at the start and the operations since then.
     watched: Vec<(usize, Arc<Observed>, mpsc::Receiver<Op>)>,
 }
@@ -33,10 +37,21 @@ impl QuietKernels {
             });
             watched.push((number, host.kernel.state(), ops));
         }
-        QuietKernels { since, watched }
+        let mut starting = BTreeSet::new();
+        if let Some((.., state)) = cluster.agents().next() {
+            starting.extend(
+                state
+                    .view
+                    .members()
+                    .filter(|(.., of)| of.discovery.starting)
+                    .map(|(_, _, network, ..)| *network),
+            );
+        }
+        QuietKernels { since, starting, watched }
     }
 
-    /// Only a balancer may have changed: to end a wait, or because a host with members in its network was suspected.
+    /// Only a balancer may have changed: to end a wait, for a server that has begun to listen, or because a host with
+    /// members in its network was suspected.
     pub fn check(self, cluster: &Cluster) -> anyhow::Result<()> {
         for (number, before, ops) in self.watched {
             let host = &cluster.hosts[number];
@@ -45,10 +60,13 @@ impl QuietKernels {
                 let is_balancer =
                     matches!(op, Op::Container { change: ContainerChange::Balancer { .. }, .. });
                 let waits_in = |kernel: &Observed| kernel.networks.get(op.network()).map(waits);
-                let has_ended_wait = waits_in(&host.kernel.state()) < waits_in(&before);
+                let names_in = |kernel: &Observed| kernel.networks.get(op.network()).map(names);
+                let (now, is_starting) =
+                    (host.kernel.state(), self.starting.contains(&op.network().parse()?));
+                let has_ended_wait = waits_in(&now) < waits_in(&before) || names_in(&now) < names_in(&before);
                 let suspected_at = cluster.model.last_suspicion(host.label(), op.network().parse()?);
                 ensure!(
-                    is_balancer && (has_ended_wait || suspected_at >= Some(self.since)),
+                    is_balancer && (has_ended_wait || is_starting || suspected_at >= Some(self.since)),
                     "{} changed its kernel in a quiet region: {op:?}",
                     host.label()
                 );

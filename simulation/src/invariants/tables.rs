@@ -204,23 +204,10 @@ pub fn check_complete(cluster: &Cluster) -> anyhow::Result<()> {
         .into_iter()
         .filter(|id| Networks::settings(&first.view, *id).is_some_and(|record| record.balances()))
         .collect();
-    if balanced.is_empty() && book.digest().is_none() {
+    if balanced.is_empty() && book.digest().is_none() && cluster.servers.labelled_networks.is_empty() {
         return Ok(());
     }
-    let serving = cluster
-        .model
-        .members
-        .values()
-        .filter(|member| cluster.hosts[member.host].is_running() && !cluster.hosts[member.host].draining);
-    let serving: Vec<_> = serving
-        .filter_map(|member| {
-            Some((
-                member.entry.network,
-                stable_address(&cluster.model.origin(&member.entry.member)?),
-                member.entry.address,
-            ))
-        })
-        .collect();
+    let expected = expected_destinations(cluster, &balanced);
     check_each(cluster, |member| {
         let network = member.origin.network;
         if !cluster.hosts[member.host].is_running() {
@@ -230,21 +217,54 @@ pub fn check_complete(cluster: &Cluster) -> anyhow::Result<()> {
             member.connections(policy).find(|(_, is_accepted, is_allowed)| is_accepted != is_allowed)
         });
         ensure!(wrong.is_none(), "its filter is wrong about {wrong:?}");
-        ensure!(
-            member.balancer().is_some() == balanced.contains(&network),
-            "its balancer is {:?}",
-            member.balancer()
-        );
-        for (_, stable, address) in serving.iter().filter(|(of, ..)| *of == network && balanced.contains(of))
-        {
-            let destinations = member.balancer().and_then(|balancer| balancer.destinations.get(stable));
-            ensure!(
-                destinations.is_some_and(|all| all.iter().any(|to| to.address == *address)),
-                "{stable} does not lead to {address}"
-            );
+        let (is_whole, balancer) = (balanced.contains(&network), member.balancer());
+        // A network keeps its balancer after the last labelled container.
+        let may_have_one = is_whole || cluster.servers.labelled_networks.contains(&network);
+        ensure!(if balancer.is_some() { may_have_one } else { !is_whole }, "its balancer is {balancer:?}");
+        for ((_, stable), expected) in expected.iter().filter(|((of, _), _)| *of == network) {
+            let found = balancer.and_then(|balancer| balancer.destinations.get(stable));
+            let found = BTreeSet::from_iter(found.into_iter().flatten().map(|to| to.address));
+            ensure!(found == *expected, "{stable} leads to {found:?}, not to {expected:?}");
         }
         Ok(())
     })
+}
+
+/// The destinations of each stable address that has members. None is drained, and none is starting unless all are.
+fn expected_destinations(
+    cluster: &Cluster,
+    balanced: &BTreeSet<NetworkId>,
+) -> BTreeMap<(NetworkId, Ipv4Addr), BTreeSet<Ipv4Addr>> {
+    let records = Vec::from_iter(cluster.model.members.iter().filter_map(|(id, member)| {
+        let (host, network) = (&cluster.hosts[member.host], member.entry.network);
+        let record = host
+            .agent_state()?
+            .view
+            .hosts
+            .get(&host.id)?
+            .records
+            .members
+            .get(&(network, id.clone()))?
+            .clone();
+        Some((cluster.model.origin(id)?, host.draining, member.entry.discovery.stable, record))
+    }));
+    let labelled = BTreeSet::from_iter(
+        records.iter().filter(|of| of.2).map(|(origin, ..)| (origin.network, origin.app)),
+    );
+    let mut all = BTreeMap::<_, [BTreeSet<Ipv4Addr>; 2]>::new();
+    for (origin, is_host_drained, _, record) in &records {
+        let is_never_labelled = cluster.servers.labelled_app != Some(origin.app);
+        let is_wanted =
+            balanced.contains(&origin.network) || labelled.contains(&(origin.network, origin.app));
+        if is_wanted || is_never_labelled {
+            let kinds = all.entry((origin.network, stable_address(origin))).or_default();
+            let serves = is_wanted && !is_host_drained && !record.discovery.drained;
+            kinds[usize::from(record.discovery.starting)].extend(serves.then_some(record.address));
+        }
+    }
+    all.into_iter()
+        .map(|(key, [ready, starting])| (key, if ready.is_empty() { starting } else { ready }))
+        .collect()
 }
 
 /// Whether every member of a network with rules has a filter with the newest ones.
@@ -279,4 +299,13 @@ pub fn waits(network: &ObservedNetwork) -> usize {
         }
     });
     waits.sum()
+}
+
+/// How many stable addresses a network's balancers have.
+pub fn names(network: &ObservedNetwork) -> usize {
+    let count = |container: &ObservedContainer| match &container.balancer {
+        Some(Installed::Known(balancer)) => balancer.destinations.len(),
+        _ => 0,
+    };
+    network.members.values().filter_map(|member| member.container.as_ref()).map(count).sum()
 }

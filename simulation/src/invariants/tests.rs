@@ -2,6 +2,7 @@
 
 mod agent_faults;
 mod kernel_faults;
+mod server_faults;
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::time::sleep;
 
 use self::agent_faults::*;
 use self::kernel_faults::*;
+use self::server_faults::*;
 use super::{Invariant, check_all, check_cooled_down, check_quiet};
 use crate::cluster::tables::{edit_rules, set_balance};
 use crate::cluster::{Choice, Cluster, ExpectedMember};
@@ -93,7 +95,15 @@ planted! {
         a_member_that_is_open_after_a_loss_of_rules: "it accepts",
     }
     RemovalsProceed { a_peer_on_a_revoked_host: "still has the peer", }
-    TablesFollowView { rules_that_miss_a_host: "different rules", }
+    TablesFollowView {
+        rules_that_miss_a_host: "different rules",
+        a_stable_address_that_leads_to_a_drained_member: "not to {}",
+    }
+    ServersListenFirst { a_new_member_that_is_taken_for_listening: "does not listen", }
+    ConnectionsEndWithAddress {
+        an_aborted_connection_to_a_live_server: "was aborted",
+        a_connection_to_a_released_address: "still connected",
+    }
 }
 
 const HOSTS: usize = 3;

@@ -84,7 +84,7 @@ pub fn check_zones(state: &AgentState, served: &ServedNames) -> anyhow::Result<(
 /// serves the members of dead hosts.
 fn names_of_view(view: &View, wanted: impl Fn(&NetworkId) -> bool) -> BTreeMap<NetworkId, Names> {
     let ordinals = ordinal_holders(view, &wanted);
-    let mut all: BTreeMap<NetworkId, Names> = BTreeMap::new();
+    let mut listed = Vec::new();
     for member in address_holders(view, wanted).values() {
         let is_served = member.liveness.is_up() || (view.isolated && member.liveness == Liveness::Dead);
         let is_drained = view.hosts[member.host].records.host.draining;
@@ -93,13 +93,27 @@ fn names_of_view(view: &View, wanted: impl Fn(&NetworkId) -> bool) -> BTreeMap<N
         }
         let ordinal = ordinal_of(*member).filter(|ordinal| ordinals[ordinal].id == member.id);
         let ordinal = ordinal.map(|(.., ordinal)| ordinal);
-        add_names(all.entry(member.network).or_default(), member.network, member.record, ordinal);
+        listed.push((member.network, member.record.clone(), ordinal));
     }
-    all
+    names_of(&listed)
 }
 
-/// Adds the names of a member.
-pub fn add_names(names: &mut Names, network: NetworkId, record: &MemberRecord, ordinal: Option<u32>) {
+/// The names of these members, each with the ordinal that it holds. A drained member is left out of a name that has
+/// others.
+pub fn names_of(members: &[(NetworkId, MemberRecord, Option<u32>)]) -> BTreeMap<NetworkId, Names> {
+    let mut all = BTreeMap::<NetworkId, [Names; 2]>::new();
+    for (network, record, ordinal) in members {
+        add_names(
+            &mut all.entry(*network).or_default()[usize::from(!record.discovery.drained)],
+            *network,
+            record,
+            *ordinal,
+        );
+    }
+    all.into_iter().map(|(network, kinds)| (network, kinds.into_iter().flatten().collect())).collect()
+}
+
+fn add_names(names: &mut Names, network: NetworkId, record: &MemberRecord, ordinal: Option<u32>) {
     let MemberRecord { app, process_type, address, .. } = record;
     let by_type = format!("{process_type}.{app}.{network}.{ZONE}");
     if process_type.as_str() == "web" {

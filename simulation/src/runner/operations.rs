@@ -10,6 +10,7 @@ use node::host::policy::{PolicyEdit, RuleStanding, parse_rules};
 use tokio::time::Instant;
 
 use super::{KERNEL_REPAIR, Runner};
+use crate::cluster::servers::toggle_drain;
 use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
 use crate::cluster::{Choice, HostState};
 use crate::operation::{Disk, LinkQuality, Operation, Workload};
@@ -103,6 +104,12 @@ impl Runner {
             Operation::KillContainer(host, index) => {
                 let member = self.member(host, index)?;
                 self.cluster.kill_container(&member);
+            }
+            Operation::ToggleDrain(host, index) => {
+                // A drain may wait for half a minute.
+                self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
+                let member = self.member(host, index)?;
+                toggle_drain(&mut self.cluster, host, &member)?;
             }
             Operation::Redeploy(network) => self.redeploy(network)?,
             Operation::RotateKeys(host) => self.cluster.rotate_keys(host)?,

@@ -35,6 +35,7 @@ pub fn hosts(rng: &mut SmallRng) -> u16 {
 
 /// Runs a random scenario: starts a region, injects faults for about `duration`, and lets the region recover.
 pub async fn run(runner: &mut Runner, rng: &mut SmallRng, duration: Duration) -> anyhow::Result<()> {
+    runner.vary_servers(rng.random_bool(0.6));
     start(runner, rng).await?;
     join_during_attaches(runner, rng).await?;
     let end = runner.cluster.trace.elapsed() + duration;
@@ -198,6 +199,7 @@ const RULES: &[Rule] = &[
     }),
     (14, |runner, rng| Some(Operation::Detach(with_member(runner, rng)?, rng.random_range(0..8)))),
     (6, |runner, rng| Some(Operation::KillContainer(with_member(runner, rng)?, rng.random_range(0..8)))),
+    (10, |runner, rng| Some(Operation::ToggleDrain(with_member(runner, rng)?, rng.random_range(0..8)))),
     (2, |_, rng| Some(Operation::Redeploy(rng.random_range(0..NETWORKS)))),
     (8, |runner, rng| Some(Operation::RotateKeys(with_member(runner, rng)?))),
     (4, |runner, rng| {

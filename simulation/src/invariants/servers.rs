@@ -1,0 +1,99 @@
+//! Checks what agents make of the containers' sockets.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use gossip::liveness::Liveness;
+use gossip::record::MemberState;
+use node::host::projection::PATIENCE;
+
+use crate::cluster::{Cluster, ExpectedMember, HostState};
+
+/// How much later than its container's grace period a member may cease to be starting.
+const LATE: Duration = Duration::from_secs(3);
+
+/// A new member with `warren.balance=always` is starting until it listens, and no member is for longer than its grace
+/// period. An agent that restarts takes all containers for listening.
+pub fn check_starts(cluster: &Cluster) -> anyhow::Result<()> {
+    for (id, member) in cluster.model.members.iter().filter(|(_, member)| !member.leaving) {
+        let (host, entry) = (&cluster.hosts[member.host], &member.entry);
+        let (HostState::Running(since), Some(state)) = (host.state, host.agent_state()) else { continue };
+        let own = state
+            .view
+            .hosts
+            .get(&host.id)
+            .and_then(|own| own.records.members.get(&(entry.network, id.clone())));
+        let Some(record) =
+            own.filter(|record| record.state == MemberState::Ready && since <= member.requested_at)
+        else {
+            continue;
+        };
+        let is_silent =
+            host.kernel.with_sockets(&entry.netns, |sockets| sockets.listeners.is_empty()).unwrap_or(false);
+        let must_wait = is_silent
+            && entry.discovery.stable
+            && !record.discovery.drained
+            && member.requested_at.elapsed() < PATIENCE;
+        ensure!(record.discovery.starting || !must_wait, "{id} is not starting, but does not listen");
+        ensure!(
+            !record.discovery.starting || member.attached_at.elapsed() < PATIENCE + LATE,
+            "{id} is still starting"
+        );
+    }
+    Ok(())
+}
+
+fn is_connected(cluster: &Cluster, client: &ExpectedMember) -> bool {
+    let kernel = &cluster.hosts[client.host].kernel;
+    kernel.with_sockets(&client.entry.netns, |sockets| !sockets.peers.is_empty()).unwrap_or(false)
+}
+
+/// A connection stays open for as long as its server has the address, and the server's host has not expired.
+pub fn check_open_connections(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let mut connections = std::mem::take(&mut cluster.servers.connections);
+    connections.retain(|client, _| cluster.model.members.contains_key(client));
+    let mut ended = Vec::new();
+    for (id, (server, address)) in &connections {
+        let (client, Some(server)) = (&cluster.model.members[id], cluster.model.members.get(server)) else {
+            continue;
+        };
+        let Some(state) = cluster.hosts[client.host].agent_state() else { continue };
+        let is_known = state
+            .view
+            .hosts
+            .get(&cluster.hosts[server.host].id)
+            .is_some_and(|of| of.liveness != Liveness::Expired);
+        let has_clone =
+            cluster.hosts.iter().any(|host| host.is_clone && host.id == cluster.hosts[server.host].id);
+        if !is_known || has_clone || server.leaving || server.entry.address != *address {
+            ended.push(id.clone());
+            continue;
+        }
+        ensure!(is_connected(cluster, client), "the connection of {id} to {address} was aborted");
+    }
+    connections
+        .retain(|client, _| !ended.contains(client) && is_connected(cluster, &cluster.model.members[client]));
+    cluster.servers.connections = connections;
+    Ok(())
+}
+
+/// In a quiet region, no connection is left to an address that nobody has.
+pub fn check_hanging_connections(cluster: &Cluster) -> anyhow::Result<()> {
+    for (id, (_, address)) in &cluster.servers.connections {
+        let Some(client) = cluster.model.members.get(id) else { continue };
+        let Some(state) = cluster.hosts[client.host].agent_state() else { continue };
+        let listed =
+            state.view.hosts.values().flat_map(|host| &host.records.members).map(|(key, of)| (key.0, of));
+        let mut records =
+            listed.chain(state.view.retained_claims().map(|claim| (*claim.network, claim.record)));
+        let is_held = records.any(|(network, of)| {
+            (network, of.address) == (client.entry.network, *address) && of.state != MemberState::Released
+        });
+        let is_sure = state.view.complete && !state.view.isolated;
+        ensure!(
+            is_held || !is_sure || !is_connected(cluster, client),
+            "{id} is still connected to {address}"
+        );
+    }
+    Ok(())
+}
