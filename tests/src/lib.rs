@@ -32,6 +32,7 @@ pub mod podman;
 pub mod process;
 pub mod pulse;
 pub mod sabotage;
+pub mod servers;
 pub mod site;
 pub mod sniffer;
 pub mod stage;

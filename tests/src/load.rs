@@ -22,12 +22,10 @@ const TIMEOUT: Duration = seconds(45);
 pub struct LoadReport {
     /// The number of requests.
     pub sent: usize,
-    /// The error of each failed request.
+    /// When each failed request ended, and its error.
     pub failed: Vec<String>,
-    /// The number of requests that took a second or more.
-    pub waited: usize,
-    /// The time of the slowest request.
-    pub slowest: Duration,
+    /// How long each request took.
+    pub took: Vec<Duration>,
 }
 
 /// A client that sends requests until it is stopped.
@@ -45,11 +43,13 @@ impl Load {
         let client = std::thread::spawn(move || {
             netns.enter_permanently().expect("the namespace exists");
             let (report, pool) = (Mutex::<LoadReport>::default(), Mutex::<Vec<TcpStream>>::default());
+            let started = clock();
             let send = || {
                 let mut kept = lock(&pool).pop();
                 let (result, took) = timed(|| request(to, &mut kept, keep_alive));
                 lock(&pool).extend(kept);
-                lock(&report).add(result, took);
+                lock(&report)
+                    .add(result.map_err(|error| format!("after {:.1?}: {error}", clock() - started)), took);
             };
             std::thread::scope(|scope| {
                 let mut open = Vec::new();
@@ -73,11 +73,10 @@ impl Load {
 }
 
 impl LoadReport {
-    fn add(&mut self, result: io::Result<()>, took: Duration) {
+    fn add(&mut self, result: Result<(), String>, took: Duration) {
         self.sent += 1;
-        self.failed.extend(result.err().map(|error| error.to_string()));
-        self.waited += usize::from(took >= seconds(1));
-        self.slowest = self.slowest.max(took);
+        self.failed.extend(result.err());
+        self.took.push(took);
     }
 }
 

@@ -130,6 +130,13 @@ impl Background {
     pub fn pid(&self) -> i32 {
         self.0.id() as i32
     }
+
+    /// Waits until it has exited.
+    #[track_caller]
+    pub fn wait(&mut self) {
+        let has_exited = || crate::want(matches!(self.0.try_wait(), Ok(Some(_))), ());
+        crate::eventually(crate::seconds(30), "the process exits", has_exited);
+    }
 }
 
 impl Drop for Background {

@@ -1,14 +1,14 @@
 //! Stable addresses, `warren forward`, and rules between apps.
 
 mod altered;
-mod deploys;
+pub mod deploys;
 mod directions;
 mod docker_deploys;
 mod forward;
 mod lost_rules;
 mod outcomes;
 mod rules;
-mod shop;
+pub mod shop;
 mod slips;
 mod stable;
 mod verdicts;

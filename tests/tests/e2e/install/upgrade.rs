@@ -1,6 +1,8 @@
 //! A rolling upgrade under traffic, from the binary in `WARREN_PREVIOUS_BIN` to this commit's. `make upgrade-check`
 //! builds the last release. If the variable is not set, the test uses a copy of this commit's binary.
 
+mod deploys;
+
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

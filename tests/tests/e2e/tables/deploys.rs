@@ -1,75 +1,210 @@
-//! Backends are replaced under load, behind an nginx that resolves their name once.
+//! The guide's recipe for a deploy, and what `drain` waits for.
 
-use std::fs;
-use std::net::UdpSocket;
-use std::time::Duration;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use tests::load::{Backend, Load};
-use tests::process::{self, Background};
+use socket2::{Domain, Socket, Type};
+use tests::findings::break_and_repair;
+use tests::load::Load;
+use tests::process::Background;
+use tests::servers::{RunningServer, ServerFiles, ServerKind, wait_until_listening};
 use tests::wait::pause;
-use tests::{Container, Host, Lab, eventually, seconds, want};
+use tests::{Container, Host, Lab, Outcome, eventually, patience, seconds, want};
 
-use super::shop::{App, PORT, region, stable, warren};
+use super::shop::{App, PORT, prints, region, stable, warren};
 
-/// Starts a backend that listens only some time after it has joined.
-fn backend(host: &Host, name: &str) -> (Backend, Container) {
-    let container = host.container(name);
-    container.attach("shop", "api", &["--wait", "5000"]).ok();
-    pause(Duration::from_millis(1200));
-    (Backend::start(container.netns(), PORT), container)
+pub const ALWAYS: &[&str] = &["--balance", "always"];
+
+/// A server in a container of the app `api`.
+pub struct Replica<'h> {
+    server: RunningServer,
+    container: Container,
+    host: &'h Host,
 }
 
-fn stop(host: &Host, (server, container): (Backend, Container)) {
-    warren(host, &format!("drain {}", container.name())).ok();
-    // Requests that were under way when the drain returned.
-    pause(tests::patience(Duration::from_millis(500)));
-    drop(server);
-    container.detach("shop").ok();
+impl<'h> Replica<'h> {
+    pub fn start(
+        files: &ServerFiles,
+        kind: ServerKind,
+        host: &'h Host,
+        name: &str,
+        options: &[&str],
+    ) -> Replica<'h> {
+        let container = host.container(name);
+        container.attach("shop", "api", options).ok();
+        Replica { server: files.start(kind, container.netns()), container, host }
+    }
+
+    /// Returns what `drain` has printed.
+    pub fn drain_and_stop(self) -> Outcome {
+        let drained = warren(self.host, &format!("drain {}", self.container.name()));
+        drained.ok();
+        self.server.stop();
+        self.container.detach("shop").ok();
+        drained
+    }
+}
+
+/// Sends requests through an nginx that has resolved `api` once, and gives it a second to accept.
+pub fn load_through_nginx(files: &ServerFiles, proxy: &Container) -> (Load, Background) {
+    // nginx reads the machine's resolv.conf here, so the test resolves the name for it.
+    let upstream = stable(proxy, "api");
+    wait_until_listening(proxy.netns(), (upstream, PORT).into());
+    let nginx = Background::start(
+        proxy.netns().command("nginx"),
+        &files.proxy_arguments(&upstream.to_string()).unwrap(),
+    );
+    let own = ([127, 0, 0, 1], PORT).into();
+    wait_until_listening(proxy.netns(), own);
+    (Load::start(proxy.netns(), own, 50, false), nginx)
 }
 
 #[test]
 fn no_request_through_nginx_fails_while_backends_are_replaced() {
-    process::need(&["nginx"]);
     let lab = Lab::new("deploys");
-    let [a, b, c] = &region(&lab, ["a", "b", "c"], "--balance on");
-    let (one, two, proxy) = (backend(b, "one"), backend(c, "two"), a.container("proxy"));
+    let ([a, b, c], files) = (&region(&lab, ["a", "b", "c"], ""), ServerFiles::build(lab.dir()));
+    let start = |kind, host, name| Replica::start(&files, kind, host, name, ALWAYS);
+    let (mut old, proxy) = (start(ServerKind::Nginx, b, "first"), a.container("proxy"));
     proxy.join("shop", "proxy", "web");
-    // nginx reads the machine's resolv.conf here, so the test resolves the name for it.
-    let upstream = stable(&proxy, "any.web.api.shop.internal");
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        .map(|kind| format!("{kind}_temp_path .;"))
-        .concat();
-    let server = format!("server {{ listen 80; location / {{ proxy_pass http://{upstream}:{PORT}; }} }}");
-    let config = format!(
-        "daemon off; master_process off; user root; pid nginx.pid; events {{ worker_connections 900; }} \
-         http {{ access_log off; {paths} {server} }}"
-    );
-    fs::write(lab.dir().join("nginx.conf"), config).unwrap();
-    let _nginx = Background::start(
-        proxy.netns().command("nginx"),
-        &format!("-e stderr -c nginx.conf -p {}", lab.dir().display()),
-    );
-    eventually(seconds(10), "nginx is listening", || {
-        want(proxy.netns().run("ss -Hltn").contains(":80 "), ())
-    });
-
-    let load = Load::start(proxy.netns(), ([127, 0, 0, 1], 80).into(), 20, false);
-    let three = backend(b, "three");
-    stop(b, one);
-    stop(c, two);
-    // The only backend is recreated.
-    stop(b, three);
-    let four = backend(c, "four");
-    // The client's agent misses a deploy.
+    let (load, _nginx) = load_through_nginx(&files, &proxy);
+    for (kind, host, name) in
+        [(ServerKind::Plain, c, "two"), (ServerKind::Plain, c, "three"), (ServerKind::Nginx, b, "four")]
+    {
+        let drained = std::mem::replace(&mut old, start(kind, host, name)).drain_and_stop();
+        assert_eq!(drained.stderr, "");
+    }
+    // The client's agent misses the start of a container.
     a.kill_agent();
-    let five = backend(b, "five");
+    let _five = start(ServerKind::Plain, c, "five");
     a.restart_agent();
-    b.wait_hosts(3);
-    c.wait_hosts(3);
-    stop(c, four);
+    [a, b, c].iter().for_each(|host| host.wait_hosts(3));
+    old.drain_and_stop();
     let report = load.stop();
-    assert!(report.sent > 40 && report.failed.is_empty(), "{report:?}");
-    drop(five);
+    assert!(report.sent > 20 && report.failed.is_empty(), "{:?} of {}", report.failed, report.sent);
+}
+
+#[test]
+fn connections_wait_while_the_only_container_is_recreated() {
+    let lab = Lab::new("deploys-recreate");
+    let ([a, b], files) = (&region(&lab, ["a", "b"], ""), ServerFiles::build(lab.dir()));
+    let (old, client) = (Replica::start(&files, ServerKind::Nginx, b, "old", ALWAYS), a.container("client"));
+    client.join("shop", "client", "web");
+    let api = (stable(&client, "api"), PORT).into();
+    wait_until_listening(client.netns(), api);
+    let load = Load::start(client.netns(), api, 20, false);
+    assert!(old.drain_and_stop().stderr.contains("api has no other container in shop"));
+    let _new = Replica::start(&files, ServerKind::Plain, b, "new", ALWAYS);
+    wait_until_listening(client.netns(), api);
+    let report = load.stop();
+    assert!(report.sent > 0 && report.failed.is_empty(), "{:?}", report.failed);
+}
+
+/// Starts a drain, and checks that it has not returned when `meanwhile` runs.
+fn drain_waits(host: &Host, line: &str, meanwhile: impl FnOnce()) -> Outcome {
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| warren(host, line));
+        // Nothing shows that a drain is waiting.
+        pause(patience(seconds(2)));
+        assert!(!drain.is_finished(), "{:?}", drain.join());
+        meanwhile();
+        drain.join().unwrap()
+    })
+}
+
+#[test]
+fn drain_waits_for_the_successor_and_for_the_last_answers() {
+    let lab = Lab::new("deploys-drain");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let (client, old, new) =
+        (App::start(a, "client", "client", "").container, b.container("old"), a.container("new"));
+    let listener = old.netns().enter(|| TcpListener::bind(("::", PORT))).unwrap();
+    old.attach("shop", "api", ALWAYS).ok();
+    let api = stable(&client, "api");
+    // One container with the label is enough.
+    new.join("shop", "api", "web");
+    let _local = new.netns().enter(|| TcpListener::bind(("127.0.0.1", PORT))).unwrap();
+    let connect = || client.netns().enter(|| TcpStream::connect((api, PORT))).unwrap();
+    // Every connection goes to the old container. Those that it has answered do not hold up a drain.
+    let _idle = Vec::from_iter((0..10).map(|_| {
+        let (stream, (mut accepted, _)) = (connect(), listener.accept().unwrap());
+        accepted.write_all(b"hello").map(|()| (stream, accepted)).unwrap()
+    }));
+    let explained = warren(a, &format!("explain client new:{PORT}"));
+    assert!(explained.code == 7 && explained.stdout.contains("listens only on 127.0.0.1"), "{explained:?}");
+    prints(b, "ps -a -o wide", &format!("tcp/127.0.0.1:{PORT}"));
+    let (mut request, mut echo) = (connect(), None);
+    request.write_all(b"request").unwrap();
+
+    let drained = drain_waits(b, "drain old", || {
+        drop(_local);
+        // A second port, such as one for metrics, is not what the clients need.
+        let _metrics = new.netns().enter(|| TcpListener::bind(("0.0.0.0", 9090))).unwrap();
+        eventually(seconds(10), "the new container listens", || {
+            want(a.members().iter().all(|of| of["starting"] == false), ())
+        });
+        assert!(b.members().iter().all(|of| of["leaving"] == false));
+        echo = Some(new.echo(PORT));
+        prints(b, "ps", "draining");
+        let (mut accepted, _) = listener.accept().unwrap();
+        accepted.read_exact(&mut [0; 7]).unwrap();
+        drain_waits(b, "drain old", || accepted.write_all(b"answer").unwrap()).ok();
+    });
+    assert_eq!((&*drained.stdout, &*drained.stderr), ("old is drained on 2 of 2 hosts\n", ""));
+    assert!((0..10).all(|_| client.ask_tcp(api, PORT).unwrap() == "new"));
+    prints(a, &format!("explain client new:{PORT}"), &format!("listens on tcp/{PORT}, udp/{PORT}"));
+    prints(a, "explain client new:81", "nothing listens on port 81");
+}
+
+#[test]
+fn drain_takes_several_containers_and_names_an_app_that_has_none_left() {
+    let lab = Lab::new("deploys-several");
+    let [a] = &region(&lab, ["a"], "");
+    let _apps = ["one", "two"].map(|name| App::start(a, name, "api", "--balance always"));
+    warren(a, "drain one missing").refused(4, &["missing is not attached"]);
+    warren(a, "drain --host one").refused(2, &["--host"]);
+    a.warren(&["drain", " \n"]).refused(2, &["--host"]);
+    assert!(a.members().iter().all(|of| of["leaving"] == false && of["draining"] == false));
+    let drain = || {
+        let drained = a.warren(&["drain", "one\ntwo\n", "one", "-o", "json"]).rows();
+        assert_eq!(Vec::from_iter(drained.iter().map(|of| &of["container"])), ["one", "two"]);
+        assert!(
+            drained.iter().all(|of| of["notes"].to_string().contains("no other container")),
+            "{drained:?}"
+        );
+    };
+    break_and_repair(a, ("app-drained", "api in shop"), seconds(10), drain, |()| {
+        warren(a, "drain --off two").ok().code
+    });
+}
+
+#[test]
+fn drain_gives_up_after_half_a_minute() {
+    let lab = Lab::new("deploys-limit");
+    let [a] = &region(&lab, ["a"], "");
+    let (client, old, new) =
+        (App::start(a, "client", "client", "").container, a.container("old"), a.container("new"));
+    let _listener = old.netns().enter(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
+    old.attach("shop", "api", ALWAYS).ok();
+    let _queued = client.netns().enter({
+        let api = stable(&client, "api");
+        move || TcpStream::connect((api, PORT)).unwrap()
+    });
+    let _other = new.echo(81);
+    // A stable address has only IPv4.
+    let _ipv6 = new
+        .netns()
+        .enter(|| {
+            let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
+            socket.set_only_v6(true)?;
+            socket.bind(&SocketAddr::from(([0; 16], PORT)).into())?;
+            socket.listen(1).map(|()| socket)
+        })
+        .unwrap();
+    new.join("shop", "api", "web");
+    prints(a, "ps -o wide", &format!("tcp/81,tcp/[::]:{PORT},udp/81"));
+    let drained = warren(a, "drain old");
+    let warnings = ["does not listen on port 3000", "has not answered 1 connection"];
+    assert!(drained.code == 0 && warnings.iter().all(|text| drained.stderr.contains(text)), "{drained:?}");
 }
 
 #[test]
