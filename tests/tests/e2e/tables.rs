@@ -8,6 +8,7 @@ mod forward;
 mod lost_rules;
 mod outcomes;
 mod rules;
+mod sameness;
 pub mod shop;
 mod slips;
 mod stable;
