@@ -1,34 +1,36 @@
-//! Replaces backends under load, and counts the failed requests. The control is the same client in a network without
-//! stable addresses.
+//! Replaces Docker containers under load, with the commands of docs/guides/deploy.md and no pause between them. The
+//! control is the same load while another app is deployed.
 
-use std::collections::VecDeque;
-use std::net::SocketAddr;
+mod watching;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 use std::{env, fs, io};
 
-use tests::load::{Backend, Load, LoadReport};
+use tests::docker::Docker;
+use tests::load::{Load, LoadReport};
 use tests::process::{self, Background};
+use tests::servers::{PORT, ServerFiles, ServerKind, wait_until_listening};
 use tests::wait::{eventually, pause, seconds, want};
 use tests::{Container, Host, Lab, lab};
 
-use crate::report::{Row, ms};
+use crate::report::{Row, Samples, ms};
 
-const PORT: u16 = 3000;
 const PER_S: u32 = 1000;
-/// The time from a backend's attach until it listens, and from a drain until it stops.
-const STARTUP: Duration = Duration::from_millis(300);
-const GRACE: Duration = Duration::from_millis(100);
+/// A request counts as slow if it takes this much longer than the control's 99th percentile.
+const SLOW: Duration = Duration::from_millis(100);
 
-/// Sends a request every 20 ms until the file `stop` exists, and prints how many it has sent and how many have failed.
+/// Sends a request every 10 ms until the file `stop` exists, and prints how many it has sent and how many have failed.
 const JAVA: &str = r#"
 public class Client {
     public static void main(String[] args) throws Exception {
         java.security.Security.setProperty("networkaddress.cache.ttl", "-1");
         System.setProperty("http.keepAlive", "false");
         int sent = 0, failed = 0;
-        for (; !new java.io.File(args[0], "stop").exists(); sent++, Thread.sleep(20)) {
+        for (; !new java.io.File(args[0], "stop").exists(); sent++, Thread.sleep(10)) {
             var connection = java.net.URI.create("http://api:3000/").toURL().openConnection();
-            connection.setConnectTimeout(5000);
+            connection.setConnectTimeout(1000);
             try (var body = connection.getInputStream()) { body.readAllBytes(); } catch (java.io.IOException e) { failed++; }
             new java.io.File(args[0], "started").createNewFile();
         }
@@ -36,117 +38,123 @@ public class Client {
     }
 }"#;
 
-/// Two backends on two hosts, and their clients on a third.
+/// The apps `api` and `other`, each with a container on both Docker hosts, and their clients on a third host.
 struct Scene {
-    backends: VecDeque<(usize, Backend, Container)>,
-    started: usize,
+    kind: ServerKind,
+    /// The value of the label `warren.balance`.
+    balance: &'static str,
+    /// The numbers of each app's containers, the oldest first. A number's parity says where it runs.
+    running: BTreeMap<&'static str, VecDeque<usize>>,
     client: Container,
+    files: ServerFiles,
+    dockers: [Docker; 2],
     hosts: [Host; 3],
     lab: Lab,
 }
 
 impl Scene {
-    fn new(switch: &str) -> Scene {
+    fn new(kind: ServerKind, balance: &'static str) -> Scene {
         let lab = Lab::new("bench-deploy");
-        let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+        let hosts = ["b", "c", "a"].map(|name| lab.host(name));
         hosts.iter().for_each(|host| _ = host.set("gossip.interval_ms", "500"));
+        let (dockers, files) = ([0, 1].map(|at| Docker::start(&hosts[at])), ServerFiles::build(lab.dir()));
+        files.import(&dockers.each_ref());
         lab::start(&hosts);
-        hosts[0].warren(&["network", "create", "shop", "--balance", switch]).ok();
-        let client = hosts[0].container("client");
+        hosts[2].warren(&["network", "create", "shop"]).ok();
+        let client = hosts[2].container("client");
         client.join("shop", "client", "web");
-        let mut scene = Scene { backends: VecDeque::new(), started: 0, client, hosts, lab };
-        (0..2).for_each(|_| scene.start_backend());
+        for docker in &dockers {
+            eventually(seconds(20), "Docker has the network", || {
+                want(docker.run(&["network", "inspect", "shop"]).code == 0, ())
+            });
+        }
+        let mut scene = Scene { kind, balance, running: BTreeMap::new(), client, files, dockers, hosts, lab };
+        ["api", "api", "other", "other"].into_iter().for_each(|app| scene.start(app));
+        scene.wait_for_servers();
         scene
     }
 
-    fn start_backend(&mut self) {
-        self.started += 1;
-        let at = 1 + self.started % 2;
-        let container = self.hosts[at].bare_container(&format!("api-{}", self.started));
-        container.join("shop", "api", "web");
-        pause(STARTUP);
-        self.backends.push_back((at, Backend::start(container.netns(), PORT), container));
+    fn start(&mut self, app: &'static str) {
+        let running = self.running.entry(app).or_default();
+        let number = running.back().map_or(0, |last| last + 1);
+        running.push_back(number);
+        let labels = format!("--label warren.app={app} --label warren.balance={}", self.balance);
+        self.files.run(
+            self.kind,
+            &self.dockers[number % 2],
+            &format!("--network shop --name {app}-{number} {labels}"),
+        );
     }
 
-    /// Starts a new backend and stops the oldest, this many times.
-    fn deploy(&mut self, times: usize, drains: bool) {
+    fn wait_for_servers(&self) {
+        let servers = eventually(seconds(20), "api has two containers", || {
+            let found = self.client.addresses("web.api.shop.internal");
+            want(found.len() == 2, &found).map(|()| found)
+        });
+        servers
+            .into_iter()
+            .for_each(|server| wait_until_listening(self.client.netns(), (server, PORT).into()));
+    }
+
+    /// Starts a new container and removes the oldest, this many times.
+    fn deploy(&mut self, app: &'static str, times: usize, drains: bool) {
         for done in 0..times {
             eprint!("\rdeploy {} of {times}  ", done + 1);
-            self.start_backend();
-            let Some((at, server, container)) = self.backends.pop_front() else { return };
+            self.start(app);
+            let Some(number) = self.running.entry(app).or_default().pop_front() else { return };
+            let (at, old) = (number % 2, format!("{app}-{number}"));
             if drains {
-                self.hosts[at].warren(&["drain", container.name()]).ok();
-                pause(GRACE);
+                self.hosts[at].warren(&["drain", &old]).ok();
             }
-            drop(server);
-            container.detach("shop").ok();
+            self.dockers[at].run(&["stop", &old]).ok();
+            self.dockers[at].run(&["rm", &old]).ok();
         }
         eprintln!();
     }
 
-    /// Runs `work` while a client that has resolved the app once sends requests.
-    fn under_load(&mut self, keep_alive: bool, work: impl FnOnce(&mut Scene)) -> LoadReport {
-        let load = Load::start(
-            self.client.netns(),
-            SocketAddr::new(self.client.addresses("api")[0], PORT),
-            PER_S,
-            keep_alive,
-        );
-        pause(seconds(1));
+    /// The address of `api`, once both of its containers listen.
+    fn resolve(&self) -> IpAddr {
+        self.wait_for_servers();
+        self.client.addresses("api")[0]
+    }
+
+    /// Runs `work` while a client that has resolved `api` once sends requests.
+    fn under_load(&mut self, work: impl FnOnce(&mut Scene)) -> LoadReport {
+        let load = Load::start(self.client.netns(), (self.resolve(), PORT).into(), PER_S, false);
         work(self);
         load.stop()
     }
 
-    /// A command in a member of its own, with warren's name server in resolv.conf.
-    fn run(&self, line: &str) -> std::process::Command {
-        let mut command = self.hosts[0].netns().command(&process::warren().display().to_string());
-        command
-            .arg("--socket")
-            .arg(self.hosts[0].socket())
-            .args(["run", "--network", "shop", "--app", "proxy"])
-            .args(line.split(' '));
-        command
-    }
-
-    fn through_nginx(&mut self, deploys: usize) -> io::Result<LoadReport> {
-        let dir = self.lab.dir().to_owned();
-        let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-            .map(|kind| format!("{kind}_temp_path .;"))
-            .concat();
-        let server = format!(
-            "server {{ listen 80; location / {{ proxy_pass http://api:{PORT}; proxy_connect_timeout 5s; }} }}"
-        );
-        let main =
-            "daemon off; master_process off; user root; pid nginx.pid; events { worker_connections 9000; }";
-        fs::write(dir.join("nginx.conf"), format!("{main} http {{ access_log off; {paths} {server} }}"))?;
-        let _nginx = Background::start(
-            self.run("--type web nginx -e /dev/null -c nginx.conf -p"),
-            &dir.display().to_string(),
-        );
-        let proxy = eventually(seconds(10), "nginx is listening", || {
-            let address = SocketAddr::new(
-                *self.client.addresses("web.proxy.shop.internal").first().ok_or("no address")?,
-                80,
-            );
-            self.client
-                .netns()
-                .enter(|| std::net::TcpStream::connect(address))
-                .map(|_| address)
-                .map_err(|error| error.to_string())
-        });
+    /// Deploys an app while the requests pass through an nginx in the client's container.
+    fn through_nginx(&mut self, app: &'static str, deploys: usize) -> io::Result<LoadReport> {
+        let (arguments, proxy) =
+            (self.files.proxy_arguments(&self.resolve().to_string())?, ([127, 0, 0, 1], PORT).into());
+        let _nginx = Background::start(self.client.netns().command("nginx"), &arguments);
+        wait_until_listening(self.client.netns(), proxy);
         let load = Load::start(self.client.netns(), proxy, PER_S, false);
-        self.deploy(deploys, true);
+        self.deploy(app, deploys, true);
         Ok(load.stop())
     }
 
+    /// How many requests it has sent, and how many have failed.
     fn with_jvm(&mut self, deploys: usize) -> io::Result<[f64; 2]> {
         let dir = self.lab.dir().to_owned();
         fs::write(dir.join("Client.java"), JAVA)?;
-        let mut command = self.run(&format!("java {0}/Client.java {0}", dir.display()));
+        // `warren run` puts warren's name server into resolv.conf.
+        let mut command = self.hosts[2].netns().command(&process::warren().display().to_string());
+        command.arg("--socket").arg(self.hosts[2].socket()).args([
+            "run",
+            "--network",
+            "shop",
+            "--app",
+            "jvm",
+            "java",
+        ]);
+        command.arg(dir.join("Client.java")).arg(&dir);
         command.stdout(std::process::Stdio::piped());
         let java = process::spawn(command)?;
         eventually(seconds(60), "the JVM has sent a request", || want(dir.join("started").exists(), ()));
-        self.deploy(deploys, true);
+        self.deploy("api", deploys, true);
         fs::write(dir.join("stop"), "")?;
         let printed = String::from_utf8_lossy(&java.wait_with_output()?.stdout).into_owned();
         let numbers: Vec<f64> = printed.split_whitespace().filter_map(|number| number.parse().ok()).collect();
@@ -154,47 +162,85 @@ impl Scene {
     }
 }
 
-fn rows(what: &str, report: &LoadReport) -> [Row; 3] {
-    report.failed.first().inspect(|error| eprintln!("{what}: first failure: {error}"));
-    let failed =
-        Row::figure(format!("{what}: failed, of {}", report.sent), "requests", report.failed.len() as f64);
-    let waited = Row::figure(format!("{what}: waited a second or more"), "requests", report.waited as f64);
-    [failed, waited, Row::millis(format!("{what}: slowest request"), ms(report.slowest))]
+fn failed(what: &str, report: &LoadReport) -> Row {
+    if let Some((first, last)) = report.failed.first().zip(report.failed.last()) {
+        eprintln!("{what}: first failure {first}; last {last}");
+    }
+    Row::figure(format!("{what}: failed, of {}", report.sent), "requests", report.failed.len() as f64)
 }
 
-/// `DEPLOYS` sets the number of deploys.
-pub fn measure() -> io::Result<Vec<Row>> {
-    process::need(&["nginx", "javac"]);
-    let deploys = env::var("DEPLOYS").map_or(Ok(100), |text| text.parse()).map_err(io::Error::other)?;
-    let (mut all, mut scene) = (Vec::new(), Scene::new("on"));
-    let [failed, waited, slowest] = rows(
-        &format!("{deploys} deploys with drain"),
-        &scene.under_load(false, |scene| scene.deploy(deploys, true)),
-    );
-    all.extend([failed.at_most(0.0), waited, slowest]);
-    all.extend(rows(
-        &format!("{deploys} deploys without drain"),
-        &scene.under_load(false, |scene| scene.deploy(deploys, false)),
-    ));
-    all.extend(rows(
-        &format!("{deploys} deploys with drain, keep-alive"),
-        &scene.under_load(true, |scene| scene.deploy(deploys, true)),
-    ));
-    drop(scene);
-    for switch in ["on", "off"] {
-        let mut scene = Scene::new(switch);
-        all.extend(rows(&format!("balance {switch}, nginx, 10 deploys"), &scene.through_nginx(10)?));
-        let [sent, failed] = scene.with_jvm(10)?;
-        all.push(Row::figure(
-            format!("balance {switch}, JVM, 10 deploys: failed, of {sent}"),
-            "requests",
-            failed,
-        ));
-    }
-    let cut = |scene: &mut Scene| {
-        scene.hosts[2].cut();
-        pause(seconds(15));
+/// The share of slow requests, the 99th percentile and the slowest request.
+fn latencies(what: &str, report: &LoadReport, control: &LoadReport) -> [Row; 3] {
+    let [own, usual] = [report, control].map(|of| Samples::new(of.took.clone()));
+    let slow = |of: &LoadReport| {
+        100.0 * of.took.iter().filter(|took| ms(**took) > usual.p99() + ms(SLOW)).count() as f64
+            / of.sent as f64
     };
-    all.extend(rows("one of two hosts cut off", &Scene::new("on").under_load(false, cut)));
-    Ok(all)
+    [
+        Row::figure(format!("{what}: slow"), "%", slow(report)),
+        Row::millis(format!("{what}: p99"), own.p99()),
+        Row::millis(format!("{what}: slowest"), own.percentile(100)),
+    ]
+}
+
+fn of_server(kind: ServerKind, deploys: usize) -> io::Result<Vec<Row>> {
+    let (mut scene, fewer) = (Scene::new(kind, "always"), deploys.div_ceil(5));
+    let control = scene.under_load(|scene| scene.deploy("other", fewer, true));
+    let mut rows = vec![failed(&format!("{kind:?}, control"), &control)];
+    rows.extend(latencies(&format!("{kind:?}, control"), &control, &control));
+
+    let (what, drained) = (
+        format!("{kind:?}, {deploys} deploys with drain"),
+        scene.under_load(|scene| scene.deploy("api", deploys, true)),
+    );
+    let [slow, p99, slowest] = latencies(&what, &drained, &control);
+    rows.extend([failed(&what, &drained).at_most(0.0), slow.at_most(0.1), p99, slowest]);
+
+    rows.push(failed(
+        &format!("{kind:?}, control through nginx"),
+        &scene.through_nginx("other", fewer.div_ceil(2))?,
+    ));
+    rows.push(
+        failed(&format!("{kind:?}, {fewer} deploys through nginx"), &scene.through_nginx("api", fewer)?)
+            .at_most(0.0),
+    );
+    let [sent, lost] = scene.with_jvm(fewer)?;
+    rows.push(
+        Row::figure(format!("{kind:?}, {fewer} deploys, JVM: failed, of {sent}"), "requests", lost)
+            .at_most(0.0),
+    );
+
+    let (what, stopped) = (
+        format!("{kind:?}, {fewer} deploys without drain"),
+        scene.under_load(|scene| scene.deploy("api", fewer, false)),
+    );
+    rows.push(failed(&what, &stopped).at_most(2.0 * fewer as f64));
+    rows.extend(latencies(&what, &stopped, &control));
+
+    if kind == ServerKind::Nginx {
+        let cut = scene.under_load(|scene| {
+            scene.hosts[1].cut();
+            pause(seconds(15));
+            scene.hosts[1].heal();
+        });
+        rows.push(failed("one of two hosts cut off", &cut));
+        rows.extend(latencies("one of two hosts cut off", &cut, &control));
+    }
+    Ok(rows)
+}
+
+/// `DEPLOYS` sets the number of deploys with `drain`. The other cases have a fifth of them. With 0, only the cost of
+/// watching is measured.
+pub fn measure() -> io::Result<Vec<Row>> {
+    process::need(&["javac"]);
+    let deploys = env::var("DEPLOYS").map_or(Ok(100), |text| text.parse()).map_err(io::Error::other)?;
+    let mut rows = watching::measure();
+    if deploys == 0 {
+        return Ok(rows);
+    }
+    rows.extend(of_server(ServerKind::Nginx, deploys)?);
+    rows.extend(of_server(ServerKind::Plain, deploys)?);
+    let [sent, lost] = Scene::new(ServerKind::Nginx, "off").with_jvm(4)?;
+    rows.push(Row::figure(format!("plain addresses, 4 deploys, JVM: failed, of {sent}"), "requests", lost));
+    Ok(rows)
 }
