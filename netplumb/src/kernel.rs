@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use crate::error::Error;
 use crate::model::observed::{Observed, ObservedMember};
 use crate::model::op::Op;
-use crate::model::sockets::{Listener, Unanswered};
+use crate::model::sockets::{Listener, ServedConnection};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 use crate::model::tables::DeniedPackets;
 
@@ -122,11 +122,11 @@ pub trait Kernel: Send + Sync + 'static {
     /// The ports on which a container listens.
     fn listeners(&self, netns: &NetnsRef) -> impl Future<Output = Result<BTreeSet<Listener>, Error>> + Send;
 
-    /// The TCP connections that a container's servers have queued, or have not answered yet.
-    fn unanswered(
+    /// The TCP connections that a container's servers have queued or accepted, and not finished.
+    fn served_connections(
         &self,
         netns: &NetnsRef,
-    ) -> impl Future<Output = Result<BTreeSet<Unanswered>, Error>> + Send;
+    ) -> impl Future<Output = Result<Vec<ServedConnection>, Error>> + Send;
 
     /// The other ends of a container's TCP connections. A stable address counts as the member behind it.
     fn connected_peers(
@@ -162,11 +162,11 @@ impl<K: Kernel> Kernel for Arc<K> {
         (**self).listeners(netns)
     }
 
-    fn unanswered(
+    fn served_connections(
         &self,
         netns: &NetnsRef,
-    ) -> impl Future<Output = Result<BTreeSet<Unanswered>, Error>> + Send {
-        (**self).unanswered(netns)
+    ) -> impl Future<Output = Result<Vec<ServedConnection>, Error>> + Send {
+        (**self).served_connections(netns)
     }
 
     fn connected_peers(

@@ -16,7 +16,7 @@ use crate::kernel::{
 };
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwork};
 use crate::model::op::{ContainerChange, Op};
-use crate::model::sockets::{Listener, Unanswered};
+use crate::model::sockets::{Listener, ServedConnection};
 use crate::model::state::{InterfaceRef, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 
 /// One host's kernel. Clones share their state, just as successive agents on a host share the real kernel.
@@ -65,8 +65,8 @@ struct RunningContainer {
 pub struct ContainerSockets {
     /// See [`Kernel::listeners`].
     pub listeners: BTreeSet<Listener>,
-    /// See [`Kernel::unanswered`].
-    pub unanswered: BTreeSet<Unanswered>,
+    /// See [`Kernel::served_connections`].
+    pub served_connections: Vec<ServedConnection>,
     /// See [`Kernel::connected_peers`].
     pub peers: BTreeSet<IpAddr>,
 }
@@ -359,8 +359,8 @@ impl Kernel for MemoryKernel {
         self.with_sockets(netns, |sockets| sockets.listeners.clone())
     }
 
-    async fn unanswered(&self, netns: &NetnsRef) -> Result<BTreeSet<Unanswered>, Error> {
-        self.with_sockets(netns, |sockets| sockets.unanswered.clone())
+    async fn served_connections(&self, netns: &NetnsRef) -> Result<Vec<ServedConnection>, Error> {
+        self.with_sockets(netns, |sockets| sockets.served_connections.clone())
     }
 
     async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {

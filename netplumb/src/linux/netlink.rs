@@ -46,7 +46,7 @@ use crate::kernel::{
 };
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
-use crate::model::sockets::{Listener, Unanswered};
+use crate::model::sockets::{Listener, ServedConnection};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 use crate::model::tables::DeniedPackets;
 
@@ -282,8 +282,8 @@ impl Kernel for NetlinkKernel {
         self.in_container(netns, "list a container's sockets", traffic::listeners).await
     }
 
-    async fn unanswered(&self, netns: &NetnsRef) -> Result<BTreeSet<Unanswered>, Error> {
-        self.in_container(netns, "list a container's sockets", traffic::unanswered).await
+    async fn served_connections(&self, netns: &NetnsRef) -> Result<Vec<ServedConnection>, Error> {
+        self.in_container(netns, "list a container's sockets", traffic::served_connections).await
     }
 
     async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {

@@ -7,7 +7,7 @@ mod statistics;
 
 pub use capture::{Capture, CapturedSegment, RequestSample};
 pub use server::listeners;
-pub(crate) use server::unanswered;
+pub(crate) use server::served_connections;
 pub use sockets::{SocketState, TcpSocket, tcp_sockets};
 pub(crate) use sockets::{accepted_connections, headers};
 pub(crate) use statistics::has_no_connections;

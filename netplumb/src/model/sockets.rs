@@ -43,9 +43,11 @@ impl fmt::Display for Listener {
 
 /// A TCP connection that a server has not finished with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Unanswered {
+pub struct ServedConnection {
     /// The client.
     pub client: SocketAddr,
     /// The server's port.
     pub port: u16,
+    /// Whether the client seems to wait for an answer.
+    pub is_unanswered: bool,
 }

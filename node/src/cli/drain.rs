@@ -14,10 +14,11 @@ use crate::text::count as count_of;
 
 #[derive(Debug, clap::Args)]
 #[command(
+    override_usage = "warren drain [OPTIONS] [CONTAINER]...\n       warren drain [OPTIONS] --host",
     long_about = "Stop new connections to containers before you stop them, or to this whole host before maintenance.\n\n\
                   With CONTAINER: waits until a successor that is starting can serve. Then stops connections through \
                   stable addresses on every host, removes the container from names that have others, and waits until it \
-                  has answered its requests. After 30 s, it drains anyway and warns. Exits with 7 if a live host has not \
+                  has begun to answer its requests. After 30 s, it drains anyway and warns. Exits with 7 if a live host has not \
                   confirmed. With several containers, the JSON is a list.\n\nWith --host, or without a container: this \
                   host accepts no containers, and its members leave DNS. It stays drained until \
                   `warren drain --host --off`, even after a restart.\n\nContainers keep their addresses and connections \
@@ -27,7 +28,7 @@ pub struct DrainArgs {
     /// Names or IDs of containers on this host, or members. One argument may list several, as `docker ps -q` does
     #[arg(value_name = "CONTAINER", value_parser = names)]
     containers: Vec<String>,
-    /// Drain this whole host
+    /// Drain the whole host on which you run this
     #[arg(long, conflicts_with = "containers")]
     host: bool,
     /// Undo the drain

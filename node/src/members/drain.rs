@@ -7,6 +7,7 @@ use futures::future::{join_all, try_join_all};
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
+use netplumb::sockets::ServedConnection;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -81,7 +82,10 @@ pub(super) async fn drain<K: Kernel>(
 /// Undoes the drain of containers, and the effect of a stop signal that they have survived.
 pub(super) async fn undo(handle: &Handle, containers: &[Vec<Entry>]) -> Result<Vec<DrainOutcome>, Error> {
     let all = try_join_all(containers.iter().map(|entries| publish(handle, entries, false))).await?;
-    Ok(all.into_iter().map(|confirmations| DrainOutcome { confirmations, notes: Vec::new() }).collect())
+    let of_host =
+        "this whole host is drained, so its containers get no connections: run `warren drain --host --off`";
+    let notes = Vec::from_iter(handle.snapshot().journal.host.draining.then(|| of_host.to_owned()));
+    Ok(all.into_iter().map(|confirmations| DrainOutcome { confirmations, notes: notes.clone() }).collect())
 }
 
 /// Returns a warning if it has waited in vain.
@@ -118,7 +122,11 @@ async fn wait_for_successor<K: Kernel>(
         let why = obstacle(&others, &served, &known);
         if (why.is_none() && !may_appear) || Instant::now() >= deadline {
             return why.map(|why| {
-                format!("{} was drained after {} s, although {why}", entry.container, LIMIT.as_secs())
+                format!(
+                    "{0} was drained after {1} s, although {why}; `warren drain --off {0}` undoes that",
+                    entry.container,
+                    LIMIT.as_secs()
+                )
             });
         }
         sleep(INTERVAL).await;
@@ -126,27 +134,40 @@ async fn wait_for_successor<K: Kernel>(
 }
 
 /// Waits for the connections that a drained container has not answered. Later ones do not count: they come from clients
-/// that have its own address. Returns a warning if it has waited in vain.
+/// that have its own address. Returns a note about the connections that are left.
 async fn wait_for_answers<K: Kernel>(kernel: &K, entry: &Entry, deadline: Instant) -> Option<String> {
-    let mut open: Option<BTreeSet<_>> = None;
+    // Whether each connection has been unanswered at every check.
+    let (container, mut open) = (&entry.container, None::<BTreeMap<_, bool>>);
     while !entry.is_awaiting_runtime() {
         sleep(INTERVAL).await;
-        let now = match kernel.unanswered(&entry.netns).await {
+        let now = match kernel.served_connections(&entry.netns).await {
             Ok(now) => now,
             Err(_) if !kernel.netns_exists(&entry.netns, entry.inode).await => break,
-            Err(error) => {
-                return Some(format!("{} may still be answering requests: {error}", entry.container));
-            }
+            Err(error) => return Some(format!("{container} may still be answering requests: {error}")),
         };
-        let open = open.insert(open.as_ref().map_or(now.clone(), |before| before & &now));
-        let first = open.first()?;
-        if Instant::now() >= deadline {
-            let (container, connections) = (&entry.container, count(open.len(), "connection"));
-            let example = format!("such as that from {} to port {}", first.client.ip(), first.port);
-            return Some(format!(
-                "after {} s, {container} has not answered {connections}, {example}",
-                LIMIT.as_secs()
-            ));
+        let follow = |of: ServedConnection| {
+            let was_unanswered =
+                open.as_ref().map_or(Some(&true), |before| before.get(&(of.client, of.port)))?;
+            Some(((of.client, of.port), *was_unanswered && of.is_unanswered))
+        };
+        let open = open.insert(now.into_iter().filter_map(follow).collect());
+        match Vec::from_iter(open.iter().filter(|(_, is_unanswered)| **is_unanswered).map(|(key, _)| key))[..]
+        {
+            [] if open.is_empty() => break,
+            [] => {
+                let connections = count(open.len(), "open connection");
+                return Some(format!(
+                    "{container} still has {connections}; a stop cuts what its server does not finish"
+                ));
+            }
+            ref all @ [(client, port), ..] if Instant::now() >= deadline => {
+                let (limit, connections, client) =
+                    (LIMIT.as_secs(), count(all.len(), "connection"), client.ip());
+                return Some(format!(
+                    "after {limit} s, {container} has not answered {connections}, such as that from {client} to port {port}"
+                ));
+            }
+            _ => {}
         }
     }
     None

@@ -186,7 +186,7 @@ fn only_drained(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
     let of_network = |id: NetworkId| {
         let (network, apps) = (ledger.networks.written(id), replicas::drained_apps(&state.view, id));
         let what = format!("all containers of {} in {network} are drained", apps.join(", "));
-        let fix = "start another container, or undo a drain on its host: `warren drain --off CONTAINER`";
+        let fix = "start another container, or undo the drain on its host with `warren drain --off CONTAINER` or `--off --host`";
         (!apps.is_empty()).then(|| Finding::warning("app-drained", &network, what, fix))
     };
     BTreeSet::from_iter(state.journal.live().map(|entry| entry.network))

@@ -29,10 +29,11 @@ impl Replica<'_> {
         self.record.state == MemberState::Joining || self.record.discovery.starting
     }
 
-    /// Its container's name if it has published one, and its host.
+    /// Its container's name if it has published one, or else its name in DNS, and its host.
     pub(super) fn written(&self) -> String {
-        let name = self.record.discovery.aliases.first().map_or(self.member.as_str(), |name| name.as_str());
-        format!("{name} on {}", self.host)
+        let MemberRecord { discovery, ordinal, process_type, .. } = self.record;
+        let in_dns = || format!("{}.{process_type}.{}", ordinal.unwrap_or_default(), self.record.app());
+        format!("{} on {}", discovery.aliases.first().map_or_else(in_dns, ToString::to_string), self.host)
     }
 }
 
@@ -87,7 +88,15 @@ pub(super) fn obstacle(
                 && (listener.port == *port || listener.port.min(*port) >= EPHEMERAL_PORTS_START)
         };
         let missing = served.iter().find(|listener| !open.iter().any(|other| is_same(listener, other)))?;
-        Some(format!("{} does not listen on port {}", of.written(), missing.port))
+        let elsewhere = known[of.member]
+            .iter()
+            .find(|other| (other.protocol, other.port) == (missing.protocol, missing.port));
+        Some(match elsewhere {
+            Some(other) => {
+                format!("{} listens on port {} only at {}", of.written(), other.port, other.address)
+            }
+            None => format!("{} does not listen on port {}", of.written(), missing.port),
+        })
     };
     successors.iter().map(missing).collect::<Option<Vec<_>>>()?.pop()
 }
@@ -139,7 +148,11 @@ mod tests {
                 .unwrap()
                 .ends_with("on b does not listen on port 80")
         );
-        assert!(check(&new, Some(listeners([127, 0, 0, 1], &[80, 9090, 50_000]))).is_some());
+        assert!(
+            check(&new, Some(listeners([127, 0, 0, 1], &[80, 9090, 50_000])))
+                .unwrap()
+                .ends_with("only at 127.0.0.1")
+        );
         new.discovery.starting = true;
         assert!(check(&new, None).unwrap().ends_with("is still starting"));
         new.discovery.drained = true;

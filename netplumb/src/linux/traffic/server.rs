@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use netlink_packet_sock_diag::constants::{IPPROTO_TCP, TCP_SYN_RECV};
+use netlink_packet_sock_diag::constants::{IPPROTO_TCP, TCP_ESTABLISHED, TCP_SYN_RECV};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetResponse, InetResponseHeader, StateFlags};
 
 use super::sockets::{headers, list, tcp_info};
-use crate::model::sockets::{EPHEMERAL_PORTS_START, Listener, Unanswered};
+use crate::model::sockets::{EPHEMERAL_PORTS_START, Listener, ServedConnection};
 use crate::model::tables::IpProtocol;
 
 /// Offsets in `struct tcp_info`.
@@ -48,7 +48,7 @@ pub fn listeners() -> io::Result<BTreeSet<Listener>> {
         .collect())
 }
 
-pub(crate) fn unanswered() -> io::Result<BTreeSet<Unanswered>> {
+pub(crate) fn served_connections() -> io::Result<Vec<ServedConnection>> {
     let listening = headers(IPPROTO_TCP, StateFlags::LISTEN)?;
     let ports = BTreeSet::from_iter(listening.iter().map(|socket| socket.socket_id.source_port));
     let states =
@@ -57,9 +57,11 @@ pub(crate) fn unanswered() -> io::Result<BTreeSet<Unanswered>> {
         let id = &socket.header.socket_id;
         let client = SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
         let is_served = ports.contains(&id.source_port) && !client.ip().is_loopback();
-        (is_served && is_unanswered(&socket)?).then_some(Unanswered { client, port: id.source_port })
+        let is_unanswered = is_unanswered(&socket)?;
+        let is_open = is_unanswered || socket.header.state == TCP_ESTABLISHED;
+        (is_served && is_open).then_some(ServedConnection { client, port: id.source_port, is_unanswered })
     };
-    Ok(list(IPPROTO_TCP, states | StateFlags::LAST_ACK, ExtensionFlags::INFO, parse)?.0.into_iter().collect())
+    Ok(list(IPPROTO_TCP, states | StateFlags::LAST_ACK, ExtensionFlags::INFO, parse)?.0)
 }
 
 fn is_unanswered(socket: &InetResponse) -> Option<bool> {

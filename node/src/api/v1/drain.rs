@@ -121,7 +121,7 @@ fn members_of(api: &ApiState, id: &str) -> Result<Vec<Entry>, Error> {
     }
     let hint = match &found[..] {
         [end] if end.host != state.here.host => format!("run `warren drain {}` on {}", end.member, end.host),
-        _ => "name one container, on its host; `warren ps` lists them".to_owned(),
+        _ => "name a container, not an app, and run this on its host; `warren ps -a` lists them".to_owned(),
     };
     Err(Error::not_found(format!("container {id} is not attached on this host")).hint(hint))
 }

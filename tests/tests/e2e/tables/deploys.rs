@@ -149,7 +149,11 @@ fn drain_waits_for_the_successor_and_for_the_last_answers() {
         accepted.read_exact(&mut [0; 7]).unwrap();
         drain_waits(b, "drain old", || accepted.write_all(b"answer").unwrap()).ok();
     });
-    assert_eq!((&*drained.stdout, &*drained.stderr), ("old is drained on 2 of 2 hosts\n", ""));
+    assert_eq!(drained.stdout, "old is drained on 2 of 2 hosts\n");
+    assert!(
+        drained.stderr.starts_with("note: old still has 1") && drained.stderr.lines().count() == 1,
+        "{drained:?}"
+    );
     assert!((0..10).all(|_| client.ask_tcp(api, PORT).unwrap() == "new"));
     prints(a, &format!("explain client new:{PORT}"), &format!("listens on tcp/{PORT}, udp/{PORT}"));
     prints(a, "explain client new:81", "nothing listens on port 81");
@@ -178,6 +182,17 @@ fn drain_takes_several_containers_and_names_an_app_that_has_none_left() {
 }
 
 #[test]
+fn undoing_a_drain_says_if_the_host_is_drained() {
+    let lab = Lab::new("deploys-host");
+    let [a] = &region(&lab, ["a"], "");
+    let _one = App::start(a, "one", "api", "");
+    assert_eq!(warren(a, "drain --host -o json").json()["draining"], true);
+    assert!(warren(a, "drain --off one").ok().stderr.contains("warren drain --host --off"));
+    warren(a, "drain --host --off").ok();
+    assert_eq!(warren(a, "drain --off one").ok().stderr, "");
+}
+
+#[test]
 fn drain_gives_up_after_half_a_minute() {
     let lab = Lab::new("deploys-limit");
     let [a] = &region(&lab, ["a"], "");
@@ -203,7 +218,7 @@ fn drain_gives_up_after_half_a_minute() {
     new.join("shop", "api", "web");
     prints(a, "ps -o wide", &format!("tcp/81,tcp/[::]:{PORT},udp/81"));
     let drained = warren(a, "drain old");
-    let warnings = ["does not listen on port 3000", "has not answered 1 connection"];
+    let warnings = ["listens on port 3000 only at ::", "has not answered 1 connection"];
     assert!(drained.code == 0 && warnings.iter().all(|text| drained.stderr.contains(text)), "{drained:?}");
 }
 
