@@ -89,7 +89,7 @@ fn explain_accepts_every_kind_of_name_and_checks_every_step() {
         assert_eq!(explanation["to"]["member"], b.member, "{explanation}");
         let steps = explanation["steps"].as_array().unwrap();
         assert!(steps.iter().all(|step| step["state"] == "ok"), "{explanation}");
-        assert_eq!(steps.len(), 1 + 2 * 8 + 4);
+        assert_eq!(steps.len(), 1 + 2 * 8 + 5);
     }
     // A third host, which runs neither container, queries the two hosts that do.
     let other = fixture.lab.host("c");
