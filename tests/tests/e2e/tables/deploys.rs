@@ -73,18 +73,12 @@ fn no_request_through_nginx_fails_while_backends_are_replaced() {
         let drained = std::mem::replace(&mut old, start(kind, host, name)).drain_and_stop();
         assert_eq!(drained.stderr, "");
     }
-    // The client's agent misses the start of a container.
-    a.kill_agent();
-    let _five = start(ServerKind::Plain, c, "five");
-    a.restart_agent();
-    [a, b, c].iter().for_each(|host| host.wait_hosts(3));
-    old.drain_and_stop();
     let report = load.stop();
     assert!(report.sent > 20 && report.failed.is_empty(), "{:?} of {}", report.failed, report.sent);
 }
 
 #[test]
-fn connections_wait_while_the_only_container_is_recreated() {
+fn connections_wait_while_the_only_container_is_recreated_or_the_agent_restarts() {
     let lab = Lab::new("deploys-recreate");
     let ([a, b], files) = (&region(&lab, ["a", "b"], ""), ServerFiles::build(lab.dir()));
     let (old, client) = (Replica::start(&files, ServerKind::Nginx, b, "old", ALWAYS), a.container("client"));
@@ -93,8 +87,14 @@ fn connections_wait_while_the_only_container_is_recreated() {
     wait_until_listening(client.netns(), api);
     let load = Load::start(client.netns(), api, 20, false);
     assert!(old.drain_and_stop().stderr.contains("api has no other container in shop"));
-    let _new = Replica::start(&files, ServerKind::Plain, b, "new", ALWAYS);
+    let new = Replica::start(&files, ServerKind::Plain, b, "new", ALWAYS);
     wait_until_listening(client.netns(), api);
+    // The client's agent misses a start, and comes back with a stored view that may be seconds old.
+    a.kill_agent();
+    let _last = Replica::start(&files, ServerKind::Plain, b, "last", ALWAYS);
+    a.restart_agent();
+    [a, b].iter().for_each(|host| host.wait_hosts(2));
+    new.drain_and_stop();
     let report = load.stop();
     assert!(report.sent > 0 && report.failed.is_empty(), "{:?}", report.failed);
 }
