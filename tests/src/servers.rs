@@ -16,33 +16,7 @@ pub const PORT: u16 = 3000;
 /// The image with both servers.
 const IMAGE: &str = "servers:lab";
 
-/// Takes 2 s to start, has a backlog of 511, and exits at once on SIGTERM.
-const PLAIN: &str = r#"
-#include <netinet/in.h>
-#include <pthread.h>
-#include <signal.h>
-#include <string.h>
-#include <unistd.h>
-static void stop(int signal) { _exit(0); }
-static void *answer(void *argument) {
-    static const char response[] = "HTTP/1.1 200 OK\r\nContent-Length: 3\r\nConnection: close\r\n\r\nok\n";
-    char request[4096];
-    int client = (long) argument;
-    if (read(client, request, sizeof request) > 0) send(client, response, strlen(response), MSG_NOSIGNAL);
-    close(client);
-    return 0;
-}
-int main(void) {
-    signal(SIGTERM, stop);
-    sleep(2);
-    struct sockaddr_in address = { .sin_family = AF_INET, .sin_port = htons(3000) };
-    int listener = socket(AF_INET, SOCK_STREAM, 0);
-    if (bind(listener, (void *) &address, sizeof address) || listen(listener, 511)) return 1;
-    for (pthread_t thread;;) {
-        long client = accept(listener, 0, 0);
-        if (client >= 0 && !pthread_create(&thread, 0, answer, (void *) client)) pthread_detach(thread);
-    }
-}"#;
+const PREBUILT: &str = "/bin/plain-server";
 
 /// An HTTP server on [`PORT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,12 +34,16 @@ impl ServerFiles {
     /// Builds them in a new directory below `dir`.
     #[track_caller]
     pub fn build(dir: &Path) -> ServerFiles {
-        process::need(&["nginx", "cc"]);
+        process::need(&["nginx"]);
         let files = ServerFiles(dir.join("servers"));
         let build = || {
             fs::create_dir_all(&files.0)?;
-            fs::write(files.0.join("plain.c"), PLAIN)?;
+            fs::write(files.0.join("plain.c"), include_str!("servers/plain.c"))?;
             fs::write(files.0.join("nginx.conf"), nginx_config("worker_processes auto;", "return 200 ok;"))?;
+            // The emulated machine of tests/kernel has no compiler.
+            if Path::new(PREBUILT).exists() {
+                return Command::new("cp").arg(PREBUILT).arg(files.0.join("plain")).status();
+            }
             Command::new("cc").args("-O -pthread -o plain plain.c".split(' ')).current_dir(&files.0).status()
         };
         assert!(
@@ -78,7 +56,7 @@ impl ServerFiles {
 
     fn command_line(&self, kind: ServerKind) -> String {
         match kind {
-            ServerKind::Nginx => format!("/usr/sbin/nginx -e stderr -c nginx.conf -p {}", self.0.display()),
+            ServerKind::Nginx => format!("nginx -e stderr -c nginx.conf -p {}", self.0.display()),
             ServerKind::Plain => format!("{}/plain", self.0.display()),
         }
     }
