@@ -32,6 +32,7 @@ use tokio::runtime::Handle;
 pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
 pub use self::quiet_kernels::QuietKernels;
+pub use self::servers::disagree_on_a_start;
 pub use self::tables::{PORTS, have_newest_rules, waits};
 use crate::cluster::{Cluster, Host, SMALL_REGION};
 

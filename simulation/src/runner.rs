@@ -168,6 +168,9 @@ impl Runner {
         }
         // Retry once: records can change even in a quiet region, for example when a cool-down ends.
         sleep(QUIET_TIME).await;
+        if invariants::disagree_on_a_start(&self.cluster) {
+            sleep(SETTLE_STEP).await;
+        }
         self.check_quiet().context("the region did not stay quiet")
     }
 

@@ -1,5 +1,6 @@
 //! Checks what agents make of the containers' sockets.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -41,6 +42,16 @@ pub fn check_starts(cluster: &Cluster) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Whether the news that a member has started is on its way. Starts end by themselves, also in a quiet region.
+pub fn disagree_on_a_start(cluster: &Cluster) -> bool {
+    let starting = cluster.agents().map(|(.., state)| {
+        Vec::from_iter(
+            state.view.members().filter(|(.., of)| of.discovery.starting).map(|(_, _, _, id, _)| id.clone()),
+        )
+    });
+    BTreeSet::from_iter(starting).len() > 1
 }
 
 fn is_connected(cluster: &Cluster, client: &ExpectedMember) -> bool {
