@@ -77,11 +77,11 @@ pub struct Host {
     /// When the host was revoked.
     pub revoked_at: Option<Instant>,
     /// Whether `warren region revoke` would have reported success for this host.
-    pub(super) is_revocation_confirmed: Arc<AtomicBool>,
+    pub(crate) is_revocation_confirmed: Arc<AtomicBool>,
     /// Whether the host leaves requests for its rules unanswered.
     pub withholds_rules: Arc<AtomicBool>,
     /// The agent, which keeps running after the host is revoked.
-    pub(super) revoked_agent: Option<RunningAgent>,
+    pub(crate) revoked_agent: Option<RunningAgent>,
     /// Whether some kernel operations fail.
     pub kernel_fails: bool,
     pub(super) config: Config,

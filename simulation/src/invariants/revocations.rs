@@ -1,5 +1,7 @@
 //! Checks that revoked hosts are removed from all views.
 
+use std::sync::atomic::Ordering;
+
 use anyhow::ensure;
 use tokio::time::Instant;
 
@@ -14,9 +16,10 @@ pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     let limit = if bad_links { 60 } else { 12 } * cluster.interval;
     for (_, host, state) in cluster.agents() {
         let Some(joined) = host.joined else { continue };
-        for revoked in &cluster.hosts {
+        for (number, revoked) in cluster.hosts.iter().enumerate() {
             let Some(revoked_at) = revoked.revoked_at else { continue };
-            let is_due = revoked_at.max(connected).max(joined) + limit < Instant::now();
+            let Some(spreading) = spreading_since(cluster, number) else { continue };
+            let is_due = revoked_at.max(connected).max(joined).max(spreading) + limit < Instant::now();
             let is_known = state.view.hosts.contains_key(&revoked.id);
             ensure!(
                 !is_due || !is_known,
@@ -27,6 +30,17 @@ pub fn check_revoked_hosts(cluster: &Cluster) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Since when a revocation can spread. None while it is unconfirmed and no running agent has it: its command has not
+/// reported success then.
+fn spreading_since(cluster: &Cluster, number: usize) -> Option<Instant> {
+    let revoked = &cluster.hosts[number];
+    if revoked.revoked_agent.is_none() || revoked.is_revocation_confirmed.load(Ordering::Relaxed) {
+        return revoked.revoked_at;
+    }
+    let holders = cluster.agents().filter(|(observer, ..)| cluster.knows_revocation(*observer, number));
+    holders.filter_map(|(_, host, _)| host.joined).min()
 }
 
 /// Once the Byzantine host is out of all views, it never returns to one.
