@@ -214,6 +214,11 @@ pub struct HostChange<'v> {
 }
 
 impl View {
+    /// Whether the view is complete and current, so that a record that it lacks does not exist.
+    pub fn is_conclusive(&self) -> bool {
+        self.complete && !self.seeds_unreachable && !self.stale && !self.isolated
+    }
+
     /// Whether a host publishes this network for any reason other than addresses in cool-down.
     pub fn is_in_use(&self, network: NetworkId) -> bool {
         self.hosts.values().filter(|host| host.records.networks.contains_key(&network)).any(|host| {

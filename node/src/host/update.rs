@@ -217,9 +217,8 @@ impl HostState {
         // The first condition saves a look at every host.
         let awaits_rules = !self.rules.has_caught_up
             && matches!(self.rule_standing(), RuleStanding::Missing { is_up: true, .. });
-        let View { complete, seeds_unreachable, stale, isolated, .. } = *self.gossiped;
         // Other hosts' members are removed only if the view is complete and current.
-        let is_complete = complete && !seeds_unreachable && !stale && !isolated;
+        let is_complete = self.gossiped.is_conclusive();
         let sources = Sources {
             view: &self.view,
             ledger: &self.resources.ledger,

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::View;
 use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
@@ -34,8 +33,7 @@ struct KnownAddresses {
 impl KnownAddresses {
     /// Those of this host's networks.
     fn of(state: &AgentState) -> BTreeMap<NetworkId, KnownAddresses> {
-        let View { complete, seeds_unreachable, stale, isolated, .. } = *state.gossiped;
-        let is_complete = complete && !seeds_unreachable && !stale && !isolated;
+        let is_complete = state.gossiped.is_conclusive();
         let none =
             |entry: &Entry| (entry.network, KnownAddresses { is_complete, ..KnownAddresses::default() });
         let mut all = BTreeMap::from_iter(state.journal.live().map(none));
@@ -100,7 +98,15 @@ async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sende
                     .is_none_or(|before| now[&entry.network].may_have_lost_any(before))
         };
         for entry in Vec::from_iter(state.journal.active().filter(is_affected)) {
-            let Ok(mut peers) = kernel.connected_peers(&entry.netns).await else { continue };
+            let mut peers = match kernel.connected_peers(&entry.netns).await {
+                Ok(peers) => peers,
+                Err(error) => {
+                    if kernel.netns_exists(&entry.netns, entry.inode).await {
+                        tracing::warn!(container = entry.container, "cannot list connections: {error}");
+                    }
+                    continue;
+                }
+            };
             peers.retain(|peer| now[&entry.network].is_gone(entry, *peer));
             if !peers.is_empty() {
                 // A member may have joined and connected since the snapshot.
