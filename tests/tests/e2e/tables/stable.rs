@@ -186,4 +186,7 @@ fn waits_end_after_half_a_minute() {
     let (closed, took) = connect(targets[0]);
     assert!(took < patience(seconds(4)), "{took:?}");
     assert_refused(closed);
+    // A client that does not repeat a refused attempt at once waits for its retransmission timer, which takes 1 s.
+    let fastest = (0..5).map(|_| connect(targets[0]).1).min().unwrap();
+    assert!(fastest < seconds(1), "{fastest:?}");
 }
