@@ -163,9 +163,12 @@ impl Scene {
 }
 
 fn failed(what: &str, report: &LoadReport) -> Row {
-    if let Some((first, last)) = report.failed.first().zip(report.failed.last()) {
-        eprintln!("{what}: first failure {first}; last {last}");
+    // A reset or an early end means that a server had accepted the connection. A refusal or a timeout does not.
+    let mut errors = BTreeMap::<&str, usize>::new();
+    for (_when, error) in report.failed.iter().filter_map(|failure| failure.split_once(": ")) {
+        *errors.entry(error).or_default() += 1;
     }
+    errors.iter().for_each(|(error, count)| eprintln!("{what}: {count} × {error}"));
     Row::figure(format!("{what}: failed, of {}", report.sent), "requests", report.failed.len() as f64)
 }
 
