@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::host::{Host, cable};
 use crate::lab::Lab;
+use crate::line::{Line, LineShape};
 use crate::netns::Netns;
-use crate::topology::{Nat, Switch, router};
+use crate::topology::{Nat, Switch, block, router};
 use crate::wait::{eventually, want};
 
 /// One router that stands for all between the sites.
@@ -77,15 +78,30 @@ impl<'a> Internet<'a> {
     /// Creates a remote host at a site. Its seed is the lab's first host.
     pub fn remote(&self, name: &str, site: &HomeSite) -> Host {
         let mut host = self.lab.host(name);
-        host.unplug([192, 168, 1, site.hosts.replace(site.hosts.get() + 1)].into());
-        site.lan.plug(host.netns(), "eth0", &[&format!("{}/24", host.address())]);
-        host.netns().run("ip route add default via 192.168.1.1");
+        site.take_in(&mut host);
         host.set("gossip.remote", "true").set("gossip.seeds", "192.0.2.1");
         host
     }
 }
 
 impl HomeSite {
+    /// Moves a host here. Its agent uses the new address from its next start.
+    pub fn take_in(&self, host: &mut Host) {
+        host.unplug([192, 168, 1, self.hosts.replace(self.hosts.get() + 1)].into());
+        self.lan.plug(host.netns(), "eth0", &[&format!("{}/24", host.address())]);
+        host.netns().run("ip route add default via 192.168.1.1");
+    }
+
+    /// Gives the line to the provider these properties.
+    pub fn shape(&self, shape: LineShape) -> Line {
+        Line::insert(self.line.netns(), 1, shape)
+    }
+
+    /// Makes the router drop the packets that match this expression of nftables, and no others.
+    pub fn block(&self, packets: Option<&str>) {
+        block(&self.router, packets);
+    }
+
     /// Gives the site a new public address, which also ends all its NAT mappings.
     pub fn renumber(&self) {
         let (provider, own) = &self.addresses;

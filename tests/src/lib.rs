@@ -24,6 +24,7 @@ pub mod http;
 pub mod ids;
 pub mod internet;
 pub mod lab;
+pub mod line;
 pub mod load;
 pub mod machine;
 pub mod map;

@@ -114,3 +114,11 @@ pub fn lose(netns: &Netns, percent: u8) {
     let rule = format!("add rule inet loss in iifname eth0 numgen random mod 100 < {percent} drop");
     netns.run(&format!("nft add table inet loss ; {chain} ; {rule}"));
 }
+
+/// Makes a router drop the packets that match this expression of nftables, and no others.
+#[track_caller]
+pub fn block(router: &Netns, packets: Option<&str>) {
+    let rule = packets.map(|packets| format!("{packets} drop ;")).unwrap_or_default();
+    let chain = format!("chain out {{ type filter hook forward priority 0 ; {rule} }}");
+    router.run(&format!("nft add table ip block ; delete table ip block ; table ip block {{ {chain} ; }}"));
+}
