@@ -110,9 +110,11 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	$(BUILD) --bin simulation
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
+bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
 bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,convergence,datapath,deploy,dns,paths,runtimes,simulation,tables (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
+	@$(if $(findstring paths,$(ONLY)),[ -x target/nebula/root/usr/bin/nebula ] || .ci/unpack-unstable target/nebula nebula)
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))
 	target/release/warren-bench $(ONLY)
