@@ -9,6 +9,7 @@ mod bare_tunnel;
 mod cipher;
 mod flow;
 mod idle;
+mod lines;
 mod nebula;
 mod observation;
 mod outage;

@@ -71,11 +71,9 @@ fn main() -> ExitCode {
         eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
         return ExitCode::from(2);
     }
-    if let Some(part) = env::var("PART").ok().filter(|part| !datapath::PARTS.contains(&part.as_str())) {
-        eprintln!(
-            "`{part}` is not a part of the datapath benchmark; choose from {}",
-            datapath::PARTS.join(", ")
-        );
+    let parts = [&datapath::PARTS[..], &datapath::paths::PARTS].concat();
+    if let Some(part) = env::var("PART").ok().filter(|part| !parts.contains(&part.as_str())) {
+        eprintln!("`{part}` is not a part of a benchmark; choose from {}", parts.join(", "));
         return ExitCode::from(2);
     }
     let wanted = |name: &str| selected.is_empty() || selected.iter().any(|selected| selected == name);

@@ -28,13 +28,20 @@ pub struct Flow {
 
 /// Runs one TCP stream for the given number of seconds.
 pub fn stream(test_path: &TestPath, seconds: u64) -> io::Result<Flow> {
+    iperf(test_path, 5201, &format!("-t {seconds}"))
+}
+
+/// Runs iperf3 with these options of its client.
+pub fn iperf(test_path: &TestPath, port: u16, options: &str) -> io::Result<Flow> {
     let mut server = test_path.to.command("iperf3");
-    server.args(["-s", "-1"]).stdout(Stdio::null()).stderr(Stdio::null());
+    server.args(["-s", "-1", "-p", &port.to_string()]).stdout(Stdio::null()).stderr(Stdio::null());
     let mut server = process::spawn(server)?;
     pause(Duration::from_millis(300));
     let before = cpu_s(test_path)?;
     let mut client = test_path.from.command("iperf3");
-    client.args(["-J", "-c", &test_path.address.to_string(), "-t", &seconds.to_string()]);
+    client
+        .args(["-J", "-c", &test_path.address.to_string(), "-p", &port.to_string()])
+        .args(options.split(' '));
     let output = client.output()?;
     let cpu_s = cpu_s(test_path)? - before;
     // The server normally exits after one client. Kill it in case the client never connected.
@@ -91,7 +98,12 @@ fn cpu_s(test_path: &TestPath) -> io::Result<f64> {
 
 /// The mean round-trip time, in milliseconds.
 pub fn ping_ms(from: &Netns, to: IpAddr) -> io::Result<f64> {
-    let output = from.try_run(&format!("ping -n -q -c 100 -i 0.01 -W 2 {to}"));
+    mean_ping_ms(from, to, "-c 100 -i 0.01")
+}
+
+/// The same, with ping's options for the count and the interval.
+pub fn mean_ping_ms(from: &Netns, to: IpAddr, options: &str) -> io::Result<f64> {
+    let output = from.try_run(&format!("ping -n -q {options} -W 2 {to}"));
     let report = String::from_utf8_lossy(&output.stdout);
     let mean = report.lines().find_map(|line| line.strip_prefix("rtt ")?.split('/').nth(4)?.parse().ok());
     mean.ok_or_else(|| io::Error::other(format!("ping to {to}: {report}")))

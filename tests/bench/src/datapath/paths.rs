@@ -12,7 +12,9 @@ use tests::topology::{Nat, deny_by_default};
 use tests::wait::{clock, pause};
 use tests::{Attached, Container, Host, Lab, Netns, eventually, lab, seconds, want};
 
-use super::{ROUND_S, TestPath, flow, median, nebula, rounds, run_rounds, test_path, use_engine};
+use super::{
+    ROUND_S, TestPath, flow, is_only, lines, median, nebula, rounds, run_rounds, test_path, use_engine,
+};
 use crate::report::{Row, ms};
 
 /// Targets for one TCP stream, as multiples of what VXLAN carries.
@@ -22,10 +24,24 @@ const WAIT: Duration = seconds(40);
 
 type WebMember = (Container, Attached);
 
-/// Runs the benchmark on four pairs of hosts: public, behind NAT, behind NAT with random ports, and with a closed
-/// VXLAN port.
+/// The values of `PART`.
+pub const PARTS: [&str; 3] = ["perfect", "lines", "idle"];
+
+/// Runs the benchmark.
 pub fn measure() -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "nebula", "nebula-cert"]);
+    let (is_whole, mut rows) = (!PARTS.into_iter().any(is_only), Vec::new());
+    for (part, measure) in PARTS.into_iter().zip([perfect_lines, lines::measure, || Ok(lines::idle())]) {
+        if is_whole || is_only(part) {
+            rows.extend(measure()?);
+        }
+    }
+    Ok(rows)
+}
+
+/// Measures four pairs of hosts: public, behind NAT, behind NAT with random ports, and with a closed
+/// VXLAN port.
+fn perfect_lines() -> io::Result<Vec<Row>> {
     let lab = Lab::new("paths");
     let internet = Internet::new(&lab);
     let sites =
