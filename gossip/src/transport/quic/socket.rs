@@ -73,7 +73,8 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.socket.try_send(transmit)
+        // A router that marks packets instead of dropping them would never slow the traffic inside a link.
+        self.socket.try_send(&Transmit { ecn: None, ..*transmit })
     }
 
     fn poll_recv(
