@@ -16,11 +16,15 @@ use crate::records::stand_in::LinkId;
 const HEADER_BYTES: usize = 14;
 /// With its header, a piece fits into QUIC's smallest packet, so no hop has to know the path's MTU.
 const PIECE_BYTES_MAX: usize = 1100;
+/// What a piece takes in a QUIC packet besides its payload: its header, and the type and length of QUIC's frame.
+const OVERHEAD_BYTES: usize = HEADER_BYTES + 3;
 const PIECES_MAX: usize = 60;
 /// Longest packet in bytes: a batch of 64 KiB, with its headers.
 pub const PACKET_BYTES_MAX: usize = PIECES_MAX * PIECE_BYTES_MAX;
 /// How many incomplete packets a link keeps: at most 2 MB.
 const INCOMPLETE_MAX: usize = 32;
+/// After this many further packets of its sender and network, an incomplete one is lost. Numbers repeat after 256.
+const AGE_MAX: u8 = 128;
 const RELAYED: u8 = 0x80;
 
 /// Why a datagram or a packet was dropped.
@@ -105,18 +109,49 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// The datagrams of a packet of 1 to [`PACKET_BYTES_MAX`] bytes. They are equally long, so that one system call sends
-/// several.
-pub fn cut(host: LinkId, vni: u32, number: u8, packet: &[u8]) -> impl Iterator<Item = Bytes> {
-    let pieces = packet.chunks(packet.len().div_ceil(packet.len().div_ceil(PIECE_BYTES_MAX)));
-    let (count, mut buffer) =
-        (pieces.len() as u8, BytesMut::with_capacity(packet.len() + pieces.len() * HEADER_BYTES));
-    pieces.zip(0..).map(move |(payload, index)| {
-        Piece { host, is_relayed: false, vni, number, index, count, payload }.encode(&mut buffer)
-    })
+/// Cuts the packets for one host and network.
+///
+/// quinn puts as many waiting datagrams into a QUIC packet as fit. So a packet's first piece is cut to fill the room that
+/// the previous packet has left. QUIC's packets are then few, and equally long, so that one system call sends several.
+#[derive(Debug)]
+pub struct Cutter {
+    pub(crate) host: LinkId,
+    vni: u32,
+    number: u8,
+    /// The payload that still fits into the last QUIC packet.
+    room: usize,
 }
 
-/// The incomplete packets of one link, the oldest first. Pieces must arrive in order.
+impl Cutter {
+    /// A cutter for packets to this host and network.
+    pub fn new(host: LinkId, vni: u32) -> Cutter {
+        Cutter { host, vni, number: 0, room: 0 }
+    }
+
+    /// Notes that all earlier datagrams have left.
+    pub fn flushed(&mut self) {
+        self.room = 0;
+    }
+
+    /// The datagrams of a packet of 1 to [`PACKET_BYTES_MAX`] bytes.
+    pub fn cut<'p>(&mut self, packet: &'p [u8]) -> impl Iterator<Item = Bytes> + use<'p> {
+        // A packet in more pieces is lost more often.
+        let pieces_min = packet.len().div_ceil(PIECE_BYTES_MAX);
+        let fills = packet.len() <= self.room || (self.room > 0 && (2..PIECES_MAX).contains(&pieces_min));
+        let room = if fills { self.room } else { PIECE_BYTES_MAX };
+        let (first, rest) = packet.split_at(room.min(packet.len()));
+        let rest = rest.chunks(PIECE_BYTES_MAX);
+        let left = rest.clone().next_back().map_or(room - first.len(), |last| PIECE_BYTES_MAX - last.len());
+        (self.room, self.number) = (left.saturating_sub(OVERHEAD_BYTES), self.number.wrapping_add(1));
+        let (host, vni, number, count) = (self.host, self.vni, self.number, 1 + rest.len() as u8);
+        let mut buffer = BytesMut::with_capacity(packet.len() + usize::from(count) * HEADER_BYTES);
+        [first].into_iter().chain(rest).zip(0..).map(move |(payload, index)| {
+            Piece { host, is_relayed: false, vni, number, index, count, payload }.encode(&mut buffer)
+        })
+    }
+}
+
+/// The incomplete packets of one link, the oldest first. Pieces may arrive in any order.
 #[derive(Debug, Default)]
 pub struct Reassembly(VecDeque<Incomplete>);
 
@@ -126,46 +161,51 @@ struct Incomplete {
     source: (LinkId, u32),
     number: u8,
     count: u8,
-    /// The index of the next piece; `None` once one is missing.
-    next: Option<u8>,
+    /// How many packets of the same source have begun since.
+    age: u8,
+    /// The length of each piece; 0 while it is missing.
+    lengths: [u16; PIECES_MAX],
     bytes: Vec<u8>,
 }
 
 impl Reassembly {
-    /// Adds a piece, and returns the packet that it completes. Calls `dropped` once for each packet that is lost.
+    /// Adds a piece, and returns the packet that it completes. Calls `dropped` for each packet that it gives up.
     pub fn add(
         &mut self,
         sender: LinkId,
         piece: &Piece<'_>,
         mut dropped: impl FnMut(Dropped),
     ) -> Option<Vec<u8>> {
-        let (source, Piece { number, count, index, .. }) = ((sender, piece.vni), *piece);
-        let mut at = self.0.iter().position(|packet| packet.source == source);
-        let is_other = |at: &usize| (self.0[*at].number, self.0[*at].count) != (number, count);
-        let oldest = (at.is_none() && self.0.len() == INCOMPLETE_MAX).then_some(0);
-        let stale = at.take_if(|at| is_other(at)).or(oldest);
-        if stale.and_then(|at| self.0.remove(at)).is_some_and(|packet| packet.next.is_some()) {
-            dropped(Dropped::Incomplete);
-        }
+        let (source, Piece { number, count, payload, .. }) = ((sender, piece.vni), *piece);
+        let at = self.0.iter().rposition(|of| (of.source, of.number, of.count) == (source, number, count));
         let at = at.unwrap_or_else(|| {
-            let bytes = Vec::with_capacity(usize::from(count) * piece.payload.len());
-            self.0.push_back(Incomplete { source, number, count, next: Some(0), bytes });
+            (0..self.make_room(source)).for_each(|_| dropped(Dropped::Incomplete));
+            let bytes = Vec::with_capacity(usize::from(count) * PIECE_BYTES_MAX);
+            self.0.push_back(Incomplete { source, number, count, age: 0, lengths: [0; PIECES_MAX], bytes });
             self.0.len() - 1
         });
-        let packet = &mut self.0[at];
-        match packet.next? {
-            next if index < next => dropped(Dropped::Repeated),
-            next if index > next => {
-                (packet.next, packet.bytes) = (None, Vec::new());
-                dropped(Dropped::Incomplete);
-            }
-            next => {
-                packet.bytes.reserve_exact(piece.payload.len());
-                packet.bytes.extend_from_slice(piece.payload);
-                packet.next = Some(next + 1);
-            }
+        let (Incomplete { lengths, bytes, .. }, index) = (&mut self.0[at], usize::from(piece.index));
+        if lengths[index] != 0 {
+            dropped(Dropped::Repeated);
+            return None;
         }
-        (packet.next == Some(count)).then(|| self.0.remove(at))?.map(|packet| packet.bytes)
+        lengths[index] = payload.len() as u16;
+        bytes.extend_from_slice(payload);
+        bytes[lengths[..index].iter().copied().map(usize::from).sum()..].rotate_right(payload.len());
+        (!lengths[..count.into()].contains(&0)).then(|| self.0.remove(at))?.map(|packet| packet.bytes)
+    }
+
+    /// Gives up old packets, because one from this source begins. Returns how many.
+    fn make_room(&mut self, source: (LinkId, u32)) -> usize {
+        let before = self.0.len();
+        self.0.retain_mut(|packet| {
+            packet.age += u8::from(packet.source == source);
+            packet.age < AGE_MAX
+        });
+        if self.0.len() == INCOMPLETE_MAX {
+            self.0.pop_front();
+        }
+        before - self.0.len()
     }
 
     /// The memory that the incomplete packets take, in bytes.
@@ -203,19 +243,48 @@ mod tests {
         (0..length).map(|at| first.wrapping_add((at % 251) as u8)).collect()
     }
 
+    fn cut(host: LinkId, vni: u32, packet: &[u8]) -> impl Iterator<Item = Bytes> {
+        Cutter::new(host, vni).cut(packet)
+    }
+
+    /// Enough packets of the usual size that their numbers repeat, and their datagrams.
+    fn upload() -> (Vec<Vec<u8>>, Vec<Bytes>) {
+        let (mut cutter, packets) =
+            (Cutter::new(SENDER, 5), Vec::from_iter((0..600).map(|n| packet(1466, (n % 251) as u8))));
+        let datagrams = packets.iter().flat_map(|packet| cutter.cut(packet)).collect();
+        (packets, datagrams)
+    }
+
     #[test]
-    fn a_missing_piece_drops_one_packet_and_a_repeated_one_none() {
-        let pieces = |number| cut(SENDER, 5, number, &packet(3000, number)).collect::<Vec<_>>();
-        let (first, second) = (pieces(1), pieces(2));
-        let received =
-            |order: &[usize]| receive(order.iter().map(|at| first[*at].clone()).chain(second.clone()));
-        for missing in [[1, 2], [0, 2], [0, 1]] {
-            assert_eq!(received(&missing), (vec![packet(3000, 2)], vec![Dropped::Incomplete]), "{missing:?}");
+    fn a_missing_piece_costs_its_packet_and_a_late_or_repeated_one_none() {
+        let (packets, datagrams) = upload();
+        for at in 0..12 {
+            let (mut arriving, mut expected) = (datagrams.clone(), packets.clone());
+            let piece = arriving.remove(at);
+            let late = expected.remove(usize::from(Piece::parse(&piece).unwrap().number) - 1);
+            assert!(receive(arriving.clone()) == (expected, vec![Dropped::Incomplete]), "without piece {at}");
+            arriving.insert(200, piece);
+            let (received, drops) = receive(arriving);
+            assert!(
+                received.len() == packets.len() && received[..200].contains(&late) && drops.is_empty(),
+                "piece {at}"
+            );
         }
-        assert_eq!(
-            received(&[0, 1, 1, 2]),
-            (vec![packet(3000, 1), packet(3000, 2)], vec![Dropped::Repeated])
+        assert!(
+            receive([datagrams[0].clone()].into_iter().chain(datagrams))
+                == (packets, vec![Dropped::Repeated])
         );
+    }
+
+    #[test]
+    fn pieces_fill_the_packets_of_quic() {
+        let (full, mut filled) = (PIECE_BYTES_MAX + OVERHEAD_BYTES, 0);
+        for bytes in upload().1.iter().map(|datagram| datagram.len() - HEADER_BYTES + OVERHEAD_BYTES) {
+            if filled + bytes > full {
+                assert!(std::mem::take(&mut filled) >= PIECE_BYTES_MAX);
+            }
+            filled += bytes;
+        }
     }
 
     #[test]
@@ -237,7 +306,7 @@ mod tests {
 
     #[test]
     fn first_pieces_of_many_senders_take_bounded_memory() {
-        let first = |sender| cut(LinkId(sender), 5, 0, &packet(PACKET_BYTES_MAX, 0)).next().unwrap();
+        let first = |sender| cut(LinkId(sender), 5, &packet(PACKET_BYTES_MAX, 0)).next().unwrap();
         assert_eq!(receive((0..100).map(first)), (vec![], vec![Dropped::Incomplete; 100 - INCOMPLETE_MAX]));
     }
 
@@ -251,11 +320,11 @@ mod tests {
             vni in 1..1_u32 << 24,
         ) {
             let relayed = |datagram: Bytes| Piece::parse(&datagram).unwrap().relayed_from(SENDER);
-            let mut datagrams: Vec<_> = cut(LinkId(1), vni, 9, &packet(one, 1)).map(relayed).collect();
+            let mut datagrams: Vec<_> = cut(LinkId(1), vni, &packet(one, 1)).map(relayed).collect();
             let piece = Piece::parse(&datagrams[0]).unwrap();
             prop_assert_eq!((piece.host, piece.is_relayed, piece.vni), (SENDER, true, vni));
             let middle = datagrams.len() / 2;
-            datagrams.splice(middle..middle, cut(LinkId(1), vni - 1, 9, &packet(other, 2)).map(relayed));
+            datagrams.splice(middle..middle, cut(LinkId(1), vni - 1, &packet(other, 2)).map(relayed));
             prop_assert_eq!(receive(datagrams), (vec![packet(other, 2), packet(one, 1)], vec![]));
         }
 

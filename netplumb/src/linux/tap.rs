@@ -3,6 +3,9 @@
 //!
 //! A packet is two bytes and an Ethernet frame. If the bytes are not 0, the frame is a batch of UDP datagrams with that
 //! many bytes of payload each, and its checksum is unfinished. The kernel's own offload header never crosses hosts.
+//!
+//! Only agents of 0.3.0 send batches. This one splits them, so that a loss costs single frames, and joins the frames that
+//! arrive together.
 
 use std::ffi::{c_int, c_short};
 use std::io::{self, IoSlice};
@@ -10,6 +13,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 use etherparse::Ipv4HeaderSlice;
 
+use crate::engine::packets::checksum::Sum;
 use crate::engine::packets::vnet::{self, Gso, GsoKind, PartialChecksum, VnetHeader};
 use crate::engine::tun::open_device;
 use crate::model::observed::TAP;
@@ -23,6 +27,8 @@ const UDP: usize = 34;
 const PAYLOAD: usize = 42;
 /// Maximum number of datagrams in a batch, as in the kernel.
 const SEGMENTS_MAX: usize = 128;
+/// The same in older kernels.
+const JOINED_MAX: usize = 64;
 
 /// Creates the device in the calling thread's namespace. It outlives this process, and so do its FDB entries.
 pub(crate) fn create() -> io::Result<()> {
@@ -55,28 +61,39 @@ impl TapDevice {
         Ok(TapDevice { fd, takes_batches })
     }
 
-    /// Reads a packet, and returns it with its destination. None if it needs an offload that links do not carry.
-    pub fn read<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Option<(Mac, &'b [u8])>> {
+    /// Reads packets with one destination. None if they need an offload that links do not carry.
+    pub fn read(&self, buffer: &mut [u8]) -> io::Result<Option<(Mac, Vec<Vec<u8>>)>> {
         let length = rustix::io::read(&self.fd, &mut *buffer)?;
-        Ok(to_packet(&mut buffer[..length]))
+        Ok(to_packets(&buffer[..length]))
     }
 
-    /// Writes a packet from another host.
+    /// Writes the first of these packets from other hosts, and the next ones if they form a batch with it. Returns how
+    /// many that were.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if it is not a packet that members exchange, or the kernel's error.
-    pub fn write(&self, packet: &[u8]) -> io::Result<()> {
-        let (header, frame) = from_packet(packet).ok_or(io::ErrorKind::InvalidData)?;
-        let write = |header: VnetHeader, frame: &[u8]| {
-            rustix::io::writev(&self.fd, &[IoSlice::new(&header.bytes()), IoSlice::new(frame)]).map(drop)
+    /// [`io::ErrorKind::InvalidData`] if the first is not a packet that members exchange, or the kernel's error.
+    pub fn write(&self, packets: &[Vec<u8>]) -> io::Result<usize> {
+        let first = packets.first().and_then(|packet| from_packet(packet));
+        let (header, frame) = first.ok_or(io::ErrorKind::InvalidData)?;
+        let write = |header: VnetHeader, start: &[u8], rest: &[&[u8]]| {
+            let header = header.bytes();
+            let parts = [&header[..], start].into_iter().chain(rest.iter().copied());
+            rustix::io::writev(&self.fd, &Vec::from_iter(parts.map(IoSlice::new))).map(drop)
         };
+        let payloads = if self.takes_batches { joinable(packets) } else { Vec::new() };
         match header.gso {
-            Some(gso) if !self.takes_batches => {
-                split(frame, gso.segment_bytes).try_for_each(|frame| write(VnetHeader::default(), &frame))
+            Some(gso) if !self.takes_batches => split(frame, gso.segment_bytes)
+                .try_for_each(|packet| write(VnetHeader::default(), &packet[2..], &[]))?,
+            _ if payloads.len() > 1 => {
+                let bytes = payloads.iter().map(|payload| payload.len()).sum();
+                let mut start = headers(frame, bytes);
+                let sum = Sum::pseudo(&start[IP + 12..UDP], 17, PAYLOAD - UDP + bytes);
+                start[UDP + 6..].copy_from_slice(&sum.folded());
+                write(batch_header(payloads[0].len(), payloads.len()), &start, &payloads)?;
             }
-            _ => write(header, frame),
+            _ => write(header, frame, &[])?,
         }
-        .map_err(io::Error::from)
+        Ok(payloads.len().max(1))
     }
 }
 
@@ -86,18 +103,16 @@ fn is_udp(frame: &[u8]) -> bool {
     frame.len() > PAYLOAD && frame[12..=IP] == [8, 0, 0x45] && frame[IP + 9] == 17 && is_whole()
 }
 
-/// Replaces the kernel's header by the packet's.
-fn to_packet(read: &mut [u8]) -> Option<(Mac, &[u8])> {
+/// The destination and the packets of what the kernel has handed over.
+fn to_packets(read: &[u8]) -> Option<(Mac, Vec<Vec<u8>>)> {
     let (header, frame) = read.split_first_chunk()?;
     let (header, to) = (VnetHeader::parse(*header)?, Mac(*frame.first_chunk()?));
-    let segment_bytes = match (header.partial, header.gso) {
-        (None, None) => 0,
+    let packets = match (header.partial, header.gso) {
+        (None, None) => vec![[&[0; 2], frame].concat()],
         _ if !is_udp(frame) => return None,
-        (_, gso) => gso.map_or(frame.len() - PAYLOAD, |gso| gso.segment_bytes),
+        (_, gso) => split(frame, gso.map_or(frame.len(), |gso| gso.segment_bytes)).collect(),
     };
-    let packet = &mut read[vnet::HEADER_BYTES - 2..];
-    packet[..2].copy_from_slice(&(segment_bytes as u16).to_be_bytes());
-    Some((to, packet))
+    Some((to, packets))
 }
 
 /// The kernel's header for a packet, and its frame. Members exchange only unicast IPv4.
@@ -112,25 +127,53 @@ fn from_packet(packet: &[u8]) -> Option<(VnetHeader, &[u8])> {
         return Some((VnetHeader::default(), frame));
     }
     let segments = is_udp(frame).then(|| (frame.len() - PAYLOAD).div_ceil(segment_bytes))?;
-    let gso = (segments > 1).then_some(Gso { kind: GsoKind::Udp, segment_bytes, headers: PAYLOAD });
-    let partial = Some(PartialChecksum { start: UDP, offset: 6 });
-    (segments <= SEGMENTS_MAX).then_some((VnetHeader { partial, gso }, frame))
+    (segments <= SEGMENTS_MAX).then_some((batch_header(segment_bytes, segments), frame))
 }
 
-/// The frames of a batch. They have no UDP checksum: QUIC and WireGuard both authenticate the payload.
+fn batch_header(segment_bytes: usize, segments: usize) -> VnetHeader {
+    let gso = (segments > 1).then_some(Gso { kind: GsoKind::Udp, segment_bytes, headers: PAYLOAD });
+    VnetHeader { partial: Some(PartialChecksum { start: UDP, offset: 6 }), gso }
+}
+
+/// A frame's headers for a payload of another length. They have no UDP checksum: QUIC and WireGuard both authenticate the
+/// payload.
+fn headers(frame: &[u8], payload_bytes: usize) -> [u8; PAYLOAD] {
+    let mut headers = [0; PAYLOAD];
+    headers.copy_from_slice(&frame[..PAYLOAD]);
+    let end = PAYLOAD + payload_bytes;
+    for (at, number) in [(IP + 2, end - IP), (IP + 10, 0), (UDP + 4, end - UDP), (UDP + 6, 0)] {
+        headers[at..at + 2].copy_from_slice(&(number as u16).to_be_bytes());
+    }
+    let checksum = Sum::default().bytes(&headers[IP..UDP]).checksum();
+    headers[IP + 10..IP + 12].copy_from_slice(&checksum);
+    headers
+}
+
+/// A packet for each datagram of a batch.
 fn split(batch: &[u8], segment_bytes: usize) -> impl Iterator<Item = Vec<u8>> {
-    batch[PAYLOAD..].chunks(segment_bytes).map(|payload| {
-        let mut frame = [&batch[..PAYLOAD], payload].concat();
-        let mut put =
-            |at: usize, number: usize| frame[at..at + 2].copy_from_slice(&(number as u16).to_be_bytes());
-        put(IP + 2, PAYLOAD - IP + payload.len());
-        put(UDP + 4, PAYLOAD - UDP + payload.len());
-        put(UDP + 6, 0);
-        let checksum =
-            Ipv4HeaderSlice::from_slice(&frame[IP..]).map_or(0, |ip| ip.to_header().calc_header_checksum());
-        frame[IP + 10..IP + 12].copy_from_slice(&checksum.to_be_bytes());
-        frame
-    })
+    let payloads = batch[PAYLOAD..].chunks(segment_bytes);
+    payloads.map(|payload| [&[0; 2][..], &headers(batch, payload.len()), payload].concat())
+}
+
+/// The payloads of the first packets that form a batch: single datagrams of one flow, equally long but for a shorter last.
+fn joinable(packets: &[Vec<u8>]) -> Vec<&[u8]> {
+    let (mut payloads, mut bytes) = (Vec::<&[u8]>::new(), PAYLOAD - IP);
+    for (header, frame) in packets.iter().take(JOINED_MAX).map_while(|packet| from_packet(packet)) {
+        let first = &packets[0][2..];
+        let is_alike = header.gso.is_none()
+            && is_udp(frame)
+            && frame.len() <= first.len()
+            && [0..IP + 2, IP + 12..UDP + 4].into_iter().all(|part| frame[part.clone()] == first[part]);
+        if !is_alike || bytes + frame.len() - PAYLOAD > u16::MAX.into() {
+            break;
+        }
+        bytes += frame.len() - PAYLOAD;
+        payloads.push(&frame[PAYLOAD..]);
+        if frame.len() < first.len() {
+            break;
+        }
+    }
+    payloads
 }
 
 #[cfg(test)]
@@ -146,14 +189,33 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_gets_the_header_that_it_was_read_with() {
-        let partial = Some(PartialChecksum { start: UDP, offset: 6 });
-        let gso = Some(Gso { kind: GsoKind::Udp, segment_bytes: 100, headers: PAYLOAD });
-        for header in [VnetHeader::default(), VnetHeader { partial, gso: None }, VnetHeader { partial, gso }]
+    fn a_read_becomes_single_frames_that_join_again() {
+        for (header, expected) in [
+            (VnetHeader::default(), &[250][..]),
+            (batch_header(250, 1), &[250]),
+            (batch_header(100, 3), &[100, 100, 50]),
+        ] {
+            let (to, packets) = to_packets(&[&header.bytes()[..], &frame(250)].concat()).unwrap();
+            assert_eq!((to, packets.len()), (Mac([2; 6]), expected.len()));
+            assert!(packets.iter().all(|packet| from_packet(packet).unwrap().0 == VnetHeader::default()));
+            assert_eq!(Vec::from_iter(joinable(&packets).iter().map(|payload| payload.len())), expected);
+        }
+        let of_0_3_0 = [&[0, 100][..], &frame(250)].concat();
+        assert_eq!(from_packet(&of_0_3_0), Some((batch_header(100, 3), &frame(250)[..])));
+    }
+
+    #[test]
+    fn a_batch_ends_at_another_flow_or_length() {
+        let packet = |payload: &usize| [&[0, 0][..], &frame(*payload)].concat();
+        for (payloads, joined) in
+            [(&[100, 50, 50][..], 2), (&[100, 101], 1), (&[100, 0], 1), (&[100; 70], 64), (&[1422; 60], 46)]
         {
-            let mut read = [&header.bytes()[..], &frame(250)].concat();
-            let (to, packet) = to_packet(&mut read).unwrap();
-            assert_eq!((to, from_packet(packet)), (Mac([2; 6]), Some((header, &frame(250)[..]))));
+            assert_eq!(joinable(&Vec::from_iter(payloads.iter().map(packet))).len(), joined, "{payloads:?}");
+        }
+        for at in [5, 11, IP + 1, IP + 9, IP + 15, IP + 19, UDP, UDP + 3] {
+            let mut other = packet(&100);
+            other[2 + at] ^= 4;
+            assert_eq!(joinable(&[packet(&100), other]).len(), 1, "byte {at}");
         }
     }
 
@@ -179,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_split_into_valid_frames() {
-        let frames: Vec<_> = split(&frame(250), 100).collect();
+        let frames: Vec<_> = split(&frame(250), 100).map(|packet| packet[2..].to_vec()).collect();
         assert_eq!(frames.iter().map(|frame| frame.len() - PAYLOAD).collect::<Vec<_>>(), [100, 100, 50]);
         for frame in frames {
             let ip = Ipv4HeaderSlice::from_slice(&frame[IP..]).unwrap().to_header();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use gossip::datagram::Dropped;
+use gossip::datagram::{Cutter, Dropped};
 use gossip::quic::Links;
 use gossip::stand_in::LinkId;
 use netplumb::NetlinkKernel;
@@ -36,8 +36,8 @@ impl Drop for OpenTap {
 /// Keeps the TAP devices open that the reconciler has created.
 pub(crate) async fn carry_packets(handle: Handle, kernel: Arc<NetlinkKernel>, links: Links) {
     let (by_vni, devices) = watch::channel(BTreeMap::<u32, SharedTap>::new());
-    links.set_sink(Box::new(move |vni, packet| {
-        let written = devices.borrow().get(&vni).ok_or(Dropped::Network)?.get_ref().write(packet);
+    links.set_sink(Box::new(move |vni, packets| {
+        let written = devices.borrow().get(&vni).ok_or(Dropped::Network)?.get_ref().write(packets);
         written.map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData { Dropped::Malformed } else { Dropped::Queue }
         })
@@ -94,11 +94,11 @@ async fn read_packets(
     network: watch::Receiver<Arc<Network>>,
     links: Links,
 ) -> io::Result<()> {
-    let (mut buffer, mut numbers) = (vec![0; BUFFER_BYTES], BTreeMap::<u64, u8>::new());
+    let (mut buffer, mut cutters) = (vec![0; BUFFER_BYTES], BTreeMap::new());
     loop {
         let mut ready = device.ready(Interest::READABLE | Interest::ERROR).await?;
         let Ok(read) = ready.try_io(|device| device.get_ref().read(&mut buffer)) else { continue };
-        let Some((mac, packet)) = read? else {
+        let Some((mac, packets)) = read? else {
             links.count_dropped(Dropped::Malformed);
             continue;
         };
@@ -106,9 +106,9 @@ async fn read_packets(
             let fabric = &network.borrow().fabric;
             match fabric.linked.get(&mac) {
                 Some(host) => {
-                    let number = numbers.entry(*host).or_default();
-                    *number = number.wrapping_add(1);
-                    links.send(LinkId(*host), fabric.vni, *number, packet);
+                    let (host, vni) = (LinkId(*host), fabric.vni);
+                    links
+                        .send(cutters.entry((host, vni)).or_insert_with(|| Cutter::new(host, vni)), &packets);
                 }
                 None => links.count_dropped(Dropped::NoPath),
             }

@@ -28,10 +28,11 @@ pub(super) use serve::accept;
 use self::relay::Egress;
 use self::table::{LinkTable, MessageKind};
 use super::socket::Socket;
+use super::tls::LINK_QUEUE_BYTES;
 use super::{Shared, lock};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_stand_in};
-use crate::transport::datagram::{self, Dropped, PACKET_BYTES_MAX};
+use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX};
 use crate::transport::queue::Queue;
 
 /// Capacity of the queue of gossip packets that have arrived on links.
@@ -71,8 +72,8 @@ pub struct LinkRoute {
     pub rtt: Duration,
 }
 
-/// Takes a packet for the network with this VNI.
-pub type PacketSink = Box<dyn Fn(u32, &[u8]) -> Result<(), Dropped> + Send + Sync>;
+/// Takes the first of these packets for the network with this VNI, or several at once. Returns how many.
+pub type PacketSink = Box<dyn Fn(u32, &[Vec<u8>]) -> Result<usize, Dropped> + Send + Sync>;
 
 /// The links of one endpoint.
 pub(super) struct LinkState {
@@ -182,23 +183,27 @@ impl Links {
         _ = self.0.links.sink.set(sink);
     }
 
-    /// Sends a packet to a host's network, or counts why it cannot. `number` must differ from that of the previous
-    /// packet to this host and network.
-    pub fn send(&self, to: LinkId, vni: u32, number: u8, packet: &[u8]) {
-        let (counters, table) = (&self.0.counters, self.0.links.table.borrow());
-        let Some(link) = table.route(to).cloned() else { return counters.link_dropped(Dropped::NoPath) };
-        drop(table);
-        let connection = &link.established.connection;
-        if !(1..=PACKET_BYTES_MAX).contains(&packet.len()) {
-            return counters.link_dropped(Dropped::Malformed);
-        }
-        // quinn would make room by dropping single pieces of older packets.
-        if connection.datagram_send_buffer_space() < 2 * PACKET_BYTES_MAX {
+    /// Sends packets to the cutter's host and network, or counts why it cannot.
+    pub fn send(&self, cutter: &mut Cutter, packets: &[Vec<u8>]) {
+        let (counters, link) = (&self.0.counters, self.0.links.table.borrow().route(cutter.host).cloned());
+        let Some(link) = link else { return counters.link_dropped(Dropped::NoPath) };
+        if link.is_congested() {
             return counters.link_dropped(Dropped::Queue);
         }
-        match datagram::cut(to, vni, number, packet).try_for_each(|piece| connection.send_datagram(piece)) {
-            Ok(()) => counters.link_bytes.sent.add(packet.len()),
-            Err(_) => counters.link_dropped(Dropped::NoPath),
+        let connection = &link.established.connection;
+        // quinn reserves the room for one datagram's handle.
+        if connection.datagram_send_buffer_space() + size_of::<Bytes>() >= LINK_QUEUE_BYTES {
+            cutter.flushed();
+        }
+        for packet in packets {
+            if !(1..=PACKET_BYTES_MAX).contains(&packet.len()) {
+                counters.link_dropped(Dropped::Malformed);
+                continue;
+            }
+            match cutter.cut(packet).try_for_each(|piece| connection.send_datagram(piece)) {
+                Ok(()) => counters.link_bytes.sent.add(packet.len()),
+                Err(_) => counters.link_dropped(Dropped::NoPath),
+            }
         }
     }
 

@@ -7,7 +7,9 @@ use blake2::{Blake2b512, Digest as _};
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::crypto::{CryptoError, HmacKey};
-use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, TransportConfig, VarInt};
+use quinn::{
+    AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, TransportConfig, VarInt,
+};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::server::NoServerSessionStorage;
 use rustls::version::TLS13;
@@ -36,7 +38,9 @@ pub(super) const LINK_MARK: &[u8] = b"wr-link";
 /// Keep-alives hold NAT mappings open, and show the other side a new one.
 const LINK_KEEP_ALIVE: Duration = Duration::from_secs(1);
 const LINK_IDLE_TIMEOUT_MS: u32 = 3000;
-const LINK_QUEUE_BYTES: usize = 2 << 20;
+pub(super) const LINK_QUEUE_BYTES: usize = 2 << 20;
+/// How many packets of a link one acknowledgement may cover. Datagrams are never repeated, so none is urgent.
+const LINK_ACK_THRESHOLD: u32 = 128;
 
 /// TLS configuration for incoming connections.
 pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicError> {
@@ -45,8 +49,10 @@ pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicErr
 
 /// Both sides' configuration for links.
 pub(super) fn links(identity: &Identity) -> Result<(quinn::ClientConfig, quinn::ServerConfig), QuicError> {
-    let mut transport = transport();
+    let (mut transport, mut acknowledgements) = (transport(), AckFrequencyConfig::default());
+    acknowledgements.ack_eliciting_threshold(LINK_ACK_THRESHOLD.into()).reordering_threshold(0_u32.into());
     transport
+        .ack_frequency_config(Some(acknowledgements))
         .max_idle_timeout(Some(VarInt::from_u32(LINK_IDLE_TIMEOUT_MS).into()))
         .keep_alive_interval(Some(LINK_KEEP_ALIVE))
         .max_concurrent_uni_streams(VarInt::from_u32(4))

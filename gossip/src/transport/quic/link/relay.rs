@@ -56,7 +56,7 @@ impl Forwarding {
 fn forward_piece(shared: &Shared, from: LinkId, piece: Piece<'_>) -> Result<(), Dropped> {
     let (link, datagram) = (next_hop(shared, piece.host)?, piece.relayed_from(from));
     let (connection, bytes, is_first) = (&link.established.connection, datagram.len(), piece.index == 0);
-    if is_first && connection.datagram_send_buffer_space() < 2 * PACKET_BYTES_MAX {
+    if is_first && link.is_congested() {
         return Err(Dropped::Queue);
     }
     let limit = shared.links.plan.borrow().mbit_max;

@@ -1,9 +1,11 @@
 //! Opens and serves one link.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
@@ -23,6 +25,8 @@ use crate::transport::wire::Rejection;
 pub const LINKS_MAX: usize = 256;
 /// Capacity of a link's queue of messages.
 const OUTBOX_MAX: usize = 512;
+/// How many waiting datagrams are handled together: enough for a full batch.
+const BURST_MAX: usize = 108;
 /// Longest message other than a roster, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1500;
 
@@ -181,28 +185,35 @@ async fn read_messages(shared: &Arc<Shared>, link: LinkId, stream: RecvStream) -
 async fn receive_packets(shared: Arc<Shared>, link: Arc<OpenLink>) {
     let (mut reassembly, mut forwarding) = (Reassembly::default(), Forwarding::default());
     let dropped = |why| shared.counters.link_dropped(why);
-    while let Ok(datagram) = link.established.connection.read_datagram().await {
-        match Piece::parse(&datagram) {
-            Err(why) => dropped(why),
-            Ok(piece) if !piece.is_relayed && piece.host != shared.links.own => {
-                forwarding.forward(&shared, link.id, piece);
-            }
-            Ok(piece) => {
-                let sender = if piece.is_relayed { piece.host } else { link.id };
-                if let Some(packet) = reassembly.add(sender, &piece, dropped) {
-                    match shared
-                        .links
-                        .sink
-                        .get()
-                        .map_or(Err(Dropped::Network), |sink| sink(piece.vni, &packet))
-                    {
-                        Ok(()) => shared.counters.link_bytes.received.add(packet.len()),
-                        Err(why) => dropped(why),
-                    }
+    let connection = &link.established.connection;
+    while let Ok(first) = connection.read_datagram().await {
+        let waiting = std::iter::from_fn(|| connection.read_datagram().now_or_never()?.ok());
+        let mut complete = BTreeMap::<_, Vec<_>>::new();
+        for datagram in [first].into_iter().chain(waiting).take(BURST_MAX) {
+            match Piece::parse(&datagram) {
+                Err(why) => dropped(why),
+                Ok(piece) if !piece.is_relayed && piece.host != shared.links.own => {
+                    forwarding.forward(&shared, link.id, piece);
+                }
+                Ok(piece) => {
+                    let sender = if piece.is_relayed { piece.host } else { link.id };
+                    complete.entry(piece.vni).or_default().extend(reassembly.add(sender, &piece, dropped));
                 }
             }
         }
+        complete.iter().for_each(|(vni, packets)| deliver(&shared, *vni, packets));
         // quinn never yields while it has datagrams.
         tokio::task::coop::consume_budget().await;
+    }
+}
+
+fn deliver(shared: &Shared, vni: u32, mut packets: &[Vec<u8>]) {
+    while !packets.is_empty() {
+        let taken = shared.links.sink.get().map_or(Err(Dropped::Network), |sink| sink(vni, packets));
+        match taken {
+            Ok(count) => shared.counters.link_bytes.received.add(packets[..count].iter().map(Vec::len).sum()),
+            Err(why) => shared.counters.link_dropped(why),
+        }
+        packets = &packets[taken.unwrap_or(1)..];
     }
 }

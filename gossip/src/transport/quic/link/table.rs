@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::{LinkPlan, LinkRoute};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_private};
+use crate::transport::datagram::PACKET_BYTES_MAX;
 use crate::transport::quic::hello::LinkHello;
 use crate::transport::quic::peer::Established;
 
@@ -180,6 +181,11 @@ impl LinkTable {
 }
 
 impl OpenLink {
+    /// Whether new packets have to be dropped. quinn would make room by dropping single pieces of older ones.
+    pub(super) fn is_congested(&self) -> bool {
+        self.established.connection.datagram_send_buffer_space() < 2 * PACKET_BYTES_MAX
+    }
+
     /// Where the other host's packets come from now.
     pub(super) fn address(&self) -> SocketAddr {
         let address = self.established.connection.remote_address();
