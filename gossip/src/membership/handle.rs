@@ -112,6 +112,11 @@ impl Gossip {
         time::timeout(timeout, response).await.unwrap_or(Err(RequestError::Timeout))
     }
 
+    /// What to add to a timeout, because this host is far away.
+    pub fn allowance(&self, host: &HostId) -> Duration {
+        self.address(host).map(|address| self.membership.wire.allowance(address)).unwrap_or_default()
+    }
+
     /// Fetches the latest records directly from a host, instead of waiting for gossip to deliver them.
     pub fn pull(&self, host: &HostId) {
         if let Some(address) = self.address(host) {

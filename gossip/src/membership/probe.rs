@@ -138,7 +138,9 @@ pub(crate) async fn highest_generation(
     at: SocketAddr,
     generation_max: u64,
 ) -> Option<u64> {
-    let response = time::timeout(TIMEOUT, wire.request(at, RequestKind::Probe.wrap(Vec::new()))).await;
+    let response =
+        time::timeout(TIMEOUT + wire.allowance(at), wire.request(at, RequestKind::Probe.wrap(Vec::new())))
+            .await;
     let response = decode(Ok(response.ok()?.ok()?), generation_max)?;
     response.generation.filter(|_| response.duplicate.is_none())
 }

@@ -129,7 +129,9 @@ async fn fetch_from(
     let (mut after, mut length) = (String::new(), 0);
     while snapshot.pages.len() < PAGES_MAX {
         let question = RequestKind::Snapshot.wrap(after.clone().into_bytes());
-        let Ok(Ok(answer)) = time::timeout(PAGE_BOUND, wire.request(peer, question)).await else {
+        let Ok(Ok(answer)) =
+            time::timeout(PAGE_BOUND + wire.allowance(peer), wire.request(peer, question)).await
+        else {
             return Err(Vec::new());
         };
         let Some(bytes) = page::unpacked(&answer) else { return malformed(&"not a snapshot page") };

@@ -51,7 +51,7 @@ use peer::{Established, HostConnection};
 
 use socket::Socket;
 
-/// Timeout for the handshake and the hello, which take a few round trips.
+/// Timeout for a handshake. The side that dials waits as long again for the hello, which takes a second round trip.
 const HANDSHAKE_BOUND: Duration = Duration::from_secs(3);
 /// Capacity of the queue of received envelopes.
 const ENVELOPES_WAITING_MAX: usize = 256;
@@ -239,6 +239,10 @@ impl Wire for Quic {
         })
     }
 
+    fn allowance(&self, to: SocketAddr) -> Duration {
+        self.shared.allowance(to)
+    }
+
     async fn recv_request(&self) -> Option<Request> {
         self.shared.questions.pop().await
     }
@@ -309,6 +313,12 @@ impl Shared {
         let mut tasks = lock(&self.tasks);
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
+    }
+
+    /// Two round trips to an address, if they are known. A host that delays its acknowledgements gains only a few seconds.
+    fn allowance(&self, to: SocketAddr) -> Duration {
+        let of_gossip = || Some(lock(&self.peers).get(&to)?.established()?.connection.rtt());
+        2 * self.links.rtt_to(to).or_else(of_gossip).unwrap_or_default().min(HANDSHAKE_BOUND)
     }
 
     /// Returns the entry for an address, creating it and starting its task if necessary.

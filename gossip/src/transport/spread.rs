@@ -49,7 +49,10 @@ pub(crate) fn answer(trust: &Trust, fingerprint: &[u8]) -> Vec<u8> {
 /// Asks a host for its statements, and adds those that are new.
 pub(crate) async fn compare(wire: &dyn Wire, with: SocketAddr, trust: &TrustStore) {
     let request = RequestKind::Statements.wrap(trust.current().fingerprint().to_vec());
-    let Ok(Ok(response)) = time::timeout(TIMEOUT, wire.request(with, request)).await else { return };
+    let Ok(Ok(response)) = time::timeout(TIMEOUT + wire.allowance(with), wire.request(with, request)).await
+    else {
+        return;
+    };
     if response.is_empty() {
         return;
     }

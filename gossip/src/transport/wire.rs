@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -166,6 +167,11 @@ pub trait Wire: Send + Sync + 'static {
     /// Sends a request and waits for the response of up to [`RESPONSE_BYTES_MAX`]. The caller sets the timeout.
     async fn request(&self, to: SocketAddr, body: Vec<u8>) -> Result<Vec<u8>, RequestError>;
 
+    /// What to add to a timeout, because the host at this address is far away.
+    fn allowance(&self, _to: SocketAddr) -> Duration {
+        Duration::ZERO
+    }
+
     /// The next request; `None` once closed.
     async fn recv_request(&self) -> Option<Request>;
 
@@ -205,6 +211,10 @@ impl<W: Wire + ?Sized> Wire for Arc<W> {
 
     async fn request(&self, to: SocketAddr, body: Vec<u8>) -> Result<Vec<u8>, RequestError> {
         (**self).request(to, body).await
+    }
+
+    fn allowance(&self, to: SocketAddr) -> Duration {
+        (**self).allowance(to)
     }
 
     async fn recv_request(&self) -> Option<Request> {

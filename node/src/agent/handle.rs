@@ -142,6 +142,21 @@ impl Handle {
         request: &R,
         timeout: Duration,
     ) -> Result<R::Response, String> {
+        self.ask_within(host, request, timeout + self.allowance(host)).await
+    }
+
+    /// What to add to a timeout, because this host is far away.
+    pub(crate) fn allowance(&self, host: &HostId) -> Duration {
+        self.gossip().map(|gossip| gossip.allowance(host)).unwrap_or_default()
+    }
+
+    /// Like [`ask`](Self::ask), but gives a distant host no more time. It must not slow every attach of the region.
+    pub(crate) async fn ask_within<R: HostRequest>(
+        &self,
+        host: &HostId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Response, String> {
         let gossip = self.gossip().ok_or("this host has not joined the region yet")?;
         let body = encode(request).map_err(|error| error.to_string())?;
         let response = tokio::select! {

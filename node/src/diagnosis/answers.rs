@@ -82,7 +82,13 @@ async fn probe<K: Kernel>(
     let (to, inside) = (request.to, netplumb::state::wg_mtu(fabric));
     let binding = Echoes { kernel: &kernel, from: EchoSource::Binding(entry.member.to_string()), to };
     let container = Echoes { kernel: &kernel, from: EchoSource::Container(entry.netns.clone()), to };
-    let (outer, inner) = tokio::join!(binding.small_and_full(fabric), container.small_and_full(inside));
+    let view = handle.snapshot().view;
+    let owner = view.hosts.iter().find(|(_, host)| {
+        host.records.members.iter().any(|((network, _), of)| (*network, of.address) == (request.network, to))
+    });
+    let allowance = owner.map(|(host, _)| handle.allowance(host)).unwrap_or_default();
+    let (outer, inner) =
+        tokio::join!(binding.small_and_full(fabric, allowance), container.small_and_full(inside, allowance));
     let is_short = outer.0.arrived() && !outer.1.arrived();
     let passes = if is_short { Some(binding.longest(fabric).await) } else { None };
     Some(ProbeResults {

@@ -79,7 +79,7 @@ pub(super) async fn confirm(
     let asking: Vec<_> = hosts
         .into_iter()
         .map(|host| async move {
-            let is_confirmed = handle.ask(&host, request, timeout).await == Ok(true);
+            let is_confirmed = handle.ask_within(&host, request, timeout).await == Ok(true);
             if let Some(metrics) = metrics.filter(|_| is_confirmed) {
                 metrics.converged(started.elapsed());
             }

@@ -116,7 +116,7 @@ pub(crate) async fn run_rounds_until<T: Send + 'static>(
                 let asked = Instant::now();
                 let asking = requests
                     .iter()
-                    .map(|(host, request)| handle.ask(host, request, Attempt::RESPONSE_TIMEOUT));
+                    .map(|(host, request)| handle.ask_within(host, request, Attempt::RESPONSE_TIMEOUT));
                 for ((host, request), response) in requests.iter().zip(join_all(asking).await) {
                     attempt.record_response(host, request, response.ok(), asked);
                 }

@@ -87,9 +87,9 @@ pub(crate) struct Echoes<'a, K> {
 }
 
 impl<K: Kernel> Echoes<'_, K> {
-    /// Sends a small packet and, if it is answered, a packet of `full` bytes.
-    pub(crate) async fn small_and_full(&self, full: u32) -> (PingResult, PingResult) {
-        let small = self.send_repeatedly(SMALL, FIRST_TIMEOUT).await;
+    /// Sends a small packet and, if it is answered, a packet of `full` bytes. A distant host has an `allowance`.
+    pub(crate) async fn small_and_full(&self, full: u32, allowance: Duration) -> (PingResult, PingResult) {
+        let small = self.send_repeatedly(SMALL, FIRST_TIMEOUT + allowance).await;
         let PingResult::Reply(us) = small else { return (small, PingResult::Timeout) };
         (small, self.send_repeatedly(full, 2 * NEXT_TIMEOUT + Duration::from_micros(us)).await)
     }

@@ -101,7 +101,8 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         let probe = async |(host, probe): (HostId, ProbeRequest)| {
             let from = EchoSource::Binding(probe.member.to_string());
             let echoes = Echoes { kernel: &kernel, from, to: probe.to };
-            (host, echoes.send(SMALL, FIRST_TIMEOUT).await.arrived())
+            let timeout = FIRST_TIMEOUT + handle.allowance(&host);
+            (host, echoes.send(SMALL, timeout).await.arrived())
         };
         let probed = futures::future::join_all(probes.into_iter().map(probe)).await;
         let changes = tunnels.record(probed, Instant::now(), 5 * detection);

@@ -181,7 +181,7 @@ impl GossipTask {
         let question = RequestKind::Records.wrap(missing.encode());
         let wire = self.context.wire.clone();
         self.pulls.push(Box::pin(async move {
-            let answer = time::timeout(BOUND, wire.request(from, question)).await;
+            let answer = time::timeout(BOUND + wire.allowance(from), wire.request(from, question)).await;
             Pulled { from, answer: answer.ok().and_then(Result::ok) }
         }));
     }

@@ -78,7 +78,11 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, callers: Callers, succee
         }
         shared.establish(connection, false).await.map(Admitted::Host)
     };
-    match time::timeout(HANDSHAKE_BOUND, admitting).await.unwrap_or(Err(Ended::Silent)) {
+    let allowance = (callers == Callers::OverLinks).then(|| shared.allowance(address));
+    match time::timeout(HANDSHAKE_BOUND + allowance.unwrap_or_default(), admitting)
+        .await
+        .unwrap_or(Err(Ended::Silent))
+    {
         Ok(Admitted::Host(established)) => {
             succeeded();
             serve::connection(shared, established, None).await;

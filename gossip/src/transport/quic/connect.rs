@@ -20,25 +20,28 @@ pub(super) const DUPLICATE_PAUSE: Duration = Duration::from_secs(2);
 impl Shared {
     /// Opens a connection and serves it.
     pub(super) async fn dial(self: &Arc<Self>, peer: &Arc<HostConnection>) -> Result<(), Ended> {
+        let bound = || HANDSHAKE_BOUND + self.allowance(peer.address);
         let dialling = async {
             let (endpoint, to) = match is_stand_in(self.own.advertise) || is_stand_in(peer.address) {
-                true => (&self.inner, self.links.wait_for_host_at(peer.address).await.address()),
+                true => (
+                    &self.inner,
+                    time::timeout(bound(), self.links.wait_for_host_at(peer.address)).await?.address(),
+                ),
                 false => (&self.endpoint, peer.address),
             };
             let connecting = endpoint.connect(to, SERVER_NAME).map_err(|error| {
                 tracing::debug!(address = %peer.address, %error, "cannot connect");
                 Ended::Silent
             })?;
-            let connection = connecting.await.map_err(Ended::from_connection)?;
-            let established = self.establish(connection, true).await?;
+            let connection = time::timeout(bound(), connecting).await?.map_err(Ended::from_connection)?;
+            let established = time::timeout(bound(), self.establish(connection, true)).await??;
             // The dialled address, such as a seed's, may differ from the one that the other agent advertises.
             if peer.address != established.hello.advertise {
                 peer.set(ConnectionState::Up(established.clone()));
             }
             Ok(established)
         };
-        let outcome = time::timeout(HANDSHAKE_BOUND, dialling).await.unwrap_or(Err(Ended::Silent));
-        match outcome {
+        match dialling.await {
             Ok(established) => self.spawn(serve::connection(self.clone(), established, Some(peer.clone()))),
             Err(ended) => {
                 self.report_rejection(peer.address, &ended);

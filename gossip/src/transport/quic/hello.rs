@@ -93,6 +93,12 @@ impl Ended {
     }
 }
 
+impl From<tokio::time::error::Elapsed> for Ended {
+    fn from(_: tokio::time::error::Elapsed) -> Self {
+        Ended::Silent
+    }
+}
+
 impl From<WriteError> for Ended {
     fn from(error: WriteError) -> Self {
         match error {

@@ -137,6 +137,12 @@ impl LinkState {
         id.filter(|id| table.route(*id).is_some())
     }
 
+    /// The round-trip time of the links to that host.
+    pub(super) fn rtt_to(&self, address: SocketAddr) -> Option<Duration> {
+        let host = self.host_at(address)?;
+        Some(self.table.borrow().describe(host, self.local)?.rtt)
+    }
+
     /// Waits until [`host_at`](Self::host_at) finds a host.
     pub(super) async fn wait_for_host_at(&self, address: SocketAddr) -> LinkId {
         let mut table = self.table.subscribe();
