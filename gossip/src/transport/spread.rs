@@ -16,12 +16,16 @@ use tokio::time;
 use super::compression::{pack, unpack};
 use super::request::RequestKind;
 use super::wire::{RESPONSE_BYTES_MAX, Wire};
-use crate::records::view::View;
+use crate::records::stand_in::is_stand_in;
+use crate::records::view::{Host, View};
 use crate::trust::statement::InvalidStatement;
 use crate::trust::{Statements, Trust, TrustStore};
 
 /// First byte of a frame with statements. Frames with records begin with a different byte.
 const FORMAT: u8 = 2;
+/// A pair with a remote host compares only in every Nth round, because its line may be metered. N is odd, so that these
+/// rounds alternate too.
+const REMOTE_PERIOD: u64 = 5;
 /// How long a response may take.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -78,7 +82,10 @@ pub(crate) async fn compare_with_all(
         // that are down.
         let is_up = round.is_multiple_of(2);
         let other = others.filter(|host| host.liveness.is_up() == is_up).choose(&mut rand::rng());
-        if let Some(other) = other {
+        let is_due = |other: &&Host| {
+            !(other.is_remote() || is_stand_in(wire.advertise())) || round.is_multiple_of(REMOTE_PERIOD)
+        };
+        if let Some(other) = other.filter(is_due) {
             compare(&*wire, other.address, &trust).await;
         }
     }

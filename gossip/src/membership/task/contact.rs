@@ -15,6 +15,7 @@ use crate::id::HostId;
 use crate::membership::probe::{self, ProbeResponse};
 use crate::records::liveness::Liveness;
 use crate::records::record::Record;
+use crate::records::stand_in::is_stand_in;
 use crate::records::view::{Host, View};
 use crate::replication::replica::{States, StoredState};
 use crate::replication::snapshot::{self, Snapshot};
@@ -77,7 +78,9 @@ impl GossipTask {
     /// seed. Contacting seeds and hosts that are down lets a region recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
-        self.contact_random_hosts();
+        // A round informs both sides. A second one is not worth the bytes to a remote host, whose line may be metered.
+        let (callers, is_remote) = (self.rounds.take_callers(), is_stand_in(self.context.config.advertise));
+        self.contact_random_hosts(|host| callers.contains(host) && (is_remote || is_stand_in(*host)));
         let view = self.builder.view().clone();
         silent_hosts(&view).for_each(|address| self.rounds.start(address));
         // Contact suspects directly. When a large region splits into small parts, the three random hosts are rarely
@@ -121,11 +124,9 @@ impl GossipTask {
     }
 
     /// Starts a gossip round with each of a few random hosts, and returns how many were contacted.
-    pub(super) fn contact_random_hosts(&self) -> usize {
+    pub(super) fn contact_random_hosts(&self, is_skipped: impl Fn(&SocketAddr) -> bool) -> usize {
         let chosen = self.builder.reachable().sample(&mut rand::rng(), FAN_OUT);
-        let contacted = chosen.len();
-        chosen.for_each(|address| self.rounds.start(*address));
-        contacted
+        chosen.filter(|address| !is_skipped(address)).inspect(|address| self.rounds.start(**address)).count()
     }
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct Rounds {
     /// The hosts that have sent an envelope directly to this host since the last
     /// [`take_contacts`](Self::take_contacts).
     contacts: Mutex<BTreeSet<HostId>>,
+    /// The hosts that have started a round since the last [`take_callers`](Self::take_callers).
+    callers: Mutex<BTreeSet<SocketAddr>>,
 }
 
 /// The digests that chitchat has been asked for, and has not passed to the transport yet.
@@ -71,6 +73,7 @@ impl Rounds {
             claimed: Mutex::default(),
             verified: Mutex::default(),
             contacts: Mutex::default(),
+            callers: Mutex::default(),
         };
         (Arc::new(rounds), needed)
     }
@@ -84,6 +87,17 @@ impl Rounds {
     /// Starts a round with the host at this address.
     pub(crate) fn start(&self, to: SocketAddr) {
         self.request(to, RoundMessage::Syn);
+    }
+
+    /// Answers a round that the host at this address has started.
+    pub(super) fn answer(&self, to: SocketAddr) {
+        self.callers.lock().unwrap_or_else(PoisonError::into_inner).insert(to);
+        self.request(to, RoundMessage::SynAck);
+    }
+
+    /// The hosts that have started a round since the last call.
+    pub(crate) fn take_callers(&self) -> BTreeSet<SocketAddr> {
+        std::mem::take(&mut *self.callers.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Asks chitchat for its digest, unless the same message is already pending.

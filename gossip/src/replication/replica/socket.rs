@@ -100,7 +100,7 @@ impl Socket for WireSocket {
                     rounds.repair(to, &delta.serialize_to_vec());
                 }
                 match self.is_replying {
-                    true => rounds.request(to, RoundMessage::SynAck),
+                    true => rounds.answer(to),
                     false => rounds.count_comparison(),
                 }
             }
