@@ -27,28 +27,27 @@ const LOOK_PAUSE: Duration = Duration::from_millis(100);
 pub(super) async fn keep_probing(paths: Paths, links: Option<Links>) {
     let mut changes = links.as_ref().map(Links::changes);
     let (mut rounds, mut faults) = (paths.tunnels.clone(), paths.ports.new_faults());
-    let mut due = BTreeMap::new();
+    // When each host's last probe ended, and whether it had a result.
+    let mut last = BTreeMap::<HostId, (Instant, bool)>::new();
     loop {
         let (state, now) = (paths.handle.snapshot(), Instant::now());
         paths.ports.forget_hosts_down(&state.view);
-        due.retain(|_, at| *at > now);
-        let hosts =
-            state.view.hosts.iter().filter(|(id, _)| **id != state.here.host && !due.contains_key(*id));
+        last.retain(|_, (at, _)| *at + PAUSE > now);
+        let hosts = state.view.hosts.iter().filter(|(id, _)| **id != state.here.host);
         let doubts = hosts.filter_map(|(id, host)| match paths.ports.fault(id) {
             Some(_) => Some((id, FAULT_PAUSE)),
             None => Some((id, doubt(&paths, &state, links.as_ref()?, id, host)?)),
         });
-        let doubts = doubts.sample(&mut rand::rng(), PROBED_MAX);
-        let probes = doubts.into_iter().map(async |(id, pause)| {
-            let pause = match paths.ports.probe(id, &state).await {
-                _ if paths.ports.fault(id).is_some() => FAULT_PAUSE,
-                Some(_) => pause,
-                None => TICK,
-            };
-            (id.clone(), Instant::now() + pause)
+        // The pause is that of today's doubt, which may be more urgent than the one behind the last probe.
+        let due = doubts.filter(|(id, pause)| {
+            last.get(*id).is_none_or(|(at, has_result)| *at + if *has_result { *pause } else { TICK } <= now)
+        });
+        let probes = due.sample(&mut rand::rng(), PROBED_MAX).into_iter().map(async |(id, _)| {
+            let has_result = paths.ports.probe(id, &state).await.or(paths.ports.fault(id)).is_some();
+            (id.clone(), (Instant::now(), has_result))
         });
         let probed = futures::future::join_all(probes.collect::<Vec<_>>()).await;
-        due.extend(probed);
+        last.extend(probed);
         let has_links = links.is_some()
             && (!state.here.links.vxlan.is_empty() || state.view.hosts.values().any(Host::is_remote));
         drop(state);
@@ -57,7 +56,7 @@ pub(super) async fn keep_probing(paths: Paths, links: Option<Links>) {
             Some(()) = async { changes.as_mut()?.changed().await.ok() } => {}
             Ok(()) = rounds.changed() => {}
             Ok(()) = faults.changed() => {}
-            () = sleep(if has_links || !due.is_empty() { TICK } else { PAUSE }) => {}
+            () = sleep(if has_links || !last.is_empty() { TICK } else { PAUSE }) => {}
         }
     }
 }
