@@ -15,11 +15,12 @@ pub mod report;
 mod tunnels;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::HostId;
-use gossip::quic::Links;
+use gossip::quic::{LinkPlan, Links};
 use gossip::trust::TrustStore;
 use netplumb::kernel::Kernel;
 use serde::{Deserialize, Serialize};
@@ -194,10 +195,15 @@ impl Paths {
             };
             called.retain(|host, _| !is_gone(host));
             let mut plan = plan::plan(&state.view, &state.here, &settings, |host| links.route_to(host));
-            plan.seeds.extend(waiting.keys().chain(called.values()).cloned());
-            links.set_plan(plan);
-            if called != state.journal.host.paths.called {
-                self.handle.change(|local| local.journal_mut().host.paths.called = called).await.ok()?;
+            plan.calls.extend(waiting.keys().chain(called.values()).cloned());
+            let former = former_addresses(&state, &plan, &links);
+            links.set_plan(LinkPlan { former: former.clone(), ..plan });
+            if (&called, &former) != (&state.journal.host.paths.called, &state.journal.host.paths.former) {
+                let store = |local: &mut HostState| {
+                    let stored = &mut local.journal_mut().host.paths;
+                    (stored.called, stored.former) = (called, former);
+                };
+                self.handle.change(store).await.ok()?;
             }
             drop(state);
             sleep(PLAN_PAUSE).await;
@@ -210,6 +216,17 @@ impl Paths {
             }
         }
     }
+}
+
+/// The stored addresses of direct links, updated by the open ones.
+fn former_addresses(state: &AgentState, plan: &LinkPlan, links: &Links) -> BTreeMap<HostId, SocketAddr> {
+    let mut former = state.journal.host.paths.former.clone();
+    former.retain(|host, _| state.view.hosts.contains_key(host) || !state.view.is_conclusive());
+    for (host, _) in plan.direct.iter().filter(|(_, address)| address.is_none()) {
+        let direct = links.route_to(host).filter(|route| route.relay.is_none());
+        former.extend(direct.map(|route| (host.clone(), route.address)));
+    }
+    former
 }
 
 /// Stores the addresses at which remote hosts reach this one. That makes it a relay.

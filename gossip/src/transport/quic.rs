@@ -46,7 +46,7 @@ use admission::OpenJoins;
 use hello::{DONE, Ended, Hello};
 use join::{JoinListener, JoinQuestion};
 use link::LinkState;
-pub use link::{LINKS_MAX, LinkPlan, LinkRoute, Links, PacketSink};
+pub use link::{Contact, LINKS_MAX, LinkPlan, LinkRoute, LinkSocket, Links, PacketSink};
 use peer::{Established, HostConnection};
 
 use socket::Socket;
@@ -181,6 +181,7 @@ impl Quic {
 impl Drop for Quic {
     fn drop(&mut self) {
         self.shared.inner.close(DONE, b"dropped");
+        self.shared.links.close(b"dropped");
         self.shared.endpoint.close(DONE, b"dropped");
         // The tasks keep the shared state alive, so they must be aborted explicitly.
         lock(&self.shared.tasks).abort_all();
@@ -253,6 +254,7 @@ impl Wire for Quic {
         if self.shared.links.any() {
             time::sleep(FLUSH_PAUSE / 4).await;
         }
+        self.shared.links.close(b"left");
         self.shared.endpoint.close(DONE, b"left");
         self.shared.endpoint.wait_idle().await;
         self.shared.envelopes.close();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use gossip::View;
 use gossip::id::HostId;
-use gossip::quic::{LinkPlan, LinkRoute};
+use gossip::quic::{Contact, LinkPlan, LinkRoute};
 use gossip::stand_in::is_stand_in;
 use gossip::view::Host;
 
@@ -57,7 +57,7 @@ pub fn plan(
     let used = routes.iter().flatten().filter_map(|route| view.hosts.get_key_value(route.relay.as_ref()?));
     let relays = choose_relays(view, routes.contains(&None)).into_iter().chain(used);
     let relays = relays.filter(|(id, _)| has_remote && **id != here.host);
-    plan.relays = relays.map(|(id, host)| (id.clone(), addresses(host))).collect();
+    plan.relays = relays.map(|(id, host)| (id.clone(), contact(here, host))).collect();
     for (id, host) in view.hosts.iter().filter(|(id, host)| **id != here.host && host.liveness.is_up()) {
         let is_needed = here.links.vxlan.contains_key(id)
             || (here.links.is_remote_pair(host) && share_network(view, &here.host, host));
@@ -76,6 +76,18 @@ pub fn plan(
             settings.seeds.iter().filter(|seed| !seed.parse().is_ok_and(is_caller)).cloned().collect();
     }
     plan
+}
+
+/// Where a relay is dialled. A remote host may be in its LAN, behind a router that sends nothing back inside.
+fn contact(here: &LocalHost, relay: &Host) -> Contact {
+    let mut contact = Contact::default();
+    if here.links.is_remote_pair(relay) {
+        contact.addresses = relay.relay_addresses().to_vec();
+    }
+    if !relay.is_remote() && !contact.addresses.contains(&relay.address) {
+        contact.addresses.push(relay.address);
+    }
+    contact
 }
 
 /// The relays that all hosts use: the first live ones by name, and one for each address family.
@@ -141,6 +153,7 @@ mod tests {
             address: LinkId(0).address(),
             is_untranslated: false,
             is_nearby: false,
+            socket: gossip::quic::LinkSocket::Main,
             rtt: Duration::ZERO,
         });
         plan(&view, &here, &PlanSettings::default(), |_| route.clone())

@@ -4,6 +4,7 @@
 //! Packets travel as [datagrams](crate::transport::datagram). Gossip has a second endpoint, whose packets travel on one
 //! stream of each link, so its TLS stays end to end and its connections outlive a change of path.
 
+mod attempt;
 mod dial;
 mod inner;
 mod relay;
@@ -27,6 +28,7 @@ pub(super) use serve::accept;
 
 use self::relay::Egress;
 use self::table::{LinkTable, MessageKind};
+use super::hello::DONE;
 use super::socket::Socket;
 use super::tls::LINK_QUEUE_BYTES;
 use super::{Shared, lock};
@@ -49,12 +51,34 @@ pub struct LinkPlan {
     pub mbit_max: Option<u32>,
     /// Relays that are known only by `address:port` or `name:port`.
     pub seeds: Vec<String>,
-    /// The relays that it uses, with their addresses.
-    pub relays: BTreeMap<HostId, Vec<SocketAddr>>,
+    /// Like `seeds`, for invited hosts that cannot dial. They answer to the port that the call comes from.
+    pub calls: Vec<String>,
+    /// The relays that it uses.
+    pub relays: BTreeMap<HostId, Contact>,
+    /// Where it last had a direct link to a host. It tries these while it reaches no relay.
+    pub former: BTreeMap<HostId, SocketAddr>,
     /// The hosts that it wants a direct link to. Without an address, both sides open their NAT and dial.
     pub direct: BTreeMap<HostId, Option<SocketAddr>>,
     /// On a remote host, the live hosts at each real gossip address.
     pub owners: BTreeMap<SocketAddr, Vec<HostId>>,
+}
+
+/// Where a host is dialled.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Contact {
+    /// Its addresses, the best first.
+    pub addresses: Vec<SocketAddr>,
+    /// A `name:port` or `address:port` that a user has given. A host that answers there learns that it is a relay.
+    pub seed: Option<String>,
+}
+
+/// What a link runs on, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkSocket {
+    /// The agent's UDP port.
+    Main,
+    /// A random UDP port, because a provider may drop one flow. Hole punching fails then.
+    Spare,
 }
 
 /// How links reach a host.
@@ -68,6 +92,8 @@ pub struct LinkRoute {
     pub is_untranslated: bool,
     /// Whether the link is direct, and may stay within one site. It may pass a router that sends it back inside.
     pub is_nearby: bool,
+    /// What this host's link runs on.
+    pub socket: LinkSocket,
     /// The round-trip time.
     pub rtt: Duration,
 }
@@ -159,6 +185,11 @@ impl LinkState {
         self.table.borrow().links().next().is_some()
     }
 
+    /// Closes all links. Some have an endpoint of their own.
+    pub(super) fn close(&self, reason: &[u8]) {
+        self.table.borrow().links().for_each(|link| link.established.connection.close(DONE, reason));
+    }
+
     /// Changes the links, and chooses the relays again.
     fn change(&self, change: impl FnOnce(&mut LinkTable)) {
         let plan = self.plan.borrow().clone();
@@ -223,9 +254,10 @@ impl Links {
         self.0.links.table.borrow().describe(LinkId::of(host), self.0.links.local)
     }
 
-    /// The seeds of the plan.
+    /// The seeds and the calls of the plan.
     pub fn seeds(&self) -> Vec<String> {
-        self.0.links.plan.borrow().seeds.clone()
+        let plan = self.0.links.plan.borrow();
+        [&plan.seeds[..], &plan.calls].concat()
     }
 
     /// The host that has answered at a seed of the plan, if it is still linked.

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg, setsockopt, sockopt};
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime, UdpPoller};
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, Runtime as _, TokioRuntime, UdpPoller};
 
 /// Maximum number of packets per system call. Each connection keeps a buffer for that many, and there is a connection to
 /// nearly every host.
@@ -39,6 +39,18 @@ impl Socket {
         let raw = UdpSocket::bind(address)?;
         let (socket, address) = (TokioRuntime.wrap_udp_socket(raw.try_clone()?)?, raw.local_addr()?);
         Ok(Self { socket, address, raw, is_bulk: AtomicBool::new(false) })
+    }
+
+    /// An endpoint that only dials, at a random port of the same address. It closes with its last connection.
+    pub(super) fn spare_endpoint(&self) -> io::Result<Endpoint> {
+        let socket = Socket::bind(SocketAddr::new(self.address.ip(), 0))?;
+        socket.set_bulk(true);
+        Endpoint::new_with_abstract_socket(
+            EndpointConfig::default(),
+            None,
+            Arc::new(socket),
+            Arc::new(TokioRuntime),
+        )
     }
 
     /// Trades memory for speed while the socket carries links.

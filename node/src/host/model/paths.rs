@@ -18,6 +18,9 @@ pub struct LearnedPaths {
     /// The hosts that have joined in reverse, each with the address or name at which this host calls it. They cannot
     /// dial this host, and the view forgets them after a day of silence.
     pub called: BTreeMap<HostId, String>,
+    /// Where this host last had a direct link to each host that only a relay can find.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub former: BTreeMap<HostId, SocketAddr>,
 }
 
 impl LearnedPaths {

@@ -8,17 +8,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::lookup_host;
+use tokio::sync::Mutex;
 use tokio::time::{self, Instant};
 
-use super::LinkPlan;
+use super::attempt::{DialAttempt, HEAD_START};
 use super::relay::update_roster;
-use super::serve::open;
 use super::table::{LinkTable, MessageKind};
+use super::{Contact, LinkPlan, LinkSocket};
 use crate::records::stand_in::{LinkId, is_private};
-use crate::transport::quic::hello::{DONE, Ended};
+use crate::transport::quic::hello::DONE;
 use crate::transport::quic::{HANDSHAKE_BOUND, Shared};
-use crate::trust::certificate::SERVER_NAME;
 
 /// How often links are checked while there are any. A relay notices a new NAT mapping within this time.
 const TICK: Duration = Duration::from_millis(250);
@@ -28,14 +27,17 @@ const ROSTER_PAUSE: Duration = Duration::from_millis(20);
 const SETTLED: Duration = Duration::from_secs(2);
 /// How long a link outlives its place in the plan.
 const UNWANTED_BOUND: Duration = Duration::from_secs(60);
-/// How long one address is tried alone.
-const HEAD_START: Duration = Duration::from_millis(300);
+/// How many attempts follow each other quickly, because the other agent may be restarting.
+const QUICK_ATTEMPTS: u32 = 20;
 
 /// Something to dial.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum DialTarget {
     Seed(String),
-    Host(LinkId, Vec<SocketAddr>),
+    Call(String),
+    Host(LinkId, Contact),
+    /// A host that had a direct link at this address.
+    Former(LinkId, SocketAddr),
     /// A host that a relay sees at this address.
     Hole(LinkId, Vec<SocketAddr>),
 }
@@ -43,28 +45,91 @@ enum DialTarget {
 impl DialTarget {
     fn all(plan: &LinkPlan, table: &LinkTable, (own, local): (LinkId, SocketAddr)) -> BTreeSet<DialTarget> {
         let relays =
-            plan.relays.iter().map(|(host, addresses)| DialTarget::Host(LinkId::of(host), addresses.clone()));
+            plan.relays.iter().map(|(host, contact)| DialTarget::Host(LinkId::of(host), contact.clone()));
         let direct = plan.direct.iter().filter(|(host, _)| !plan.relays.contains_key(*host));
         let direct = direct.map(|(host, address)| match (LinkId::of(host), address) {
-            (id, Some(address)) => DialTarget::Host(id, vec![*address]),
+            (id, Some(address)) => DialTarget::Host(id, at(vec![*address])),
             (id, None) => DialTarget::Hole(id, candidates(table, own, local, id)),
         });
-        plan.seeds.iter().cloned().map(DialTarget::Seed).chain(relays).chain(direct).collect()
+        let former = plan.former.iter().filter(|_| !table.has_relay());
+        let former = former.map(|(host, address)| DialTarget::Former(LinkId::of(host), *address));
+        let calls = plan.calls.iter().cloned().map(DialTarget::Call);
+        plan.seeds
+            .iter()
+            .cloned()
+            .map(DialTarget::Seed)
+            .chain(calls)
+            .chain(relays)
+            .chain(direct)
+            .chain(former)
+            .collect()
     }
 
     fn host(&self, table: &LinkTable) -> Option<LinkId> {
         match self {
-            DialTarget::Seed(seed) => table.seeds.get(seed).map(|(_, id)| *id),
-            DialTarget::Host(id, _) | DialTarget::Hole(id, _) => Some(*id),
+            DialTarget::Seed(seed) | DialTarget::Call(seed) => table.seeds.get(seed).map(|(_, id)| *id),
+            DialTarget::Host(id, _) | DialTarget::Former(id, _) | DialTarget::Hole(id, _) => Some(*id),
         }
     }
+}
 
-    /// The pause after an attempt. The first ones are short, because the other agent may be restarting.
-    fn pause(&self, attempts: u32) -> Duration {
-        match (self, attempts) {
-            (DialTarget::Hole(..), ..3) => Duration::from_secs(1),
-            (DialTarget::Hole(..), _) => Duration::from_secs(60),
-            (_, ..20) => Duration::from_millis(500),
+fn at(addresses: Vec<SocketAddr>) -> Contact {
+    Contact { addresses, ..Contact::default() }
+}
+
+/// The attempts at one target.
+#[derive(Default)]
+struct Redial {
+    count: u32,
+    last: Option<Instant>,
+    /// The socket of its settled link, whether a roster lists it, and whether there is a roster. The count starts again
+    /// when one of them changes.
+    situation: (Option<LinkSocket>, bool, bool),
+    opening: Arc<Mutex<()>>,
+}
+
+impl Redial {
+    /// The sockets to dial from, if an attempt is due.
+    fn due(&mut self, target: &DialTarget, table: &LinkTable, now: Instant) -> Option<Vec<LinkSocket>> {
+        let host = target.host(table);
+        let link = host.and_then(|host| table.direct(host));
+        if link.is_some_and(|link| link.established.opened_at + SETTLED >= now)
+            || self.opening.try_lock().is_err()
+        {
+            return None;
+        }
+        let (socket, is_listed) =
+            (link.map(|link| link.socket), host.and_then(|host| table.relayed_entry(host)).is_some());
+        if std::mem::replace(&mut self.situation, (socket, is_listed, table.has_relay())) != self.situation {
+            self.count = 0;
+        }
+        // A relay is the better way to find a host, so it gets some time first.
+        if matches!(target, DialTarget::Former(..)) {
+            self.last.get_or_insert(now);
+        }
+        let is_best = link.is_some_and(|link| link.socket == LinkSocket::Main || !link.established.dialled);
+        if is_best || self.last.is_some_and(|last| now < last + self.pause(target)) {
+            return None;
+        }
+        (self.count, self.last) = (self.count + 1, Some(now));
+        let tries_all = matches!(target, DialTarget::Seed(_) | DialTarget::Host(..))
+            && (self.count.is_multiple_of(3) || self.count > QUICK_ATTEMPTS);
+        let is_tried =
+            |of: &LinkSocket| socket.map_or(tries_all || *of == LinkSocket::Main, |used| *of < used);
+        Some([LinkSocket::Main, LinkSocket::Spare].into_iter().filter(is_tried).collect())
+    }
+
+    /// The pause before the next attempt. An unanswered one sends about 10 kB, so it is long unless much depends on it.
+    fn pause(&self, target: &DialTarget) -> Duration {
+        let (socket, _, has_relay) = self.situation;
+        match (target, self.count) {
+            (_, count) if socket.is_some() => Duration::from_secs(1 << count.min(8)),
+            (DialTarget::Hole(..), ..=3) => Duration::from_secs(1),
+            (DialTarget::Former(..), ..QUICK_ATTEMPTS) => HANDSHAKE_BOUND,
+            (DialTarget::Hole(..) | DialTarget::Former(..), _) => Duration::from_secs(60),
+            (_, ..=QUICK_ATTEMPTS) => Duration::from_millis(500),
+            (DialTarget::Seed(_), _) if has_relay => Duration::from_secs(300),
+            (DialTarget::Host(..), _) if has_relay => Duration::from_secs(30),
             (_, _) => HANDSHAKE_BOUND,
         }
     }
@@ -83,23 +148,18 @@ fn candidates(table: &LinkTable, own: LinkId, local: SocketAddr, host: LinkId) -
 pub(crate) async fn keep(shared: Arc<Shared>) {
     let state = &shared.links;
     let (mut plans, mut tables) = (state.plan.subscribe(), state.table.subscribe());
-    // The number of attempts for each target without a link, and when the next is due.
-    let mut attempts: BTreeMap<DialTarget, (u32, Instant)> = BTreeMap::new();
+    let mut redials = BTreeMap::<DialTarget, Redial>::new();
     let (mut wanted_at, mut roster) = (BTreeMap::new(), Vec::new());
     loop {
         let (plan, now) = (plans.borrow_and_update().clone(), Instant::now());
         let is_busy = {
             let table = tables.borrow_and_update();
             let targets = DialTarget::all(&plan, &table, (state.own, state.local));
-            let link = |target: &DialTarget| table.direct(target.host(&table)?);
-            let is_settled =
-                |target: &_| link(target).is_some_and(|link| link.established.opened_at + SETTLED < now);
-            attempts.retain(|target, _| targets.contains(target) && !is_settled(target));
-            for target in targets.iter().filter(|target| link(target).is_none()) {
-                let (count, due) = attempts.entry(target.clone()).or_insert((0, now));
-                if *due <= now {
-                    (*count, *due) = (*count + 1, now + target.pause(*count));
-                    shared.spawn(attempt(shared.clone(), target.clone()));
+            redials.retain(|target, _| targets.contains(target));
+            for target in &targets {
+                let redial = redials.entry(target.clone()).or_default();
+                if let Some(sockets) = redial.due(target, &table, now) {
+                    shared.spawn(attempt(shared.clone(), target.clone(), sockets, redial.opening.clone()));
                 }
             }
             wanted_at.extend(targets.iter().filter_map(|target| Some((target.host(&table)?, now))));
@@ -119,21 +179,20 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
     }
 }
 
-async fn attempt(shared: Arc<Shared>, target: DialTarget) {
-    match target {
-        DialTarget::Seed(seed) => {
-            let Ok(addresses) = lookup_host(&seed).await.map(Vec::from_iter) else { return };
-            if let Some(answered) = dial_any(&shared, addresses, true).await {
-                shared.links.change(|table| _ = table.seeds.insert(seed, answered));
-            }
+async fn attempt(shared: Arc<Shared>, target: DialTarget, sockets: Vec<LinkSocket>, opening: Arc<Mutex<()>>) {
+    let (host, contact) = match target {
+        DialTarget::Seed(seed) | DialTarget::Call(seed) => {
+            (None, Contact { seed: Some(seed), ..Contact::default() })
         }
-        DialTarget::Host(_, addresses) => _ = dial_any(&shared, addresses, false).await,
-        DialTarget::Hole(_, addresses) if addresses.is_empty() => {}
+        DialTarget::Host(host, contact) => (Some(host), contact),
+        DialTarget::Former(host, address) => (Some(host), at(vec![address])),
+        DialTarget::Hole(_, addresses) if addresses.is_empty() => return,
         DialTarget::Hole(host, addresses) => {
             addresses.iter().for_each(|address| shared.links.socket.open_nat(*address));
-            shared.links.table.borrow().send(MessageKind::Knock, host, &[]);
+            return shared.links.table.borrow().send(MessageKind::Knock, host, &[]);
         }
-    }
+    };
+    DialAttempt { shared, host, contact, sockets, opening }.run().await;
 }
 
 /// Dials a host that has opened its NAT.
@@ -153,35 +212,7 @@ fn answer_knock(shared: &Arc<Shared>, host: LinkId, kind: MessageKind) {
         if kind == MessageKind::Knock {
             state.table.borrow().send(MessageKind::Dial, host, &[]);
         }
-        dial_any(&shared, addresses, false).await;
+        let (host, contact, sockets) = (Some(host), at(addresses), vec![LinkSocket::Main]);
+        DialAttempt { shared, host, contact, sockets, opening: Arc::default() }.run().await;
     });
-}
-
-/// Dials the addresses until one answers. Returns that one, with its host.
-async fn dial_any(
-    shared: &Arc<Shared>,
-    addresses: Vec<SocketAddr>,
-    as_seed: bool,
-) -> Option<(SocketAddr, LinkId)> {
-    // An IPv4 socket cannot send to IPv6.
-    let usable = addresses.into_iter().filter(|address| shared.links.socket.can_send_to(*address));
-    let dials = usable.zip(0..).map(|(address, position)| {
-        Box::pin(async move {
-            time::sleep(position * HEAD_START).await;
-            let dialled = time::timeout(HANDSHAKE_BOUND, dial(shared, address, as_seed)).await;
-            let dialled = dialled.unwrap_or(Err(Ended::Silent));
-            dialled.map(|host| (address, host)).inspect_err(|ended| shared.report_rejection(address, ended))
-        })
-    });
-    let dials: Vec<_> = dials.collect();
-    if dials.is_empty() {
-        return None;
-    }
-    Some(futures::future::select_ok(dials).await.ok()?.0)
-}
-
-async fn dial(shared: &Arc<Shared>, address: SocketAddr, as_seed: bool) -> Result<LinkId, Ended> {
-    let connecting = shared.endpoint.connect_with(shared.links.client.clone(), address, SERVER_NAME);
-    let connection = connecting.map_err(|_| Ended::Silent)?.await.map_err(Ended::from_connection)?;
-    open(shared, connection, Some(as_seed)).await
 }

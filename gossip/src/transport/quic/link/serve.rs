@@ -11,6 +11,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::LinkSocket;
 use super::relay::{self, Forwarding};
 use super::table::{MessageKind, OpenLink, RELAYED};
 use crate::records::stand_in::LinkId;
@@ -32,23 +33,24 @@ const MESSAGE_BYTES_MAX: usize = 1500;
 
 /// Serves a connection that another host has opened as a link.
 pub(crate) async fn accept(shared: &Arc<Shared>, connection: Connection) -> Result<(), Ended> {
-    open(shared, connection, None).await.map(drop)
+    open(shared, connection, LinkSocket::Main, None).await.map(drop)
 }
 
-/// Exchanges hellos, and serves the link in a task of its own. `as_seed` is set if this host has dialled.
+/// Exchanges hellos, and serves the link in a task of its own. `seed` is set if this host has dialled one.
 pub(super) async fn open(
     shared: &Arc<Shared>,
     connection: Connection,
-    as_seed: Option<bool>,
+    socket: LinkSocket,
+    seed: Option<&str>,
 ) -> Result<LinkId, Ended> {
     let (local, seen) = (shared.links.local, connection.remote_address());
     let sees = SocketAddr::new(seen.ip().to_canonical(), seen.port());
-    let own = LinkHello { local, sees, is_seed: as_seed == Some(true) };
+    let own = LinkHello { local, sees, is_seed: seed.is_some() };
     let checked = async {
         let hello = shared.identify(&connection, Some(own)).await?;
         let link =
             hello.link.ok_or_else(|| Ended::ByUs(Rejection::Protocol("the hello is not a link's".into())))?;
-        let (connection, dialled) = (connection.clone(), as_seed.is_some());
+        let (connection, dialled) = (connection.clone(), connection.side().is_client());
         let established = Established { connection, hello, dialled, opened_at: Instant::now() };
         check_room(shared, &established).await.map_err(Ended::ByUs)?;
         Ok((established, link))
@@ -64,7 +66,7 @@ pub(super) async fn open(
         shared.links.reached_at.push(hello.sees);
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
-    let link = Arc::new(OpenLink { id, established, hello, outbox });
+    let link = Arc::new(OpenLink { id, established, hello, socket, outbox });
     shared.links.change(|table| {
         // Only one side closes spare links, or each might close the one that the other keeps.
         if shared.links.own < id {

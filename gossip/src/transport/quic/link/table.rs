@@ -9,7 +9,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::{LinkPlan, LinkRoute};
+use super::{LinkPlan, LinkRoute, LinkSocket};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_private};
 use crate::transport::datagram::PACKET_BYTES_MAX;
@@ -22,6 +22,7 @@ pub(super) struct OpenLink {
     pub(super) id: LinkId,
     pub(super) established: Established,
     pub(super) hello: LinkHello,
+    pub(super) socket: LinkSocket,
     /// Messages for the link's stream.
     pub(super) outbox: mpsc::Sender<Bytes>,
 }
@@ -103,6 +104,11 @@ impl LinkTable {
         self.direct(host).or_else(|| self.direct(*self.relays.get(&host)?))
     }
 
+    /// Whether any relay of the plan has sent its roster.
+    pub(super) fn has_relay(&self) -> bool {
+        !self.relays.is_empty()
+    }
+
     /// What the nearest relay says about a host.
     pub(super) fn relayed_entry(&self, host: LinkId) -> Option<&RosterEntry> {
         self.rosters.get(self.relays.get(&host)?)?.get(&host)
@@ -129,16 +135,23 @@ impl LinkTable {
 
     pub(super) fn describe(&self, host: LinkId, local: SocketAddr) -> Option<LinkRoute> {
         let link = self.route(host)?;
-        let (address, rtt) = (link.address(), link.established.connection.rtt());
+        let (address, socket, rtt) = (link.address(), link.socket, link.established.connection.rtt());
         if link.id == host {
             let is_untranslated = (link.hello.local, link.hello.sees) == (address, local);
             let (there, here) = (address.ip(), link.hello.sees.ip());
             let is_nearby = is_untranslated || there == here || is_private(there) || is_private(here);
-            return Some(LinkRoute { relay: None, address, is_untranslated, is_nearby, rtt });
+            return Some(LinkRoute { relay: None, address, is_untranslated, is_nearby, socket, rtt });
         }
         let (entry, relay) = (self.relayed_entry(host)?, Some(link.established.hello.host.clone()));
         let rtt = rtt + Duration::from_micros(entry.rtt_us.into());
-        Some(LinkRoute { relay, address: entry.observed, is_untranslated: false, is_nearby: false, rtt })
+        Some(LinkRoute {
+            relay,
+            address: entry.observed,
+            is_untranslated: false,
+            is_nearby: false,
+            socket,
+            rtt,
+        })
     }
 
     pub(super) fn add(&mut self, link: Arc<OpenLink>) {
@@ -161,7 +174,7 @@ impl LinkTable {
 
     /// Finds the nearest relay for each host. Ignores the rosters of hosts that this one has not chosen as relays.
     pub(super) fn choose_relays(&mut self, plan: &LinkPlan) {
-        let seeds = plan.seeds.iter().filter_map(|seed| Some(self.seeds.get(seed)?.1));
+        let seeds = plan.seeds.iter().chain(&plan.calls).filter_map(|seed| Some(self.seeds.get(seed)?.1));
         let mut ways = Vec::new();
         for relay in plan.relays.keys().map(LinkId::of).chain(seeds) {
             let Some((link, roster)) = self.direct(relay).zip(self.rosters.get(&relay)) else { continue };

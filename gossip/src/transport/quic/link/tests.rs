@@ -30,7 +30,13 @@ fn intercept(relay: &Quic, from: &Quic, to: &Quic, tamper: impl Fn(Bytes) -> Vec
     let (from, id) = (from.shared.links.own, to.shared.links.own);
     let real = relay.shared.links.table.borrow().direct(id).unwrap().clone();
     let (outbox, mut queued) = mpsc::channel(512);
-    let tapped = OpenLink { id, established: real.established.clone(), hello: real.hello, outbox };
+    let tapped = OpenLink {
+        id,
+        established: real.established.clone(),
+        hello: real.hello,
+        socket: real.socket,
+        outbox,
+    };
     relay.shared.links.change(|table| table.add(Arc::new(tapped)));
     relay.shared.spawn(async move {
         while let Some(original) = queued.recv().await {
