@@ -36,7 +36,7 @@ use self::ports::PortProbes;
 use self::report::{PathDetail, PathKind};
 use self::tunnels::Tunnels;
 use crate::agent::{AgentState, Handle, HostRequest, Registry};
-use crate::config::Config;
+use crate::config::{Config, seed};
 use crate::host::HostState;
 use crate::metrics::Samples;
 
@@ -229,14 +229,20 @@ fn former_addresses(state: &AgentState, plan: &LinkPlan, links: &Links) -> BTree
     former
 }
 
-/// Stores the addresses at which remote hosts reach this one. That makes it a relay.
+/// Stores the addresses and the name by which remote hosts reach this one. That makes it a relay.
 async fn learn_addresses(handle: Handle, links: Links) -> Option<()> {
     loop {
-        let address = links.reached_at().await?;
+        let (address, name) = links.reached_at().await?;
+        let name = name.and_then(|name| seed(&name, address.port()));
         let learn = move |local: &mut HostState| {
             if local.journal.host.paths.is_news(address) {
                 tracing::info!(%address, "remote hosts reach this one");
                 local.journal_mut().host.paths.set_reached_at(address);
+            }
+            // A name for a private address does not replace one for a public address either.
+            let known = &local.journal.host.paths;
+            if name.is_some() && name != known.name && known.reached_at.contains(&address) {
+                local.journal_mut().host.paths.name = name;
             }
         };
         handle.change(learn).await.ok()?;

@@ -22,7 +22,7 @@ use crate::trust::{Statements, Trust, Untrusted};
 
 pub use refused::JoinRefused;
 pub use request::{IssuedCertificate, JoinRequest, WantedCertificate};
-pub use token::{MalformedToken, Token};
+pub use token::{MalformedToken, RelayHints, Token};
 
 /// How long to keep retrying if no host responds.
 const ASKING_BOUND: Duration = Duration::from_secs(8);

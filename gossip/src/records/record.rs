@@ -123,6 +123,9 @@ pub struct HostRecord {
     /// Set if the host supports links. A relay lists the addresses at which hosts from outside reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub links: Option<Vec<SocketAddr>>,
+    /// The `name:port` by which hosts from outside have reached this relay. Missing in a full record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay_name: Option<String>,
     /// Dead hosts that an operator removed through this host. Maps each node id to the newest generation to remove.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_hosts: BTreeMap<String, u64>,
@@ -208,6 +211,7 @@ impl HostRecord {
             draining: false,
             issues: false,
             links: None,
+            relay_name: None,
             removed_hosts: BTreeMap::new(),
             removed_networks: Vec::new(),
             rules: None,

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use gossip::id::HostId;
-use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, Token};
+use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, RelayHints, Token};
 use gossip::stand_in::is_stand_in;
 use gossip::trust::Untrusted;
 use gossip::trust::certificate::{CertificateDer, HostCertificate};
@@ -20,7 +20,7 @@ use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 use crate::error::Error;
 use crate::host::model::{ItemFile, ItemId};
 use crate::host::{EventKind, HostState};
-use crate::paths::plan::relays;
+use crate::paths::plan::{from_outside, relays};
 
 /// How long another host may take to issue a certificate.
 pub(crate) const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -243,14 +243,15 @@ fn invite(
 ) -> Token {
     let mut addresses: Vec<_> = seeds(local).into_iter().take(TOKEN_HOSTS_MAX).collect();
     let relays = relays(&local.view).into_iter().filter(|(_, host)| host.liveness.is_up());
-    for address in
-        relays.flat_map(|(_, host)| host.relay_addresses()).take(TOKEN_HOSTS_MAX).chain(&alternatives)
+    let relays = Vec::from_iter(relays.map(|(_, host)| from_outside(host)));
+    for address in relays.iter().flat_map(|relay| &relay.addresses).take(TOKEN_HOSTS_MAX).chain(&alternatives)
     {
         if !addresses.contains(address) {
             addresses.push(*address);
         }
     }
-    let token = Token::new(ca, local.here.host.clone(), addresses);
+    let hints = RelayHints { name: relays.iter().find_map(|relay| relay.seed.clone()), tcp_port: None };
+    let token = Token::new(ca, local.here.host.clone(), addresses).with_relay(hints);
     let key = token.key().verifying_key();
     let now = now_s(local);
     local.journal_mut().host.invitations.add(key, expires, uses, now);

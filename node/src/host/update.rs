@@ -262,21 +262,18 @@ impl HostState {
 
     /// This host's record about itself.
     pub(crate) fn host_record(&self) -> HostRecord {
-        let journal = &self.journal;
+        let (journal, relay) = (&self.journal, &self.settings.relay);
         HostRecord {
             counter: self.resources.ledger.counter_max,
             draining: journal.host.draining,
             issues: self.facts.issues,
-            links: self
-                .here
-                .links
-                .is_on
-                .then(|| self.settings.relay.with_learned(&journal.host.paths.reached_at)),
+            links: self.here.links.is_on.then(|| relay.with_learned(&journal.host.paths.reached_at)),
             removed_networks: journal.removed_networks().collect(),
             removed_hosts: journal.host.removed_hosts.clone(),
             rules: journal.host.rules.digest(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }
+        .if_fitting(|record| record.relay_name = journal.host.paths.name.clone().filter(|_| relay.enabled))
         .with_version(env!("CARGO_PKG_VERSION"))
         .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
     }
@@ -291,5 +288,6 @@ fn is_published(published: &Host, own: &HostRecords) -> bool {
         && published.host.removed_networks == own.host.removed_networks
         && published.host.stopped_services == own.host.stopped_services
         && published.host.links == own.host.links
+        && published.host.relay_name == own.host.relay_name
         && of_host(&published.host) == of_host(&own.host)
 }

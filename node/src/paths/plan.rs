@@ -9,7 +9,7 @@ use gossip::quic::{Contact, LinkPlan, LinkRoute};
 use gossip::stand_in::is_stand_in;
 use gossip::view::Host;
 
-use crate::config::Config;
+use crate::config::{Config, GOSSIP_PORT, seed};
 use crate::host::projection::LocalHost;
 
 /// How many relays a host uses.
@@ -80,14 +80,18 @@ pub fn plan(
 
 /// Where a relay is dialled. A remote host may be in its LAN, behind a router that sends nothing back inside.
 fn contact(here: &LocalHost, relay: &Host) -> Contact {
-    let mut contact = Contact::default();
-    if here.links.is_remote_pair(relay) {
-        contact.addresses = relay.relay_addresses().to_vec();
-    }
+    let mut contact = if here.links.is_remote_pair(relay) { from_outside(relay) } else { Contact::default() };
     if !relay.is_remote() && !contact.addresses.contains(&relay.address) {
         contact.addresses.push(relay.address);
     }
     contact
+}
+
+/// Where hosts from outside reach a host, by its record.
+pub fn from_outside(host: &Host) -> Contact {
+    let record = &host.records.host;
+    let seed = record.relay_name.as_ref().and_then(|name| seed(name, GOSSIP_PORT));
+    Contact { addresses: host.relay_addresses().to_vec(), seed }
 }
 
 /// The relays that all hosts use: the first live ones by name, and one for each address family.

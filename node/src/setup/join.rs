@@ -77,11 +77,15 @@ pub fn join(
         let route = routes::route(to, config, settings.has("gossip.advertise"))?;
         Ok(if args.remote { JoinRoute { remoteness: Remoteness::Always, ..route } } else { route })
     };
-    let addresses = via.as_ref().map_or(token.addresses(), |via| &via.addresses);
+    let mut addresses = via.as_ref().map_or(token.addresses(), |via| &via.addresses).to_vec();
+    let named = (via.is_none() && !args.wait).then(|| Via::in_token(token)).flatten();
+    addresses
+        .extend(named.iter().flat_map(|named| &named.addresses).filter(|at| !token.addresses().contains(at)));
     let admission = match args.wait {
         true => wait_for_call(token, config, progress)?,
         false => ask(token, config, addresses.iter().map(|to| (*to, route(*to))).collect(), progress)?,
     };
+    let via = via.or(named.filter(|_| admission.remote.is_some()));
     adopt(&admission, via.as_ref(), args, config, settings)?;
     // Only now is the region's port known. The host has not joined yet, and can repeat its request with the same token.
     check_vxlan_port(&settings.check(&address::find)?)?;

@@ -1,11 +1,16 @@
 //! `warren up --via`: where a host reaches its region from outside.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::time::Duration;
+
+use gossip::invitation::Token;
 
 use super::choices::Choices;
 use super::config_document::ConfigDocument;
 use crate::config::{Config, GOSSIP_PORT, seed};
 use crate::error::Error;
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The value of `--via`.
 pub struct Via {
@@ -28,6 +33,13 @@ impl Via {
             .to_socket_addrs()
             .map_err(|error| Error::unavailable(format!("cannot resolve {seed}: {error}")).hint(hint))?;
         Ok(Via { addresses: addresses.collect(), seed })
+    }
+
+    /// The name in a token, if it resolves soon. The token's addresses may work without it.
+    pub fn in_token(token: &Token) -> Option<Via> {
+        let (name, (found, result)) = (token.relay().name.clone()?, std::sync::mpsc::channel());
+        std::thread::spawn(move || _ = found.send(Via::read(&name, None)));
+        result.recv_timeout(LOOKUP_TIMEOUT).ok()?.ok()
     }
 
     /// The seed, if it is a name. A name outlasts a change of the address.

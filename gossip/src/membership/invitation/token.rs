@@ -31,6 +31,18 @@ pub struct Token {
     secret: [u8; 16],
     issuer: HostId,
     addresses: Vec<SocketAddr>,
+    /// It follows the further addresses, where release c9670f05 ignores it.
+    #[serde(skip)]
+    relay: RelayHints,
+}
+
+/// What helps a host from outside to reach a relay.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayHints {
+    /// A `name:port`, which outlasts the addresses.
+    pub name: Option<String>,
+    /// The port for networks that block UDP.
+    pub tcp_port: Option<u16>,
 }
 
 /// Why a string is not a token.
@@ -49,7 +61,28 @@ impl Token {
     /// first.
     pub fn new(ca: &CertificateDer<'_>, issuer: HostId, mut addresses: Vec<SocketAddr>) -> Self {
         addresses.truncate(ADDRESSES_MAX);
-        Self { ca: CertificateHash::of(ca), secret: rand::random(), issuer, addresses }
+        Self {
+            ca: CertificateHash::of(ca),
+            secret: rand::random(),
+            issuer,
+            addresses,
+            relay: RelayHints::default(),
+        }
+    }
+
+    /// Adds these hints. Leaves out a name that would make the token too long.
+    #[must_use]
+    pub fn with_relay(mut self, relay: RelayHints) -> Self {
+        self.relay = relay;
+        if self.to_string().len() > TEXT_BYTES_MAX {
+            self.relay.name = None;
+        }
+        self
+    }
+
+    /// What helps a host from outside to reach a relay.
+    pub fn relay(&self) -> &RelayHints {
+        &self.relay
     }
 
     /// The host that issues the certificate.
@@ -96,7 +129,9 @@ impl fmt::Display for Token {
         let (first, rest) = self.addresses.split_at(self.addresses.len().min(FIRST_ADDRESSES_MAX));
         let token = Token { addresses: first.to_vec(), ..self.clone() };
         let mut bytes = postcard::to_stdvec(&token).map_err(|_| fmt::Error)?;
-        if !rest.is_empty() {
+        if self.relay != RelayHints::default() {
+            bytes = postcard::to_extend(&(rest, &self.relay), bytes).map_err(|_| fmt::Error)?;
+        } else if !rest.is_empty() {
             bytes = postcard::to_extend(rest, bytes).map_err(|_| fmt::Error)?;
         }
         bytes.extend(hash::<CHECKSUM_BYTES>(&[&bytes]));
@@ -144,7 +179,9 @@ fn decode(encoded: &str) -> Option<Token> {
         return None;
     }
     let (mut token, rest): (Token, _) = postcard::take_from_bytes(bytes).ok()?;
-    token.addresses.extend(postcard::from_bytes::<Vec<SocketAddr>>(rest).unwrap_or_default());
+    let (further, rest) = postcard::take_from_bytes::<Vec<SocketAddr>>(rest).unwrap_or_default();
+    token.addresses.extend(further);
+    token.relay = postcard::from_bytes(rest).unwrap_or_default();
     (1..=ADDRESSES_MAX).contains(&token.addresses.len()).then_some(token)
 }
 
@@ -193,6 +230,22 @@ mod tests {
         assert_eq!(text.parse::<Token>().unwrap().addresses().len(), ADDRESSES_MAX);
         let old: Token = postcard::from_bytes(&BASE64.decode(&text[PREFIX.len()..]).unwrap()).unwrap();
         assert_eq!(old.addresses, token.addresses[..3]);
+    }
+
+    #[test]
+    fn hints_travel_where_release_c9670f05_ignores_them() {
+        let relay = RelayHints { name: Some("vps.example.com:7946".into()), tcp_port: Some(443) };
+        for count in [1, 4] {
+            let mut token = token().with_relay(relay.clone());
+            token.addresses.truncate(count);
+            assert_eq!(token.to_string().parse::<Token>().unwrap().relay(), &relay);
+            let bytes = BASE64.decode(&token.to_string()[PREFIX.len()..]).unwrap();
+            let (old, further): (Token, Vec<SocketAddr>) = postcard::from_bytes(&bytes).unwrap();
+            assert_eq!([old.addresses, further].concat(), token.addresses);
+        }
+        let long = Token { issuer: "a".repeat(63).parse().unwrap(), ..token() };
+        let long = long.with_relay(RelayHints { name: Some("a".repeat(258)), ..relay });
+        assert_eq!(long.to_string().parse::<Token>().unwrap().relay, RelayHints { name: None, ..relay });
     }
 
     #[test]

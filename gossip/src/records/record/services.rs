@@ -62,7 +62,14 @@ impl HostRecord {
     /// Adds the agent's version, if it fits into the record.
     #[must_use]
     pub fn with_version(self, version: &str) -> HostRecord {
-        let with = HostRecord { version: Some(version.to_owned()), ..self.clone() };
+        self.if_fitting(|record| record.version = Some(version.to_owned()))
+    }
+
+    /// Sets a short field, if it fits into the record.
+    #[must_use]
+    pub fn if_fitting(self, set: impl FnOnce(&mut HostRecord)) -> HostRecord {
+        let mut with = self.clone();
+        set(&mut with);
         let is_short = self.removed_hosts.is_empty() && self.removed_networks.is_empty();
         let fits =
             || encode(&HostRecord { counter: 0, ..with.clone() }).len() + RESERVED_BYTES <= VALUE_BYTES_MAX;

@@ -52,7 +52,7 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint, callers: Cal
 
 /// The other side of a new connection.
 enum Admitted {
-    Host(Established),
+    Host(Box<Established>),
     /// A host that has no certificate yet.
     Joining(Connection),
     /// A link, which has a task of its own.
@@ -76,7 +76,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, callers: Callers, succee
         if callers == Callers::Outsiders {
             return Err(Ended::Silent);
         }
-        shared.establish(connection, false).await.map(Admitted::Host)
+        shared.establish(connection, false).await.map(Box::new).map(Admitted::Host)
     };
     let allowance = (callers == Callers::OverLinks).then(|| shared.allowance(address));
     match time::timeout(HANDSHAKE_BOUND + allowance.unwrap_or_default(), admitting)
@@ -85,7 +85,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, callers: Callers, succee
     {
         Ok(Admitted::Host(established)) => {
             succeeded();
-            serve::connection(shared, established, None).await;
+            serve::connection(shared, *established, None).await;
         }
         Ok(Admitted::Link) => succeeded(),
         // Do not call `succeeded`: the client is not authenticated, so its handshake keeps its admission slot, just as

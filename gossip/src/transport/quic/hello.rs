@@ -37,7 +37,7 @@ pub(super) struct Hello {
 }
 
 /// What the hello of a link adds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LinkHello {
     /// The address of the sender's packets before any NAT.
     pub(super) local: SocketAddr,
@@ -45,6 +45,9 @@ pub(super) struct LinkHello {
     pub(super) sees: SocketAddr,
     /// Whether the sender was told to use the receiver as its relay.
     pub(super) is_seed: bool,
+    /// The `name:port` that the sender was told, unless it was told an address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) name: Option<String>,
 }
 
 /// Why a connection failed or ended.

@@ -119,7 +119,7 @@ pub(super) struct LinkState {
     requested_dials: Arc<Semaphore>,
     /// Requests from other hosts to dial them.
     knocks: Queue<(LinkId, MessageKind)>,
-    reached_at: Queue<SocketAddr>,
+    reached_at: Queue<(SocketAddr, Option<String>)>,
 }
 
 impl LinkState {
@@ -284,11 +284,11 @@ impl Links {
 
     /// Notes that a host from outside has reached this one at an address.
     pub fn note_reached_at(&self, address: SocketAddr) {
-        self.0.links.reached_at.push(address);
+        self.0.links.reached_at.push((address, None));
     }
 
-    /// The next such address.
-    pub async fn reached_at(&self) -> Option<SocketAddr> {
+    /// The next such address, and the name that has led there. Another host has said so.
+    pub async fn reached_at(&self) -> Option<(SocketAddr, Option<String>)> {
         self.0.links.reached_at.pop().await
     }
 }

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 pub struct LearnedPaths {
     /// Where remote hosts have reached this one: one address for each family.
     pub reached_at: Vec<SocketAddr>,
+    /// The `name:port` by which one has last reached it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// Whether VXLAN reaches a host, for those hosts where probes have found the opposite of the default.
     pub vxlan: BTreeMap<HostId, bool>,
     /// The hosts that have joined in reverse, each with the address or name at which this host calls it. They cannot

@@ -45,11 +45,14 @@ pub(super) async fn open(
 ) -> Result<LinkId, Ended> {
     let (local, seen) = (shared.links.local, connection.remote_address());
     let sees = SocketAddr::new(seen.ip().to_canonical(), seen.port());
-    let own = LinkHello { local, sees, is_seed: seed.is_some() };
+    let name = seed.filter(|seed| seed.parse::<SocketAddr>().is_err()).map(str::to_owned);
+    let own = LinkHello { local, sees, is_seed: seed.is_some(), name };
     let checked = async {
         let hello = shared.identify(&connection, Some(own)).await?;
-        let link =
-            hello.link.ok_or_else(|| Ended::ByUs(Rejection::Protocol("the hello is not a link's".into())))?;
+        let link = hello
+            .link
+            .clone()
+            .ok_or_else(|| Ended::ByUs(Rejection::Protocol("the hello is not a link's".into())))?;
         let (connection, dialled) = (connection.clone(), connection.side().is_client());
         let established = Established { connection, hello, dialled, opened_at: Instant::now() };
         check_room(shared, &established).await.map_err(Ended::ByUs)?;
@@ -63,7 +66,7 @@ pub(super) async fn open(
         checked => checked?,
     };
     if hello.is_seed {
-        shared.links.reached_at.push(hello.sees);
+        shared.links.reached_at.push((hello.sees, hello.name.clone()));
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
     let link = Arc::new(OpenLink { id, established, hello, socket, outbox });

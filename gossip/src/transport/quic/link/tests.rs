@@ -33,7 +33,7 @@ fn intercept(relay: &Quic, from: &Quic, to: &Quic, tamper: impl Fn(Bytes) -> Vec
     let tapped = OpenLink {
         id,
         established: real.established.clone(),
-        hello: real.hello,
+        hello: real.hello.clone(),
         socket: real.socket,
         outbox,
     };
