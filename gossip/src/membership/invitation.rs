@@ -6,6 +6,7 @@ mod request;
 mod token;
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -30,6 +31,8 @@ const ASKING_BOUND: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long the first address is tried alone. It is the one that the inviting host prefers.
 const HEAD_START: Duration = Duration::from_secs(1);
+/// How long UDP is tried alone.
+const TCP_DELAY: Duration = Duration::from_secs(3);
 /// How long other addresses may take after one has found NAT. They may be on a path without it.
 const AFTER_NAT: Duration = Duration::from_secs(2);
 
@@ -123,23 +126,37 @@ async fn request_from_any(
     routes: &[JoinRoute],
     key: &SigningKey,
 ) -> Result<Admission, (JoinRefused, Option<JoinRoute>)> {
-    let attempt = async |route: JoinRoute, delay: Duration| {
+    let has_answer = AtomicBool::new(false);
+    let attempt = async |(route, tcp_port): (JoinRoute, Option<u16>), delay: Duration| {
         time::sleep(delay).await;
-        (route, request_from(route, token, host, key).await)
+        if tcp_port.is_some() && has_answer.load(Relaxed) {
+            return None;
+        }
+        let outcome = request_from(route, tcp_port, token, host, key).await;
+        let is_answer = !matches!(outcome, Err(None | Some(JoinRefused::OtherRegion { .. })));
+        has_answer.fetch_or(is_answer && tcp_port.is_none(), Relaxed);
+        Some(((route, tcp_port), outcome))
     };
     let delays = std::iter::once(Duration::ZERO).chain(std::iter::repeat(HEAD_START));
     let mut attempts: FuturesUnordered<_> =
-        routes.iter().zip(delays).map(|(route, delay)| attempt(*route, delay)).collect();
+        routes.iter().zip(delays).map(|(route, delay)| attempt((*route, None), delay)).collect();
+    // Only links run over TCP, so a host that needs it is remote.
+    let tcp_port = token.relay().tcp_port;
+    for route in routes.iter().filter(|route| tcp_port.is_some() && route.remoteness != Remoteness::Called) {
+        attempts.push(attempt((JoinRoute { remoteness: Remoteness::Always, ..*route }, tcp_port), TCP_DELAY));
+    }
     let mut refused = JoinRefused::Unreachable { addresses: routes.iter().map(|route| route.to).collect() };
-    let (mut deadline, mut outside) = (time::Instant::now() + ASKING_BOUND, None);
-    while let Ok(Some((route, outcome))) = time::timeout_at(deadline, attempts.next()).await {
+    let bound = ASKING_BOUND + if tcp_port.is_some() { 2 * TCP_DELAY } else { Duration::ZERO };
+    let (mut deadline, mut outside) = (time::Instant::now() + bound, None);
+    while let Ok(Some(ended)) = time::timeout_at(deadline, attempts.next()).await {
+        let Some((way @ (route, _), outcome)) = ended else { continue };
         match outcome {
             Ok(admission) => return Ok(admission),
             Err(Some(refusal)) if refusal.is_final() => return Err((refusal, None)),
-            Err(None) => attempts.push(attempt(route, PAUSE)),
+            Err(None) => attempts.push(attempt(way, PAUSE)),
             Err(Some(refusal)) => {
                 match refusal {
-                    JoinRefused::IssuerUnreachable { .. } => attempts.push(attempt(route, PAUSE)),
+                    JoinRefused::IssuerUnreachable { .. } => attempts.push(attempt(way, PAUSE)),
                     JoinRefused::Nat { .. } | JoinRefused::Outside { .. } => {
                         deadline = deadline.min(time::Instant::now() + AFTER_NAT);
                         let is_nat = matches!(refusal, JoinRefused::Nat { .. });
@@ -158,6 +175,7 @@ async fn request_from_any(
 /// Requests the certificate from one host. Returns `Err(None)` if that host does not respond.
 async fn request_from(
     route: JoinRoute,
+    tcp_port: Option<u16>,
     token: &Token,
     host: &HostId,
     key: &SigningKey,
@@ -172,14 +190,15 @@ async fn request_from(
     };
     let request = JoinRequest::sign(token, key, wanted);
     let request = serde_json::to_vec(&request).expect("a request is serializable");
-    let (presented, answer) =
-        ask(route.from, at, token.ca(), &request).await.map_err(|unanswered| match unanswered {
+    let (presented, answer) = ask((route.from, at, tcp_port), token.ca(), &request).await.map_err(
+        |unanswered| match unanswered {
             Unanswered::OtherCa => Some(JoinRefused::OtherRegion { address: at }),
             Unanswered::Silent(why) => {
                 tracing::debug!(%at, "no answer: {why}");
                 None
             }
-        })?;
+        },
+    )?;
     let altered = || Some(JoinRefused::Altered);
     let answer: Result<IssuedCertificate, _> = serde_json::from_slice(&answer).map_err(|_| altered())?;
     let issued = answer.map_err(Some)?;

@@ -126,6 +126,9 @@ pub struct HostRecord {
     /// The `name:port` by which hosts from outside have reached this relay. Missing in a full record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relay_name: Option<String>,
+    /// The TCP port at which it takes links from networks that block UDP. Missing in a full record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tcp_port: Option<u16>,
     /// Dead hosts that an operator removed through this host. Maps each node id to the newest generation to remove.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_hosts: BTreeMap<String, u64>,
@@ -212,6 +215,7 @@ impl HostRecord {
             issues: false,
             links: None,
             relay_name: None,
+            tcp_port: None,
             removed_hosts: BTreeMap::new(),
             removed_networks: Vec::new(),
             rules: None,

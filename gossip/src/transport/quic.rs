@@ -14,6 +14,9 @@ mod link;
 mod peer;
 mod serve;
 mod socket;
+mod stream;
+mod tcp;
+mod tcp_listener;
 mod tls;
 mod verifier;
 
@@ -50,6 +53,7 @@ pub use link::{Contact, LINKS_MAX, LinkPlan, LinkRoute, LinkSocket, Links, Packe
 use peer::{Established, HostConnection};
 
 use socket::Socket;
+pub use tcp_listener::{bind_tcp, serve_tcp};
 
 /// Timeout for a handshake. The side that dials waits as long again for the hello, which takes a second round trip.
 const HANDSHAKE_BOUND: Duration = Duration::from_secs(3);

@@ -91,7 +91,7 @@ fn contact(here: &LocalHost, relay: &Host) -> Contact {
 pub fn from_outside(host: &Host) -> Contact {
     let record = &host.records.host;
     let seed = record.relay_name.as_ref().and_then(|name| seed(name, GOSSIP_PORT));
-    Contact { addresses: host.relay_addresses().to_vec(), seed }
+    Contact { addresses: host.relay_addresses().to_vec(), seed, tcp_port: record.tcp_port }
 }
 
 /// The relays that all hosts use: the first live ones by name, and one for each address family.

@@ -1,5 +1,6 @@
 //! Accepts connections at an endpoint, and finds out what each is for.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use quinn::{Connection, Endpoint, Incoming};
@@ -8,6 +9,7 @@ use tokio::time::{self, Instant};
 use super::admission::{AdmissionDecision, OpenHandshakes};
 use super::hello::Ended;
 use super::peer::Established;
+use super::stream::Backlog;
 use super::{HANDSHAKE_BOUND, Shared, join, link, lock, serve, tls};
 
 /// Who may connect to an endpoint.
@@ -32,7 +34,7 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint, callers: Cal
                 shared.counters.handshake("begun");
                 let (serving, admission) = (shared.clone(), admission.clone());
                 let succeeded = move || lock(&admission).succeeded(ticket);
-                shared.spawn(admit(serving, incoming, callers, succeeded));
+                shared.spawn(admit(serving, incoming, (callers, None), succeeded));
             }
             AdmissionDecision::Retry => {
                 shared.counters.handshake("retried");
@@ -40,13 +42,17 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint, callers: Cal
                 _ = incoming.retry();
             }
             AdmissionDecision::Ignore => {
-                shared.counters.handshake("ignored");
-                if shared.counters.may_log(&from.ip(), "flood") {
-                    tracing::warn!(from = %from.ip(), "too many failing gossip connections; ignoring some");
-                }
+                note_ignored(&shared, from);
                 incoming.ignore();
             }
         }
+    }
+}
+
+pub(super) fn note_ignored(shared: &Shared, from: SocketAddr) {
+    shared.counters.handshake("ignored");
+    if shared.counters.may_log(&from.ip(), "flood") {
+        tracing::warn!(from = %from.ip(), "too many failing gossip connections; ignoring some");
     }
 }
 
@@ -59,14 +65,20 @@ enum Admitted {
     Link,
 }
 
-async fn admit(shared: Arc<Shared>, incoming: Incoming, callers: Callers, succeeded: impl FnOnce()) {
+/// Serves a new connection. One over TCP has a `backlog`.
+pub(super) async fn admit(
+    shared: Arc<Shared>,
+    incoming: Incoming,
+    (callers, backlog): (Callers, Option<Arc<Backlog>>),
+    succeeded: impl FnOnce(),
+) {
     let address = incoming.remote_address();
     let admitting = async {
         if callers != Callers::OverLinks && incoming.orig_dst_cid().starts_with(tls::LINK_MARK) {
             let connecting =
                 incoming.accept_with(shared.links.server.clone()).map_err(Ended::from_connection)?;
             let connection = connecting.await.map_err(Ended::from_connection)?;
-            return link::accept(&shared, connection).await.map(|()| Admitted::Link);
+            return link::accept(&shared, connection, backlog).await.map(|()| Admitted::Link);
         }
         let connection =
             incoming.accept().map_err(Ended::from_connection)?.await.map_err(Ended::from_connection)?;

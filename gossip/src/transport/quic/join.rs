@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 use tokio::time;
 
 use super::hello::{DONE, Ended, presented};
-use super::verifier::JOIN_ALPN;
-use super::{HANDSHAKE_BOUND, Shared, lock, tls};
+use super::verifier::{JOIN_ALPN, Trusted};
+use super::{HANDSHAKE_BOUND, Shared, lock, tcp, tls};
 use crate::transport::wire::{RESPONSE_BYTES_MAX, Rejection};
-use crate::trust::certificate::{CertificateHash, SERVER_NAME};
+use crate::trust::certificate::CertificateHash;
 
 /// Longest request in bytes.
 const QUESTION_BYTES_MAX: usize = 4096;
@@ -117,18 +117,17 @@ pub async fn wait_for_caller(port: u16) -> io::Result<SocketAddr> {
     }
 }
 
-/// Sends a join request to the host at `at`, provided that its certificate chains to `ca`. Returns the certificates
-/// that the host presented, including the CA's, and its response.
+/// Sends a join request from an address to another, perhaps by way of a TCP port, provided that the certificate there
+/// chains to `ca`. Returns the certificates that the host presented, including the CA's, and its response.
 pub(crate) async fn ask(
-    from: SocketAddr,
-    at: SocketAddr,
+    route: (SocketAddr, SocketAddr, Option<u16>),
     ca: CertificateHash,
     question: &[u8],
 ) -> Result<(Vec<CertificateDer<'static>>, Vec<u8>), Unanswered> {
     let silent = |error: &dyn std::fmt::Display| Unanswered::Silent(error.to_string());
-    let endpoint = Endpoint::client(from).map_err(|error| silent(&error))?;
     let config = tls::joining(ca).map_err(|error| silent(&error))?;
-    let connecting = endpoint.connect_with(config, at, SERVER_NAME).map_err(|error| silent(&error))?;
+    let (endpoint, connecting) =
+        tcp::dial_alone(route, Trusted::Ca(ca), config).await.map_err(|error| silent(&error))?;
     let connected = time::timeout(HANDSHAKE_BOUND, connecting).await.map_err(|error| silent(&error))?;
     let connection = connected.map_err(|error| match Ended::from_connection(error) {
         Ended::ByUs(Rejection::Tls(_)) => Unanswered::OtherCa,

@@ -51,6 +51,8 @@ pub struct LinkPlan {
     pub mbit_max: Option<u32>,
     /// Relays that are known only by `address:port` or `name:port`.
     pub seeds: Vec<String>,
+    /// Their port for networks that block UDP.
+    pub seed_tcp_port: Option<u16>,
     /// Like `seeds`, for invited hosts that cannot dial. They answer to the port that the call comes from.
     pub calls: Vec<String>,
     /// The relays that it uses.
@@ -70,6 +72,8 @@ pub struct Contact {
     pub addresses: Vec<SocketAddr>,
     /// A `name:port` or `address:port` that a user has given. A host that answers there learns that it is a relay.
     pub seed: Option<String>,
+    /// Its port for networks that block UDP.
+    pub tcp_port: Option<u16>,
 }
 
 /// What a link runs on, the best first.
@@ -79,6 +83,8 @@ pub enum LinkSocket {
     Main,
     /// A random UDP port, because a provider may drop one flow. Hole punching fails then.
     Spare,
+    /// A TLS stream to a relay's TCP port.
+    Tcp,
 }
 
 /// How links reach a host.

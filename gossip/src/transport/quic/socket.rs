@@ -126,6 +126,29 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
+/// For sockets that drop what they have no room for.
+#[derive(Debug)]
+pub(super) struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Ends a `poll_recv` with a packet that has not come from the kernel.
+pub(super) fn hand_over(
+    from: SocketAddr,
+    packet: &[u8],
+    buffers: &mut [IoSliceMut<'_>],
+    meta: &mut [RecvMeta],
+) -> Poll<io::Result<usize>> {
+    let len = packet.len().min(buffers[0].len());
+    buffers[0][..len].copy_from_slice(&packet[..len]);
+    meta[0] = RecvMeta { addr: from, len, stride: len, ecn: None, dst_ip: None };
+    Poll::Ready(Ok(1))
+}
+
 #[cfg(test)]
 mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};

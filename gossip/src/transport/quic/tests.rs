@@ -316,7 +316,7 @@ async fn a_joining_host_with_a_wrong_clock_gets_an_answer() {
     let answering = async { host.recv_join().await.unwrap().reply.send(b"late".to_vec()).unwrap() };
     let hash = CertificateHash::of(ca.certificate());
     let ((), answer) =
-        tokio::join!(answering, join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), hash, b""));
+        tokio::join!(answering, join::ask((([127, 0, 0, 1], 0).into(), host.advertise(), None), hash, b""));
     assert_eq!(answer.unwrap().1, b"late");
 }
 
@@ -333,17 +333,17 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
     };
     let asking = async {
         let (presented, answer) =
-            join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), hash, b"hello").await.unwrap();
+            join::ask((([127, 0, 0, 1], 0).into(), host.advertise(), None), hash, b"hello").await.unwrap();
         assert!(presented.contains(ca.certificate()));
         assert_eq!(answer, b"reply to hello");
         let long = vec![0; 5000];
         assert!(matches!(
-            join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), hash, &long).await,
+            join::ask((([127, 0, 0, 1], 0).into(), host.advertise(), None), hash, &long).await,
             Err(Unanswered::Silent(_))
         ));
         let other = CertificateHash::of(authority().certificate());
         assert!(matches!(
-            join::ask(([127, 0, 0, 1], 0).into(), host.advertise(), other, b"").await,
+            join::ask((([127, 0, 0, 1], 0).into(), host.advertise(), None), other, b"").await,
             Err(Unanswered::OtherCa)
         ));
 

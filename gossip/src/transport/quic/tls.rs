@@ -72,7 +72,18 @@ pub(super) fn links(identity: &Identity) -> Result<(quinn::ClientConfig, quinn::
     Ok((client, server))
 }
 
-fn accepting(identity: &Identity, protocols: &[&[u8]]) -> Result<quinn::ServerConfig, QuicError> {
+/// TLS for incoming TCP streams. The QUIC connection inside authenticates the client.
+pub(super) fn stream_server(identity: &Identity) -> Result<rustls::ServerConfig, QuicError> {
+    server_tls(identity, &[LINK_ALPN, JOIN_ALPN])
+}
+
+/// TLS for outgoing TCP streams.
+pub(super) fn stream_client(trusted: Trusted) -> Result<ClientConfig, QuicError> {
+    let protocol = if matches!(trusted, Trusted::Ca(_)) { JOIN_ALPN } else { LINK_ALPN };
+    client_tls(trusted, protocol, |tls| tls.with_no_client_auth())
+}
+
+fn server_tls(identity: &Identity, protocols: &[&[u8]]) -> Result<rustls::ServerConfig, QuicError> {
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(RegionVerifier::new(Trusted::Region(identity.trust.clone())))
@@ -81,6 +92,11 @@ fn accepting(identity: &Identity, protocols: &[&[u8]]) -> Result<quinn::ServerCo
     // Disable session resumption, because a resumed session skips certificate verification.
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
+    Ok(tls)
+}
+
+fn accepting(identity: &Identity, protocols: &[&[u8]]) -> Result<quinn::ServerConfig, QuicError> {
+    let tls = server_tls(identity, protocols)?;
     let tls = QuicServerConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls));
     config.transport_config(Arc::new(transport()));
@@ -100,11 +116,11 @@ pub(super) fn joining(ca: CertificateHash) -> Result<quinn::ClientConfig, QuicEr
     connecting(Trusted::Ca(ca), JOIN_ALPN, |tls| tls.with_no_client_auth())
 }
 
-pub(super) fn connecting(
+fn client_tls(
     trusted: Trusted,
     protocol: &[u8],
     authenticate: impl FnOnce(ConfigBuilder<ClientConfig, WantsClientCert>) -> ClientConfig,
-) -> Result<quinn::ClientConfig, QuicError> {
+) -> Result<ClientConfig, QuicError> {
     let tls = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
@@ -112,6 +128,15 @@ pub(super) fn connecting(
     let mut tls = authenticate(tls);
     tls.alpn_protocols = vec![protocol.to_vec()];
     tls.resumption = Resumption::disabled();
+    Ok(tls)
+}
+
+pub(super) fn connecting(
+    trusted: Trusted,
+    protocol: &[u8],
+    authenticate: impl FnOnce(ConfigBuilder<ClientConfig, WantsClientCert>) -> ClientConfig,
+) -> Result<quinn::ClientConfig, QuicError> {
+    let tls = client_tls(trusted, protocol, authenticate)?;
     let tls = QuicClientConfig::try_from(tls).map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     config.transport_config(Arc::new(transport()));

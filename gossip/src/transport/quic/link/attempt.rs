@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use quinn::Connecting;
 use tokio::net::lookup_host;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -14,7 +15,9 @@ use super::serve::open;
 use super::{Contact, LinkSocket};
 use crate::records::stand_in::LinkId;
 use crate::transport::quic::hello::Ended;
-use crate::transport::quic::{HANDSHAKE_BOUND, Shared, distrust};
+use crate::transport::quic::stream::Backlog;
+use crate::transport::quic::verifier::Trusted;
+use crate::transport::quic::{HANDSHAKE_BOUND, Shared, distrust, tcp};
 use crate::trust::certificate::SERVER_NAME;
 
 /// How long one address or socket is tried alone.
@@ -66,14 +69,28 @@ impl DialAttempt {
         }
     }
 
+    async fn connect(
+        &self,
+        to: SocketAddr,
+        socket: LinkSocket,
+    ) -> Option<(Connecting, Option<Arc<Backlog>>)> {
+        let (state, config) = (&self.shared.links, self.shared.links.client.clone());
+        let endpoint = match socket {
+            LinkSocket::Main => self.shared.endpoint.clone(),
+            LinkSocket::Spare => state.socket.spare_endpoint().ok()?,
+            LinkSocket::Tcp => {
+                let route = (state.local.ip(), to, self.contact.tcp_port?);
+                let (_, connecting, backlog) =
+                    tcp::dial(route, Trusted::Region(self.shared.trust.clone()), config).await.ok()?;
+                return Some((connecting, Some(backlog)));
+            }
+        };
+        Some((endpoint.connect_with(config, to, SERVER_NAME).ok()?, None))
+    }
+
     async fn dial(&self, address: SocketAddr, socket: LinkSocket, seed: Option<&str>) -> Result<(), Ended> {
         let (shared, state) = (&self.shared, &self.shared.links);
-        let endpoint = match socket {
-            LinkSocket::Main => shared.endpoint.clone(),
-            LinkSocket::Spare => state.socket.spare_endpoint().map_err(|_| Ended::Silent)?,
-        };
-        let connecting =
-            endpoint.connect_with(state.client.clone(), address, SERVER_NAME).map_err(|_| Ended::Silent)?;
+        let (connecting, backlog) = self.connect(address, socket).await.ok_or(Ended::Silent)?;
         let connection = timeout(HANDSHAKE_BOUND, connecting).await?.map_err(Ended::from_connection)?;
         if socket != LinkSocket::Main {
             // The other agent may just have started, so that the next attempt from the main socket will succeed.
@@ -88,7 +105,7 @@ impl DialAttempt {
         {
             return Err(Ended::Silent);
         }
-        let host = timeout(HANDSHAKE_BOUND, open(shared, connection, socket, seed)).await??;
+        let host = timeout(HANDSHAKE_BOUND, open(shared, connection, (socket, backlog), seed)).await??;
         if let Some(seed) = seed {
             state.change(|table| _ = table.seeds.insert(seed.to_owned(), (address, host)));
         }

@@ -116,7 +116,7 @@ impl Redial {
             && (self.count.is_multiple_of(3) || self.count > QUICK_ATTEMPTS);
         let is_tried =
             |of: &LinkSocket| socket.map_or(tries_all || *of == LinkSocket::Main, |used| *of < used);
-        Some([LinkSocket::Main, LinkSocket::Spare].into_iter().filter(is_tried).collect())
+        Some([LinkSocket::Main, LinkSocket::Spare, LinkSocket::Tcp].into_iter().filter(is_tried).collect())
     }
 
     /// The pause before the next attempt. An unanswered one sends about 10 kB, so it is long unless much depends on it.
@@ -141,7 +141,9 @@ fn candidates(table: &LinkTable, own: LinkId, local: SocketAddr, host: LinkId) -
     let seen = table.relayed_entry(own).map_or(local, |own| own.observed).ip();
     let same_site = (seen == other.observed.ip()).then_some(other.local);
     let observed = Some(other.observed).filter(|at| is_private(seen) || !is_private(at.ip()));
-    same_site.into_iter().chain(observed).filter(|at| *at != local).collect()
+    // A relay sees the hosts behind its TCP proxy at a loopback address.
+    let is_usable = |at: &SocketAddr| *at != local && (local.ip().is_loopback() || !at.ip().is_loopback());
+    same_site.into_iter().chain(observed).filter(is_usable).collect()
 }
 
 /// Follows the plan. Never returns.
@@ -180,9 +182,10 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
 }
 
 async fn attempt(shared: Arc<Shared>, target: DialTarget, sockets: Vec<LinkSocket>, opening: Arc<Mutex<()>>) {
+    let tcp_port = shared.links.plan.borrow().seed_tcp_port;
     let (host, contact) = match target {
         DialTarget::Seed(seed) | DialTarget::Call(seed) => {
-            (None, Contact { seed: Some(seed), ..Contact::default() })
+            (None, Contact { seed: Some(seed), tcp_port, ..Contact::default() })
         }
         DialTarget::Host(host, contact) => (Some(host), contact),
         DialTarget::Former(host, address) => (Some(host), at(vec![address])),

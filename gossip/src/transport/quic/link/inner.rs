@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use super::table::{LinkTable, MessageKind};
 use crate::records::stand_in::LinkId;
 use crate::transport::quic::lock;
+use crate::transport::quic::socket::{AlwaysWritable, hand_over};
 
 #[derive(Debug)]
 pub(crate) struct InnerSocket {
@@ -21,15 +22,6 @@ pub(crate) struct InnerSocket {
     pub(super) table: Arc<watch::Sender<LinkTable>>,
     /// Received packets with their senders.
     pub(super) inbox: Mutex<mpsc::Receiver<(LinkId, Bytes)>>,
-}
-
-#[derive(Debug)]
-struct AlwaysWritable;
-
-impl UdpPoller for AlwaysWritable {
-    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
 }
 
 impl AsyncUdpSocket for InnerSocket {
@@ -51,10 +43,7 @@ impl AsyncUdpSocket for InnerSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let Some((from, packet)) = ready!(lock(&self.inbox).poll_recv(cx)) else { return Poll::Pending };
-        let len = packet.len().min(buffers[0].len());
-        buffers[0][..len].copy_from_slice(&packet[..len]);
-        meta[0] = RecvMeta { addr: from.address(), len, stride: len, ecn: None, dst_ip: None };
-        Poll::Ready(Ok(1))
+        hand_over(from.address(), &packet, buffers, meta)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -19,6 +19,7 @@ use crate::transport::datagram::{Dropped, Piece, Reassembly};
 use crate::transport::quic::hello::{DONE, Ended, LinkHello};
 use crate::transport::quic::peer::Established;
 use crate::transport::quic::serve::read_message;
+use crate::transport::quic::stream::Backlog;
 use crate::transport::quic::{Shared, distrust};
 use crate::transport::wire::Rejection;
 
@@ -32,15 +33,20 @@ const BURST_MAX: usize = 108;
 const MESSAGE_BYTES_MAX: usize = 1500;
 
 /// Serves a connection that another host has opened as a link.
-pub(crate) async fn accept(shared: &Arc<Shared>, connection: Connection) -> Result<(), Ended> {
-    open(shared, connection, LinkSocket::Main, None).await.map(drop)
+pub(crate) async fn accept(
+    shared: &Arc<Shared>,
+    connection: Connection,
+    backlog: Option<Arc<Backlog>>,
+) -> Result<(), Ended> {
+    let socket = if backlog.is_some() { LinkSocket::Tcp } else { LinkSocket::Main };
+    open(shared, connection, (socket, backlog), None).await.map(drop)
 }
 
 /// Exchanges hellos, and serves the link in a task of its own. `seed` is set if this host has dialled one.
 pub(super) async fn open(
     shared: &Arc<Shared>,
     connection: Connection,
-    socket: LinkSocket,
+    (socket, backlog): (LinkSocket, Option<Arc<Backlog>>),
     seed: Option<&str>,
 ) -> Result<LinkId, Ended> {
     let (local, seen) = (shared.links.local, connection.remote_address());
@@ -69,7 +75,7 @@ pub(super) async fn open(
         shared.links.reached_at.push((hello.sees, hello.name.clone()));
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
-    let link = Arc::new(OpenLink { id, established, hello, socket, outbox });
+    let link = Arc::new(OpenLink { id, established, hello, socket, backlog, outbox });
     shared.links.change(|table| {
         // Only one side closes spare links, or each might close the one that the other keeps.
         if shared.links.own < id {

@@ -15,6 +15,7 @@ use crate::records::stand_in::{LinkId, is_private};
 use crate::transport::datagram::PACKET_BYTES_MAX;
 use crate::transport::quic::hello::LinkHello;
 use crate::transport::quic::peer::Established;
+use crate::transport::quic::stream::Backlog;
 
 /// One open link.
 #[derive(Debug)]
@@ -23,6 +24,8 @@ pub(super) struct OpenLink {
     pub(super) established: Established,
     pub(super) hello: LinkHello,
     pub(super) socket: LinkSocket,
+    /// Set over TCP.
+    pub(super) backlog: Option<Arc<Backlog>>,
     /// Messages for the link's stream.
     pub(super) outbox: mpsc::Sender<Bytes>,
 }
@@ -197,6 +200,7 @@ impl OpenLink {
     /// Whether new packets have to be dropped. quinn would make room by dropping single pieces of older ones.
     pub(super) fn is_congested(&self) -> bool {
         self.established.connection.datagram_send_buffer_space() < 2 * PACKET_BYTES_MAX
+            || self.backlog.as_ref().is_some_and(|backlog| backlog.is_congested())
     }
 
     /// Where the other host's packets come from now.

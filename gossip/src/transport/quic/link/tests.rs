@@ -35,6 +35,7 @@ fn intercept(relay: &Quic, from: &Quic, to: &Quic, tamper: impl Fn(Bytes) -> Vec
         established: real.established.clone(),
         hello: real.hello.clone(),
         socket: real.socket,
+        backlog: None,
         outbox,
     };
     relay.shared.links.change(|table| table.add(Arc::new(tapped)));
