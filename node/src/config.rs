@@ -117,6 +117,8 @@ pub struct Gossip {
     pub advertise: SocketAddr,
     /// The agents to join through: `address:port` or `name:port`.
     pub seeds: Vec<String>,
+    /// Their TCP port, for a network that blocks UDP.
+    pub seed_tcp_port: Option<u16>,
     /// The time between gossip rounds. The default depends on the size of the region.
     pub interval: Option<Duration>,
 }
@@ -266,7 +268,13 @@ impl Config {
             host,
             state_dir: none(),
             run_dir: none(),
-            gossip: Gossip { listen: address, advertise: address, seeds, interval: None },
+            gossip: Gossip {
+                listen: address,
+                advertise: address,
+                seeds,
+                seed_tcp_port: None,
+                interval: None,
+            },
             tls: Tls { ca: none(), cert: none(), key: none(), lifetime: DEFAULT_LIFETIME },
             underlay: Underlay {
                 address: address.ip(),

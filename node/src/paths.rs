@@ -12,6 +12,7 @@ pub(crate) mod port_probe;
 mod ports;
 mod probes;
 pub mod report;
+pub(crate) mod tcp;
 mod tunnels;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::Identity;
 use gossip::id::HostId;
 use gossip::quic::{LinkPlan, Links};
 use gossip::trust::TrustStore;
@@ -75,7 +77,7 @@ impl Paths {
         kernel: &Arc<K>,
         config: &Config,
         links: Option<Links>,
-        trust: TrustStore,
+        identity: &Arc<Identity>,
     ) -> Paths {
         let (report, tunnels) = watch::channel(Tunnels::default());
         registry.spawn(tunnels::probe_tunnels(handle.clone(), kernel.clone(), report));
@@ -83,8 +85,15 @@ impl Paths {
         let paths = Paths { handle: handle.clone(), ports, tunnels, links, calls: watch::Sender::default() };
         let links = paths.links.clone().filter(|_| config.underlay.links);
         if let Some(links) = &links {
-            registry.spawn(paths.clone().follow(links.clone(), PlanSettings::of(config), trust));
+            registry.spawn(paths.clone().follow(
+                links.clone(),
+                PlanSettings::of(config),
+                identity.trust.clone(),
+            ));
             registry.spawn(learn_addresses(handle.clone(), links.clone()));
+            if let Some(address) = config.relay.tcp_listen {
+                tcp::listen(registry, links.clone(), address, identity.clone());
+            }
         }
         registry.spawn(probes::keep_probing(paths.clone(), links));
         registry.answer(&paths, async |paths: Paths, _, DescribePath(host)| paths.settled(&host).await);

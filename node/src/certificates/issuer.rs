@@ -20,7 +20,7 @@ use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 use crate::error::Error;
 use crate::host::model::{ItemFile, ItemId};
 use crate::host::{EventKind, HostState};
-use crate::paths::plan::{from_outside, relays};
+use crate::paths::plan::{from_outside, relays, tcp_port};
 
 /// How long another host may take to issue a certificate.
 pub(crate) const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -250,7 +250,8 @@ fn invite(
             addresses.push(*address);
         }
     }
-    let hints = RelayHints { name: relays.iter().find_map(|relay| relay.seed.clone()), tcp_port: None };
+    let tcp_port = local.settings.relay.tcp_port.or_else(|| tcp_port(&local.view));
+    let hints = RelayHints { name: relays.iter().find_map(|relay| relay.seed.clone()), tcp_port };
     let token = Token::new(ca, local.here.host.clone(), addresses).with_relay(hints);
     let key = token.key().verifying_key();
     let now = now_s(local);

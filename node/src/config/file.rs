@@ -88,6 +88,8 @@ struct GossipSection {
     #[serde(deserialize_with = "lists::seeds")]
     #[schemars(with = "Vec<String>")]
     seeds: Vec<String>,
+    /// The seeds' `relay.tcp_port`. `warren up` takes it from the token. Default: that of a relay which this host knows.
+    seed_tcp_port: Option<u16>,
     /// Time between gossip rounds in milliseconds, 20 to 60000. Default: 500, or 1000 in a region of more than 500
     /// hosts.
     interval_ms: Option<u64>,
@@ -393,11 +395,14 @@ impl GossipSection {
             }
             ms => ms.map(Duration::from_millis),
         };
+        if self.seed_tcp_port == Some(0) {
+            bail!("gossip.seed_tcp_port is 0: expected 1 to 65535");
+        }
         if self.remote && (self.advertise.is_some() || !underlay.links) {
             bail!("gossip.remote is true: expected no gossip.advertise, and underlay.links left on");
         }
         let advertise = if self.remote { LinkId::of(host).address() } else { advertise };
-        Ok(Gossip { listen, advertise, seeds: self.seeds, interval })
+        Ok(Gossip { listen, advertise, seeds: self.seeds, seed_tcp_port: self.seed_tcp_port, interval })
     }
 }
 

@@ -1,6 +1,6 @@
 //! The section `[relay]`.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 
 use anyhow::bail;
 use gossip::record::RELAY_ADDRESSES_MAX;
@@ -23,11 +23,16 @@ pub struct Relay {
     pub addresses: Vec<SocketAddr>,
     /// The most that this host passes on for others, in Mbit/s. Default: no limit.
     pub mbit_max: Option<u32>,
+    /// TCP port at which hosts reach this one from networks that block UDP, such as 443. Default: none.
+    pub tcp_port: Option<u16>,
+    /// Address and port to listen on, if a proxy or a router passes `relay.tcp_port` on. Default: all addresses, with that
+    /// port.
+    pub tcp_listen: Option<SocketAddr>,
 }
 
 impl Default for Relay {
     fn default() -> Relay {
-        Relay { enabled: true, addresses: Vec::new(), mbit_max: None }
+        Relay { enabled: true, addresses: Vec::new(), mbit_max: None, tcp_port: None, tcp_listen: None }
     }
 }
 
@@ -37,6 +42,17 @@ impl Relay {
         if self.mbit_max == Some(0) {
             bail!("relay.mbit_max is 0: expected 1 or more; to relay nothing, set relay.enabled to false");
         }
+        if self.tcp_port == Some(0) || self.tcp_listen.is_some_and(|at| at.port() == 0) {
+            bail!(
+                "relay.tcp_port or relay.tcp_listen has the port 0: expected 1 to 65535; to use no TCP, remove both"
+            );
+        }
+        if self.tcp_listen.is_some() && self.tcp_port.is_none() {
+            bail!("relay.tcp_listen is set: expected relay.tcp_port too, the port that other hosts dial");
+        }
+        self.tcp_port = self.tcp_port.filter(|_| self.enabled);
+        self.tcp_listen =
+            self.tcp_port.map(|port| self.tcp_listen.unwrap_or((Ipv6Addr::UNSPECIFIED, port).into()));
         let is_unusable =
             |at: &&SocketAddr| at.ip().is_multicast() || !netplumb::netlink::is_reachable(at.ip());
         if let Some(address) = self.addresses.iter().find(is_unusable) {

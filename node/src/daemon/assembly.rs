@@ -145,7 +145,7 @@ where
         region: Presence::start(&handle, &mut registry, &config, joiner),
         rules: Rules::start(&handle, &mut registry, &kernel, identity.trust.clone(), certificates.clone()),
         issuer: Issuer::start(&handle, &mut registry, certificates),
-        paths: Paths::start(&handle, &mut registry, &kernel, &config, links, identity.trust.clone()),
+        paths: Paths::start(&handle, &mut registry, &kernel, &config, links, &identity),
         traffic: traffic::start(&handle, &mut registry, &kernel),
         failures,
         findings: registry.findings.clone(),

@@ -273,6 +273,7 @@ impl HostState {
             rules: journal.host.rules.digest(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }
+        .if_fitting(|record| record.tcp_port = relay.tcp_port)
         .if_fitting(|record| record.relay_name = journal.host.paths.name.clone().filter(|_| relay.enabled))
         .with_version(env!("CARGO_PKG_VERSION"))
         .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
@@ -282,7 +283,7 @@ impl HostState {
 /// Whether this host has published these records.
 fn is_published(published: &Host, own: &HostRecords) -> bool {
     let published = &published.records;
-    let of_host = |host: &HostRecord| (host.draining, host.mtu, host.issues, host.rules);
+    let of_host = |host: &HostRecord| (host.draining, host.mtu, host.issues, host.rules, host.tcp_port);
     published.networks == own.networks
         && published.members == own.members
         && published.host.removed_networks == own.host.removed_networks

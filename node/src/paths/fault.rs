@@ -71,8 +71,15 @@ mod tests {
             (PathKind::Relay, false, None, true, "SilentLink"),
             (PathKind::None, false, None, true, "Missing"),
         ] {
-            let path =
-                PathDetail { kind, relay: None, address: None, rtt_us: None, reason: None, hint: None };
+            let path = PathDetail {
+                kind,
+                relay: None,
+                tcp: false,
+                address: None,
+                rtt_us: None,
+                reason: None,
+                hint: None,
+            };
             let evidence = PathEvidence { path: Some(&path), expects_vxlan, port_probe, is_silent };
             let fault = format!("{:?}", evidence.fault(&"b".parse().unwrap()));
             assert!(fault.contains(expected), "{kind} {expects_vxlan} {is_silent}: {fault}");

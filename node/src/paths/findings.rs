@@ -7,12 +7,12 @@ use tokio::time::Instant;
 
 use super::Paths;
 use super::fault::{PathEvidence, PathFault};
-use super::plan::{relays, share_network};
+use super::plan::{relays, share_network, tcp_port};
 use super::report::PathKind;
 use crate::agent::AgentState;
 use crate::finding::{Finding, Impact};
 use crate::host::projection;
-use crate::text::outage;
+use crate::text::{allow_udp, outage};
 
 pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     let mut findings = other_address_family(state);
@@ -24,6 +24,7 @@ pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     }
     findings.extend(other_vxlan_port(state));
     findings.extend(weak_relays(paths, state));
+    findings.extend(over_tcp(paths, state));
     findings.extend(silent_seeds(paths, state));
     findings
 }
@@ -124,8 +125,26 @@ fn no_relay(paths: &Paths, state: &AgentState) -> Option<Finding> {
         (false, false) => "",
     };
     let what = format!("no relay answers ({})", places.join(", "));
-    let fix = format!("start its agent, and allow that UDP port{moved}");
+    let fix = format!("start its agent, and {}{moved}", allow_udp(tcp_port(&state.view)));
     Some(Finding::problem("relays-unreachable", Impact::Datapath, &state.here.host, what, fix))
+}
+
+/// The relays that this host reaches only over TCP.
+fn over_tcp(paths: &Paths, state: &AgentState) -> Vec<Finding> {
+    let finding = |(id, host): (&HostId, &Host)| {
+        let path = paths.to(id, state).filter(|path| path.tcp && path.kind == PathKind::Direct)?;
+        let (port, address) = (host.records.host.tcp_port?, path.address?);
+        let what = format!(
+            "UDP to the relay {id} ({address}) gets no answer, so a slower link runs over TCP {port}"
+        );
+        Some(Finding::warning(
+            "udp-blocked",
+            id,
+            what,
+            "allow that UDP port in its firewall and in this network's",
+        ))
+    };
+    relays(&state.view).into_iter().filter_map(finding).collect()
 }
 
 /// Relays that do not answer at their address, and a relay that has no stand-by.

@@ -21,13 +21,18 @@ const RELAYS_TRIED_MAX: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub struct PlanSettings {
     seeds: Vec<String>,
+    seed_tcp_port: Option<u16>,
     mbit_max: Option<u32>,
 }
 
 impl PlanSettings {
     /// Takes them from a configuration.
     pub fn of(config: &Config) -> PlanSettings {
-        PlanSettings { seeds: config.other_seeds(), mbit_max: config.relay.mbit_max }
+        PlanSettings {
+            seeds: config.other_seeds(),
+            seed_tcp_port: config.gossip.seed_tcp_port,
+            mbit_max: config.relay.mbit_max,
+        }
     }
 }
 
@@ -67,6 +72,7 @@ pub fn plan(
         }
     }
     if here.links.is_remote {
+        plan.seed_tcp_port = settings.seed_tcp_port.or_else(|| tcp_port(view));
         plan.owners = owners(view);
         // A host that has joined in reverse is the relay of its seed, which it cannot dial.
         let is_plain =
@@ -92,6 +98,11 @@ pub fn from_outside(host: &Host) -> Contact {
     let record = &host.records.host;
     let seed = record.relay_name.as_ref().and_then(|name| seed(name, GOSSIP_PORT));
     Contact { addresses: host.relay_addresses().to_vec(), seed, tcp_port: record.tcp_port }
+}
+
+/// The TCP port of some host, if any has one.
+pub fn tcp_port(view: &View) -> Option<u16> {
+    view.hosts_up().chain(&view.hosts).find_map(|(_, host)| host.records.host.tcp_port)
 }
 
 /// The relays that all hosts use: the first live ones by name, and one for each address family.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gossip::View;
 use gossip::id::HostId;
-use gossip::quic::LinkRoute;
+use gossip::quic::{LinkRoute, LinkSocket};
 use gossip::view::Host;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,9 @@ pub struct PathDetail {
     /// The relay, if there is one on the path.
     #[schemars(with = "Option<schema::HostId>")]
     pub relay: Option<HostId>,
+    /// Whether this host's link runs over TCP, because UDP gets no answer.
+    #[serde(default)]
+    pub tcp: bool,
     /// Where the other end of a link is, as seen by this host or by the relay.
     pub address: Option<SocketAddr>,
     /// The round-trip time between the agents, in microseconds; null if they have no connection.
@@ -71,7 +74,8 @@ impl PathDetail {
 impl fmt::Display for PathDetail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.kind.fmt(f)?;
-        self.relay.iter().try_for_each(|relay| write!(f, " {relay}"))
+        self.relay.iter().try_for_each(|relay| write!(f, " {relay}"))?;
+        f.write_str(if self.tcp { " (tcp)" } else { "" })
     }
 }
 
@@ -111,6 +115,7 @@ pub(super) fn describe(
     PathDetail {
         kind,
         relay: route.and_then(|route| route.relay.clone()),
+        tcp: route.is_some_and(|route| route.socket == LinkSocket::Tcp),
         address: route.map(|route| route.address),
         rtt_us: rtt.and_then(|rtt| rtt.as_micros().try_into().ok()),
         reason,
@@ -136,7 +141,13 @@ fn why_remote(
             "check its agent, and that both hosts reach a relay that has `relay.enabled` on".to_owned();
         return (format!("no link and no relay reaches {id}"), Some(hint));
     };
-    if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() {
+    if route.socket == LinkSocket::Tcp {
+        let other = route.relay.as_ref().unwrap_or(id);
+        (
+            format!("UDP does not pass between {own} and {other}"),
+            Some("allow it in the firewalls of both".to_owned()),
+        )
+    } else if host.records.host.vtep.is_ipv6() != here.vtep.address.is_ipv6() {
         (format!("{own} and {id} use different address families"), None)
     } else if route.is_untranslated {
         let hint = format!("allow UDP {} between them", host.records.host.port);

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use crate::agent::AgentState;
 use crate::config::Config;
 use crate::finding::{Finding, Impact};
-use crate::text::{count, outage};
+use crate::paths::plan::tcp_port;
+use crate::text::{allow_udp, count, outage};
 
 pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Finding> {
     // A missing address comes first, because it causes the silence.
@@ -67,9 +68,13 @@ pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<F
         return None;
     }
     let (who, fix) = if config.is_remote() {
-        let fix = "Start its agent, and allow that UDP port; if its address has changed, run \
-                   `warren up --via ADDRESS` here";
-        ("relay", fix.to_owned())
+        let allow = allow_udp(config.gossip.seed_tcp_port.or_else(|| tcp_port(&state.view)));
+        (
+            "relay",
+            format!(
+                "Start its agent, and {allow}; if its address has changed, run `warren up --via ADDRESS` here"
+            ),
+        )
     } else {
         let fix = format!(
             "Start the agents on the seeds, allow UDP {} in both directions, and check this agent's log for \

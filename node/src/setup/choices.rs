@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
+use gossip::quic::bind_tcp;
 
 use super::config_document::ConfigDocument;
 use super::region_name;
@@ -11,6 +12,7 @@ use crate::certificates::{self, ca_files};
 use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls, seed};
 use crate::daemon::ports::{PortOwner, port_owners, vxlan_rival};
 use crate::error::Error;
+use crate::paths::tcp;
 use crate::region::address;
 
 #[derive(Debug, clap::Args)]
@@ -43,6 +45,9 @@ pub struct Choices {
     /// IP address at which remote hosts reach this one; makes it a relay
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     relay: Vec<String>,
+    /// TCP port at which hosts reach this one from networks that block UDP, such as 443 [default: none]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    tcp_port: Option<u16>,
     /// UDP port of the agent [default: 7946]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
@@ -130,6 +135,16 @@ pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, E
     if !args.relay.is_empty() {
         config = set_relay(&args.relay, port, settings, find_address)?;
     }
+    if let Some(port) = args.tcp_port {
+        let before = config.relay.tcp_listen;
+        settings.set("relay.tcp_port", i64::from(port))?;
+        config = as_relay(settings.check(find_address)?)?;
+        // A running agent has the former address itself.
+        if let Some(address) = config.relay.tcp_listen.filter(|address| Some(*address) != before) {
+            bind_tcp(address)
+                .map_err(|error| Error::conflict(tcp::failure(address, &error)).hint(tcp::FIX))?;
+        }
+    }
     Ok(config)
 }
 
@@ -147,7 +162,10 @@ fn set_relay(
         })
     };
     settings.set("relay.addresses", addresses.iter().map(read).collect::<Result<toml_edit::Array, _>>()?)?;
-    let config = settings.check(find_address)?;
+    as_relay(settings.check(find_address)?)
+}
+
+fn as_relay(config: Config) -> Result<Config, Error> {
     match config.relay.enabled && config.underlay.links {
         true => Ok(config),
         false => Err(Error::conflict("this host refuses to be a relay")

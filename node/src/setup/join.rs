@@ -87,6 +87,11 @@ pub fn join(
     };
     let via = via.or(named.filter(|_| admission.remote.is_some()));
     adopt(&admission, via.as_ref(), args, config, settings)?;
+    if let Some(port) = admission.remote.and(token.relay().tcp_port)
+        && !settings.is_operators("gossip.seed_tcp_port")
+    {
+        settings.set("gossip.seed_tcp_port", i64::from(port))?;
+    }
     // Only now is the region's port known. The host has not joined yet, and can repeat its request with the same token.
     check_vxlan_port(&settings.check(&address::find)?)?;
     if is_moving {

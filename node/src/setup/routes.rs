@@ -77,6 +77,14 @@ pub fn obstacle(route: &JoinRoute) -> Obstacle {
 /// The error for a token none of whose addresses answers.
 pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error {
     let issuer = token.issuer();
+    let tcp = match token.relay().tcp_port {
+        Some(port) => {
+            format!("TCP {port} does not reach its agent either: allow it, through no proxy that opens TLS")
+        }
+        None => format!(
+            "if this network blocks UDP, run `warren up --tcp-port 443` on {issuer}, and use its new token"
+        ),
+    };
     let describe = |(to, obstacle): &(SocketAddr, Obstacle)| {
         let (port, family) = (to.port(), if to.is_ipv6() { "IPv6" } else { "IPv4" });
         let public = format!(
@@ -102,22 +110,25 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
             Obstacle::HostUnreachable => (
                 "the network reports it as unreachable".to_owned(),
                 format!(
-                    "check the address, that {issuer} is on, and that its firewall allows UDP {port}{elsewhere}"
+                    "check the address, that {issuer} is on, and that its firewall allows UDP {port}; {tcp}{elsewhere}"
                 ),
             ),
             Obstacle::Silence => (
                 "no reply".to_owned(),
-                format!("allow UDP {port} to {issuer} in its firewall and in its provider's{elsewhere}"),
+                format!(
+                    "allow UDP {port} to {issuer} in its firewall and in its provider's, and as outgoing traffic in this \
+                     host's network; {tcp}{elsewhere}"
+                ),
             ),
             Obstacle::OwnFirewall => (
                 "this host's firewall drops the packets".to_owned(),
-                format!("allow outgoing UDP {port} on this host"),
+                format!("allow outgoing UDP {port} on this host; {tcp}"),
             ),
             Obstacle::PortClosed => (
                 "the port is closed".to_owned(),
                 format!(
                     "start the agent with `warren up` on {issuer}, or allow UDP {port} in its firewall; if the \
-                     agent uses another of its addresses, add `--relay {}` there",
+                     agent uses another of its addresses, add `--relay {}` there; {tcp}",
                     to.ip()
                 ),
             ),
