@@ -6,6 +6,7 @@
 pub(crate) mod echoes;
 pub(crate) mod fault;
 mod findings;
+mod narrow;
 mod packets;
 pub mod plan;
 pub(crate) mod port_probe;
@@ -91,6 +92,7 @@ impl Paths {
                 identity.trust.clone(),
             ));
             registry.spawn(learn_addresses(handle.clone(), links.clone()));
+            narrow::watch_lines(handle.clone(), registry, links.clone());
             if let Some(address) = config.relay.tcp_listen {
                 tcp::listen(registry, links.clone(), address, identity.clone());
             }

@@ -126,7 +126,10 @@ fn no_relay(paths: &Paths, state: &AgentState) -> Option<Finding> {
     };
     let what = format!("no relay answers ({})", places.join(", "));
     let fix = format!("start its agent, and {}{moved}", allow_udp(tcp_port(&state.view)));
-    Some(Finding::problem("relays-unreachable", Impact::Datapath, &state.here.host, what, fix))
+    Some(
+        Finding::problem("relays-unreachable", Impact::Datapath, &state.here.host, what, fix)
+            .follows_from_silence(),
+    )
 }
 
 /// The relays that this host reaches only over TCP.
@@ -189,7 +192,7 @@ fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     if !seeds.is_empty() && !reaches_relay(paths, state) {
         let what = format!("no seed answers ({})", seeds.join(", "));
         let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
-        findings.push(Finding::warning("seeds-silent", &state.here.host, what, fix));
+        findings.push(Finding::warning("seeds-silent", &state.here.host, what, fix).follows_from_silence());
     }
     findings
 }

@@ -5,9 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use gossip::invitation::{JoinRoute, Remoteness, Token};
+use gossip::quic::{NarrowLine, narrow_line};
 use gossip::stand_in::is_private;
 use netplumb::netlink::{delivery_error, host_addresses, host_routes, is_reachable, source_address};
 
+use crate::client::block_on;
 use crate::config::Config;
 use crate::error::Error;
 
@@ -26,6 +28,7 @@ pub enum Obstacle {
     Silence,
     OwnFirewall,
     PortClosed,
+    Narrow(NarrowLine),
 }
 
 /// The route to an address of the token, or why there is none.
@@ -61,6 +64,9 @@ pub fn route(to: SocketAddr, config: &Config, is_advertise_set: bool) -> Result<
 
 /// Tests a route, in case it does not answer. Blocks.
 pub fn obstacle(route: &JoinRoute) -> Obstacle {
+    if let Ok(Some(line)) = block_on(narrow_line(route.from.ip(), route.to)) {
+        return Obstacle::Narrow(line);
+    }
     let is_routed = |to: IpAddr| match to {
         IpAddr::V4(to) => host_routes().is_ok_and(|routes| routes.iter().any(|net| net.contains(&to))),
         IpAddr::V6(_) => true,
@@ -120,6 +126,9 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
                      host's network; {tcp}{elsewhere}"
                 ),
             ),
+            Obstacle::Narrow(line) => {
+                (line.to_string(), "raise the MTU of the VPN or the router on the way".to_owned())
+            }
             Obstacle::OwnFirewall => (
                 "this host's firewall drops the packets".to_owned(),
                 format!("allow outgoing UDP {port} on this host; {tcp}"),

@@ -272,6 +272,12 @@ impl Links {
         Some(table.direct(table.seeds.get(seed)?.1)?.established.hello.host.clone())
     }
 
+    /// How many packets the direct link to a host has lost, if there is one over UDP.
+    pub fn lost_packets(&self, host: &HostId) -> Option<u64> {
+        let link = self.0.links.table.borrow().direct(LinkId::of(host))?.clone();
+        (link.socket != LinkSocket::Tcp).then(|| link.established.connection.stats().path.lost_packets)
+    }
+
     /// The bytes that this host has passed on for others.
     pub fn relayed_bytes(&self) -> u64 {
         self.0.counters.link_bytes.relayed.get()

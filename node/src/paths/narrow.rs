@@ -1,0 +1,59 @@
+//! Reports a line to a relay that is too narrow for a link. Such a link does not open, or loses all of its large packets.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use gossip::quic::{Links, NarrowLine, narrow_line};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::plan::relays;
+use crate::agent::{Handle, Registry};
+use crate::finding::{Finding, Impact};
+
+const LOOK_PAUSE: Duration = Duration::from_secs(10);
+
+pub(super) fn watch_lines(handle: Handle, registry: &mut Registry, links: Links) {
+    let (report, findings) = watch::channel(Vec::new());
+    registry.findings.add(move |_, _| findings.borrow().clone());
+    registry.spawn(async move {
+        // The lost packets of each link when its line was last found wide enough.
+        let mut cleared = BTreeMap::new();
+        while !report.is_closed() {
+            sleep(LOOK_PAUSE).await;
+            let (state, mut lost, mut has_detour) = (handle.snapshot(), BTreeMap::new(), false);
+            for (id, relay) in relays(&state.view) {
+                if *id != state.here.host && state.here.links.is_remote_pair(relay) {
+                    let (route, count) =
+                        (links.route_to(id).filter(|route| route.relay.is_none()), links.lost_packets(id));
+                    has_detour |= route.is_some() && count.is_none();
+                    lost.insert(route.map_or(relay.relay_addresses()[0], |route| route.address), count);
+                }
+            }
+            if lost.is_empty() {
+                lost.extend(links.seeds().iter().filter_map(|seed| Some((seed.parse().ok()?, None))));
+            }
+            // TCP carries the packets, and has a finding of its own.
+            lost.retain(|_, _| !has_detour);
+            let from = state.here.vtep.address;
+            drop(state);
+            let doubtful =
+                lost.iter().filter(|(at, count)| count.is_none() || cleared.get(*at) != Some(*count));
+            let doubtful = Vec::from_iter(doubtful.map(|(at, _)| *at));
+            let tests = join_all(doubtful.iter().map(|at| narrow_line(from, *at))).await;
+            let narrow = BTreeMap::from_iter(
+                doubtful.into_iter().zip(tests).filter_map(|(at, line)| Some((at, line?))),
+            );
+            cleared = lost.into_iter().filter(|(at, _)| !narrow.contains_key(at)).collect();
+            report.send_replace(narrow.into_iter().map(finding).collect());
+        }
+    });
+}
+
+fn finding((relay, line): (SocketAddr, NarrowLine)) -> Finding {
+    let what = format!("no link to the relay at {relay} can work: {line}");
+    let fix = "raise the MTU of the VPN or the router on the way";
+    Finding::problem("line-narrow", Impact::Host, relay, what, fix).explains_silence()
+}
