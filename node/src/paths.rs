@@ -92,6 +92,12 @@ impl Paths {
                 identity.trust.clone(),
             ));
             registry.spawn(learn_addresses(handle.clone(), links.clone()));
+            if let Some(public) = config.underlay.public {
+                let links = links.clone();
+                registry
+                    .findings
+                    .add(move |state, _| Vec::from_iter(findings::other_public(state, public, &links)));
+            }
             narrow::watch_lines(handle.clone(), registry, links.clone());
             if let Some(address) = config.relay.tcp_listen {
                 tcp::listen(registry, links.clone(), address, identity.clone());

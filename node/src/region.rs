@@ -2,6 +2,7 @@
 
 pub mod address;
 mod confirm_revocation;
+pub mod displacement;
 mod door;
 mod findings;
 mod join;

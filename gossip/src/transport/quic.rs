@@ -13,6 +13,7 @@ pub mod join;
 mod line;
 mod link;
 mod peer;
+mod reflection;
 mod serve;
 mod socket;
 mod stream;
@@ -54,6 +55,7 @@ use link::LinkState;
 pub use link::{Contact, LINKS_MAX, LinkPlan, LinkRoute, LinkSocket, Links, PacketSink};
 use peer::{Established, HostConnection};
 
+pub use reflection::{Reflection, reflect};
 use socket::Socket;
 pub use tcp_listener::{bind_tcp, serve_tcp};
 
@@ -101,6 +103,8 @@ struct Shared {
     links: LinkState,
     peers: Mutex<BTreeMap<SocketAddr, Arc<HostConnection>>>,
 
+    /// When gossip last arrived without a link.
+    dialled_at: Mutex<time::Instant>,
     envelopes: Queue<ReceivedEnvelope>,
     frames: Queue<ReceivedFrame>,
 
@@ -166,6 +170,7 @@ impl Quic {
             links,
             peers: Mutex::default(),
 
+            dialled_at: Mutex::new(time::Instant::now()),
             envelopes: Queue::new(ENVELOPES_WAITING_MAX),
             frames: Queue::patient(FRAMES_WAITING_MAX),
 
@@ -278,6 +283,11 @@ impl Quic {
     /// The links of this host.
     pub fn links(&self) -> Links {
         Links(self.shared.clone())
+    }
+
+    /// For how long no host has sent gossip to the address that this one advertises.
+    pub fn silence(&self) -> Duration {
+        lock(&self.shared.dialled_at).elapsed()
     }
 
     /// The next request from a host without a certificate; `None` once closed.

@@ -10,7 +10,7 @@ use crate::config::{Config, DEFAULT_PATH};
 use crate::daemon::log::LogArgs;
 use crate::daemon::process;
 use crate::error::Error;
-use crate::region::address;
+use crate::region::{address, displacement};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
 use crate::setup::{join, program, runtimes, systemd, via};
 
@@ -60,9 +60,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     if let Some(token) = &token {
         has_joined = join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
     }
-    if !has_joined && !args.joined && (token.is_none() || config.is_remote()) {
-        via::change_seed(&args.choices, &config, &mut settings)?;
-    }
+    let has_moved = !has_joined && !args.joined && via::relocate(&args.choices, &config, &mut settings)?;
     config = settings.check(&address::find)?;
     process::check_underlay(&config)?;
     check_vxlan_port(&config)?;
@@ -71,9 +69,9 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     if let Some(shared) = shared_vxlan_port(config.underlay.vxlan_port, running.members > 0) {
         output::note(&shared);
     }
-    let has_changed = settings.save()? || is_certified || running.is_outdated();
+    let has_changed = settings.save()? || is_certified || has_moved || running.is_outdated();
     let report = Report {
-        config: config.clone(),
+        config: displacement::applied(config.clone()),
         has_joined: has_joined || args.joined,
         is_new_region,
         has_via: args.choices.via.is_some(),

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use gossip::Identity;
 use gossip::quic::Quic;
 use gossip::stand_in::is_stand_in;
 use netplumb::engine::EngineClient;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch::Receiver;
 use tokio::task::JoinSet;
 
 use super::Environment;
@@ -24,7 +24,6 @@ use super::findings;
 use super::heap;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
-use crate::agent::AgentState;
 use crate::agent::Handle;
 use crate::api::{Api, ApiState};
 use crate::certificates::{self, Certificates};
@@ -33,7 +32,7 @@ use crate::dns::FdStore;
 use crate::error::Error;
 use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
-use crate::region::answer_joining_hosts;
+use crate::region::{answer_joining_hosts, displacement};
 use crate::runtimes::docker::Plugin;
 use crate::runtimes::{cdi, networks, watch};
 use crate::store::DirStore;
@@ -54,8 +53,8 @@ pub fn start(
 ) -> Result<ExitCode, Error> {
     service::exit_on_panic();
     let inherited = Inherited::take_all();
-    let config = Arc::new(config);
-    let certificates = Certificates::new(certificates::load(&config)?, config.clone());
+    let certificates =
+        Certificates::new(certificates::load(&config)?, Arc::new(displacement::applied(config.clone())));
     heap::tune();
     std::thread::spawn(beside);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -65,7 +64,7 @@ pub fn start(
         .build()
         .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
     runtime.spawn(heap::return_free_memory());
-    if let Some((address, sockets)) = runtime.block_on(serve(config, certificates, inherited, log))? {
+    if let Some((address, sockets)) = runtime.block_on(serve(&config, certificates, inherited, log))? {
         tracing::warn!("restarting at {address}, the address at which this host reaches the region");
         return Err(service::restart(&again, &sockets));
     }
@@ -91,11 +90,12 @@ pub fn check_underlay(config: &Config) -> Result<u32, Error> {
 
 /// Returns the address to move to and the listening sockets, if that is why the agent has stopped.
 async fn serve(
-    config: Arc<Config>,
+    configured: &Config,
     certificates: Certificates,
     mut inherited: Inherited,
     log: &LogArgs,
 ) -> anyhow::Result<Option<(IpAddr, Vec<OwnedFd>)>> {
+    let (config, identity) = (certificates.config.clone(), certificates.identity.clone());
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("cannot create run_dir {}", config.run_dir.display()))?;
     // Lock the directory: a second agent would remove the namespaces that this agent keeps there.
@@ -119,14 +119,14 @@ async fn serve(
         agent: agent.features.clone(),
         state: agent.handle.state.clone(),
         metrics: agent.handle.metrics.clone(),
-        identity: certificates.identity.clone(),
+        identity: identity.clone(),
         wireguard,
     };
     let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
     tasks.spawn(follow_networks);
     tasks.spawn(carry_packets(agent.handle.clone(), agent.kernel.clone(), wire.links()));
     let mut joins = JoinSet::new();
-    joins.spawn(answer_joining_hosts(wire, agent.handle.clone(), certificates));
+    joins.spawn(answer_joining_hosts(wire.clone(), agent.handle.clone(), certificates));
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
     let api = Api::serve(api, socket).await?;
@@ -137,7 +137,7 @@ async fn serve(
         _ = interrupt.recv() => None,
         () = run_watchdog(&agent.handle) => None,
         Some(Ok(Some(reached))) = joins.join_next() => Some(Ok(reached)),
-        moved = next_address(&config, agent.handle.state.clone()) => Some(moved),
+        moved = next_address(configured, &identity, &wire, &agent.handle) => Some(moved),
     };
     tracing::info!("stopping");
     service::stopping();
@@ -194,8 +194,17 @@ async fn open_transport(config: &Config, certificates: &Certificates) -> anyhow:
 
 /// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes
 /// a restart. The engine holds the containers' sockets meanwhile.
-async fn next_address(config: &Config, state: Receiver<AgentState>) -> Result<IpAddr, Error> {
-    match address::changed(config, state).await {
+async fn next_address(
+    config: &Config,
+    identity: &Identity,
+    wire: &Quic,
+    agent: &Handle,
+) -> Result<IpAddr, Error> {
+    let change = tokio::select! {
+        change = address::changed(config, agent.state.clone()) => change,
+        () = displacement::changed(config, identity, wire, agent) => return Ok(config.underlay.address),
+    };
+    match change {
         AddressChange::Moved(new) => Ok(new),
         // The region is not notified, because nothing can be sent from the old address.
         AddressChange::Replaced(new) => {

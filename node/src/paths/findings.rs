@@ -1,7 +1,10 @@
 //! What is wrong with the paths to other hosts, and with the relays.
 
+use std::net::IpAddr;
+
 use gossip::Liveness;
 use gossip::id::HostId;
+use gossip::quic::Links;
 use gossip::view::Host;
 use tokio::time::Instant;
 
@@ -99,6 +102,19 @@ pub(crate) fn other_vxlan_port(state: &AgentState) -> Option<Finding> {
     );
     let fix = "run `warren up --vxlan-port PORT` with the same port on all hosts";
     Some(Finding::warning("vxlan-ports-differ", id, what, fix))
+}
+
+/// The address at which all links see this host, if it is not the one from `--public`.
+pub(super) fn other_public(state: &AgentState, public: IpAddr, links: &Links) -> Option<Finding> {
+    let (seen, here) = (links.seen_at(), &state.here);
+    // Hosts that need no link reach the configured address.
+    let is_reached =
+        state.view.hosts_up().any(|(id, host)| *id != here.host && !here.links.is_remote_pair(host));
+    let new = seen.iter().find(|at| at.is_ipv6() == public.is_ipv6() && **at != here.vtep.address)?;
+    let what = format!("other hosts see this one at {new}, but its public address is set to {public}");
+    let fix = format!("run `warren up --public {new}`");
+    (!is_reached && !seen.contains(&public))
+        .then(|| Finding::warning("public-address-changed", new, what, fix))
 }
 
 /// Whether this host is a relay, or reaches one.

@@ -14,6 +14,9 @@ use crate::finding::{Finding, Impact};
 use crate::paths::plan::tcp_port;
 use crate::text::{allow_udp, count, outage};
 
+const MOVED: &str = "if this host has moved to another network, run `warren up --via ADDRESS`, with the public address of \
+                     another host";
+
 pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Finding> {
     // A missing address comes first, because it causes the silence.
     let silence = cut_off(state, config).map(Finding::follows_from_silence);
@@ -51,13 +54,13 @@ fn cut_off(state: &AgentState, config: &Config) -> Option<Finding> {
     }
     if !state.view.complete {
         let what = "the region's records are incomplete: no known host is responding";
-        let fix = "check their agents";
+        let fix = format!("check their agents; {MOVED}");
         return Some(
             Finding::problem("records-incomplete", Impact::Readiness, own, what, fix).with_semicolon(),
         );
     }
     let what = "no other host is responding, so DNS keeps the last known members";
-    let fix = "check this host's network and firewall";
+    let fix = format!("check this host's network and firewall; {MOVED}");
     state.view.isolated.then(|| Finding::problem("host-isolated", Impact::Readiness, own, what, fix))
 }
 
@@ -78,7 +81,7 @@ pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<F
     } else {
         let fix = format!(
             "Start the agents on the seeds, allow UDP {} in both directions, and check this agent's log for \
-             rejected connections. Remove seeds that no longer exist from gossip.seeds",
+             rejected connections. Remove seeds that no longer exist from gossip.seeds; {MOVED}",
             config.gossip.advertise.port()
         );
         ("other host", fix)

@@ -31,9 +31,9 @@ pub struct Choices {
     address: Option<IpAddr>,
     /// Address at which other hosts reach this one, if 1:1 NAT maps it to this host
     #[arg(long, value_name = "ADDRESS", value_parser = public_address)]
-    public: Option<IpAddr>,
-    /// Address or name at which this host reaches the region, if the token does not have it. On a remote host, without a
-    /// token: the new address of its relay
+    pub(super) public: Option<IpAddr>,
+    /// Address or name at which this host reaches the region, if the token does not have it. Without a token: where it
+    /// reaches the region after it or its relay has moved
     #[arg(long, value_name = "ADDRESS")]
     pub via: Option<String>,
     /// Join as a remote host, which others need not dial [default: if there is NAT on the way]

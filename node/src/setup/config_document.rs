@@ -100,10 +100,15 @@ impl ConfigDocument {
             .map_err(|error| Error { kind: ErrorKind::Invalid, ..error.into() })
     }
 
+    /// Whether the settings differ from the file.
+    pub fn has_changed(&self) -> bool {
+        self.document.to_string() != self.saved.as_deref().unwrap_or_default()
+    }
+
     /// Writes the file if it has changed, or removes it if nothing is left in it. Returns whether it has changed.
     pub fn save(&mut self) -> Result<bool, Error> {
         let text = self.document.to_string();
-        if text == self.saved.as_deref().unwrap_or_default() {
+        if !self.has_changed() {
             return Ok(false);
         }
         let directory = self.path.parent().unwrap_or(Path::new("/"));

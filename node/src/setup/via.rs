@@ -7,8 +7,13 @@ use gossip::invitation::Token;
 
 use super::choices::Choices;
 use super::config_document::ConfigDocument;
-use crate::config::{Config, GOSSIP_PORT, seed};
+use crate::certificates;
+use crate::client::block_on;
+use crate::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
 use crate::error::Error;
+use crate::region::{address, displacement};
+use crate::store::{known_hosts, save_displaced_seeds};
+use crate::text::allow_udp;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,21 +53,49 @@ impl Via {
     }
 }
 
-/// Gives a host that has joined earlier a new address of its relay.
+/// Applies `--via` and `--public` to a host that has joined earlier. Returns whether its displacement has changed.
 ///
 /// # Errors
-/// `--via` is set, but the host is not a remote host.
-pub fn change_seed(args: &Choices, config: &Config, settings: &mut ConfigDocument) -> Result<(), Error> {
-    let Some(via) = &args.via else { return Ok(()) };
-    if !config.is_remote() {
-        return Err(Error::invalid("--via needs a token, because this host is not a remote host").hint(
+/// This host is in no region with others, or none of them answers at `--via`.
+pub fn relocate(args: &Choices, config: &Config, settings: &mut ConfigDocument) -> Result<bool, Error> {
+    let port = config.gossip.seeds.first().and_then(|seed| seed.rsplit(':').next()?.parse().ok());
+    let seeds = match args.via.as_ref().map(|via| Via::read(via, port)).transpose()? {
+        Some(via) if config.is_remote() => {
+            let seeds = via.addresses.iter().map(ToString::to_string).chain(via.name());
+            return settings.set("gossip.seeds", seeds.collect::<toml_edit::Array>()).map(|()| false);
+        }
+        Some(via) => match seeds_from_here(&via, &settings.check(&address::find)?) {
+            // A script may repeat the command with which the host has joined. The report says if it is cut off.
+            Err(_) if args.token.is_some() => return Ok(false),
+            seeds => seeds?,
+        },
+        // The agent finds out if the host is still displaced.
+        None if args.public.is_some() && settings.has_changed() => Vec::new(),
+        None => return Ok(false),
+    };
+    save_displaced_seeds(&config.state_dir, &seeds)
+        .map_err(|error| Error::failed(format!("cannot write to {}: {error}", config.state_dir.display())))
+}
+
+/// The seeds that a host needs if it reaches its region at `via`.
+fn seeds_from_here(via: &Via, config: &Config) -> Result<Vec<String>, Error> {
+    let known = known_hosts(&config.state_dir).unwrap_or_default();
+    if known.is_empty() && config.other_seeds().is_empty() {
+        return Err(Error::invalid("--via needs a token, because this host knows no other host").hint(
             "run `warren invite` on a host in the region, and add --via to the command that it prints",
         ));
     }
-    let via =
-        Via::read(via, config.gossip.seeds.first().and_then(|seed| seed.rsplit(':').next()?.parse().ok()))?;
-    settings.set(
-        "gossip.seeds",
-        via.addresses.iter().map(ToString::to_string).chain(via.name()).collect::<toml_edit::Array>(),
-    )
+    if !displacement::is_possible(config) {
+        return Err(Error::invalid("this host cannot become a remote host")
+            .hint(format!("remove `gossip.advertise` and `underlay.links` from {DEFAULT_PATH}")));
+    }
+    let tcp_port =
+        config.gossip.seed_tcp_port.or_else(|| known.iter().find_map(|host| host.host_record()?.tcp_port));
+    let asked =
+        config.other_seeds().into_iter().map(|seed| (seed, None)).chain([(via.seed.clone(), tcp_port)]);
+    block_on(displacement::needed_seeds(config, &certificates::load_valid(config)?, asked.collect()))?
+        .ok_or_else(|| {
+            Error::unavailable(format!("no host of region {} answers at {}", config.region, via.seed))
+                .hint(format!("give the address of a host that is not remote, and {}", allow_udp(tcp_port)))
+        })
 }

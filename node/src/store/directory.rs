@@ -33,6 +33,8 @@ const STATEMENTS_COPY: &str = "statements-copy.json";
 const DRAINING: &str = "draining";
 /// The file that stores the address at which the region's second host reached this one.
 const REACHED_ADDRESS: &str = "reached-address";
+/// The file that exists while this host is displaced. It has a seed on each line.
+const DISPLACED: &str = "displaced";
 /// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
@@ -170,6 +172,26 @@ pub fn reached_address(dir: &Path) -> Option<IpAddr> {
     fs::read_to_string(dir.join(REACHED_ADDRESS)).ok()?.trim().parse().ok()
 }
 
+/// The seeds of a displaced host; none for any other.
+pub fn displaced_seeds(dir: &Path) -> Vec<String> {
+    fs::read_to_string(dir.join(DISPLACED)).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Stores the seeds for [`displaced_seeds`]. Returns whether they have changed.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn save_displaced_seeds(dir: &Path, seeds: &[String]) -> io::Result<bool> {
+    match seeds {
+        _ if seeds == displaced_seeds(dir) => return Ok(false),
+        [] => remove(&dir.join(DISPLACED))?,
+        _ => {
+            super::file::write_whole(&dir.join(DISPLACED), (seeds.join("\n") + "\n").as_bytes(), 0o600, true)?
+        }
+    }
+    Ok(true)
+}
+
 /// Stores the address for [`reached_address`].
 ///
 /// # Errors
@@ -192,7 +214,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
     for (file, _) in HostItems::default().fields() {
         remove(&dir.join(file.name))?;
     }
-    [VIEW, PUBLISHED, STATEMENTS_COPY, STATEMENTS, EVENTS, REACHED_ADDRESS]
+    [VIEW, PUBLISHED, STATEMENTS_COPY, STATEMENTS, EVENTS, REACHED_ADDRESS, DISPLACED]
         .iter()
         .try_for_each(|file| remove(&dir.join(file)))
 }

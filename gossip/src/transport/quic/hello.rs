@@ -131,6 +131,11 @@ pub(super) async fn exchange(connection: &Connection, own: &Hello) -> Result<Hel
     stream.write_all(&words).await?;
     // This fails if the connection is closed. The next read reports that error.
     _ = stream.finish();
+    read(connection).await
+}
+
+/// Reads the other side's hello.
+pub(super) async fn read(connection: &Connection) -> Result<Hello, Ended> {
     let mut stream = connection.accept_uni().await.map_err(Ended::from_connection)?;
     let words = stream.read_to_end(HELLO_BYTES_MAX).await?;
     serde_json::from_slice(&words)

@@ -14,7 +14,7 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -276,6 +276,12 @@ impl Links {
     pub fn lost_packets(&self, host: &HostId) -> Option<u64> {
         let link = self.0.links.table.borrow().direct(LinkId::of(host))?.clone();
         (link.socket != LinkSocket::Tcp).then(|| link.established.connection.stats().path.lost_packets)
+    }
+
+    /// The addresses at which the hosts with a link over UDP see this one.
+    pub fn seen_at(&self) -> Vec<IpAddr> {
+        let table = self.0.links.table.borrow();
+        table.links().filter(|link| link.socket != LinkSocket::Tcp).map(|link| link.hello.sees.ip()).collect()
     }
 
     /// The bytes that this host has passed on for others.

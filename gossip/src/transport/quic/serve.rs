@@ -15,7 +15,8 @@ use tokio::time::{self};
 
 use super::hello::Ended;
 use super::peer::{ConnectionState, Established, HostConnection, Kind};
-use super::{Shared, distrust};
+use super::{Shared, distrust, lock};
+use crate::records::stand_in::is_stand_in;
 
 use crate::transport::wire::{
     Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Request,
@@ -80,6 +81,9 @@ pub(super) async fn read_message(shared: &Shared, established: &Established, mut
     let dropped = match kind {
         Kind::Frame if bytes.len() > FRAME_BYTES_MAX => true,
         Kind::Envelope => {
+            if !is_stand_in(established.connection.remote_address()) {
+                *lock(&shared.dialled_at) = time::Instant::now();
+            }
             shared.counters.message("in", kind.label(), bytes.len());
             let envelope = ReceivedEnvelope { from, host: host.clone(), envelope: Envelope::Bytes(bytes) };
             shared.envelopes.push_fairly(envelope, |other| other.host == host).is_some()
