@@ -71,6 +71,16 @@ pub fn alternatives(config: &Config, state: &AgentState) -> Vec<SocketAddr> {
     usable.map(|address| SocketAddr::new(address, listen.port())).collect()
 }
 
+/// The addresses of this host that a forwarded port or a floating address may lead to. None if one was chosen.
+pub fn of_same_family(config: &Config) -> Vec<SocketAddr> {
+    if config.underlay.address_key.is_some() || !config.underlay.links || !config.relay.enabled {
+        return Vec::new();
+    }
+    let addresses = host_addresses().unwrap_or_default().into_iter();
+    let addresses = addresses.filter(|address| address.is_ipv6() == config.underlay.address.is_ipv6());
+    addresses.map(|address| SocketAddr::new(address, config.gossip.listen.port())).collect()
+}
+
 /// A public address of this host in the other address family. Hosts that have only that family join there.
 pub fn of_other_family(config: &Config) -> Vec<SocketAddr> {
     let is_wanted =

@@ -78,11 +78,14 @@ pub async fn answer_joining_hosts(
 /// The further addresses. One has no listener if it cannot be bound, as when gossip listens on all addresses.
 type Listeners = BTreeMap<SocketAddr, Option<JoinListener>>;
 
-/// Listens at this host's addresses as a relay, and at those in a token for as long as an invitation is open.
+/// Listens at this host's other addresses while it is a relay, or has an open invitation.
 fn listen(listeners: &mut Listeners, wire: &Quic, certificates: &Certificates, state: &AgentState) {
     let is_inviting = state.journal.host.invitations.is_inviting(gossip::unix_s());
     let (config, own) = (&certificates.config, state.view.hosts.get(&state.here.host));
     let mut wanted = own.map(|own| own.relay_addresses().to_vec()).unwrap_or_default();
+    if is_inviting || !wanted.is_empty() {
+        wanted.extend(address::of_same_family(config));
+    }
     if is_inviting {
         wanted
             .extend(address::alternatives(config, state).into_iter().chain(address::of_other_family(config)));
