@@ -4,10 +4,10 @@
 //! host (8 bytes) | VNI (3) | number (1) | index (1) | relayed (1 bit), count (7 bits) | piece of the packet
 //! ```
 //!
-//! `host` is the receiver, until a relay replaces it by the sender and sets `relayed`. The sender numbers the packets of
-//! each VNI.
+//! `host` is the receiver, until a relay replaces it by the sender and sets `relayed`. The packets with one such label are
+//! numbered.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -23,7 +23,7 @@ const PIECES_MAX: usize = 60;
 pub const PACKET_BYTES_MAX: usize = PIECES_MAX * PIECE_BYTES_MAX;
 /// How many incomplete packets a link keeps: at most 2 MB.
 const INCOMPLETE_MAX: usize = 32;
-/// After this many further packets of its sender and network, an incomplete one is lost. Numbers repeat after 256.
+/// After this many further packets, an incomplete one is lost. Numbers repeat after 256.
 const AGE_MAX: u8 = 128;
 const RELAYED: u8 = 0x80;
 
@@ -61,19 +61,24 @@ impl Dropped {
     }
 }
 
-/// One datagram.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece<'a> {
+/// Where a packet goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PacketLabel {
     /// The receiver, or the sender if `is_relayed`.
     pub host: LinkId,
     /// Whether a relay has passed it on.
     pub is_relayed: bool,
-    /// The packet's network.
+    /// Its network.
     pub vni: u32,
-    /// The packet's number.
-    pub number: u8,
-    /// The position of this piece.
-    pub index: u8,
+}
+
+/// One datagram.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Piece<'a> {
+    /// Its packet's label.
+    pub label: PacketLabel,
+    number: u8,
+    index: u8,
     count: u8,
     payload: &'a [u8],
 }
@@ -90,51 +95,44 @@ impl<'a> Piece<'a> {
             && usize::from(count) <= PIECES_MAX
             && (1..=PIECE_BYTES_MAX).contains(&payload.len());
         is_possible
-            .then_some(Piece { host, is_relayed, vni, number, index, count, payload })
+            .then_some(Piece { label: PacketLabel { host, is_relayed, vni }, number, index, count, payload })
             .ok_or(Dropped::Malformed)
-    }
-
-    /// The datagram that a relay sends on.
-    pub fn relayed_from(self, sender: LinkId) -> Bytes {
-        Piece { host: sender, is_relayed: true, ..self }.encode(&mut BytesMut::new())
     }
 
     fn encode(&self, buffer: &mut BytesMut) -> Bytes {
         buffer.reserve(HEADER_BYTES + self.payload.len());
-        buffer.put_u64(self.host.0);
-        buffer.put_uint(self.vni.into(), 3);
-        buffer.put_slice(&[self.number, self.index, self.count | if self.is_relayed { RELAYED } else { 0 }]);
+        buffer.put_u64(self.label.host.0);
+        buffer.put_uint(self.label.vni.into(), 3);
+        buffer.put_slice(&[
+            self.number,
+            self.index,
+            self.count | if self.label.is_relayed { RELAYED } else { 0 },
+        ]);
         buffer.put_slice(self.payload);
         buffer.split().freeze()
     }
 }
 
-/// Cuts the packets for one host and network.
+/// Cuts the packets of one link.
 ///
 /// quinn puts as many waiting datagrams into a QUIC packet as fit. So a packet's first piece is cut to fill the room that
 /// the previous packet has left. QUIC's packets are then few, and equally long, so that one system call sends several.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Cutter {
-    pub(crate) host: LinkId,
-    vni: u32,
-    number: u8,
+    /// The last number of each label, by a hash. Other hosts choose the labels that a relay sends.
+    numbers: BTreeMap<u8, u8>,
     /// The payload that still fits into the last QUIC packet.
     room: usize,
 }
 
 impl Cutter {
-    /// A cutter for packets to this host and network.
-    pub fn new(host: LinkId, vni: u32) -> Cutter {
-        Cutter { host, vni, number: 0, room: 0 }
-    }
-
     /// Notes that all earlier datagrams have left.
     pub fn flushed(&mut self) {
         self.room = 0;
     }
 
     /// The datagrams of a packet of 1 to [`PACKET_BYTES_MAX`] bytes.
-    pub fn cut<'p>(&mut self, packet: &'p [u8]) -> impl Iterator<Item = Bytes> + use<'p> {
+    pub fn cut<'p>(&mut self, label: PacketLabel, packet: &'p [u8]) -> impl Iterator<Item = Bytes> + use<'p> {
         // A packet in more pieces is lost more often.
         let pieces_min = packet.len().div_ceil(PIECE_BYTES_MAX);
         let fills = packet.len() <= self.room || (self.room > 0 && (2..PIECES_MAX).contains(&pieces_min));
@@ -142,12 +140,16 @@ impl Cutter {
         let (first, rest) = packet.split_at(room.min(packet.len()));
         let rest = rest.chunks(PIECE_BYTES_MAX);
         let left = rest.clone().next_back().map_or(room - first.len(), |last| PIECE_BYTES_MAX - last.len());
-        (self.room, self.number) = (left.saturating_sub(OVERHEAD_BYTES), self.number.wrapping_add(1));
-        let (host, vni, number, count) = (self.host, self.vni, self.number, 1 + rest.len() as u8);
+        self.room = left.saturating_sub(OVERHEAD_BYTES);
+        let last = self.numbers.entry(label.host.0 as u8 ^ label.vni as u8).or_default();
+        *last = last.wrapping_add(1);
+        let (number, count) = (*last, 1 + rest.len() as u8);
         let mut buffer = BytesMut::with_capacity(packet.len() + usize::from(count) * HEADER_BYTES);
-        [first].into_iter().chain(rest).zip(0..).map(move |(payload, index)| {
-            Piece { host, is_relayed: false, vni, number, index, count, payload }.encode(&mut buffer)
-        })
+        [first]
+            .into_iter()
+            .chain(rest)
+            .zip(0..)
+            .map(move |(payload, index)| Piece { label, number, index, count, payload }.encode(&mut buffer))
     }
 }
 
@@ -157,11 +159,10 @@ pub struct Reassembly(VecDeque<Incomplete>);
 
 #[derive(Debug)]
 struct Incomplete {
-    /// The sender and the VNI.
-    source: (LinkId, u32),
+    label: PacketLabel,
     number: u8,
     count: u8,
-    /// How many packets of the same source have begun since.
+    /// How many packets have begun since.
     age: u8,
     /// The length of each piece; 0 while it is missing.
     lengths: [u16; PIECES_MAX],
@@ -170,18 +171,13 @@ struct Incomplete {
 
 impl Reassembly {
     /// Adds a piece, and returns the packet that it completes. Calls `dropped` for each packet that it gives up.
-    pub fn add(
-        &mut self,
-        sender: LinkId,
-        piece: &Piece<'_>,
-        mut dropped: impl FnMut(Dropped),
-    ) -> Option<Vec<u8>> {
-        let (source, Piece { number, count, payload, .. }) = ((sender, piece.vni), *piece);
-        let at = self.0.iter().rposition(|of| (of.source, of.number, of.count) == (source, number, count));
+    pub fn add(&mut self, piece: &Piece<'_>, mut dropped: impl FnMut(Dropped)) -> Option<Vec<u8>> {
+        let Piece { label, number, count, payload, .. } = *piece;
+        let at = self.0.iter().rposition(|of| (of.label, of.number, of.count) == (label, number, count));
         let at = at.unwrap_or_else(|| {
-            (0..self.make_room(source)).for_each(|_| dropped(Dropped::Incomplete));
+            (0..self.make_room()).for_each(|_| dropped(Dropped::Incomplete));
             let bytes = Vec::with_capacity(usize::from(count) * PIECE_BYTES_MAX);
-            self.0.push_back(Incomplete { source, number, count, age: 0, lengths: [0; PIECES_MAX], bytes });
+            self.0.push_back(Incomplete { label, number, count, age: 0, lengths: [0; PIECES_MAX], bytes });
             self.0.len() - 1
         });
         let (Incomplete { lengths, bytes, .. }, index) = (&mut self.0[at], usize::from(piece.index));
@@ -195,11 +191,11 @@ impl Reassembly {
         (!lengths[..count.into()].contains(&0)).then(|| self.0.remove(at))?.map(|packet| packet.bytes)
     }
 
-    /// Gives up old packets, because one from this source begins. Returns how many.
-    fn make_room(&mut self, source: (LinkId, u32)) -> usize {
+    /// Gives up old packets, because another one begins. Returns how many.
+    fn make_room(&mut self) -> usize {
         let before = self.0.len();
         self.0.retain_mut(|packet| {
-            packet.age += u8::from(packet.source == source);
+            packet.age += 1;
             packet.age < AGE_MAX
         });
         if self.0.len() == INCOMPLETE_MAX {
@@ -224,14 +220,14 @@ mod tests {
 
     use super::*;
 
-    const SENDER: LinkId = LinkId(7);
+    const LABEL: PacketLabel = PacketLabel { host: LinkId(7), is_relayed: true, vni: 5 };
 
     /// The packets and the drops that these datagrams cause.
     fn receive(datagrams: impl IntoIterator<Item = Bytes>) -> (Vec<Vec<u8>>, Vec<Dropped>) {
         let (mut reassembly, mut packets, mut drops) = (Reassembly::default(), Vec::new(), Vec::new());
         for datagram in datagrams {
             match Piece::parse(&datagram) {
-                Ok(piece) => packets.extend(reassembly.add(piece.host, &piece, |why| drops.push(why))),
+                Ok(piece) => packets.extend(reassembly.add(&piece, |why| drops.push(why))),
                 Err(why) => drops.push(why),
             }
             assert!(reassembly.bytes() <= Reassembly::BYTES_MAX);
@@ -244,14 +240,14 @@ mod tests {
     }
 
     fn cut(host: LinkId, vni: u32, packet: &[u8]) -> impl Iterator<Item = Bytes> {
-        Cutter::new(host, vni).cut(packet)
+        Cutter::default().cut(PacketLabel { host, vni, ..LABEL }, packet)
     }
 
     /// Enough packets of the usual size that their numbers repeat, and their datagrams.
     fn upload() -> (Vec<Vec<u8>>, Vec<Bytes>) {
         let (mut cutter, packets) =
-            (Cutter::new(SENDER, 5), Vec::from_iter((0..600).map(|n| packet(1466, (n % 251) as u8))));
-        let datagrams = packets.iter().flat_map(|packet| cutter.cut(packet)).collect();
+            (Cutter::default(), Vec::from_iter((0..600).map(|n| packet(1466, (n % 251) as u8))));
+        let datagrams = packets.iter().flat_map(|packet| cutter.cut(LABEL, packet)).collect();
         (packets, datagrams)
     }
 
@@ -314,17 +310,16 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn packets_of_two_networks_pass_a_relay_whole(
+        fn packets_of_two_networks_arrive_whole(
             one in 1..=PACKET_BYTES_MAX,
             other in 1..3000_usize,
             vni in 1..1_u32 << 24,
         ) {
-            let relayed = |datagram: Bytes| Piece::parse(&datagram).unwrap().relayed_from(SENDER);
-            let mut datagrams: Vec<_> = cut(LinkId(1), vni, &packet(one, 1)).map(relayed).collect();
+            let mut datagrams: Vec<_> = cut(LinkId(1), vni, &packet(one, 1)).collect();
             let piece = Piece::parse(&datagrams[0]).unwrap();
-            prop_assert_eq!((piece.host, piece.is_relayed, piece.vni), (SENDER, true, vni));
+            prop_assert_eq!(piece.label, PacketLabel { host: LinkId(1), is_relayed: true, vni });
             let middle = datagrams.len() / 2;
-            datagrams.splice(middle..middle, cut(LinkId(1), vni - 1, &packet(other, 2)).map(relayed));
+            datagrams.splice(middle..middle, cut(LinkId(1), vni - 1, &packet(other, 2)));
             prop_assert_eq!(receive(datagrams), (vec![packet(other, 2), packet(one, 1)], vec![]));
         }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use gossip::datagram::{Cutter, Dropped};
+use gossip::datagram::Dropped;
 use gossip::quic::Links;
 use gossip::stand_in::LinkId;
 use netplumb::NetlinkKernel;
@@ -94,7 +94,7 @@ async fn read_packets(
     network: watch::Receiver<Arc<Network>>,
     links: Links,
 ) -> io::Result<()> {
-    let (mut buffer, mut cutters) = (vec![0; BUFFER_BYTES], BTreeMap::new());
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let mut ready = device.ready(Interest::READABLE | Interest::ERROR).await?;
         let Ok(read) = ready.try_io(|device| device.get_ref().read(&mut buffer)) else { continue };
@@ -105,11 +105,7 @@ async fn read_packets(
         {
             let fabric = &network.borrow().fabric;
             match fabric.linked.get(&mac) {
-                Some(host) => {
-                    let (host, vni) = (LinkId(*host), fabric.vni);
-                    links
-                        .send(cutters.entry((host, vni)).or_insert_with(|| Cutter::new(host, vni)), &packets);
-                }
+                Some(host) => links.send(LinkId(*host), fabric.vni, &packets),
                 None => links.count_dropped(Dropped::NoPath),
             }
         }

@@ -30,11 +30,10 @@ use self::relay::Egress;
 use self::table::{LinkTable, MessageKind};
 use super::hello::DONE;
 use super::socket::Socket;
-use super::tls::LINK_QUEUE_BYTES;
 use super::{Shared, lock};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_stand_in};
-use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX};
+use crate::transport::datagram::{Dropped, PacketLabel};
 use crate::transport::queue::Queue;
 
 /// Capacity of the queue of gossip packets that have arrived on links.
@@ -226,27 +225,15 @@ impl Links {
         _ = self.0.links.sink.set(sink);
     }
 
-    /// Sends packets to the cutter's host and network, or counts why it cannot.
-    pub fn send(&self, cutter: &mut Cutter, packets: &[Vec<u8>]) {
-        let (counters, link) = (&self.0.counters, self.0.links.table.borrow().route(cutter.host).cloned());
-        let Some(link) = link else { return counters.link_dropped(Dropped::NoPath) };
-        if link.is_congested() {
-            return counters.link_dropped(Dropped::Queue);
-        }
-        let connection = &link.established.connection;
-        // quinn reserves the room for one datagram's handle.
-        if connection.datagram_send_buffer_space() + size_of::<Bytes>() >= LINK_QUEUE_BYTES {
-            cutter.flushed();
-        }
-        for packet in packets {
-            if !(1..=PACKET_BYTES_MAX).contains(&packet.len()) {
-                counters.link_dropped(Dropped::Malformed);
-                continue;
-            }
-            match cutter.cut(packet).try_for_each(|piece| connection.send_datagram(piece)) {
-                Ok(()) => counters.link_bytes.sent.add(packet.len()),
-                Err(_) => counters.link_dropped(Dropped::NoPath),
-            }
+    /// Sends packets to a host's network, or counts why it cannot.
+    pub fn send(&self, host: LinkId, vni: u32, packets: &[Vec<u8>]) {
+        let (counters, link) = (&self.0.counters, self.0.links.table.borrow().route(host).cloned());
+        match link
+            .ok_or(Dropped::NoPath)
+            .and_then(|link| link.send(PacketLabel { host, is_relayed: false, vni }, packets))
+        {
+            Ok(bytes) => counters.link_bytes.sent.add(bytes),
+            Err(why) => packets.iter().for_each(|_| counters.link_dropped(why)),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::LinkSocket;
-use super::relay::{self, Forwarding};
+use super::relay;
 use super::table::{MessageKind, OpenLink, RELAYED};
 use crate::records::stand_in::LinkId;
 use crate::transport::datagram::{Dropped, Piece, Reassembly};
@@ -75,7 +75,8 @@ pub(super) async fn open(
         shared.links.reached_at.push((hello.sees, hello.name.clone()));
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
-    let link = Arc::new(OpenLink { id, established, hello, socket, backlog, outbox });
+    let link =
+        Arc::new(OpenLink { id, established, hello, socket, backlog, cutter: Mutex::default(), outbox });
     shared.links.change(|table| {
         // Only one side closes spare links, or each might close the one that the other keeps.
         if shared.links.own < id {
@@ -194,7 +195,7 @@ async fn read_messages(shared: &Arc<Shared>, link: LinkId, stream: RecvStream) -
 
 /// Delivers or relays the link's datagrams.
 async fn receive_packets(shared: Arc<Shared>, link: Arc<OpenLink>) {
-    let (mut reassembly, mut forwarding) = (Reassembly::default(), Forwarding::default());
+    let mut reassembly = Reassembly::default();
     let dropped = |why| shared.counters.link_dropped(why);
     let connection = &link.established.connection;
     while let Ok(first) = connection.read_datagram().await {
@@ -203,16 +204,15 @@ async fn receive_packets(shared: Arc<Shared>, link: Arc<OpenLink>) {
         for datagram in [first].into_iter().chain(waiting).take(BURST_MAX) {
             match Piece::parse(&datagram) {
                 Err(why) => dropped(why),
-                Ok(piece) if !piece.is_relayed && piece.host != shared.links.own => {
-                    forwarding.forward(&shared, link.id, piece);
-                }
-                Ok(piece) => {
-                    let sender = if piece.is_relayed { piece.host } else { link.id };
-                    complete.entry(piece.vni).or_default().extend(reassembly.add(sender, &piece, dropped));
-                }
+                Ok(piece) => complete.entry(piece.label).or_default().extend(reassembly.add(&piece, dropped)),
             }
         }
-        complete.iter().for_each(|(vni, packets)| deliver(&shared, *vni, packets));
+        for (label, packets) in complete {
+            match label.is_relayed || label.host == shared.links.own {
+                true => deliver(&shared, label.vni, &packets),
+                false => relay::forward(&shared, link.id, label, packets),
+            }
+        }
         // quinn never yields while it has datagrams.
         tokio::task::coop::consume_budget().await;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -12,10 +12,12 @@ use tokio::sync::mpsc;
 use super::{LinkPlan, LinkRoute, LinkSocket};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_private};
-use crate::transport::datagram::PACKET_BYTES_MAX;
+use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX, PacketLabel};
 use crate::transport::quic::hello::LinkHello;
+use crate::transport::quic::lock;
 use crate::transport::quic::peer::Established;
 use crate::transport::quic::stream::Backlog;
+use crate::transport::quic::tls::LINK_QUEUE_BYTES;
 
 /// One open link.
 #[derive(Debug)]
@@ -26,6 +28,7 @@ pub(super) struct OpenLink {
     pub(super) socket: LinkSocket,
     /// Set over TCP.
     pub(super) backlog: Option<Arc<Backlog>>,
+    pub(super) cutter: Mutex<Cutter>,
     /// Messages for the link's stream.
     pub(super) outbox: mpsc::Sender<Bytes>,
 }
@@ -197,10 +200,28 @@ impl LinkTable {
 }
 
 impl OpenLink {
-    /// Whether new packets have to be dropped. quinn would make room by dropping single pieces of older ones.
-    pub(super) fn is_congested(&self) -> bool {
-        self.established.connection.datagram_send_buffer_space() < 2 * PACKET_BYTES_MAX
+    /// Sends packets, and returns their bytes.
+    pub(super) fn send(&self, label: PacketLabel, packets: &[Vec<u8>]) -> Result<usize, Dropped> {
+        let (connection, bytes) = (&self.established.connection, packets.iter().map(Vec::len).sum());
+        if packets.iter().any(|packet| !(1..=PACKET_BYTES_MAX).contains(&packet.len())) {
+            return Err(Dropped::Malformed);
+        }
+        // quinn would make room by dropping single pieces of older packets.
+        let (mut cutter, space) = (lock(&self.cutter), connection.datagram_send_buffer_space());
+        if space < bytes + PACKET_BYTES_MAX
             || self.backlog.as_ref().is_some_and(|backlog| backlog.is_congested())
+        {
+            return Err(Dropped::Queue);
+        }
+        // quinn reserves the room for one datagram's handle.
+        if space + size_of::<Bytes>() >= LINK_QUEUE_BYTES {
+            cutter.flushed();
+        }
+        let send = |datagram| connection.send_datagram(datagram).map_err(|_| Dropped::NoPath);
+        for packet in packets {
+            cutter.cut(label, packet).try_for_each(send)?;
+        }
+        Ok(bytes)
     }
 
     /// Where the other host's packets come from now.

@@ -36,6 +36,7 @@ fn intercept(relay: &Quic, from: &Quic, to: &Quic, tamper: impl Fn(Bytes) -> Vec
         hello: real.hello.clone(),
         socket: real.socket,
         backlog: None,
+        cutter: Mutex::default(),
         outbox,
     };
     relay.shared.links.change(|table| table.add(Arc::new(tapped)));

@@ -2,7 +2,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::records::stand_in::LinkId;
-use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX};
+use crate::transport::datagram::{Dropped, PACKET_BYTES_MAX};
 
 const VNI: u32 = 7;
 
@@ -42,9 +42,7 @@ async fn a_relay_connects_two_hosts_until_one_is_revoked() {
     let (answered, ()) = tokio::join!(from.request(to.advertise(), vec![7]), answer(&to));
     assert_eq!(answered.unwrap(), [7]);
 
-    let send = |vni, number, bytes| {
-        from.links().send(&mut Cutter::new(LinkId::of(&y.host), vni), &[vec![number; bytes]])
-    };
+    let send = |vni, number, bytes| from.links().send(LinkId::of(&y.host), vni, &[vec![number; bytes]]);
     let drops = |host: &Quic, reason| host.counters().get("link_drops_total", &[("reason", reason)]);
     send(VNI + 1, 1, 100);
     send(VNI, 2, PACKET_BYTES_MAX + 1);
