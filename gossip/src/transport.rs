@@ -4,6 +4,7 @@ pub(crate) mod compression;
 pub mod counters;
 
 pub mod datagram;
+mod prefixes;
 pub(crate) mod queue;
 pub mod quic;
 pub(crate) mod request;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
+use serde::{Deserialize, Serialize};
 
 use crate::id::HostId;
 
@@ -13,7 +14,7 @@ const PREFIX: u64 = 0x0100 << 48;
 const PORT: u16 = 7946;
 
 /// A host on links: a hash of its name, and the second half of its stand-in address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LinkId(pub u64);
 
 impl LinkId {

@@ -10,12 +10,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 
 use crate::records::stand_in::LinkId;
 
 const HEADER_BYTES: usize = 14;
 /// With its header, a piece fits into QUIC's smallest packet, so no hop has to know the path's MTU.
 const PIECE_BYTES_MAX: usize = 1100;
+/// Longest piece with its header.
+pub(crate) const DATAGRAM_BYTES_MAX: usize = HEADER_BYTES + PIECE_BYTES_MAX;
 /// What a piece takes in a QUIC packet besides its payload: its header, and the type and length of QUIC's frame.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + 3;
 const PIECES_MAX: usize = 60;
@@ -62,7 +65,7 @@ impl Dropped {
 }
 
 /// Where a packet goes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PacketLabel {
     /// The receiver, or the sender if `is_relayed`.
     pub host: LinkId,

@@ -108,9 +108,9 @@ fn to_packets(read: &[u8]) -> Option<(Mac, Vec<Vec<u8>>)> {
     let (header, frame) = read.split_first_chunk()?;
     let (header, to) = (VnetHeader::parse(*header)?, Mac(*frame.first_chunk()?));
     let packets = match (header.partial, header.gso) {
+        (_, gso) if is_udp(frame) => split(frame, gso.map_or(frame.len(), |gso| gso.segment_bytes)).collect(),
         (None, None) => vec![[&[0; 2], frame].concat()],
-        _ if !is_udp(frame) => return None,
-        (_, gso) => split(frame, gso.map_or(frame.len(), |gso| gso.segment_bytes)).collect(),
+        _ => return None,
     };
     Some((to, packets))
 }
@@ -136,12 +136,12 @@ fn batch_header(segment_bytes: usize, segments: usize) -> VnetHeader {
 }
 
 /// A frame's headers for a payload of another length. They have no UDP checksum: QUIC and WireGuard both authenticate the
-/// payload.
+/// payload. Nor do they have an IP id, so they repeat within a flow, and a link can compress them.
 fn headers(frame: &[u8], payload_bytes: usize) -> [u8; PAYLOAD] {
     let mut headers = [0; PAYLOAD];
     headers.copy_from_slice(&frame[..PAYLOAD]);
     let end = PAYLOAD + payload_bytes;
-    for (at, number) in [(IP + 2, end - IP), (IP + 10, 0), (UDP + 4, end - UDP), (UDP + 6, 0)] {
+    for (at, number) in [(IP + 2, end - IP), (IP + 4, 0), (IP + 10, 0), (UDP + 4, end - UDP), (UDP + 6, 0)] {
         headers[at..at + 2].copy_from_slice(&(number as u16).to_be_bytes());
     }
     let checksum = Sum::default().bytes(&headers[IP..UDP]).checksum();

@@ -7,6 +7,7 @@
 mod attempt;
 mod dial;
 mod inner;
+mod receive;
 mod relay;
 mod serve;
 mod table;

@@ -8,7 +8,8 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{
-    AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, TransportConfig, VarInt,
+    AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, MtuDiscoveryConfig,
+    TransportConfig, VarInt,
 };
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::server::NoServerSessionStorage;
@@ -39,6 +40,8 @@ pub(super) const LINK_MARK: &[u8] = b"wr-link";
 const LINK_KEEP_ALIVE: Duration = Duration::from_secs(1);
 const LINK_IDLE_TIMEOUT_MS: u32 = 3000;
 pub(super) const LINK_QUEUE_BYTES: usize = 2 << 20;
+/// The UDP payload that PPPoE carries over IPv4. A [compressed](crate::transport::prefixes) packet of the full size fits in.
+const LINK_PAYLOAD_BYTES: u16 = 1464;
 /// How many packets of a link one acknowledgement may cover. Datagrams are never repeated, so none is urgent.
 const LINK_ACK_THRESHOLD: u32 = 128;
 
@@ -51,6 +54,11 @@ pub(super) fn server(identity: &Identity) -> Result<quinn::ServerConfig, QuicErr
 pub(super) fn links(identity: &Identity) -> Result<(quinn::ClientConfig, quinn::ServerConfig), QuicError> {
     let (mut transport, mut acknowledgements) = (transport(), AckFrequencyConfig::default());
     acknowledgements.ack_eliciting_threshold(LINK_ACK_THRESHOLD.into()).reordering_threshold(0_u32.into());
+    // No size in between helps. With so large a step, quinn tries none.
+    let mut mtu = MtuDiscoveryConfig::default();
+    mtu.upper_bound(LINK_PAYLOAD_BYTES).minimum_change(200);
+    // Reordering can look like a smaller MTU. One probe tells them apart.
+    mtu.black_hole_cooldown(Duration::ZERO);
     transport
         .ack_frequency_config(Some(acknowledgements))
         .max_idle_timeout(Some(VarInt::from_u32(LINK_IDLE_TIMEOUT_MS).into()))
@@ -58,7 +66,7 @@ pub(super) fn links(identity: &Identity) -> Result<(quinn::ClientConfig, quinn::
         .max_concurrent_uni_streams(VarInt::from_u32(4))
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .stream_receive_window(VarInt::from_u32(RECEIVE_WINDOW_BYTES))
-        .mtu_discovery_config(None)
+        .mtu_discovery_config(Some(mtu))
         .datagram_receive_buffer_size(Some(LINK_QUEUE_BYTES))
         .datagram_send_buffer_size(LINK_QUEUE_BYTES)
         .congestion_controller_factory(Arc::new(FixedWindow));

@@ -75,23 +75,29 @@ pub fn measure() -> io::Result<Vec<Row>> {
         Row::figure("hosts that looked dead meanwhile", "times", deaths.sum::<usize>() as f64).at_most(0.0),
     );
 
-    // Kernel WireGuard hands over one frame at a time.
-    for (frames, offload) in [("", "on"), (", single frames", "off")] {
-        hosts[2].inner(&format!("net-{PN}")).run(&format!("ethtool -K link0 tx-udp-segmentation {offload}"));
-        for (what, shape) in [
-            ("20 Mbit/s, 2 % late", LineShape { late: 0.02, rate: Some((20.0, LineQueue::Plain)), ..NEAR }),
-            ("1 % loss", LineShape { loss: 0.01, ..NEAR }),
-        ] {
-            set(shape);
-            let round = |_| together(&paths[..2], |path, port| upload(path, port, 1));
-            let all = (0..rounds()).map(round).collect::<io::Result<Vec<_>>>()?;
-            let [vxlan, link] = [0, 1].map(|at| median(all.iter().map(|round| round[at])));
-            rows.push(
-                Row::figure(format!("{what}{frames}"), "Mbit/s", link)
-                    .beside("VXLAN", vxlan)
-                    .at_least(0.8 * vxlan),
-            );
-        }
+    rows.extend(throughputs(&hosts[2], &paths[..2], &lines)?);
+    Ok(rows)
+}
+
+/// Uploads by VXLAN and by the link of the `remote` host.
+fn throughputs(remote: &Host, paths: &[TestPath], lines: &[Line]) -> io::Result<Vec<Row>> {
+    let late = LineShape { late: 0.02, rate: Some((20.0, LineQueue::Plain)), ..NEAR };
+    let (lossy, mut rows) = (LineShape { loss: 0.01, ..NEAR }, Vec::new());
+    for (what, shape, offload) in [
+        ("20 Mbit/s, 2 % late", late, "on"),
+        ("1 % loss", lossy, "on"),
+        // Kernel WireGuard hands over one frame at a time.
+        ("1 % loss, single frames", lossy, "off"),
+        ("20 Mbit/s, 2 % late, link's MTU 1400", LineShape { mtu: Some(1400), ..late }, "on"),
+        ("1 % loss, link's MTU 1400", LineShape { mtu: Some(1400), ..lossy }, "on"),
+    ] {
+        remote.inner(&format!("net-{PN}")).run(&format!("ethtool -K link0 tx-udp-segmentation {offload}"));
+        lines[0].set(LineShape { mtu: None, ..shape });
+        lines[1].set(shape);
+        let round = |_| together(paths, |path, port| upload(path, port, 1));
+        let all = (0..rounds()).map(round).collect::<io::Result<Vec<_>>>()?;
+        let [vxlan, link] = [0, 1].map(|at| median(all.iter().map(|round| round[at])));
+        rows.push(Row::figure(what, "Mbit/s", link).beside("VXLAN", vxlan).at_least(0.8 * vxlan));
     }
     Ok(rows)
 }

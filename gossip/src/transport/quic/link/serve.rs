@@ -1,34 +1,31 @@
 //! Opens and serves one link.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::LinkSocket;
+use super::receive::receive_packets;
 use super::relay;
 use super::table::{MessageKind, OpenLink, RELAYED};
 use crate::records::stand_in::LinkId;
-use crate::transport::datagram::{Dropped, Piece, Reassembly};
+use crate::transport::datagram::Dropped;
 use crate::transport::quic::hello::{DONE, Ended, LinkHello};
 use crate::transport::quic::peer::Established;
 use crate::transport::quic::serve::read_message;
 use crate::transport::quic::stream::Backlog;
-use crate::transport::quic::{Shared, distrust};
+use crate::transport::quic::{Shared, distrust, lock};
 use crate::transport::wire::Rejection;
 
 /// Maximum number of linked hosts. Their roster fits into one message.
 pub const LINKS_MAX: usize = 256;
 /// Capacity of a link's queue of messages.
 const OUTBOX_MAX: usize = 512;
-/// How many waiting datagrams are handled together: enough for a full batch.
-const BURST_MAX: usize = 108;
 /// Longest message other than a roster, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1500;
 
@@ -75,8 +72,16 @@ pub(super) async fn open(
         shared.links.reached_at.push((hello.sees, hello.name.clone()));
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
-    let link =
-        Arc::new(OpenLink { id, established, hello, socket, backlog, cutter: Mutex::default(), outbox });
+    let link = Arc::new(OpenLink {
+        id,
+        established,
+        hello,
+        socket,
+        backlog,
+        cutter: Mutex::default(),
+        prefixes: Mutex::default(),
+        outbox,
+    });
     shared.links.change(|table| {
         // Only one side closes spare links, or each might close the one that the other keeps.
         if shared.links.own < id {
@@ -118,7 +123,7 @@ async fn serve(shared: Arc<Shared>, link: Arc<OpenLink>, queued: mpsc::Receiver<
         };
         tokio::select! {
             ended = write_messages(&shared, send, queued) => ended,
-            ended = read_messages(&shared, link.id, recv) => ended,
+            ended = read_messages(&shared, &link, recv) => ended,
         }
     };
     // Other streams are probes, or the proof that this host was revoked.
@@ -164,8 +169,8 @@ async fn write_messages(
     }
 }
 
-async fn read_messages(shared: &Arc<Shared>, link: LinkId, stream: RecvStream) -> Option<()> {
-    let mut stream = tokio::io::BufReader::new(stream);
+async fn read_messages(shared: &Arc<Shared>, open: &OpenLink, stream: RecvStream) -> Option<()> {
+    let (mut stream, link) = (tokio::io::BufReader::new(stream), open.id);
     stream.read_u8().await.ok()?;
     loop {
         let (first, host) = (stream.read_u8().await.ok()?, LinkId(stream.read_u64().await.ok()?));
@@ -183,6 +188,10 @@ async fn read_messages(shared: &Arc<Shared>, link: LinkId, stream: RecvStream) -
             // A newer agent may send other kinds.
             None => {}
             Some(_) if body.len() > MESSAGE_BYTES_MAX => shared.counters.link_dropped(Dropped::Malformed),
+            Some(MessageKind::Prefix) => match postcard::from_bytes(&body) {
+                Ok(offer) => lock(&open.prefixes).add(offer),
+                Err(_) => shared.counters.link_dropped(Dropped::Malformed),
+            },
             Some(kind) if !is_relayed && host != state.own => {
                 relay::forward_message(shared, link, kind, host, &body)
             }
@@ -190,41 +199,5 @@ async fn read_messages(shared: &Arc<Shared>, link: LinkId, stream: RecvStream) -
             Some(MessageKind::Gossip) => state.inbox.send((sender, body.into())).await.ok()?,
             Some(kind) => _ = state.knocks.push((sender, kind)),
         }
-    }
-}
-
-/// Delivers or relays the link's datagrams.
-async fn receive_packets(shared: Arc<Shared>, link: Arc<OpenLink>) {
-    let mut reassembly = Reassembly::default();
-    let dropped = |why| shared.counters.link_dropped(why);
-    let connection = &link.established.connection;
-    while let Ok(first) = connection.read_datagram().await {
-        let waiting = std::iter::from_fn(|| connection.read_datagram().now_or_never()?.ok());
-        let mut complete = BTreeMap::<_, Vec<_>>::new();
-        for datagram in [first].into_iter().chain(waiting).take(BURST_MAX) {
-            match Piece::parse(&datagram) {
-                Err(why) => dropped(why),
-                Ok(piece) => complete.entry(piece.label).or_default().extend(reassembly.add(&piece, dropped)),
-            }
-        }
-        for (label, packets) in complete {
-            match label.is_relayed || label.host == shared.links.own {
-                true => deliver(&shared, label.vni, &packets),
-                false => relay::forward(&shared, link.id, label, packets),
-            }
-        }
-        // quinn never yields while it has datagrams.
-        tokio::task::coop::consume_budget().await;
-    }
-}
-
-fn deliver(shared: &Shared, vni: u32, mut packets: &[Vec<u8>]) {
-    while !packets.is_empty() {
-        let taken = shared.links.sink.get().map_or(Err(Dropped::Network), |sink| sink(vni, packets));
-        match taken {
-            Ok(count) => shared.counters.link_bytes.received.add(packets[..count].iter().map(Vec::len).sum()),
-            Err(why) => shared.counters.link_dropped(why),
-        }
-        packets = &packets[taken.unwrap_or(1)..];
     }
 }

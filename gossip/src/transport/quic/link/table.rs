@@ -13,6 +13,7 @@ use super::{LinkPlan, LinkRoute, LinkSocket};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_private};
 use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX, PacketLabel};
+use crate::transport::prefixes::Prefixes;
 use crate::transport::quic::hello::LinkHello;
 use crate::transport::quic::lock;
 use crate::transport::quic::peer::Established;
@@ -29,6 +30,8 @@ pub(super) struct OpenLink {
     /// Set over TCP.
     pub(super) backlog: Option<Arc<Backlog>>,
     pub(super) cutter: Mutex<Cutter>,
+    /// What the other host has offered.
+    pub(super) prefixes: Mutex<Prefixes>,
     /// Messages for the link's stream.
     pub(super) outbox: mpsc::Sender<Bytes>,
 }
@@ -44,6 +47,8 @@ pub(super) enum MessageKind {
     Dial = 3,
     /// The hosts that are linked to a relay.
     Roster = 4,
+    /// A number for the prefix of packets on this link.
+    Prefix = 5,
 }
 
 /// Set in the kind of a message that a relay has passed on. `host` is then the sender instead of the receiver.
@@ -52,7 +57,7 @@ pub(super) const RELAYED: u8 = 0x80;
 impl MessageKind {
     pub(super) fn of(byte: u8) -> Option<MessageKind> {
         use MessageKind::*;
-        [Gossip, Knock, Dial, Roster].into_iter().find(|kind| *kind as u8 == byte & !RELAYED)
+        [Gossip, Knock, Dial, Roster, Prefix].into_iter().find(|kind| *kind as u8 == byte & !RELAYED)
     }
 }
 
@@ -218,8 +223,12 @@ impl OpenLink {
             cutter.flushed();
         }
         let send = |datagram| connection.send_datagram(datagram).map_err(|_| Dropped::NoPath);
+        let (prefixes, bytes_max) = (lock(&self.prefixes), connection.max_datagram_size().unwrap_or(0));
         for packet in packets {
-            cutter.cut(label, packet).try_for_each(send)?;
+            match prefixes.compress(label, packet, bytes_max) {
+                Some(datagram) => send(datagram)?,
+                None => cutter.cut(label, packet).try_for_each(send)?,
+            }
         }
         Ok(bytes)
     }

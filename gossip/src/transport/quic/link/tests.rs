@@ -37,6 +37,7 @@ fn intercept(relay: &Quic, from: &Quic, to: &Quic, tamper: impl Fn(Bytes) -> Vec
         socket: real.socket,
         backlog: None,
         cutter: Mutex::default(),
+        prefixes: Mutex::default(),
         outbox,
     };
     relay.shared.links.change(|table| table.add(Arc::new(tapped)));
