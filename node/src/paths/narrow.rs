@@ -14,6 +14,8 @@ use crate::agent::{Handle, Registry};
 use crate::finding::{Finding, Impact};
 
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
+/// After how many lost packets the line of an open link is tested again.
+const LOST_MIN: u64 = 5;
 
 pub(super) fn watch_lines(handle: Handle, registry: &mut Registry, links: Links) {
     let (report, findings) = watch::channel(Vec::new());
@@ -39,14 +41,16 @@ pub(super) fn watch_lines(handle: Handle, registry: &mut Registry, links: Links)
             lost.retain(|_, _| !has_detour);
             let from = state.here.vtep.address;
             drop(state);
-            let doubtful =
-                lost.iter().filter(|(at, count)| count.is_none() || cleared.get(*at) != Some(*count));
+            let doubtful = lost.iter().filter(|(at, count)| {
+                count.zip(cleared.get(*at)).is_none_or(|(now, then)| now.abs_diff(*then) >= LOST_MIN)
+            });
             let doubtful = Vec::from_iter(doubtful.map(|(at, _)| *at));
             let tests = join_all(doubtful.iter().map(|at| narrow_line(from, *at))).await;
             let narrow = BTreeMap::from_iter(
-                doubtful.into_iter().zip(tests).filter_map(|(at, line)| Some((at, line?))),
+                doubtful.iter().copied().zip(tests).filter_map(|(at, line)| Some((at, line?))),
             );
-            cleared = lost.into_iter().filter(|(at, _)| !narrow.contains_key(at)).collect();
+            cleared.extend(doubtful.iter().filter_map(|at| Some((*at, lost[at]?))));
+            cleared.retain(|at, _| lost.contains_key(at) && !narrow.contains_key(at));
             report.send_replace(narrow.into_iter().map(finding).collect());
         }
     });
