@@ -11,7 +11,7 @@ use gossip::quic::Quic;
 use gossip::quic::join::{JoinListener, JoinQuestion};
 
 use tokio::task::JoinSet;
-use tokio::time::{interval, sleep};
+use tokio::time::{Instant, interval, sleep};
 
 use super::address;
 use super::door::Door;
@@ -22,6 +22,8 @@ use crate::store::save_reached_address;
 
 /// How often the alternative addresses are opened and closed.
 const LISTEN_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a relay looks for new addresses. That lists the interfaces of all containers too.
+const RELAY_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for an answer to leave before the agent stops. If it is lost, the joining host asks again.
 const DELIVERY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -36,12 +38,13 @@ pub async fn answer_joining_hosts(
     let door = Door { agent, links: wire.links(), config: certificates.config.clone() };
     let (mut answering, mut listeners, mut ticks) =
         (JoinSet::new(), Listeners::new(), interval(LISTEN_INTERVAL));
+    let mut listed = None;
     loop {
         let JoinQuestion { from, to, body, reply } = tokio::select! {
             question = wire.recv_join() => question?,
             _ = ticks.tick() => {
                 let now = state.borrow().clone();
-                listen(&mut listeners, &wire, &certificates, &now);
+                listen(&mut listeners, &mut listed, &wire, &certificates, &now);
                 continue;
             }
         };
@@ -78,13 +81,21 @@ pub async fn answer_joining_hosts(
 /// The further addresses. One has no listener if it cannot be bound, as when gossip listens on all addresses.
 type Listeners = BTreeMap<SocketAddr, Option<JoinListener>>;
 
-/// Listens at this host's other addresses while it is a relay, or has an open invitation.
-fn listen(listeners: &mut Listeners, wire: &Quic, certificates: &Certificates, state: &AgentState) {
+/// Listens at this host's other addresses while it is a relay, or has an open invitation. `listed` keeps them
+/// between calls.
+fn listen(
+    listeners: &mut Listeners,
+    listed: &mut Option<(Instant, Vec<SocketAddr>)>,
+    wire: &Quic,
+    certificates: &Certificates,
+    state: &AgentState,
+) {
     let is_inviting = state.journal.host.invitations.is_inviting(gossip::unix_s());
     let (config, own) = (&certificates.config, state.view.hosts.get(&state.here.host));
     let mut wanted = own.map(|own| own.relay_addresses().to_vec()).unwrap_or_default();
     if is_inviting || !wanted.is_empty() {
-        wanted.extend(address::of_same_family(config));
+        listed.take_if(|(at, _)| is_inviting || at.elapsed() > RELAY_INTERVAL);
+        wanted.extend(&listed.get_or_insert_with(|| (Instant::now(), address::of_same_family(config))).1);
     }
     if is_inviting {
         wanted
