@@ -58,7 +58,8 @@ fn table(hosts: &[HostRow], out: &Output) {
         &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS", "PATH", "RTT"],
         &["VERSION", "RELAY"],
         |h| {
-            let relay: Vec<_> = h.relay_addresses.iter().map(ToString::to_string).collect();
+            let relay = h.relay_addresses.iter().map(ToString::to_string).chain(h.relay_name.clone());
+            let relay = Vec::from_iter(relay.chain(h.tcp_port.map(|port| format!("{port}/tcp"))));
             vec![
                 h.host.to_string(),
                 if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },

@@ -1,6 +1,7 @@
 //! What is wrong with the paths to other hosts, and with the relays.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use gossip::Liveness;
 use gossip::id::HostId;
@@ -17,6 +18,9 @@ use crate::finding::{Finding, Impact};
 use crate::host::projection;
 use crate::text::{allow_udp, outage};
 
+/// The engine repeats a handshake every second, and takes an answer to the last two.
+const RTT_MAX: Duration = Duration::from_secs(2);
+
 pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     let mut findings = other_address_family(state);
     let (no_relay, broken) = (no_relay(paths, state), paths.broken_tunnels());
@@ -24,6 +28,7 @@ pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     findings.extend(no_relay);
     for (id, host) in state.view.remaining_hosts() {
         findings.extend(of_path(paths, state, (id, host), broken.get(id).copied(), has_relay));
+        findings.extend(slow_line(paths, id));
     }
     findings.extend(other_vxlan_port(state));
     findings.extend(weak_relays(paths, state));
@@ -81,6 +86,12 @@ fn of_path(
             Some(Finding::problem("link-silent", Impact::Datapath, id, what, "run `warren explain`"))
         }
     }
+}
+
+fn slow_line(paths: &Paths, id: &HostId) -> Option<Finding> {
+    let rtt = Some(paths.links.as_ref()?.route_to(id)?.rtt).filter(|rtt| *rtt > RTT_MAX)?;
+    let what = format!("a round trip to {id} takes {rtt:.1?}, so new connections to its containers may fail");
+    Some(Finding::warning("line-slow", id, what, "check whether other traffic fills the line"))
 }
 
 /// Hosts whose tunnel endpoint uses a different address family, so no tunnel to them is possible.

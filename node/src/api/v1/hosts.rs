@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Path;
 use crate::error::Error;
+use crate::paths::plan::from_outside;
 use crate::paths::report::PathDetail;
 use crate::text::schema;
 
@@ -45,6 +46,12 @@ pub struct HostRow {
     /// Where remote hosts reach it, if it is a relay.
     #[serde(default)]
     pub relay_addresses: Vec<SocketAddr>,
+    /// The `name:port` that remote hosts look up if those addresses do not answer.
+    #[serde(default)]
+    pub relay_name: Option<String>,
+    /// Its port for networks that block UDP.
+    #[serde(default)]
+    pub tcp_port: Option<u16>,
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
@@ -61,6 +68,8 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
         version: host.release().map(str::to_owned),
         path: api.agent.paths.to(id, &state),
         relay_addresses: host.relay_addresses().to_vec(),
+        relay_name: from_outside(host).seed,
+        tcp_port: host.records.host.tcp_port,
     };
     Json(state.view.remaining_hosts().map(row).collect())
 }
