@@ -132,7 +132,7 @@ pub fn milliseconds(us: u64) -> String {
 pub(crate) fn allow_udp(tcp_port: Option<u16>) -> String {
     let udp = "allow that UDP port in its firewall, and as outgoing traffic in this host's network";
     match tcp_port {
-        Some(port) => format!("{udp}; or allow TCP {port}, through no proxy that opens TLS"),
+        Some(port) => format!("{udp}; or allow TCP {port}, with no proxy that decrypts TLS"),
         None => format!(
             "{udp}; if this network blocks UDP, run `warren up --tcp-port 443` there, and set `gossip.seed_tcp_port = 443` here"
         ),

@@ -189,7 +189,13 @@ fn weak_relays(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, host) in silent {
         let what = format!("the relay {id} does not answer at {}", host.relay_addresses()[0]);
-        findings.push(Finding::warning("relay-silent", id, what, "forward and allow that UDP port"));
+        let tcp = host.records.host.tcp_port.map(|port| format!(", or TCP {port}")).unwrap_or_default();
+        findings.push(Finding::warning(
+            "relay-silent",
+            id,
+            what,
+            format!("forward and allow that UDP port{tcp}"),
+        ));
     }
     if let [(relay, _)] = up[..]
         && view.hosts_up().count() > 2
@@ -205,7 +211,10 @@ fn weak_relays(paths: &Paths, state: &AgentState) -> Vec<Finding> {
 /// The addresses that this host dials in vain: those of invited hosts, and its seeds.
 fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     let (Some(links), mut findings) = (&paths.links, Vec::new()) else { return Vec::new() };
-    for seed in paths.calls.borrow().keys().filter(|seed| links.host_at_seed(seed).is_none()) {
+    let has_joined = |seed: &String| state.journal.host.paths.called.values().any(|called| called == seed);
+    for seed in
+        paths.calls.borrow().keys().filter(|seed| links.host_at_seed(seed).is_none() && !has_joined(seed))
+    {
         let what = format!("the invited host at {seed} has not answered yet");
         findings.push(Finding::warning(
             "invited-host-silent",

@@ -12,12 +12,17 @@ use tokio::time::sleep;
 use crate::agent::{Registry, TICK};
 use crate::finding::{Finding, Impact};
 
-/// What to do about a [`failure`].
-pub(crate) const FIX: &str = "choose a free port with `warren up --tcp-port PORT`, or let the proxy that has this one pass the \
-                              server name warren.internal on to `relay.tcp_listen`";
-
-pub(crate) fn failure(address: SocketAddr, error: &io::Error) -> String {
-    format!("cannot listen on TCP {address} for hosts whose network blocks UDP: {error}")
+/// Why the port cannot be opened, and what to do.
+pub(crate) fn failure(address: SocketAddr, error: &io::Error) -> Finding {
+    let what = format!("cannot listen on TCP {address} for hosts whose network blocks UDP: {error}");
+    let fix = match error.kind() {
+        io::ErrorKind::AddrNotAvailable => "set `relay.tcp_listen` to an address of this host",
+        _ => {
+            "choose a free port with `warren up --tcp-port PORT`, or let the proxy that has this one pass the server \
+              name warren.internal on to `relay.tcp_listen`"
+        }
+    };
+    Finding::problem("tcp-port-closed", Impact::Datapath, address, what, fix)
 }
 
 /// The agent runs without the port too, and keeps trying.
@@ -31,14 +36,7 @@ pub(super) fn listen(registry: &mut Registry, links: Links, address: SocketAddr,
             serve_tcp(&links, listener, &identity).await
         };
         while let Err(error) = serve().await {
-            let what = failure(address, &error);
-            report.send_replace(Some(Finding::problem(
-                "tcp-port-closed",
-                Impact::Datapath,
-                address,
-                what,
-                FIX,
-            )));
+            report.send_replace(Some(failure(address, &error)));
             sleep(TICK).await;
         }
     });

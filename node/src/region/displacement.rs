@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use gossip::quic::{Quic, Reflection, reflect};
+use gossip::quic::{LINKS_MAX, Quic, Reflection, reflect};
 use gossip::stand_in::{LinkId, is_stand_in};
 use gossip::{Identity, View, Wire as _};
 use rand::seq::SliceRandom as _;
@@ -113,8 +113,9 @@ pub async fn changed(config: &Config, identity: &Identity, wire: &Quic, handle: 
 fn whom_to_ask(config: &Config, view: &View) -> BTreeMap<String, Option<u16>> {
     let others = view.hosts.iter().filter(|(id, host)| **id != config.host && !host.is_remote());
     let mut others = Vec::from_iter(others.map(|(_, host)| host));
-    // A remote host needs links on all hosts.
-    if others.is_empty() || others.iter().any(|host| host.records.host.links.is_none()) {
+    // A remote host needs links on all hosts, and a relay takes only so many.
+    if !(1..=LINKS_MAX).contains(&others.len()) || others.iter().any(|host| host.records.host.links.is_none())
+    {
         return BTreeMap::new();
     }
     others.shuffle(&mut rand::rng());

@@ -109,8 +109,13 @@ fn dead_hosts(view: &View, networks: &BTreeSet<NetworkId>, now: Instant) -> Vec<
             outage(now - since),
             count(shared, "member")
         );
-        let fix =
-            format!("start its agent, or release its addresses and ordinals with `warren hosts rm {id}`");
+        let remove = format!("release its addresses and ordinals with `warren hosts rm {id}`");
+        let fix = match host.relay_addresses().first() {
+            Some(address) => format!(
+                "start its agent, and check that it is reached at {address}; only if it is gone for good, {remove}"
+            ),
+            None => format!("start its agent, or {remove}"),
+        };
         findings
             .push(Finding::problem("host-dead", Impact::Containers, id, what, fix).follows_from_silence());
     }

@@ -45,7 +45,8 @@ pub struct Choices {
     /// IP address at which remote hosts reach this one; makes it a relay
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     relay: Vec<String>,
-    /// TCP port at which hosts reach this one from networks that block UDP, such as 443 [default: none]
+    /// TCP port at which hosts reach this one from networks that block UDP, such as 443. To turn it off, remove
+    /// `tcp_port` from /etc/warren/agent.toml [default: none]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     tcp_port: Option<u16>,
     /// UDP port of the agent [default: 7946]
@@ -142,7 +143,8 @@ pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, E
         // A running agent has the former address itself.
         if let Some(address) = config.relay.tcp_listen.filter(|address| Some(*address) != before) {
             bind_tcp(address)
-                .map_err(|error| Error::conflict(tcp::failure(address, &error)).hint(tcp::FIX))?;
+                .map_err(|error| tcp::failure(address, &error))
+                .map_err(|why| Error::conflict(why.what).hint(why.fix))?;
         }
     }
     Ok(config)

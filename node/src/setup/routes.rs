@@ -1,7 +1,7 @@
 //! The ways from a joining host to the addresses in its token, and what blocks them.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use gossip::invitation::{JoinRoute, Remoteness, Token};
@@ -15,6 +15,7 @@ use crate::error::Error;
 
 /// How long to wait for an ICMP error. The kernel gives up on a silent neighbour after 3 s.
 const ICMP_TIMEOUT: Duration = Duration::from_secs(4);
+const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why an address does not answer. The later ones are the more likely to be meant to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,14 +84,7 @@ pub fn obstacle(route: &JoinRoute) -> Obstacle {
 /// The error for a token none of whose addresses answers.
 pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error {
     let issuer = token.issuer();
-    let tcp = match token.relay().tcp_port {
-        Some(port) => {
-            format!("TCP {port} does not reach its agent either: allow it, through no proxy that opens TLS")
-        }
-        None => format!(
-            "if this network blocks UDP, run `warren up --tcp-port 443` on {issuer}, and use its new token"
-        ),
-    };
+    let tcp = tcp_advice(token, obstacles);
     let describe = |(to, obstacle): &(SocketAddr, Obstacle)| {
         let (port, family) = (to.port(), if to.is_ipv6() { "IPv6" } else { "IPv4" });
         let public = format!(
@@ -153,5 +147,25 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
     match obstacles.iter().rev().max_by_key(|(_, obstacle)| *obstacle) {
         Some(likely) => error.hint(describe(likely).1),
         None => error,
+    }
+}
+
+/// What TCP could do for a host whose UDP gets no answer, or why it has not helped.
+fn tcp_advice(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> String {
+    let issuer = token.issuer();
+    let is_open = |port| {
+        obstacles
+            .iter()
+            .any(|(to, _)| TcpStream::connect_timeout(&(to.ip(), port).into(), TCP_TIMEOUT).is_ok())
+    };
+    match token.relay().tcp_port {
+        Some(port) if is_open(port) => format!(
+            "TCP {port} is open, but another program answers: a proxy has to pass the server name warren.internal on \
+             without decrypting it"
+        ),
+        Some(port) => format!("TCP {port} is closed too"),
+        None => format!(
+            "if this network blocks UDP, run `warren up --tcp-port 443` on {issuer}, and use its new token"
+        ),
     }
 }
