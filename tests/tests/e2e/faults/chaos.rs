@@ -14,6 +14,7 @@ use tests::flow::{Flow, MARK, PAUSE};
 use tests::footprint::Footprint;
 use tests::ids::{AP, PN};
 use tests::internet::Internet;
+use tests::line::LineShape;
 use tests::pulse::Pulse;
 use tests::sniffer::{Frame, Kind, Sniffer};
 use tests::topology::Nat;
@@ -28,6 +29,8 @@ const PERIOD: Duration = Duration::from_millis(50);
 /// Maximum time for traffic to resume after a fault ends, under this test's load. The engine meets this limit by
 /// retrying handshakes once a second. With WireGuard's standard REKEY_TIMEOUT, recovery would take more than 5 s.
 const RECOVERY_TIME: Duration = seconds(5);
+/// The line of the remote host.
+const LINE: LineShape = LineShape { delay_ms: 20, loss: 0.01, late: 0.02, rate: None, mtu: None };
 /// Test duration if `WARREN_CHAOS_MINUTES` is not set.
 const SHORT: Duration = seconds(10);
 
@@ -69,7 +72,9 @@ fn connections_survive_random_faults() {
     let internet = Internet::new(&lab);
     let mut hosts = Vec::from(["a", "b", "c"].map(|name| internet.public(name)));
     hosts[1].set("relay.addresses", "192.0.2.2");
-    hosts.push(internet.remote("d", &internet.site(Nat::Masquerade, false)));
+    let site = internet.site(Nat::Masquerade, false);
+    let _line = site.shape(LINE);
+    hosts.push(internet.remote("d", &site));
     lab::start(&hosts);
     let members: Vec<(Container, Attached)> = hosts
         .iter()

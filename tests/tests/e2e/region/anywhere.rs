@@ -1,6 +1,6 @@
 //! Hosts behind NAT and firewalls: which path each pair gets, and that connections survive its changes.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use tests::findings::break_and_repair;
@@ -10,59 +10,10 @@ use tests::internet::{HomeSite, Internet, paths, wait_for_path};
 use tests::pulse::Pulse;
 use tests::sniffer::Sniffer;
 use tests::topology::{Nat, deny_by_default};
-use tests::traffic::Echo;
 use tests::wait::{clock, paced};
-use tests::{Attached, Container, Host, Lab, bulk, eventually, lab, seconds, want};
+use tests::{Host, Lab, bulk, eventually, lab, seconds, want};
 
-const PORT: u16 = 8080;
-
-/// A container with an echo server.
-struct Web {
-    container: Container,
-    attached: Attached,
-    _echo: Echo,
-}
-
-impl Web {
-    fn on(host: &Host) -> Web {
-        let (container, attached) = host.web();
-        Web { _echo: container.echo(PORT), container, attached }
-    }
-
-    fn address(&self) -> SocketAddr {
-        (self.attached.address, PORT).into()
-    }
-
-    /// Waits until datagrams of the full size pass.
-    #[track_caller]
-    fn reaches(&self, other: &Web) {
-        eventually(
-            seconds(30),
-            &format!("{} reaches {}", self.container.name(), other.container.name()),
-            || {
-                self.container
-                    .ask_udp(other.attached.address, PORT, self.attached.mtu - 28)
-                    .map_err(|error| error.to_string())
-            },
-        );
-    }
-
-    fn flow(&self, other: &Web) -> Flow {
-        self.reaches(other);
-        Flow::start(self.container.netns(), other.address(), 3000, Duration::from_millis(200))
-    }
-}
-
-#[track_caller]
-fn goes_on(flows: &[Flow], what: &str) {
-    let before: Vec<_> = flows.iter().map(Flow::rounds).collect();
-    eventually(seconds(60), &format!("all connections go on after {what}"), || {
-        let stuck =
-            flows.iter().zip(&before).enumerate().filter(|(_, (flow, before))| flow.rounds() < **before + 2);
-        let stuck: Vec<_> = stuck.map(|(number, _)| number).collect();
-        want(stuck.is_empty(), stuck)
-    });
-}
+use super::web::{Web, goes_on};
 
 /// The path between two hosts, by the first letters of their names: open, firewalled, NAT or random ports.
 fn best_path(a: &str, b: &str) -> &'static str {

@@ -3,19 +3,20 @@
 
 use tests::machine::{Init, Machine};
 use tests::topology::{Nat, Switch, deny_by_default, router};
-use tests::{Lab, eventually, seconds, want};
+use tests::{Lab, Netns, eventually, seconds, want};
 
 use super::setups::{fails, machines, plug, talk};
 
-/// Puts a machine at 192.168.1.5, behind a router with this public address.
-fn at_home(lab: &Lab, internet: &Switch, machine: &Machine, public: &str) {
+/// Puts a machine at 192.168.1.5, behind a router with this public address. Returns the router.
+pub(super) fn at_home(lab: &Lab, internet: &Switch, machine: &Machine, public: &str) -> Netns {
     let home = Switch::new(lab, public, 1500);
-    router(lab, (internet, &format!("{public}/24")), (&home, "192.168.1.1/24"), Nat::Masquerade);
+    let router = router(lab, (internet, &format!("{public}/24")), (&home, "192.168.1.1/24"), Nat::Masquerade);
     plug(machine, (&home, "eth0"), &["192.168.1.5/24"], Some("192.168.1.1"));
+    router
 }
 
 #[track_caller]
-fn joins_as_remote(machine: &Machine, arguments: &str) {
+pub(super) fn joins_as_remote(machine: &Machine, arguments: &str) {
     let joined = machine.warren(&format!("up {arguments}"));
     assert!(
         joined.ok().stdout.starts_with("Joined lab") && joined.stdout.contains("remote host"),

@@ -48,6 +48,15 @@ pub(super) fn fails(machine: &Machine, arguments: &str, words: &[&str]) -> Outco
     outcome.refused(7, words).clone()
 }
 
+/// Waits until a command prints these words.
+#[track_caller]
+pub(super) fn prints(machine: &Machine, command: &str, words: &str) {
+    eventually(seconds(60), &format!("`warren {command}` prints {words:?}"), || {
+        let outcome = machine.warren(command);
+        want(outcome.stdout.contains(words), outcome)
+    });
+}
+
 /// The gossip address and the tunnel endpoint of each host.
 #[track_caller]
 fn addresses(machine: &Machine) -> Vec<String> {
