@@ -6,6 +6,7 @@ mod drain;
 mod hosts;
 mod lines;
 mod months;
+mod moves;
 mod remote_joins;
 mod revocation;
 mod setups;
