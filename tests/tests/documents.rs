@@ -151,10 +151,9 @@ fn every_statement_about_an_attacker_names_a_test_that_exists() {
 fn every_option_in_the_table_of_setups_has_a_test() {
     let read =
         |file| fs::read_to_string(root().join("tests/tests/e2e/region").join(file)).expect("a source file");
-    let tests = ["setups.rs", "remote_joins.rs"].map(read).concat();
+    let tests = ["setups.rs", "remote_joins.rs", "tcp.rs"].map(read).concat();
     let page = &documents()[Path::new("docs/guides/anywhere.md")];
-    let section =
-        page.split("\n## ").find(|section| section.starts_with("Choose the options")).expect("the section");
+    let section = page.split("\n## ").next().expect("the start of the page");
     let options: Vec<&str> = section.split([' ', '`']).filter(|word| word.starts_with("--")).collect();
     assert!(!options.is_empty(), "the section names no options");
     for option in options {

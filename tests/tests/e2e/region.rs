@@ -10,5 +10,6 @@ mod moves;
 mod remote_joins;
 mod revocation;
 mod setups;
+mod tcp;
 mod up;
 pub(crate) mod web;
