@@ -111,7 +111,7 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,convergence,datapath,deploy,dns,paths,runtimes,simulation,tables (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,convergence,datapath,deploy,dns,growth,paths,runtimes,simulation,tables (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
 	@$(if $(findstring paths,$(ONLY)),[ -x target/nebula/root/usr/bin/nebula ] || .ci/unpack-unstable target/nebula nebula)

@@ -15,6 +15,7 @@ mod convergence;
 mod datapath;
 mod deploy;
 mod dns;
+mod growth;
 mod report;
 mod runtimes;
 mod simulation;
@@ -36,7 +37,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 12] = [
+const BENCHES: [&str; 13] = [
     "agent",
     "allocation",
     "attach",
@@ -45,6 +46,7 @@ const BENCHES: [&str; 12] = [
     "datapath",
     "deploy",
     "dns",
+    "growth",
     "paths",
     "runtimes",
     "simulation",
@@ -105,7 +107,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if ["agent", "attach", "audit", "datapath", "deploy", "dns", "paths", "tables"].into_iter().any(wanted) {
+    if ["agent", "attach", "audit", "datapath", "deploy", "dns", "growth", "paths", "tables"]
+        .into_iter()
+        .any(wanted)
+    {
         enter(&target)
     } else {
         ExitCode::SUCCESS
@@ -176,13 +181,14 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     let paths = || simple("paths", datapath::paths::measure);
     let (deploy, tables) = (|| simple("deploy", deploy::measure), || simple("tables", tables::measure));
     let audit = || simple("audit", tables::audits);
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 8] = [
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); 9] = [
         ("audit", &audit),
         ("agent", &agent),
         ("attach", &attach),
         ("datapath", &datapath),
         ("deploy", &deploy),
         ("dns", &dns),
+        ("growth", &|| simple("growth", growth::measure)),
         ("paths", &paths),
         ("tables", &tables),
     ];
