@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::Error;
+use crate::model::op::ContainerChange;
 use crate::model::tables::Installed;
 use crate::plan::fixtures::*;
 use crate::testing::MemoryKernel;
