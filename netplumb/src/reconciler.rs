@@ -2,13 +2,13 @@
 
 mod report;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 pub use self::report::{OpResult, Outcome, Report};
 use crate::error::Error;
 use crate::kernel::{Kernel, Location};
-use crate::model::observed::{Observed, ObservedNetwork};
+use crate::model::observed::{Observed, ObservedMember, ObservedNetwork};
 use crate::model::op::Op;
 use crate::model::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
 use crate::plan::{Plan, Prune, diff};
@@ -25,8 +25,7 @@ const AUDIT_PEERS_PER_MEMBER: usize = 20;
 #[derive(Debug)]
 pub struct Reconciler<K> {
     kernel: K,
-    /// The state as last observed, updated by each successful op. A network is forgotten when one of its ops
-    /// fails.
+    /// The state as last observed, updated by each successful op. What a failed op may have changed is forgotten.
     known: Observed,
     /// The container and interface that `known` was observed in, for each member.
     owned_members: BTreeMap<String, BTreeMap<String, OwnedMember>>,
@@ -34,6 +33,8 @@ pub struct Reconciler<K> {
     settled: BTreeMap<String, Settled>,
     /// The member that was audited last.
     audited: Option<Location>,
+    /// What has to be observed again, in this order.
+    suspects: VecDeque<Location>,
     /// Peers with `initiate_handshake` in the last desired state, by network.
     initiated: BTreeMap<String, BTreeSet<PublicKey>>,
 }
@@ -55,6 +56,7 @@ impl<K: Kernel> Reconciler<K> {
             owned_members: BTreeMap::new(),
             settled: BTreeMap::new(),
             audited: None,
+            suspects: VecDeque::new(),
             initiated: BTreeMap::new(),
         }
     }
@@ -127,9 +129,16 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Repairs changes that the kernel does not report. Checks the nftables of all members, and all other objects
-    /// of as many members as the audit budget allows. Successive calls cycle through all members.
+    /// A whole audit.
+    #[cfg(any(test, feature = "testing"))]
     pub async fn audit(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
+        self.begin_audit(desired, owned).await;
+        self.check((desired, owned, prune), || false).await
+    }
+
+    /// Makes [`check`](Self::check) look for changes that the kernel does not report: in the nftables of all members, and in
+    /// all other objects of as many members as the audit budget allows. Successive calls cycle through all members.
+    pub async fn begin_audit(&mut self, desired: &Desired, owned: &OwnedObjects) {
         let (mut all, mut due) = (Vec::new(), BTreeSet::new());
         for (network, members) in &owned.networks {
             let touched = self.kernel.touched_tables(members).await;
@@ -154,50 +163,82 @@ impl<K: Kernel> Reconciler<K> {
                 break;
             }
         }
-        self.recheck(&due, desired, owned, prune).await
+        self.suspect(due);
     }
 
-    /// Observes these locations again, and repairs their networks.
-    pub async fn recheck(
+    /// Makes [`check`](Self::check) observe these locations again, and the namespaces of their networks.
+    pub fn suspect(&mut self, locations: BTreeSet<Location>) {
+        let networks =
+            BTreeSet::from_iter(locations.iter().map(|at| Location { member: None, ..at.clone() }));
+        for location in locations.into_iter().filter(|at| at.member.is_some()).chain(networks) {
+            if !self.suspects.contains(&location) {
+                self.suspects.push_back(location);
+            }
+        }
+    }
+
+    /// Whether [`check`](Self::check) has anything to do.
+    pub fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Observes the suspects one by one, and repairs their networks. Leaves the rest for the next call once it
+    /// `is_interrupted`: to list one member's neighbours, the kernel walks those of the whole machine.
+    pub async fn check(
         &mut self,
-        locations: &BTreeSet<Location>,
-        desired: &Desired,
-        owned: &OwnedObjects,
-        prune: Prune,
+        target @ (_, owned, _): (&Desired, &OwnedObjects, Prune),
+        is_interrupted: impl Fn() -> bool,
     ) -> Report {
         let mut report = Report::default();
-        let mut members: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-        for location in locations {
-            members.entry(&location.network).or_default().extend(location.member.clone());
-        }
-        for (name, members) in members {
-            self.repair(name, members, (desired, owned, prune), &mut report).await;
+        while let Some(Location { network: name, member }) = self.suspects.pop_front() {
+            let one = member.as_ref().and_then(|id| owned.networks.get(&name)?.get_key_value(id));
+            let one = one.filter(|(id, owned_member)| self.knows(&name, id, owned_member));
+            if let Some((id, owned_member)) = one {
+                let seen = self
+                    .kernel
+                    .observe_members(&[(id.clone(), owned_member.clone())].into())
+                    .await
+                    .unwrap_or_default();
+                if seen.get(id) != self.known.networks[&name].members.get(id) {
+                    // One cause often changes several, and one plan repairs them all.
+                    let (alike, others) =
+                        std::mem::take(&mut self.suspects).into_iter().partition(|at| at.network == name);
+                    self.suspects = others;
+                    let members = alike.into_iter().filter_map(|at| at.member).chain(member).collect();
+                    self.repair(&name, (members, seen), target, &mut report).await;
+                }
+            } else if member.is_none() {
+                self.repair(&name, Default::default(), target, &mut report).await;
+            }
+            if is_interrupted() {
+                break;
+            }
         }
         report
     }
 
-    /// Observes a network's namespace and these members again, and repairs the network.
+    /// Observes a network's namespace again, and these members unless they have just been `seen`. Repairs the network.
     async fn repair(
         &mut self,
         name: &str,
-        members: BTreeSet<String>,
+        (members, seen): (BTreeSet<String>, BTreeMap<String, ObservedMember>),
         (desired, owned, prune): (&Desired, &OwnedObjects, Prune),
         report: &mut Report,
     ) {
-        let Some(owned_members) = owned.networks.get(name) else { return };
-        let network = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), owned_members.clone())]) };
-        let complete = self.knows(&network);
-        let moved = |id: &String, owned_member: &OwnedMember| {
-            self.owned_members.get(name).and_then(|previous| previous.get(id)) != Some(owned_member)
-        };
+        let Some(mut owned_members) = owned.networks.get(name).cloned() else { return };
+        let complete = self.known.networks.contains_key(name);
+        // New members are left to the next reconciliation.
+        owned_members.retain(|id, owned_member| !complete || self.knows(name, id, owned_member));
         let stale = owned_members
             .iter()
-            .filter(|(id, owned_member)| !complete || members.contains(*id) || moved(id, owned_member));
+            .filter(|(id, _)| !complete || (members.contains(*id) && !seen.contains_key(*id)));
         let stale = stale.map(|(id, owned_member)| (id.clone(), owned_member.clone())).collect();
-        let observed = match self.observe_network(name, stale).await {
+        let mut observed = match self.observe_network(name, stale).await {
             Ok(observed) => observed,
             Err(error) => return report.unobserved.push((name.to_owned(), error)),
         };
+        observed.members.extend(seen);
+        let network = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), owned_members)]) };
         if complete && self.is_unchanged(name, &observed) {
             return;
         }
@@ -257,11 +298,10 @@ impl<K: Kernel> Reconciler<K> {
         known.members.extend(observed.members);
     }
 
-    fn knows(&self, owned: &OwnedObjects) -> bool {
-        owned.networks.iter().all(|(name, owned_members)| {
-            let known = self.known.networks.get(name);
-            known.is_some_and(|known| owned_members.keys().all(|id| known.members.contains_key(id)))
-        })
+    /// Whether a member was observed in the container that it has now.
+    fn knows(&self, name: &str, id: &str, owned_member: &OwnedMember) -> bool {
+        self.known.networks.get(name).is_some_and(|known| known.members.contains_key(id))
+            && self.owned_members.get(name).and_then(|previous| previous.get(id)) == Some(owned_member)
     }
 
     /// Observes owned objects that are unknown or have moved to another container, and forgets those that are
@@ -303,7 +343,7 @@ impl<K: Kernel> Reconciler<K> {
     /// Applies the plan. Skips ops that depend on an essential one that failed.
     async fn apply(&mut self, plan: Plan, report: &mut Report) {
         let mut failed: BTreeSet<(String, Option<String>)> = BTreeSet::new();
-        let mut uncertain: BTreeSet<String> = BTreeSet::new();
+        let mut uncertain = Vec::new();
         let mut ops = plan.ops.into_iter().peekable();
         while let Some(op) = ops.next() {
             let scope = |op: &Op| (op.network().to_owned(), op.member().map(str::to_owned));
@@ -335,7 +375,9 @@ impl<K: Kernel> Reconciler<K> {
                     Some(Err(error)) => {
                         let (network, member) = scope(&op);
                         tracing::info!(network, member, kind = op.kind(), %error, "kernel operation failed");
-                        uncertain.extend((!op.is_first_balancer()).then(|| network.clone()));
+                        // Other ops of a member change its network's namespace too.
+                        let alone = member.clone().filter(|_| matches!(op, Op::Container { .. }));
+                        uncertain.extend((!op.is_first_balancer()).then(|| (network.clone(), alone)));
                         if op.is_essential() {
                             failed.insert((network, member));
                         }
@@ -345,7 +387,12 @@ impl<K: Kernel> Reconciler<K> {
                 report.results.push(OpResult { op, outcome });
             }
         }
-        self.known.networks.retain(|name, _| !uncertain.contains(name));
+        for (name, member) in uncertain {
+            match member.zip(self.known.networks.get_mut(&name)) {
+                Some((id, known)) => _ = known.members.remove(&id),
+                None => _ = self.known.networks.remove(&name),
+            }
+        }
     }
 }
 

@@ -192,3 +192,45 @@ fn in_a_large_network_an_audit_checks_all_tables_and_the_peers_of_one_member() {
     assert_eq!(repaired_after(|container| container.interface.as_mut().unwrap().peers.clear()), 1);
     assert_eq!([repaired_after(|_| ()), repaired_after(|_| ())], [1, 0]);
 }
+
+/// A reconciler that has built three members, and their desired state.
+fn three_members() -> (Reconciler<MemoryKernel>, Desired) {
+    let choice = Choice {
+        port: true,
+        low: false,
+        subnet: true,
+        members: [Some((0, 0, false)); 3],
+        remotes: [None; 3],
+    };
+    let (mut reconciler, desired) = (Reconciler::new(kernel()), one_network(network(0, 1, &choice)));
+    assert!(block_on(reconciler.reconcile(&desired, &all_owned(), Prune::All)).is_clean());
+    (reconciler, desired)
+}
+
+fn at(slot: u8) -> Location {
+    Location { network: NETWORKS[0].to_owned(), member: Some(member_id(slot)) }
+}
+
+#[test]
+fn an_interrupted_check_observes_one_member_and_forgets_none() {
+    let (mut reconciler, desired) = three_members();
+    reconciler.kernel.edit(|state| damage(state, 0, 2, 9));
+    reconciler.suspect((0..3).map(at).collect());
+    let has_repaired = [(); 3].map(|()| {
+        !block_on(reconciler.check((&desired, &all_owned(), Prune::All), || true)).drift.is_empty()
+    });
+    assert_eq!((has_repaired, reconciler.has_suspects()), ([false, false, true], false));
+}
+
+/// On a full host, reading all members takes longer than an attach may. Damage that stays shows that a member was not read.
+#[test]
+fn neither_a_new_member_nor_a_failing_container_makes_all_members_be_read() {
+    let (mut reconciler, desired) = three_members();
+    reconciler.kernel.edit(|state| damage(state, 0, 0, 9));
+    reconciler.known.networks.get_mut(NETWORKS[0]).unwrap().members.remove(&member_id(2));
+    reconciler.kernel.stop_container(netns(0, 1).path);
+    reconciler.suspect([at(1)].into());
+    assert!(!block_on(reconciler.check((&desired, &all_owned(), Prune::All), || false)).is_clean());
+    block_on(reconciler.reconcile(&desired, &all_owned(), Prune::All));
+    assert_eq!(first_container(&reconciler.kernel).guard, None);
+}

@@ -34,7 +34,7 @@ enum Trigger {
     Target,
     /// An audit is due.
     Audit,
-    /// The kernel reported changes at these locations.
+    /// The kernel reported changes at these locations. There are none if an interrupted check goes on.
     Changes(BTreeSet<Location>),
 }
 
@@ -69,6 +69,7 @@ pub(super) async fn reconcile<K: Kernel>(
             () = tokio::time::sleep_until(check.unwrap_or_else(Instant::now)), if check.is_some() => {
                 Trigger::Changes(changes.take(Instant::now()))
             }
+            () = std::future::ready(()), if reconciler.has_suspects() => Trigger::Changes(BTreeSet::new()),
         };
         // Only a full reconciliation marks a new target as seen, so checks and audits never cause a target to be
         // skipped.
@@ -79,18 +80,11 @@ pub(super) async fn reconcile<K: Kernel>(
             continue;
         }
         let started = Instant::now();
-        let report = match trigger {
-            Trigger::Target => reconciler.reconcile(&target.desired, &target.owned, target.prune).await,
-            Trigger::Audit => {
-                audit = started + AUDIT_PERIOD;
-                let report = reconciler.audit(&target.desired, &target.owned, target.prune).await;
-                metrics.audited(started.elapsed());
-                report
-            }
-            Trigger::Changes(locations) => {
-                reconciler.recheck(&locations, &target.desired, &target.owned, target.prune).await
-            }
-        };
+        if matches!(trigger, Trigger::Audit) {
+            audit = started + AUDIT_PERIOD;
+        }
+        let is_interrupted = || targets.has_changed().unwrap_or(true);
+        let report = run(&mut reconciler, trigger, &target, is_interrupted, &metrics).await;
         metrics.reconciled(&report, started.elapsed());
         report_repairs(&report, &target.names, &mut flushed, started);
         note_altered_tables(&report, &mut altered, started);
@@ -117,6 +111,27 @@ pub(super) async fn reconcile<K: Kernel>(
         status.send_replace(Arc::new(reported));
         reconciler.kernel().watch(&target.owned).await;
     }
+}
+
+/// A check ends early if it `is_interrupted`, so that an attach does not wait for it.
+async fn run<K: Kernel>(
+    reconciler: &mut Reconciler<K>,
+    trigger: Trigger,
+    target: &Target,
+    is_interrupted: impl Fn() -> bool,
+    metrics: &Metrics,
+) -> Report {
+    let (started, is_audit) = (Instant::now(), matches!(trigger, Trigger::Audit));
+    match trigger {
+        Trigger::Target => return reconciler.reconcile(&target.desired, &target.owned, target.prune).await,
+        Trigger::Audit => reconciler.begin_audit(&target.desired, &target.owned).await,
+        Trigger::Changes(locations) => reconciler.suspect(locations),
+    }
+    let report = reconciler.check((&target.desired, &target.owned, target.prune), is_interrupted).await;
+    if is_audit {
+        metrics.audited(started.elapsed());
+    }
+    report
 }
 
 /// Logs drift, and remembers members whose firewall rules were flushed.

@@ -18,6 +18,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
+use socket2::{SockFilter, SockRef};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
@@ -172,8 +173,28 @@ fn open_socket() -> io::Result<Socket> {
     let enlarge = |option| set_option(&socket, libc::SOL_SOCKET, option, BUFFER_BYTES as libc::c_int);
     // In a user namespace, the limit is net.core.rmem_max.
     enlarge(libc::SO_RCVBUFFORCE).or_else(|_| enlarge(libc::SO_RCVBUF))?;
+    SockRef::from(&socket).attach_filter(&without_neighbours())?;
     socket.bind(&SocketAddr::new(0, GROUPS))?;
     Ok(socket)
+}
+
+/// A filter that drops the messages about neighbours other than FDB entries. They are left to the audits, because the
+/// entries in containers change constantly. An attach adds two for each member, which could overflow the buffer.
+fn without_neighbours() -> [SockFilter; 7] {
+    use libc::{BPF_ABS, BPF_B, BPF_H, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
+    let step =
+        |code: u32, if_equal, otherwise, value: u32| SockFilter::new(code as u16, if_equal, otherwise, value);
+    [
+        // The type, which BPF reads in network byte order.
+        step(BPF_LD | BPF_H | BPF_ABS, 0, 0, 4),
+        step(BPF_JMP | BPF_JEQ, 1, 0, libc::RTM_NEWNEIGH.to_be().into()),
+        step(BPF_JMP | BPF_JEQ, 0, 2, libc::RTM_DELNEIGH.to_be().into()),
+        // The address family.
+        step(BPF_LD | BPF_B | BPF_ABS, 0, 0, HEADER_BYTES as u32),
+        step(BPF_JMP | BPF_JEQ, 0, 1, libc::AF_BRIDGE as u32),
+        step(BPF_RET, 0, 0, u32::MAX),
+        step(BPF_RET, 0, 0, 0),
+    ]
 }
 
 /// Receives a datagram and the id of its namespace.
@@ -204,13 +225,9 @@ fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Opti
     Ok((length, nsid))
 }
 
-/// Whether a message is about a link, address, route or FDB entry. Neighbour entries are left to the audits, because
-/// the entries in containers change constantly and warren's own entries are slow to read.
+/// Whether a message is about a link, address, route or FDB entry.
 fn is_relevant(message: &[u8]) -> bool {
-    let is_neighbour = matches!(kind(message), libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH);
-    // The address family follows the header.
-    let is_row = is_neighbour && message.get(HEADER_BYTES) == Some(&(libc::AF_BRIDGE as u8));
-    is_row || is_link_address_or_route(message)
+    matches!(kind(message), libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH) || is_link_address_or_route(message)
 }
 
 fn is_link_address_or_route(message: &[u8]) -> bool {
