@@ -17,6 +17,8 @@ mod tap;
 mod tests;
 
 pub use crate::plan::diff::diff;
+pub(crate) use crate::plan::diff::diff_since;
+pub(crate) use crate::plan::peers::Baseline;
 
 use crate::model::op::Op;
 

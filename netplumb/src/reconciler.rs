@@ -11,7 +11,7 @@ use crate::kernel::{Kernel, Location};
 use crate::model::observed::{Observed, ObservedMember, ObservedNetwork};
 use crate::model::op::Op;
 use crate::model::state::{Desired, Network, OwnedMember, OwnedObjects, PublicKey};
-use crate::plan::{Plan, Prune, diff};
+use crate::plan::{Baseline, Plan, Prune, diff, diff_since};
 
 /// An audit checks members until it has compared this many peers, which takes about 10 ms.
 const AUDIT_PEERS: usize = 1000;
@@ -31,6 +31,8 @@ pub struct Reconciler<K> {
     owned_members: BTreeMap<String, BTreeMap<String, OwnedMember>>,
     /// Networks whose last diff was empty, with the input of that diff.
     settled: BTreeMap<String, Settled>,
+    /// What the last reconciliation has left in `known`, by network.
+    baselines: BTreeMap<String, Baseline>,
     /// The member that was audited last.
     audited: Option<Location>,
     /// What has to be observed again, in this order.
@@ -55,6 +57,7 @@ impl<K: Kernel> Reconciler<K> {
             known: Observed::default(),
             owned_members: BTreeMap::new(),
             settled: BTreeMap::new(),
+            baselines: BTreeMap::new(),
             audited: None,
             suspects: VecDeque::new(),
             initiated: BTreeMap::new(),
@@ -73,10 +76,28 @@ impl<K: Kernel> Reconciler<K> {
         let mut owned = self.observe_unknown(owned, &mut report).await;
         owned.networks.retain(|name, owned_members| !self.is_settled(name, owned_members, desired, prune));
         self.forget_newly_initiated(desired, &owned);
-        let plan = diff(&self.known, desired, &owned, prune);
+        let plan = diff_since(&self.baselines, &self.known, desired, &owned, prune);
+        let planned = Vec::from_iter(owned.networks.keys().cloned());
         self.remember_settled(&plan, desired, owned, prune);
         self.apply(plan, &mut report).await;
+        for name in planned {
+            // Otherwise former peers stay.
+            match self.baseline(&name, desired).filter(|_| prune == Prune::All) {
+                Some(baseline) => self.baselines.insert(name, baseline),
+                None => self.baselines.remove(&name),
+            };
+        }
         report
+    }
+
+    /// The baseline of a network whose plan has been applied. Members with a failed op are no longer known.
+    fn baseline(&self, name: &str, desired: &Desired) -> Option<Baseline> {
+        let (network, known) = (desired.networks.get(name)?.clone(), self.known.networks.get(name)?);
+        let members = network
+            .members
+            .iter()
+            .filter(|(id, member)| !member.awaiting_runtime && known.members.contains_key(*id));
+        Some(Baseline { members: members.map(|(id, _)| id.clone()).collect(), network })
     }
 
     /// Removes peers from the cached state if their `initiate_handshake` has just become true, so that they are written
@@ -260,6 +281,9 @@ impl<K: Kernel> Reconciler<K> {
     ) -> Result<(), Error> {
         match self.kernel.observe_members(&owned_members).await {
             Ok(members) => {
+                if let Some(baseline) = self.baselines.get_mut(name) {
+                    baseline.members.retain(|id| !members.contains_key(id));
+                }
                 self.known.networks.entry(name.to_owned()).or_default().members.extend(members);
                 self.owned_members.entry(name.to_owned()).or_default().extend(owned_members);
                 Ok(())
@@ -293,6 +317,7 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Stores an observation. Keeps the cached state of other members.
     fn remember(&mut self, name: &str, observed: ObservedNetwork) {
+        self.baselines.remove(name);
         let known = self.known.networks.entry(name.to_owned()).or_default();
         known.fabric = observed.fabric;
         known.members.extend(observed.members);
@@ -309,6 +334,7 @@ impl<K: Kernel> Reconciler<K> {
     async fn observe_unknown(&mut self, owned: &OwnedObjects, report: &mut Report) -> OwnedObjects {
         let mut known_part = owned.clone();
         self.known.networks.retain(|name, _| owned.networks.contains_key(name));
+        self.baselines.retain(|name, _| owned.networks.contains_key(name));
         self.settled.retain(|name, _| owned.networks.contains_key(name));
         self.owned_members.retain(|name, _| owned.networks.contains_key(name));
         for (name, owned_members) in &owned.networks {

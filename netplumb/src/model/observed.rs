@@ -371,10 +371,13 @@ impl ObservedBinding {
             BindingChange::Ethernet { address } => {
                 (ethernet.up, ethernet.addresses) = (true, BTreeSet::from([*address]));
             }
+            BindingChange::Neighbours(entries) if entries.len() < self.neighbours.len() / 16 => {
+                self.neighbours.extend(entries)
+            }
             // Use `append` rather than `extend`: it packs the B-tree's nodes fully, halving the map's memory use.
             BindingChange::Neighbours(entries) => self.neighbours.append(&mut entries.clone()),
             BindingChange::RemoveNeighbours(entries) => {
-                self.neighbours.retain(|address, _| !entries.contains(address))
+                entries.iter().for_each(|address| _ = self.neighbours.remove(address))
             }
             _ => {}
         }

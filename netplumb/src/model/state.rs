@@ -92,7 +92,7 @@ impl Network {
 }
 
 /// Whether `peer` belongs on the member's interface. WireGuard ignores a peer with the interface's own key.
-fn is_peer(member: &Member, key: &PublicKey, peer: &Peer) -> bool {
+pub(crate) fn is_peer(member: &Member, key: &PublicKey, peer: &Peer) -> bool {
     !member.address_conflict && peer.mac != member.mac && *key != member.public_key
 }
 

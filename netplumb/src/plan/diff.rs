@@ -17,7 +17,7 @@ use crate::model::state::{
 };
 use crate::model::tables::{STABLE_RANGE, Tables};
 use crate::plan::container::DesiredContainer;
-use crate::plan::peers::{self, PeerChanges, PeerNews};
+use crate::plan::peers::{self, Baseline, PeerChanges, PeerDelta, PeerNews};
 use crate::plan::{Plan, Prune, tables};
 
 /// Maximum number of entries or peers in one op. Keeps each op short.
@@ -26,13 +26,24 @@ const CHUNK: usize = 256;
 /// Plans the ops that turn `observed` into `desired`. Only looks at objects in `owned`: networks and members
 /// that are not in the journal yet are left out.
 pub fn diff(observed: &Observed, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Plan {
+    diff_since(&BTreeMap::new(), observed, desired, owned, prune)
+}
+
+/// The same plan as that of [`diff`], but faster for the networks that have a baseline.
+pub(crate) fn diff_since(
+    baselines: &BTreeMap<String, Baseline>,
+    observed: &Observed,
+    desired: &Desired,
+    owned: &OwnedObjects,
+    prune: Prune,
+) -> Plan {
     let empty = ObservedNetwork::default();
     let mut plan = PlanStages::default();
     for (name, owned_members) in &owned.networks {
         let current = observed.networks.get(name).unwrap_or(&empty);
         let mut diff = NetworkDiff { network: name, prune, stages: &mut plan };
         match desired.networks.get(name) {
-            Some(network) => diff.network(current, network, owned_members),
+            Some(network) => diff.network(current, network, owned_members, baselines.get(name)),
             None => diff.remove_network(current, owned_members),
         }
     }
@@ -72,23 +83,36 @@ impl NetworkDiff<'_> {
         current: &ObservedNetwork,
         network: &Network,
         owned_members: &BTreeMap<String, OwnedMember>,
+        baseline: Option<&Baseline>,
     ) {
         let leaving = owned_members.iter().filter(|(id, _)| !network.members.contains_key(*id));
         for (id, owned_member) in leaving {
             self.remove_absent_member(current, id, owned_member);
         }
         self.fabric(current.fabric.as_ref(), &network.fabric);
-        let absent = ObservedMember::default();
+        let (absent, delta) = (ObservedMember::default(), baseline.map(|baseline| baseline.delta(network)));
+        let mut port_macs = BTreeMap::<&str, Vec<Mac>>::new();
+        for (mac, port) in current.fabric.iter().flat_map(|fabric| &fabric.local_fdb) {
+            port_macs.entry(port).or_default().push(*mac);
+        }
         for (id, member) in network.members.iter().filter(|(id, _)| owned_members.contains_key(*id)) {
             let interface = InterfaceRef { netns: member.netns.clone(), ifname: member.ifname.clone() };
-            let mut diff = MemberDiff { id, interface: &interface, diff: self };
+            let delta =
+                delta.as_ref().filter(|_| baseline.is_some_and(|baseline| baseline.covers(id, member)));
+            let mut diff = MemberDiff { id, interface: &interface, delta, port_macs: &port_macs, diff: self };
             diff.member(current.members.get(id).unwrap_or(&absent), current.fabric.as_ref(), member, network);
         }
     }
 
     fn remove_absent_member(&mut self, current: &ObservedNetwork, id: &str, owned_member: &OwnedMember) {
         let Some(member) = current.members.get(id) else { return };
-        let mut diff = MemberDiff { id, interface: &owned_member.interface, diff: self };
+        let mut diff = MemberDiff {
+            id,
+            interface: &owned_member.interface,
+            delta: None,
+            port_macs: &BTreeMap::new(),
+            diff: self,
+        };
         if let Some(container) = &member.container {
             diff.remove_container_objects(container);
         }
@@ -110,6 +134,9 @@ impl NetworkDiff<'_> {
 struct MemberDiff<'a, 'b> {
     id: &'a str,
     interface: &'a InterfaceRef,
+    delta: Option<&'a PeerDelta>,
+    /// The bridge's FDB entries, by port.
+    port_macs: &'a BTreeMap<&'a str, Vec<Mac>>,
     diff: &'a mut NetworkDiff<'b>,
 }
 
@@ -164,8 +191,7 @@ impl MemberDiff<'_, '_> {
         if !kept || entries.and_then(|entries| entries.get(&mac)) != Some(&name) {
             self.add_to_binding(BindingChange::LocalFdbEntry { mac });
         }
-        let former = entries.into_iter().flatten().filter(|(other, port)| **port == name && **other != mac);
-        for (mac, _) in former {
+        for mac in self.port_macs.get(&*name).into_iter().flatten().filter(|other| **other != mac) {
             self.remove_from_binding(BindingChange::RemoveLocalFdbEntry { mac: *mac });
         }
         let address = Ipv4Net::new_assert(member.address, member.subnet.prefix_len());
@@ -183,14 +209,20 @@ impl MemberDiff<'_, '_> {
     }
 
     fn neighbours(&mut self, existing: &BTreeMap<Ipv4Addr, Mac>, member: &Member, network: &Network) {
-        let wanted = || network.peers_of(member).map(|(_, peer)| (*peer.endpoint.ip(), peer.mac));
+        let delta = self.delta.filter(|_| !existing.is_empty());
+        let wanted =
+            || peers::compared(member, network, delta).map(|(_, peer)| (*peer.endpoint.ip(), peer.mac));
         let missing = wanted().filter(|(address, mac)| existing.get(address) != Some(mac));
         for chunk in chunks::<_, BTreeMap<_, _>>(missing) {
             self.add_to_binding(BindingChange::Neighbours(chunk));
         }
         if self.diff.prune == Prune::All && !existing.is_empty() {
             let wanted: BTreeSet<Ipv4Addr> = wanted().map(|(address, _)| address).collect();
-            let stale = existing.keys().filter(|address| !wanted.contains(address)).copied();
+            let mut stale: BTreeSet<Ipv4Addr> = match delta {
+                Some(delta) => delta.before.values().map(|peer| *peer.endpoint.ip()).collect(),
+                None => existing.keys().copied().collect(),
+            };
+            stale.retain(|address| !wanted.contains(address) && existing.contains_key(address));
             for chunk in chunks(stale) {
                 self.remove_from_binding(BindingChange::RemoveNeighbours(chunk));
             }
@@ -338,7 +370,8 @@ impl MemberDiff<'_, '_> {
     ) -> PeerNews {
         let none = PeerTable::default();
         let existing = current.map_or(&none, |current| &current.peers);
-        let PeerChanges { changed, replaced, stale } = peers::compare(existing, binding, member, network);
+        let PeerChanges { changed, replaced, stale } =
+            peers::compare(existing, binding, member, network, self.delta.filter(|_| current.is_some()));
         let news = PeerNews { has_new: !changed.is_empty(), has_unknown: !stale.is_empty() };
         if news.has_new && (has_newer_filter || network.tables != Tables::default()) {
             let evicted = Some(tables::evicted(existing, &changed)).filter(|keys| !keys.is_empty());

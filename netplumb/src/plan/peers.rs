@@ -1,10 +1,48 @@
 //! Compares the peers of one WireGuard interface.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crate::model::observed::{ObservedBinding, ObservedPeer, PeerTable};
-use crate::model::state::{Member, Network, Peer, PublicKey};
+use crate::model::state::{Member, Network, Peer, PublicKey, is_peer};
+
+/// An earlier desired state of a network, and the members that are known to have exactly its peers and neighbours.
+#[derive(Debug)]
+pub(crate) struct Baseline {
+    pub(crate) network: Arc<Network>,
+    pub(crate) members: BTreeSet<String>,
+}
+
+/// The peers that have changed since a [`Baseline`]. Its members compare only these, so a plan costs the sum of members and
+/// peers instead of their product.
+pub(super) struct PeerDelta {
+    pub(super) before: BTreeMap<PublicKey, Peer>,
+    now: BTreeMap<PublicKey, Peer>,
+}
+
+impl Baseline {
+    pub(super) fn delta(&self, network: &Network) -> PeerDelta {
+        let only_in = |one: &Network, other: &Network| {
+            let peers = one.peers.iter().filter(|(key, peer)| other.peers.get(key) != Some(peer));
+            peers.map(|(key, peer)| (*key, peer.clone())).collect()
+        };
+        PeerDelta { before: only_in(&self.network, network), now: only_in(network, &self.network) }
+    }
+
+    pub(super) fn covers(&self, id: &str, member: &Member) -> bool {
+        self.members.contains(id) && self.network.members.get(id) == Some(member)
+    }
+}
+
+/// The member's peers that have to be compared: those of the delta, or else all.
+pub(super) fn compared<'a>(
+    member: &'a Member,
+    network: &'a Network,
+    delta: Option<&'a PeerDelta>,
+) -> impl Iterator<Item = (&'a PublicKey, &'a Peer)> {
+    delta.map_or(&network.peers, |delta| &delta.now).iter().filter(|(key, peer)| is_peer(member, key, peer))
+}
 
 /// How an interface's peers differ from the desired ones.
 pub(super) struct PeerChanges {
@@ -32,6 +70,7 @@ pub(super) fn compare(
     binding: Option<&ObservedBinding>,
     member: &Member,
     network: &Network,
+    delta: Option<&PeerDelta>,
 ) -> PeerChanges {
     let is_same = |existing: &ObservedPeer, peer: &Peer| {
         existing.endpoint == Some(peer.endpoint) && existing.allowed_ips == peer.allowed_ips
@@ -45,7 +84,7 @@ pub(super) fn compare(
         (!network.has_peer(member, former)).then_some(*former)
     };
     let (mut changed, mut replaced) = (BTreeMap::new(), BTreeMap::new());
-    for (key, peer) in network.peers_of(member) {
+    for (key, peer) in compared(member, network, delta) {
         if existing.get(key).is_some_and(|existing| is_same(existing, peer)) {
             continue;
         }
@@ -55,6 +94,11 @@ pub(super) fn compare(
         }
     }
     let is_stale = |key: &&PublicKey| !network.has_peer(member, key) && !replaced.contains_key(*key);
-    let stale = existing.keys().filter(is_stale).copied().collect();
+    let stale = match delta {
+        Some(delta) => {
+            delta.before.keys().filter(|key| existing.contains_key(key)).filter(is_stale).copied().collect()
+        }
+        None => existing.keys().filter(is_stale).copied().collect(),
+    };
     PeerChanges { changed, replaced, stale }
 }

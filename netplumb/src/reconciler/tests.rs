@@ -234,3 +234,41 @@ fn neither_a_new_member_nor_a_failing_container_makes_all_members_be_read() {
     block_on(reconciler.reconcile(&desired, &all_owned(), Prune::All));
     assert_eq!(first_container(&reconciler.kernel).guard, None);
 }
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    /// Each step changes one member, so that the others keep their baseline.
+    #[test]
+    fn planning_from_a_baseline_gives_the_same_ops_and_the_same_kernel(
+        steps in prop::collection::vec(
+            (0..6_usize, prop::option::weighted(0.7, (0..2_u8, 0..2_u8, any::<bool>())), 0..12_u8, 0..30_usize, 0..10_u8),
+            1..20,
+        ),
+    ) {
+        let mut choice = Choice { port: true, low: false, subnet: true, members: [Some((0, 0, true)); 3], remotes: [None; 3] };
+        let mut both = [(); 2].map(|()| Reconciler::new(kernel()));
+        for (slot, member, event, failing, kind) in steps {
+            *choice.members.iter_mut().chain(&mut choice.remotes).nth(slot).unwrap() = member;
+            let mut network = network(0, 1, &choice);
+            network.tables.awaits_rules = event == 0;
+            network.peers.values_mut().take(2).for_each(|peer| peer.initiate_handshake = event == 1);
+            network.members.values_mut().take(1).for_each(|first| (first.address_conflict, first.awaiting_runtime) = (event == 2, event == 3));
+            let (desired, prune) = (one_network(network), if event == 4 { Prune::LocalOnly } else { Prune::All });
+            both[1].baselines.clear();
+            let [shared, single] = both.each_mut().map(|reconciler| {
+                let count = std::sync::atomic::AtomicUsize::new(0);
+                reconciler.kernel.set_fault(move |_| {
+                    (count.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == failing).then_some(Error::NoVxlan)
+                });
+                if event == 5 {
+                    reconciler.kernel.edit(|state| damage(state, 0, slot as u8 % MEMBERS, kind));
+                    block_on(reconciler.audit(&desired, &all_owned(), prune));
+                }
+                let report = block_on(reconciler.reconcile(&desired, &all_owned(), prune));
+                (Vec::from_iter(report.results.into_iter().map(|result| result.op)), reconciler.kernel.state())
+            });
+            prop_assert_eq!(shared, single);
+        }
+    }
+}

@@ -172,7 +172,8 @@ fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
         (target.stable.clone(), report.unbalanced().filter_map(|id| id.parse().ok()).collect());
     let mut status =
         KernelStatus { revision: target.revision, stable, unbalanced, ..KernelStatus::default() };
-    for (network, members) in &target.owned.networks {
+    let has_errors = !report.unobserved.is_empty() || report.errors().next().is_some();
+    for (network, members) in target.owned.networks.iter().filter(|_| has_errors) {
         for id in members.keys() {
             if let (Some(error), Ok(member)) = (report.member_error(network, id), id.parse()) {
                 status.failed.insert(member, Error::from(error));

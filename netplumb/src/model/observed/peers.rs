@@ -36,7 +36,11 @@ fn intern(entry: (PublicKey, ObservedPeer)) -> SharedPeer {
 impl PeerTable {
     /// The peer with this key.
     pub fn get(&self, key: &PublicKey) -> Option<&ObservedPeer> {
-        self.0.binary_search_by(|entry| entry.0.cmp(key)).ok().map(|at| &self.0[at].1)
+        self.position(key).ok().map(|at| &self.0[at].1)
+    }
+
+    fn position(&self, key: &PublicKey) -> Result<usize, usize> {
+        self.0.binary_search_by(|entry| entry.0.cmp(key))
     }
 
     /// Whether a peer has this key.
@@ -71,7 +75,7 @@ impl PeerTable {
 
     /// Removes several peers.
     pub fn remove_all(&mut self, keys: &BTreeSet<PublicKey>) {
-        self.0.retain(|entry| !keys.contains(&entry.0));
+        keys.iter().rev().for_each(|key| _ = self.position(key).map(|at| self.0.remove(at)));
     }
 
     /// Removes all peers.
@@ -88,19 +92,34 @@ impl Extend<(PublicKey, ObservedPeer)> for PeerTable {
             owners.extend(peer.allowed_ips.iter().map(|address| (*address, key)));
             added.insert(key, peer);
         }
-        self.0.retain(|entry| !added.contains_key(&entry.0));
         // Do not let `extend` double the capacity: a host has one table for each of its members.
         self.0.reserve_exact(added.len());
-        self.0.extend(added.into_iter().map(intern));
-        self.0.sort_by_key(|entry| entry.0);
+        for entry in added.into_iter().map(intern) {
+            match self.position(&entry.0) {
+                Ok(at) => self.0[at] = entry,
+                Err(at) => self.0.insert(at, entry),
+            }
+        }
+        // This loop runs for each pair of members, so most addresses are ruled out by their last byte.
+        let mut is_assigned = [false; 256];
+        owners.keys().for_each(|address| is_assigned[last_byte(address)] = true);
         for entry in &mut self.0 {
-            let is_kept = |address: &IpAddr| owners.get(address).is_none_or(|owner| *owner == entry.0);
+            let is_kept = |address: &IpAddr| {
+                !is_assigned[last_byte(address)] || owners.get(address).is_none_or(|owner| *owner == entry.0)
+            };
             if !entry.1.allowed_ips.iter().all(is_kept) {
                 let mut peer = entry.1.clone();
                 peer.allowed_ips.retain(is_kept);
                 *entry = intern((entry.0, peer));
             }
         }
+    }
+}
+
+fn last_byte(address: &IpAddr) -> usize {
+    match address {
+        IpAddr::V4(address) => address.octets()[3].into(),
+        IpAddr::V6(address) => address.octets()[15].into(),
     }
 }
 
