@@ -19,6 +19,8 @@ const AUDIT_PEERS: usize = 1000;
 const AUDITS_PER_CYCLE_MAX: usize = 30;
 /// The audit cost of a member's objects other than its peers, expressed as a number of peers.
 const AUDIT_PEERS_PER_MEMBER: usize = 20;
+/// The most ops that share a thread. A stopping agent waits for it.
+const BATCH_MAX: usize = 256;
 
 /// Reconciles one kernel. Remembers the kernel's state, so that unchanged networks cost nothing. A kernel
 /// must have only one reconciler.
@@ -370,35 +372,26 @@ impl<K: Kernel> Reconciler<K> {
     async fn apply(&mut self, plan: Plan, report: &mut Report) {
         let mut failed: BTreeSet<(String, Option<String>)> = BTreeSet::new();
         let mut uncertain = Vec::new();
-        let mut ops = plan.ops.into_iter().peekable();
-        while let Some(op) = ops.next() {
-            let scope = |op: &Op| (op.network().to_owned(), op.member().map(str::to_owned));
+        let (mut ops, scope) =
+            (VecDeque::from(plan.ops), |op: &Op| (op.network().to_owned(), op.member().map(str::to_owned)));
+        while !ops.is_empty() {
             let is_blocked =
                 |op: &Op| failed.contains(&scope(op)) || failed.contains(&(op.network().to_owned(), None));
-            if is_blocked(&op) {
-                report.results.push(OpResult { op, outcome: Outcome::Skipped });
+            let length =
+                ops.iter().take(BATCH_MAX).take_while(|op| failed.is_empty() || !is_blocked(op)).count();
+            if length == 0 {
+                report.results.extend(ops.pop_front().map(|op| OpResult { op, outcome: Outcome::Skipped }));
                 continue;
             }
-            let (first, mut essential) = (scope(&op), op.is_essential());
-            let mut batch = vec![op];
-            // Batches ops of the same member, and ops that nothing depends on, such as adding a new member to
-            // the peers of all others.
-            let fits_batch = |next: &Op, essential| {
-                !is_blocked(next) && (scope(next) == first || !(essential || next.is_essential()))
-            };
-            while let Some(next) = ops.next_if(|next| fits_batch(next, essential)) {
-                essential |= next.is_essential();
-                batch.push(next);
-            }
-            let mut results = self.kernel.apply_all(&batch).await.into_iter();
-            for op in batch {
-                let outcome = match results.next() {
-                    None => Outcome::Skipped,
-                    Some(Ok(())) => {
+            // The kernel stops at an essential op that fails.
+            let results = self.kernel.apply_all(&ops.make_contiguous()[..length]).await;
+            for (op, result) in ops.drain(..results.len()).zip(results) {
+                let outcome = match result {
+                    Ok(()) => {
                         self.known.apply(&op);
                         Outcome::Done
                     }
-                    Some(Err(error)) => {
+                    Err(error) => {
                         let (network, member) = scope(&op);
                         tracing::info!(network, member, kind = op.kind(), %error, "kernel operation failed");
                         // Other ops of a member change its network's namespace too.
