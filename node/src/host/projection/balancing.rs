@@ -215,6 +215,19 @@ impl Balancing {
     }
 }
 
+/// Puts destinations in the order that they had `before`, because each one that moves is written to every member's table.
+/// The last one fills the gap of one that has left.
+fn numbered(before: &[Destination], mut chosen: BTreeMap<Ipv4Addr, Destination>) -> Vec<Destination> {
+    let mut places = Vec::from_iter(before.iter().map(|former| chosen.remove(&former.address)));
+    places.extend(chosen.into_values().map(Some));
+    for at in (0..places.len()).rev() {
+        if places[at].is_none() {
+            places.swap_remove(at);
+        }
+    }
+    places.into_iter().flatten().collect()
+}
+
 impl BalancedNetwork {
     /// Replaces the member at an address. Returns the stable addresses of new names.
     fn set(&mut self, id: NetworkId, address: Ipv4Addr, candidate: Option<Backend>) -> Vec<Ipv4Addr> {
@@ -284,13 +297,14 @@ impl BalancedNetwork {
         let destinations = |name: &BalancedName| {
             let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
             let best = members.clone().map(|(_, of)| of.readiness).fold(Readiness::Doubtful, Ord::max);
-            let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.readiness == best));
-            // The oldest first, so that a new member moves no other in the kernel's table.
-            chosen.sort_by_key(|(_, of)| of.record.counter);
-            chosen
-                .into_iter()
-                .map(|(address, of)| Destination { address, is_young: young.contains_key(&of.key) })
-                .collect()
+            let chosen = members.filter(|(_, of)| of.readiness == best);
+            let chosen = chosen.map(|(address, of)| {
+                (address, Destination { address, is_young: young.contains_key(&of.key) })
+            });
+            numbered(
+                self.balancer.destinations.get(&name.address).map_or(&[], Vec::as_slice),
+                chosen.collect(),
+            )
         };
         let served = || self.names.values().filter(|name| name.is_served());
         let names = served().filter(|name| is_unique(&name.address));

@@ -161,3 +161,16 @@ async fn unknown_addresses_are_refused_only_after_the_view_had_time_to_arrive() 
     });
     assert_eq!(waits, [true, true, false]);
 }
+
+#[test]
+fn a_destination_that_leaves_moves_only_the_last_one() {
+    let all = |lasts: &[u8]| {
+        Vec::from_iter(
+            lasts.iter().map(|last| Destination { address: [10, 0, 0, *last].into(), is_young: false }),
+        )
+    };
+    for expected in [&[2, 4, 3][..], &[5, 4, 3], &[5, 4, 3, 2, 1], &[5, 1, 3, 2], &[2, 4], &[]] {
+        let chosen = all(expected).into_iter().map(|of| (of.address, of)).collect();
+        assert_eq!(numbered(&all(&[5, 4, 3, 2]), chosen), all(expected));
+    }
+}
