@@ -131,7 +131,7 @@ impl Handle {
         match tokio::time::timeout_at(deadline, reached).await {
             Ok(Ok(status)) => Ok(status.clone()),
             Ok(Err(_)) => Err(stopping()),
-            Err(_) => Err(kernel_timeout()),
+            Err(_) => Err(kernel_timeout("this change to be applied")),
         }
     }
 
@@ -182,8 +182,8 @@ pub(crate) fn stopping() -> Error {
     Error::stopping()
 }
 
-pub(crate) fn kernel_timeout() -> Error {
-    Error::timeout("the kernel was not ready in time")
+pub(crate) fn kernel_timeout(awaited: &str) -> Error {
+    Error::timeout(format!("the kernel was not ready in time: still waiting for {awaited}"))
         .hint("see the agent's log for the operation that is stuck")
 }
 

@@ -288,8 +288,10 @@ impl BuildQueue {
     pub(super) async fn build(&self, member: &MemberId, deadline: Instant) -> Result<(), Error> {
         let (reply, revision) = oneshot::channel();
         self.waiting.send((member.clone(), reply)).map_err(|_| stopping())?;
-        let revision =
-            timeout_at(deadline, revision).await.map_err(|_| kernel_timeout())?.map_err(|_| stopping())?;
+        let revision = timeout_at(deadline, revision)
+            .await
+            .map_err(|_| kernel_timeout("earlier attaches to be built"))?
+            .map_err(|_| stopping())?;
         let status = self.handle.wait_for_kernel(revision, deadline).await?;
         status.failed.get(member).map_or(Ok(()), |error| Err(error.clone()))
     }
