@@ -149,15 +149,15 @@ impl std::fmt::Debug for Frame {
     }
 }
 
-/// The destination port of the datagram that an ICMP "port unreachable" quotes (RFC 792).
-fn unreachable(frame: &[u8]) -> Option<u16> {
+/// The source and destination ports of the datagram that an ICMP "port unreachable" quotes (RFC 792).
+fn unreachable(frame: &[u8]) -> Option<(u16, u16)> {
     const IPV4: usize = 20;
     const ICMP: usize = 8;
     let icmp =
         (frame.get(12..14)? == [0x08, 0x00] && *frame.get(ETHERNET + 9)? == 1).then_some(ETHERNET + IPV4)?;
-    let port = icmp + ICMP + IPV4 + 2;
-    (frame.get(icmp..icmp + 2)? == [3, 3])
-        .then(|| Some(u16::from_be_bytes(frame.get(port..port + 2)?.try_into().ok()?)))?
+    let quoted = (frame.get(icmp..icmp + 2)? == [3, 3]).then_some(icmp + ICMP + IPV4)?;
+    let port = |at: usize| Some(u16::from_be_bytes(frame.get(at..at + 2)?.try_into().ok()?));
+    Some((port(quoted)?, port(quoted + 2)?))
 }
 
 fn kind(frame: &[u8]) -> Option<Kind> {
@@ -172,8 +172,10 @@ fn kind(frame: &[u8]) -> Option<Kind> {
         }
         _ => {}
     }
-    if let Some(quoted) = unreachable(frame) {
-        return [VXLAN_PORT, GOSSIP_PORT].contains(&quoted).then_some(Kind::Unreachable);
+    if let Some((source, destination)) = unreachable(frame) {
+        // Gossip goes both ways, as below: an answer can meet a spare port that has been closed.
+        let ours = destination == VXLAN_PORT || [source, destination].contains(&GOSSIP_PORT);
+        return ours.then_some(Kind::Unreachable);
     }
     let (source, destination, payload) = udp(frame)?;
     if [source, destination].contains(&GOSSIP_PORT) {
@@ -186,7 +188,7 @@ fn kind(frame: &[u8]) -> Option<Kind> {
         return padding.iter().all(|byte| *byte == 0).then_some(Kind::Probe);
     }
     let inner = payload.get(VXLAN..)?;
-    if unreachable(inner) == Some(WIREGUARD_PORT) {
+    if matches!(unreachable(inner), Some((_, WIREGUARD_PORT))) {
         return Some(Kind::Unreachable);
     }
     if is_probe(inner) {
