@@ -91,7 +91,7 @@ pub(crate) fn network(index: u8, vni: u32, choice: &Choice) -> Network {
         };
         let guard = GuardRules::of(&member, "127.240.0.53:61053".parse().unwrap());
         member.rules = Some(MemberRules { guard, counts_flows: true });
-        (member_id(*slot), member)
+        (member_id(index, *slot), member)
     });
     let peers = identities.iter();
     let peers =
@@ -123,8 +123,9 @@ pub(crate) fn peer(network: u8, slot: u8, chosen: (u8, u8, bool)) -> Peer {
     }
 }
 
-pub(crate) fn member_id(slot: u8) -> String {
-    format!("m{slot}")
+/// Unique on the host, as a real id is: it names the binding namespace.
+pub(crate) fn member_id(network: u8, slot: u8) -> String {
+    format!("m{}", network * MEMBERS + slot)
 }
 
 pub(crate) fn netns(network: u8, slot: u8) -> NetnsRef {
@@ -137,7 +138,8 @@ pub(crate) fn all_owned() -> OwnedObjects {
         interface: InterfaceRef { netns: netns(network, slot), ifname: "wg0".to_owned() },
         other_prefixes: BTreeSet::new(),
     };
-    let members = |network| (0..MEMBERS).map(|slot| (member_id(slot), member(network, slot))).collect();
+    let members =
+        |network| (0..MEMBERS).map(|slot| (member_id(network, slot), member(network, slot))).collect();
     OwnedObjects {
         networks: (0..).zip(NETWORKS).map(|(index, name)| (name.to_owned(), members(index))).collect(),
     }
@@ -175,11 +177,12 @@ pub(crate) async fn converge(kernel: &MemoryKernel, desired: &Desired) {
 
 /// Changes owned objects as another program could.
 pub(crate) fn damage(state: &mut Observed, network: usize, slot: u8, kind: u8) {
+    let id = member_id(network as u8, slot);
     let Some(network) = state.networks.get_mut(NETWORKS[network]) else { return };
-    let name = port_name(&member_id(slot));
+    let name = port_name(&id);
     let stranger = Mac([2, 9, 9, 9, 9, 9]);
     let vtep = Vtep { address: Ipv4Addr::new(192, 0, 2, 99).into(), port: 4789 };
-    let member = network.members.get_mut(&member_id(slot));
+    let member = network.members.get_mut(&id);
     match (kind, &mut network.fabric, member) {
         (0, fabric, _) => {
             *fabric = None;
@@ -262,5 +265,5 @@ pub(crate) fn one_network(network: Network) -> Desired {
 }
 
 pub(crate) fn first_container(kernel: &MemoryKernel) -> crate::model::observed::ObservedContainer {
-    kernel.state().networks[NETWORKS[0]].members[&member_id(0)].container.clone().unwrap()
+    kernel.state().networks[NETWORKS[0]].members[&member_id(0, 0)].container.clone().unwrap()
 }

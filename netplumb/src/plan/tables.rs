@@ -104,7 +104,7 @@ mod tests {
             Filter { enforces: true, version, ula: "fd00::/64".parse().unwrap(), peers: BTreeMap::new() };
         let destinations = [(Ipv4Addr::new(244, 0, 0, version as u8), Vec::new())].into();
         let balancer = Balancer { destinations, may_be_incomplete: false };
-        let filters = [(member_id(0), Arc::new(filter))].into();
+        let filters = [(member_id(0, 0), Arc::new(filter))].into();
         network.tables = Tables {
             balancer: Some(Arc::new(balancer)),
             filters,

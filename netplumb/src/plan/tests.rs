@@ -128,7 +128,7 @@ fn peers_and_entries_of_a_vanished_member_are_removed_from_all_others() {
             let kernel = kernel();
             converge(&kernel, &one_network(all(second, there))).await;
             let (slot, chosen) = vanished;
-            let (id, mac, (address, _)) = (member_id(slot), mac(0, slot), addresses(slot, chosen));
+            let (id, mac, (address, _)) = (member_id(0, slot), mac(0, slot), addresses(slot, chosen));
             let mut owned = all_owned();
             kernel.edit(|state| {
                 // The kernel removes the port and its FDB entry together with the namespace.
@@ -172,7 +172,7 @@ fn an_interface_that_a_runtime_moves_away_is_not_created_again() {
         assert!(staged.unreachable.is_empty() && staged.guard.is_none() && staged.routes.is_empty());
         kernel.edit(|state| {
             let network = state.networks.get_mut(NETWORKS[0]).unwrap();
-            network.members.get_mut(&member_id(0)).unwrap().container.as_mut().unwrap().interface = None;
+            network.members.get_mut(&member_id(0, 0)).unwrap().container.as_mut().unwrap().interface = None;
         });
         assert_eq!(plan(&kernel, &desired, Prune::All).await.ops, [], "the runtime moved the interface");
     });

@@ -17,7 +17,7 @@ proptest! {
             converge(&kernel, &foreign).await;
             let mut owned = all_owned();
             owned.networks.remove(NETWORKS[0]);
-            owned.networks.get_mut(NETWORKS[1]).unwrap().remove(&member_id(0));
+            owned.networks.get_mut(NETWORKS[1]).unwrap().remove(&member_id(1, 0));
             let before = kernel.state();
             // Ignore the report: creating objects may fail, for example because a foreign network uses the VNI.
             let mut reconciler = Reconciler::new(kernel.clone());
@@ -25,7 +25,7 @@ proptest! {
             let after = kernel.state();
             prop_assert_eq!(before.networks.get(NETWORKS[0]), after.networks.get(NETWORKS[0]));
             let foreign_container = |state: &Observed| {
-                state.networks.get(NETWORKS[1])?.members.get(&member_id(0))?.container.clone()
+                state.networks.get(NETWORKS[1])?.members.get(&member_id(1, 0))?.container.clone()
             };
             prop_assert_eq!(foreign_container(&before), foreign_container(&after));
             Ok(())
@@ -63,12 +63,13 @@ fn a_member_whose_container_namespace_changed_is_observed_in_the_new_one() {
         let (kernel, before) = (kernel(), two_members());
         let mut reconciler = Reconciler::new(kernel.clone());
         let mut owned = all_owned();
-        owned.networks.get_mut(NETWORKS[0]).unwrap().retain(|id, _| *id == member_id(0));
+        owned.networks.get_mut(NETWORKS[0]).unwrap().retain(|id, _| *id == member_id(0, 0));
         reconciler.reconcile(&one_network(before.clone()), &owned, Prune::All).await;
         let mut after = before;
         let moved = netns(0, 1);
-        after.members.get_mut(&member_id(0)).unwrap().netns = moved.clone();
-        owned.networks.get_mut(NETWORKS[0]).unwrap().get_mut(&member_id(0)).unwrap().interface.netns = moved;
+        after.members.get_mut(&member_id(0, 0)).unwrap().netns = moved.clone();
+        owned.networks.get_mut(NETWORKS[0]).unwrap().get_mut(&member_id(0, 0)).unwrap().interface.netns =
+            moved;
         let report = reconciler.reconcile(&one_network(after), &owned, Prune::All).await;
         assert!(report.is_clean() && report.applied() > 0, "{report:?}");
         assert!(first_container(&kernel).interface.is_some_and(|interface| interface.up));
@@ -158,9 +159,9 @@ fn a_new_interface_does_not_initiate_handshakes() {
 fn in_a_large_network_an_audit_checks_all_tables_and_the_peers_of_one_member() {
     let mut network = two_members();
     let (first, peer) =
-        (network.members[&member_id(0)].clone(), network.peers.values().next().unwrap().clone());
+        (network.members[&member_id(0, 0)].clone(), network.peers.values().next().unwrap().clone());
     network.members.insert(
-        member_id(1),
+        member_id(0, 1),
         crate::model::state::Member { netns: netns(0, 1), mac: crate::model::state::Mac([2; 6]), ..first },
     );
     network.peers.extend((0..1000_u16).map(u16::to_be_bytes).map(|[high, low]| {
@@ -176,7 +177,7 @@ fn in_a_large_network_an_audit_checks_all_tables_and_the_peers_of_one_member() {
     owned
         .networks
         .values_mut()
-        .for_each(|members| members.retain(|id, _| [0, 1].map(member_id).contains(id)));
+        .for_each(|members| members.retain(|id, _| [member_id(0, 0), member_id(0, 1)].contains(id)));
     let mut reconciler = Reconciler::new(kernel.clone());
     assert!(block_on(reconciler.reconcile(&desired, &owned, Prune::All)).is_clean());
     let mut repaired_after = |damage: fn(&mut crate::model::observed::ObservedContainer)| {
@@ -208,7 +209,7 @@ fn three_members() -> (Reconciler<MemoryKernel>, Desired) {
 }
 
 fn at(slot: u8) -> Location {
-    Location { network: NETWORKS[0].to_owned(), member: Some(member_id(slot)) }
+    Location { network: NETWORKS[0].to_owned(), member: Some(member_id(0, slot)) }
 }
 
 #[test]
@@ -227,7 +228,7 @@ fn an_interrupted_check_observes_one_member_and_forgets_none() {
 fn neither_a_new_member_nor_a_failing_container_makes_all_members_be_read() {
     let (mut reconciler, desired) = three_members();
     reconciler.kernel.edit(|state| damage(state, 0, 0, 9));
-    reconciler.known.networks.get_mut(NETWORKS[0]).unwrap().members.remove(&member_id(2));
+    reconciler.known.networks.get_mut(NETWORKS[0]).unwrap().members.remove(&member_id(0, 2));
     reconciler.kernel.stop_container(netns(0, 1).path);
     reconciler.suspect([at(1)].into());
     assert!(!block_on(reconciler.check((&desired, &all_owned(), Prune::All), || false)).is_clean());
