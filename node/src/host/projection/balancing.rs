@@ -217,9 +217,10 @@ impl Balancing {
 
 /// Puts destinations in the order that they had `before`, because each one that moves is written to every member's table.
 /// The last one fills the gap of one that has left.
-fn numbered(before: &[Destination], mut chosen: BTreeMap<Ipv4Addr, Destination>) -> Vec<Destination> {
-    let mut places = Vec::from_iter(before.iter().map(|former| chosen.remove(&former.address)));
-    places.extend(chosen.into_values().map(Some));
+fn numbered(before: &[Destination], chosen: Vec<Destination>) -> Vec<Destination> {
+    let mut unplaced = BTreeMap::from_iter(chosen.iter().map(|to| (to.address, *to)));
+    let mut places = Vec::from_iter(before.iter().map(|former| unplaced.remove(&former.address)));
+    places.extend(chosen.into_iter().filter(|to| unplaced.contains_key(&to.address)).map(Some));
     for at in (0..places.len()).rev() {
         if places[at].is_none() {
             places.swap_remove(at);
@@ -297,10 +298,12 @@ impl BalancedNetwork {
         let destinations = |name: &BalancedName| {
             let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
             let best = members.clone().map(|(_, of)| of.readiness).fold(Readiness::Doubtful, Ord::max);
-            let chosen = members.filter(|(_, of)| of.readiness == best);
-            let chosen = chosen.map(|(address, of)| {
-                (address, Destination { address, is_young: young.contains_key(&of.key) })
-            });
+            let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.readiness == best));
+            // The oldest first, so that a restarted agent finds much the same order.
+            chosen.sort_by_key(|(_, of)| of.record.counter);
+            let chosen = chosen
+                .into_iter()
+                .map(|(address, of)| Destination { address, is_young: young.contains_key(&of.key) });
             numbered(
                 self.balancer.destinations.get(&name.address).map_or(&[], Vec::as_slice),
                 chosen.collect(),

@@ -170,7 +170,8 @@ fn a_destination_that_leaves_moves_only_the_last_one() {
         )
     };
     for expected in [&[2, 4, 3][..], &[5, 4, 3], &[5, 4, 3, 2, 1], &[5, 1, 3, 2], &[2, 4], &[]] {
-        let chosen = all(expected).into_iter().map(|of| (of.address, of)).collect();
+        let mut chosen = all(expected);
+        chosen.sort_by_key(|to| to.address);
         assert_eq!(numbered(&all(&[5, 4, 3, 2]), chosen), all(expected));
     }
 }
