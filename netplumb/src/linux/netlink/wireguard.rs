@@ -4,6 +4,7 @@
 //! Interfaces carry the member's mark ([`interface_group`]) from their creation, so that another program's
 //! interface of the same name is never touched.
 
+mod crossing;
 mod device;
 mod kernel;
 mod threads;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use blake2::{Blake2s256, Digest};
 
+use self::crossing::OpenHandshakes;
 pub(crate) use self::kernel::kernel_has_wireguard;
 use super::link::{Link, check_ifname};
 use super::socket::Rtnl;
@@ -187,7 +189,12 @@ impl Wireguard {
                     check_ifname(&of.interface.ifname)?;
                     kernel::set_peers(of.member, of.interface, of.peers)
                 };
-                updates.iter().map(set).collect()
+                let results = updates.iter().map(set).collect();
+                crossing::follow(updates.iter().filter_map(|of| {
+                    let initiated = of.peers.iter().filter(|(_, peer)| peer.initiate_handshake);
+                    OpenHandshakes::new(of.member, of.interface, initiated.map(|(key, _)| *key))
+                }));
+                results
             }
             Wireguard::Userspace(engine) => userspace::set_peers(engine, updates),
         }
@@ -201,7 +208,9 @@ impl Wireguard {
         peers: &BTreeMap<PublicKey, (PublicKey, Peer)>,
     ) -> Result<(), Error> {
         match self {
-            Wireguard::Kernel => kernel::replace_peers(member, interface, peers),
+            Wireguard::Kernel => kernel::replace_peers(member, interface, peers).map(|()| {
+                crossing::follow(OpenHandshakes::new(member, interface, peers.values().map(|(key, _)| *key)))
+            }),
             Wireguard::Userspace(engine) => userspace::replace_peers(engine, member, peers),
         }
     }

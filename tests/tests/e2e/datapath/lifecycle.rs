@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::lab::link_names;
+use tests::line::{Line, LineShape};
 use tests::wait::{patience, pause, timed};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
@@ -270,7 +271,6 @@ fn commands_agree_in_every_output_format() {
     hosts[0].warren(&["env", "--network", PN, "nobody"]).refused(4, &["nobody"]);
 }
 
-/// Kernel WireGuard can fail this test: see `tests/kernel/crossing`.
 #[test]
 fn the_first_packet_does_not_wait_five_seconds() {
     let lab = Lab::new("first");
@@ -330,6 +330,27 @@ fn the_first_packet_is_fast_after_a_confirmation_or_a_lost_handshake() {
     pause(patience(Duration::from_millis(100)));
     let (answer, took) = timed(|| client.ask_tcp(to.address, PORT));
     assert!(answer.is_ok() && took < patience(Duration::from_millis(1200)), "{answer:?} after {took:?}");
+}
+
+#[test]
+fn the_first_packet_is_fast_if_two_handshakes_cross() {
+    let lab = Lab::new("first-crossed");
+    let hosts = lab.region(&["a", "b"]);
+    let (server, to) = hosts[0].web();
+    let _echo = server.echo(PORT);
+    let client = hosts[1].container("late");
+    hosts[1].bare_container("earlier").join(PN, AP2, "web");
+    let _line = Line::insert(lab.underlay(), 1, LineShape { delay_ms: 200, ..LineShape::default() });
+    hosts[0].signal_agent(Signal::STOP);
+    client.join(PN, AP2, "web");
+    // The client sends as soon as the server's initiation is on the line.
+    let binding = hosts[0].inner(&format!("bind-{}", to.member));
+    let counters = || binding.enter(|| std::fs::read_to_string("/proc/thread-self/net/dev").unwrap());
+    let (before, deadline) = (counters(), tests::wait::clock() + patience(seconds(10)));
+    hosts[0].signal_agent(Signal::CONT);
+    tests::wait::paced(Duration::from_millis(5), || counters() == before && tests::wait::clock() < deadline);
+    let (answer, took) = timed(|| client.ask_tcp(to.address, PORT));
+    assert!(answer.is_ok() && took < seconds(4), "{answer:?} after {took:?}");
 }
 
 #[test]

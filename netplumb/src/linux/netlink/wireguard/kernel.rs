@@ -4,13 +4,14 @@
 //! - It creates a missing interface, so every call first checks that ours exists, in the same namespace.
 //! - It takes an interrupted dump for a complete one, so `device` reads interfaces instead.
 //! - Its errors contain keys, so their messages are dropped.
-//! - It cannot update a peer without creating it, so only the reconciler may write to an interface.
+//! - It cannot update a peer without creating it, so whoever reads a peer and writes it again holds a lock.
 //! - Its userspace backend can start `wireguard-go`, so it is never used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use netlink_packet_route::link::InfoKind;
@@ -21,10 +22,11 @@ use super::device::{KernelPeer, read};
 use super::{PeerTraffic, WireguardStatus, interface_group, refused, threads};
 use crate::error::Error;
 use crate::linux::netlink::link::Link;
+use crate::linux::netlink::lock;
 use crate::linux::netlink::socket::Rtnl;
 use crate::linux::netns;
 use crate::model::observed::ObservedPeer;
-use crate::model::state::{InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
+use crate::model::state::{AllowedIps, InterfaceConfig, InterfaceRef, Peer, PrivateKey, PublicKey};
 
 /// Keepalive interval in seconds, used only to trigger a handshake. The kernel initiates one when a keepalive is set,
 /// and the keepalive is disabled again immediately afterwards.
@@ -32,6 +34,9 @@ const HANDSHAKE_KEEPALIVE_S: u16 = 25;
 
 /// A temporary peer without addresses. The kernel refuses to turn off the threads of an interface that has no peers.
 const PLACEHOLDER: PublicKey = PublicKey(*b"warren's placeholder, not a peer");
+
+/// Held while peers are written, so that a restarted handshake cannot bring back a peer that was just removed.
+static PEERS: Mutex<()> = Mutex::new(());
 
 /// Checks whether the kernel supports WireGuard by creating an interface in a temporary namespace.
 pub(crate) fn kernel_has_wireguard() -> bool {
@@ -125,6 +130,37 @@ pub(super) fn remove_peers(
     update(member, interface, peers.iter().map(|key| builder(key).remove()).collect())
 }
 
+/// Initiates new handshakes with the peers that `choose` picks. They are removed and added again, because nothing else
+/// lifts the limit of one initiation in 5 s.
+pub(super) fn restart_handshakes(
+    member: &str,
+    interface: &InterfaceRef,
+    choose: impl FnOnce(&BTreeMap<PublicKey, KernelPeer>) -> BTreeSet<PublicKey>,
+) -> Result<(), Error> {
+    let _alone = lock(&PEERS);
+    let (seen, mut configs) = (read_peers(member, interface), Vec::new());
+    for key in choose(&seen) {
+        if let Some(KernelPeer { endpoint: Some(endpoint), allowed_ips, .. }) = seen.get(&key) {
+            tracing::info!(member, peer = %endpoint.ip(), "restarting a handshake that crossed the peer's own");
+            configs.push(builder(&key).remove());
+            configs.extend(initiating(&key, addressed(&key, *endpoint, allowed_ips)));
+        }
+    }
+    if configs.is_empty() {
+        Ok(())
+    } else {
+        apply(member, interface, DeviceUpdate::new().add_peers(&configs))
+    }
+}
+
+/// Empty if the interface is gone.
+fn read_peers(member: &str, interface: &InterfaceRef) -> BTreeMap<PublicKey, KernelPeer> {
+    let read = interface
+        .netns
+        .enter(|| require_owned(member, &interface.ifname).and_then(|()| read(&interface.ifname)));
+    read.ok().and_then(Result::ok).unwrap_or_default().peers
+}
+
 /// Reads the interface. Runs in the container's namespace.
 pub(super) fn observe(seen: &Link) -> io::Result<Option<WireguardStatus>> {
     if !is_wireguard(seen) {
@@ -148,18 +184,15 @@ pub(super) fn private_key(seen: &Link) -> io::Result<Option<PrivateKey>> {
 
 /// The member's traffic with each of its peers.
 pub(super) fn traffic(member: &str, interface: &InterfaceRef) -> Vec<PeerTraffic> {
-    let read = interface
-        .netns
-        .enter(|| require_owned(member, &interface.ifname).and_then(|()| read(&interface.ifname)));
-    let peers = read.ok().and_then(Result::ok).unwrap_or_default().peers;
     let exchanged = |(peer, KernelPeer { handshake, received, sent, .. })| {
         let handshake = handshake.map(|time| SystemTime::now().duration_since(time).unwrap_or_default());
         PeerTraffic { peer, handshake, received, sent }
     };
-    peers.into_iter().map(exchanged).collect()
+    read_peers(member, interface).into_iter().map(exchanged).collect()
 }
 
 fn update(member: &str, interface: &InterfaceRef, peers: Vec<PeerConfigBuilder>) -> Result<(), Error> {
+    let _alone = lock(&PEERS);
     apply(member, interface, DeviceUpdate::new().add_peers(&peers))
 }
 
@@ -196,18 +229,22 @@ fn builder(key: &PublicKey) -> PeerConfigBuilder {
 
 /// The entries that configure a peer. The kernel applies them in order.
 fn peer_configs(key: &PublicKey, peer: &Peer) -> Vec<PeerConfigBuilder> {
-    let config = builder(key).set_endpoint(SocketAddr::V4(peer.endpoint)).replace_allowed_ips();
-    let config = peer.allowed_ips.iter().fold(config, |config, address| {
+    let config = addressed(key, peer.endpoint, &peer.allowed_ips);
+    if peer.initiate_handshake { initiating(key, config) } else { vec![config.unset_persistent_keepalive()] }
+}
+
+fn addressed(key: &PublicKey, endpoint: SocketAddrV4, allowed_ips: &AllowedIps) -> PeerConfigBuilder {
+    let config = builder(key).set_endpoint(SocketAddr::V4(endpoint)).replace_allowed_ips();
+    allowed_ips.iter().fold(config, |config, address| {
         config.add_allowed_ip(*address, if address.is_ipv4() { 32 } else { 128 })
-    });
-    if peer.initiate_handshake {
-        vec![
-            config.set_persistent_keepalive_interval(HANDSHAKE_KEEPALIVE_S),
-            builder(key).unset_persistent_keepalive(),
-        ]
-    } else {
-        vec![config.unset_persistent_keepalive()]
-    }
+    })
+}
+
+fn initiating(key: &PublicKey, config: PeerConfigBuilder) -> Vec<PeerConfigBuilder> {
+    vec![
+        config.set_persistent_keepalive_interval(HANDSHAKE_KEEPALIVE_S),
+        builder(key).unset_persistent_keepalive(),
+    ]
 }
 
 #[cfg(test)]
