@@ -142,7 +142,10 @@ impl DesiredKernel {
         let mut differs = false;
         for network in affected.iter().copied() {
             let own = own.get(&network).map_or(&[][..], Vec::as_slice);
-            differs |= self.project(sources, network, own, changed.get(&network));
+            let is_known =
+                self.state.networks.contains_key(&network.to_string()) && !self.ambiguous.contains(&network);
+            let changed = changed.get(&network).filter(|_| is_known).unwrap_or(&ChangedMembers::All);
+            differs |= self.project(sources, network, own, changed);
             self.update_tables(sources, network, own, changed);
         }
         for network in &self.balancing.settle(sources.now) | &affected {
@@ -169,12 +172,11 @@ impl DesiredKernel {
         sources: &Sources<'_>,
         id: NetworkId,
         own: &[&Entry],
-        changed: &ChangedNetworks,
+        changed: &ChangedMembers,
     ) {
         let Sources { view, ledger, here, journal, .. } = *sources;
         // A copied key takes the peer from another address.
-        let changed =
-            changed.get(&id).filter(|_| !self.ambiguous.contains(&id)).unwrap_or(&ChangedMembers::All);
+        let changed = if self.ambiguous.contains(&id) { &ChangedMembers::All } else { changed };
         let network = self.state.networks.get(&id.to_string()).filter(|_| here.guard.is_some());
         let peers = network.map(|network| PeerRecords { view, ledger, id, network, changed });
         match &peers {
@@ -209,7 +211,7 @@ impl DesiredKernel {
         sources: &Sources<'_>,
         network: NetworkId,
         own: &[&Entry],
-        changed: Option<&ChangedMembers>,
+        changed: &ChangedMembers,
     ) -> bool {
         let now = sources.now;
         let young = |key: &MemberKey| self.recent.get(key).is_some_and(|since| now - *since < RECENT);
@@ -218,9 +220,7 @@ impl DesiredKernel {
         let name = network.to_string();
         let last = self.state.networks.get(&name);
         let update = match (changed, last) {
-            (Some(ChangedMembers::Addresses(addresses)), Some(last))
-                if !self.ambiguous.contains(&network) =>
-            {
+            (ChangedMembers::Addresses(addresses), Some(last)) => {
                 projection::update_network(&inputs, network, own, last, addresses)
             }
             _ => NetworkUpdate::Ambiguous,

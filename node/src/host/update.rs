@@ -95,9 +95,12 @@ impl HostState {
         if !Arc::ptr_eq(&old, &self.view) {
             self.apply_view_changes(&old, changed);
         }
-        for network in own {
+        for (network, address) in own {
             self.resources.ledger.track(network, &self.view);
-            changed.add_network(network);
+            match address {
+                Some(_) => changed.add_addresses(network, address),
+                None => changed.add_network(network),
+            }
         }
     }
 

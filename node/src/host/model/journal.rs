@@ -32,8 +32,15 @@ pub struct Journal {
     removed_networks: Vec<NetworkId>,
     /// What the journal holds besides members and networks.
     pub host: HostItems,
-    /// Networks with an entry that changed since [`take_changed`](Self::take_changed).
+    /// Networks that changed as a whole since [`take_changed`](Self::take_changed).
     changed: BTreeSet<NetworkId>,
+    /// The [`place`]s at which an entry changed since then.
+    touched: BTreeSet<(NetworkId, Ipv4Addr, u64)>,
+}
+
+/// A member's network, address and container.
+fn place(entry: &Entry) -> (NetworkId, Ipv4Addr, u64) {
+    (entry.network, entry.address, entry.netns.cookie)
 }
 
 /// A released member.
@@ -127,31 +134,32 @@ impl Journal {
 
     /// Whether [`take_changed`](Self::take_changed) would return anything.
     pub fn has_changed(&self) -> bool {
-        !self.changed.is_empty()
+        !(self.changed.is_empty() && self.touched.is_empty())
     }
 
-    /// The networks with an entry that changed since the last call. Includes the other networks of the same containers,
-    /// because a member may shadow them.
-    pub fn take_changed(&mut self) -> BTreeSet<NetworkId> {
-        let changed = std::mem::take(&mut self.changed);
-        let entries = self.entries.values().filter(|e| changed.contains(&e.network));
-        let containers: BTreeSet<u64> = entries.map(|e| e.netns.cookie).collect();
-        let others = self.entries.values().filter(|e| containers.contains(&e.netns.cookie));
-        let others: BTreeSet<NetworkId> = others.map(|e| e.network).collect();
-        changed.union(&others).copied().collect()
+    /// The addresses whose entries changed since the last call, and None for a whole network. Includes the other members of
+    /// the same containers, because a member may shadow them.
+    pub fn take_changed(&mut self) -> BTreeSet<(NetworkId, Option<Ipv4Addr>)> {
+        let (changed, mut touched) = (std::mem::take(&mut self.changed), std::mem::take(&mut self.touched));
+        touched.extend(self.all().filter(|e| changed.contains(&e.network)).map(place));
+        let containers: BTreeSet<u64> = touched.iter().map(|(.., cookie)| *cookie).collect();
+        touched.extend(self.all().filter(|e| containers.contains(&e.netns.cookie)).map(place));
+        let addresses = touched.into_iter().map(|(network, address, _)| (network, Some(address)));
+        addresses.chain(changed.into_iter().map(|network| (network, None))).collect()
     }
 
     /// Adds a member.
     pub fn insert(&mut self, entry: Entry) {
-        self.changed.insert(entry.network);
+        self.touched.extend(self.entries.get(&entry.member).into_iter().chain([&entry]).map(place));
         self.entries.insert(entry.member.clone(), entry);
     }
 
     /// Changes a live member. Returns None if no live member has this id.
     pub fn change(&mut self, member: &MemberId, change: impl FnOnce(&mut Entry)) -> Option<&Entry> {
         let entry = self.entries.get_mut(member).filter(|e| e.state != MemberState::Released)?;
+        self.touched.insert(place(entry));
         change(entry);
-        self.changed.insert(entry.network);
+        self.touched.insert(place(entry));
         Some(entry)
     }
 
@@ -195,7 +203,7 @@ impl Journal {
     /// Records that a member is on disk.
     pub fn mark_durable(&mut self, member: &MemberId) {
         self.durable.insert(member.clone());
-        self.changed.extend(self.entries.get(member).map(|entry| entry.network));
+        self.touched.extend(self.entries.get(member).map(place));
     }
 
     /// Releases a member. Its address is in cool-down until `until`. The counter orders released addresses by age.
@@ -211,7 +219,7 @@ impl Journal {
     pub fn mark_torn_down(&mut self, member: &MemberId) {
         if let Some(released) = self.released.get_mut(member) {
             released.torn_down = true;
-            self.changed.extend(self.entries.get(member).map(|entry| entry.network));
+            self.touched.extend(self.entries.get(member).map(place));
         }
     }
 
@@ -233,7 +241,7 @@ impl Journal {
             self.released.remove(member);
             self.durable.remove(member);
             let entry = self.entries.remove(member)?;
-            self.changed.insert(entry.network);
+            self.touched.insert(place(&entry));
             Some(entry)
         };
         let mut expired: Vec<Entry> = expired.iter().filter_map(remove).collect();
@@ -346,6 +354,9 @@ impl Journal {
 /// is in its network's subnet.
 pub(crate) fn shadowed<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeMap<MemberId, MemberId> {
     let mut live: Vec<&Entry> = entries.filter(|e| e.state != MemberState::Released).collect();
+    if live.iter().all(|e| e.network == live[0].network) {
+        return BTreeMap::new();
+    }
     live.sort_by_key(|e| (e.netns.cookie, !e.claim.subnet.contains(&e.address), e.counter, &e.member));
     let (mut kept, mut shadowed) = (Vec::<&Entry>::new(), BTreeMap::new());
     for entry in live {
@@ -432,7 +443,7 @@ mod tests {
         journal.take_changed();
         journal.release(&entries[1].member, 9, Instant::now());
         assert_eq!(active(&journal), [1, 3, 5]);
-        let beside: BTreeSet<NetworkId> = entries[..4].iter().map(|e| e.network).collect();
+        let beside: BTreeSet<_> = entries[..4].iter().map(|e| (e.network, Some(e.address))).collect();
         assert_eq!(journal.take_changed(), beside, "the container's other networks change too");
     }
 
@@ -441,7 +452,7 @@ mod tests {
         let mut journal = Journal::default();
         let claim = entry(1, MemberState::Ready).claim;
         journal.create_network(pn(), claim.clone());
-        assert_eq!(journal.take_changed(), BTreeSet::from([pn()]));
+        assert_eq!(journal.take_changed(), BTreeSet::from([(pn(), None)]));
         assert_eq!(journal.network_records(), BTreeMap::from([(pn(), claim)]));
         assert!(journal.remove_network(pn()) && !journal.remove_network(pn()));
         assert!(journal.network_records().is_empty() && journal.networks().is_empty());

@@ -66,8 +66,8 @@ struct AddressedPeer {
 pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Option<ProjectedNetwork> {
     let Inputs { ledger, here, mtu, .. } = *inputs;
     let claim = ledger.networks.get(id)?;
-    let own: Vec<&&Entry> = own.iter().filter(|e| e.state != MemberState::Released).collect();
-    own.first()?;
+    let members = own_members(inputs, own.iter().copied(), claim.subnet);
+    members.first_key_value()?;
     let fabric = Fabric {
         alias: format!("warren {} {} {id}", here.region, here.host),
         vni: claim.vni,
@@ -76,15 +76,7 @@ pub fn project_network(inputs: &Inputs<'_>, id: NetworkId, own: &[&Entry]) -> Op
         fdb: BTreeMap::new(),
         linked: BTreeMap::new(),
     };
-    let mut network =
-        Network { fabric, members: BTreeMap::new(), peers: BTreeMap::new(), tables: Default::default() };
-    for entry in own {
-        let member = Member {
-            address_conflict: has_conflict(inputs, entry),
-            ..own_member(entry, claim.subnet, here, mtu)
-        };
-        network.members.insert(entry.member.to_string(), member);
-    }
+    let mut network = Network { fabric, members, peers: BTreeMap::new(), tables: Default::default() };
     let mut macs = BTreeSet::new();
     let mut ambiguous = false;
     // The strongest claim comes last, so that it keeps a key that another member has copied.
@@ -107,20 +99,24 @@ pub fn update_network(
     last: &Network,
     addresses: &BTreeSet<Ipv4Addr>,
 ) -> NetworkUpdate {
+    let Some(claim) = inputs.ledger.networks.get(id).filter(|_| !own.is_empty()) else {
+        return NetworkUpdate::Ambiguous;
+    };
+    // No change says that a peer is no longer young.
+    let young = last.peers.values().filter(|peer| peer.initiate_handshake).map(|peer| *peer.endpoint.ip());
+    let addresses: BTreeSet<Ipv4Addr> = young.chain(addresses.iter().copied()).collect();
+    let members =
+        own_members(inputs, own.iter().copied().filter(|e| addresses.contains(&e.address)), claim.subnet);
     let claims = inputs.ledger.claims(id);
     let holders = addresses.iter().filter_map(|address| claims.address_holder(*address));
     let new: Vec<AddressedPeer> =
-        holders.filter_map(|holder| addressed_peer(inputs, id, holder, &last.members)).collect();
+        holders.filter_map(|holder| addressed_peer(inputs, id, holder, &members)).collect();
     let here = |peer: &Peer| addresses.contains(peer.endpoint.ip());
     let old: Vec<(PublicKey, Mac)> =
         last.peers.iter().filter(|(_, peer)| here(peer)).map(|(key, peer)| (*key, peer.mac)).collect();
-    let own = own.iter().filter(|e| e.state != MemberState::Released && addresses.contains(&e.address));
-    let own: Vec<(&str, bool)> = own.map(|e| (e.member.as_str(), has_conflict(inputs, e))).collect();
     let same = old.len() == new.len()
         && new.iter().all(|peer| peer.is_in(last))
-        && own
-            .iter()
-            .all(|(id, conflict)| last.members.get(*id).is_some_and(|m| m.address_conflict == *conflict));
+        && last.members.iter().filter(|(_, member)| addresses.contains(&member.address)).eq(&members);
     if same {
         return NetworkUpdate::Unchanged;
     }
@@ -136,11 +132,8 @@ pub fn update_network(
         }
         peer.add_to(&mut network);
     }
-    for (id, conflict) in own {
-        if let Some(member) = network.members.get_mut(id) {
-            member.address_conflict = conflict;
-        }
-    }
+    network.members.retain(|_, member| !addresses.contains(&member.address));
+    network.members.extend(members);
     NetworkUpdate::Changed(Box::new(network))
 }
 
@@ -238,6 +231,18 @@ pub(super) fn held<'v>(
     let host = view.hosts.get(&holder.host)?;
     let record = host.records.members.get(&(network, holder.member.clone()))?;
     Some(((holder.host.clone(), network, holder.member.clone()), host, record))
+}
+
+fn own_members<'e>(
+    inputs: &Inputs<'_>,
+    own: impl Iterator<Item = &'e Entry>,
+    subnet: Ipv4Net,
+) -> BTreeMap<String, Member> {
+    let member = |entry| Member {
+        address_conflict: has_conflict(inputs, entry),
+        ..own_member(entry, subnet, inputs.here, inputs.mtu)
+    };
+    own.filter(|e| e.state != MemberState::Released).map(|e| (e.member.to_string(), member(e))).collect()
 }
 
 fn has_conflict(inputs: &Inputs<'_>, entry: &Entry) -> bool {
