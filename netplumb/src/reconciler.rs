@@ -117,6 +117,9 @@ impl<K: Kernel> Reconciler<K> {
             // If the network is new on this host, all its peers are written anyway.
             let Some(before) = self.initiated.insert(name.clone(), initiated.clone()) else { continue };
             let new: BTreeSet<PublicKey> = initiated.difference(&before).copied().collect();
+            if new.is_empty() {
+                continue;
+            }
             let known =
                 self.known.networks.get_mut(name).into_iter().flat_map(|known| known.members.values_mut());
             let interfaces = known.filter_map(|member| member.container.as_mut()?.interface.as_mut());
@@ -340,7 +343,6 @@ impl<K: Kernel> Reconciler<K> {
         self.settled.retain(|name, _| owned.networks.contains_key(name));
         self.owned_members.retain(|name, _| owned.networks.contains_key(name));
         for (name, owned_members) in &owned.networks {
-            let mut unknown = owned_members.clone();
             let known = self.known.networks.get_mut(name).map(|known| {
                 let previous = self.owned_members.get(name);
                 known.members.retain(|id, _| {
@@ -348,14 +350,17 @@ impl<K: Kernel> Reconciler<K> {
                         previous.and_then(|members| members.get(id)) == Some(owned_member)
                     })
                 });
-                unknown.retain(|id, _| !known.members.contains_key(id));
+                &known.members
             });
+            let unknown =
+                owned_members.iter().filter(|(id, _)| known.is_none_or(|known| !known.contains_key(*id)));
+            let unknown = BTreeMap::from_iter(unknown.map(|(id, member)| (id.clone(), member.clone())));
             if known.is_some() && unknown.is_empty() {
                 continue;
             }
             self.settled.remove(name);
             let observed = match known {
-                Some(()) => self.observe_members(name, unknown).await,
+                Some(_) => self.observe_members(name, unknown).await,
                 None => {
                     self.observe_network(name, unknown).await.map(|observed| self.remember(name, observed))
                 }

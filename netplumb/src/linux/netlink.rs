@@ -336,13 +336,16 @@ impl Host {
         work: impl FnOnce(&mut Rtnl) -> io::Result<T>,
     ) -> Result<T, Error> {
         let failed = |error| Error::kernel(format!("{what} in {name}"), error);
-        let netns = self.open_namespace(name)?;
-        let inode = rustix::fs::fstat(&netns).map_err(|error| failed(error.into()))?.st_ino;
+        let current = fs::metadata(self.namespaces.directory.join(name)).map(|found| found.ino()).ok();
         // Take the socket out of the map while it is in use, so that other namespaces need not wait for the lock.
-        let kept = lock(&self.sockets).remove(name).filter(|(of, _)| *of == inode);
-        let mut rtnl = match kept {
-            Some((_, rtnl)) => rtnl,
-            None => netns::enter(netns.as_fd(), Rtnl::open).and_then(|opened| opened).map_err(failed)?,
+        let kept = lock(&self.sockets).remove(name).filter(|(of, _)| Some(*of) == current);
+        let (inode, mut rtnl) = match kept {
+            Some(kept) => kept,
+            None => {
+                let netns = self.open_namespace(name)?;
+                let inode = rustix::fs::fstat(&netns).map_err(|error| failed(error.into()))?.st_ino;
+                (inode, netns::enter(netns.as_fd(), Rtnl::open).flatten().map_err(failed)?)
+            }
         };
         let done = work(&mut rtnl).map_err(failed)?;
         lock(&self.sockets).insert(name.to_owned(), (inode, rtnl));

@@ -23,11 +23,19 @@ pub(super) struct PeerDelta {
 
 impl Baseline {
     pub(super) fn delta(&self, network: &Network) -> PeerDelta {
-        let only_in = |one: &Network, other: &Network| {
-            let peers = one.peers.iter().filter(|(key, peer)| other.peers.get(key) != Some(peer));
-            peers.map(|(key, peer)| (*key, peer.clone())).collect()
-        };
-        PeerDelta { before: only_in(&self.network, network), now: only_in(network, &self.network) }
+        let mut delta = PeerDelta { before: BTreeMap::new(), now: BTreeMap::new() };
+        // Both are sorted, so one pass over them finds the differences.
+        let mut former = self.network.peers.iter().peekable();
+        for (key, peer) in &network.peers {
+            while let Some((key, peer)) = former.next_if(|was| was.0 <= key && *was != (key, peer)) {
+                delta.before.insert(*key, peer.clone());
+            }
+            if former.next_if(|was| was.0 == key).is_none() {
+                delta.now.insert(*key, peer.clone());
+            }
+        }
+        delta.before.extend(former.map(|(key, peer)| (*key, peer.clone())));
+        delta
     }
 
     pub(super) fn covers(&self, id: &str, member: &Member) -> bool {

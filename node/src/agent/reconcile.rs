@@ -49,10 +49,10 @@ pub(super) async fn reconcile<K: Kernel>(
     let mut reconciler = Reconciler::new(kernel);
     let mut backoff = BACKOFF.0;
     let mut retry: Option<Instant> = None;
-    let mut audit = Instant::now() + AUDIT_PERIOD;
+    let mut audit = AuditTimes { next: Instant::now() + AUDIT_PERIOD, spent: None };
     let (mut flushed, mut altered) = (BTreeMap::new(), BTreeMap::new());
     let mut changes = ReportedChanges::default();
-    let mut reached = 0;
+    let (mut reached, mut watched) = (0, Arc::default());
     loop {
         let check = changes.due();
         let trigger = tokio::select! {
@@ -61,7 +61,7 @@ pub(super) async fn reconcile<K: Kernel>(
                 Err(_) => return,
             },
             () = tokio::time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => Trigger::Target,
-            () = tokio::time::sleep_until(audit) => Trigger::Audit,
+            () = tokio::time::sleep_until(audit.next) => Trigger::Audit,
             locations = reconciler.kernel().changed() => {
                 changes.add(locations, Instant::now());
                 continue;
@@ -76,15 +76,20 @@ pub(super) async fn reconcile<K: Kernel>(
         let is_complete = matches!(trigger, Trigger::Target);
         let target = if is_complete { targets.borrow_and_update().clone() } else { targets.borrow().clone() };
         if target.revision == 0 {
-            audit = Instant::now() + AUDIT_PERIOD;
+            audit.next = Instant::now() + AUDIT_PERIOD;
             continue;
         }
         let started = Instant::now();
         if matches!(trigger, Trigger::Audit) {
-            audit = started + AUDIT_PERIOD;
+            audit = AuditTimes { next: started + AUDIT_PERIOD, spent: audit.spent.or(Some(Duration::ZERO)) };
         }
         let is_interrupted = || targets.has_changed().unwrap_or(true);
-        let report = run(&mut reconciler, trigger, &target, is_interrupted, &metrics).await;
+        let report = run(&mut reconciler, trigger, &target, is_interrupted).await;
+        audit.add(
+            if is_complete { Duration::ZERO } else { started.elapsed() },
+            reconciler.has_suspects(),
+            &metrics,
+        );
         metrics.reconciled(&report, started.elapsed());
         report_repairs(&report, &target.names, &mut flushed, started);
         note_altered_tables(&report, &mut altered, started);
@@ -103,13 +108,18 @@ pub(super) async fn reconcile<K: Kernel>(
         for error in &reported.errors {
             tracing::warn!(revision = target.revision, "{error}");
         }
+        let is_retry = retry.is_some();
         (retry, backoff) = if reported.errors.is_empty() {
             (None, BACKOFF.0)
         } else {
             (Some(Instant::now() + backoff), (backoff * 2).min(BACKOFF.1))
         };
         status.send_replace(Arc::new(reported));
-        reconciler.kernel().watch(&target.owned).await;
+        // A check may have found a namespace replaced, and a retry may have created one.
+        if !is_complete || is_retry || watched != target.owned {
+            watched = target.owned;
+            reconciler.kernel().watch(&watched).await;
+        }
     }
 }
 
@@ -119,19 +129,26 @@ async fn run<K: Kernel>(
     trigger: Trigger,
     target: &Target,
     is_interrupted: impl Fn() -> bool,
-    metrics: &Metrics,
 ) -> Report {
-    let (started, is_audit) = (Instant::now(), matches!(trigger, Trigger::Audit));
     match trigger {
         Trigger::Target => return reconciler.reconcile(&target.desired, &target.owned, target.prune).await,
         Trigger::Audit => reconciler.begin_audit(&target.desired, &target.owned).await,
         Trigger::Changes(locations) => reconciler.suspect(locations),
     }
-    let report = reconciler.check((&target.desired, &target.owned, target.prune), is_interrupted).await;
-    if is_audit {
-        metrics.audited(started.elapsed());
+    reconciler.check((&target.desired, &target.owned, target.prune), is_interrupted).await
+}
+
+struct AuditTimes {
+    next: Instant,
+    /// What the unfinished audit has taken so far, without its interruptions.
+    spent: Option<Duration>,
+}
+
+impl AuditTimes {
+    fn add(&mut self, time: Duration, goes_on: bool, metrics: &Metrics) {
+        self.spent = self.spent.map(|spent| spent + time);
+        self.spent.take_if(|_| !goes_on).into_iter().for_each(|spent| metrics.audited(spent));
     }
-    report
 }
 
 /// Logs drift, and remembers members whose firewall rules were flushed.

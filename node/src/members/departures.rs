@@ -91,12 +91,11 @@ async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sende
         }
         let (state, started) = (handle.snapshot(), Instant::now());
         let now = KnownAddresses::of(&state);
-        let is_affected = |entry: &&Entry| {
-            entry.state == MemberState::Ready
-                && before
-                    .get(&entry.network)
-                    .is_none_or(|before| now[&entry.network].may_have_lost_any(before))
-        };
+        let shrunk =
+            now.iter().filter(|(id, now)| before.get(*id).is_none_or(|before| now.may_have_lost_any(before)));
+        let shrunk = BTreeSet::from_iter(shrunk.map(|(id, _)| *id));
+        let is_affected =
+            |entry: &&Entry| entry.state == MemberState::Ready && shrunk.contains(&entry.network);
         for entry in Vec::from_iter(state.journal.active().filter(is_affected)) {
             let mut peers = match kernel.connected_peers(&entry.netns).await {
                 Ok(peers) => peers,
