@@ -73,7 +73,7 @@ fn main() -> ExitCode {
         eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
         return ExitCode::from(2);
     }
-    let parts = [&datapath::PARTS[..], &datapath::paths::PARTS].concat();
+    let parts = [&datapath::PARTS[..], &datapath::paths::PARTS, &growth::PARTS].concat();
     if let Some(part) = env::var("PART").ok().filter(|part| !parts.contains(&part.as_str())) {
         eprintln!("`{part}` is not a part of a benchmark; choose from {}", parts.join(", "));
         return ExitCode::from(2);
@@ -174,13 +174,13 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
         datapath::measure(&target).and_then(|rows| report_rows(&target, "datapath", &rows))
     };
 
-    let simple = |name: &str, measure: Measure| {
+    let simple = |name: &str, measure: &dyn Fn() -> io::Result<Vec<Row>>| {
         report::machine(dir);
         measure().and_then(|rows| report_rows(&target, name, &rows))
     };
-    let paths = || simple("paths", datapath::paths::measure);
-    let (deploy, tables) = (|| simple("deploy", deploy::measure), || simple("tables", tables::measure));
-    let audit = || simple("audit", tables::audits);
+    let paths = || simple("paths", &datapath::paths::measure);
+    let (deploy, tables) = (|| simple("deploy", &deploy::measure), || simple("tables", &tables::measure));
+    let audit = || simple("audit", &tables::audits);
     let benches: [(&str, &dyn Fn() -> io::Result<()>); 9] = [
         ("audit", &audit),
         ("agent", &agent),
@@ -188,7 +188,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
         ("datapath", &datapath),
         ("deploy", &deploy),
         ("dns", &dns),
-        ("growth", &|| simple("growth", growth::measure)),
+        ("growth", &|| simple("growth", &|| growth::measure(&target))),
         ("paths", &paths),
         ("tables", &tables),
     ];

@@ -1,11 +1,12 @@
 //! Prints benchmark results as a table and as JSON lines.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// One benchmark result.
 pub struct Row {
@@ -173,6 +174,14 @@ pub fn append(file: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
         writeln!(out, "{line}")?;
     }
     Ok(())
+}
+
+/// The latest value of each row that [`append`] has written for this `binary`.
+pub fn latest(target: &Path, binary: Option<&str>) -> BTreeMap<String, f64> {
+    let text = fs::read_to_string(target.join("bench.jsonl")).unwrap_or_default();
+    let rows = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let rows = rows.filter(|row| row["binary"].as_str() == binary);
+    rows.filter_map(|row| Some((row["metric"].as_str()?.to_owned(), row["value"].as_f64()?))).collect()
 }
 
 /// Maximum plausible ratio between a result and its baseline. A larger ratio means that one of the programs

@@ -1,4 +1,4 @@
-//! What stable addresses and rules cost: for an attach, for throughput, and with many local members.
+//! What stable addresses and rules cost: for an attach, for throughput, and for an audit.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -14,11 +14,11 @@ use crate::report::{Row, Samples};
 use crate::{datapath, simulation};
 
 /// The first network of each comparison is the control.
-const KINDS: [&str; 3] = ["plain", "stable addresses", "400 rules"];
+pub const KINDS: [&str; 3] = ["plain", "stable addresses", "400 rules"];
 const ATTACHES: usize = 20;
 
 pub fn measure() -> io::Result<Vec<Row>> {
-    let (mut rows, attach) = (vec![rules_on_many_hosts()?, many_local_members()], attaches()?);
+    let (mut rows, attach) = (vec![rules_on_many_hosts()?], attaches()?);
     for (at, allowed_ms) in [(1, 2.0), (2, 1.0)] {
         let row = Row::millis(format!("attach, 1,000 members, {}, p50", KINDS[at]), attach[at]);
         rows.push(row.beside(KINDS[0], attach[0]).at_most(attach[0] + allowed_ms));
@@ -31,20 +31,26 @@ pub fn measure() -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Gives the second network stable addresses. The third gets 400 rules, of which 20 concern `app`; the last one allows
-/// iperf3.
 fn configure(host: &Host, networks: &[String; 3], app: &str) -> io::Result<()> {
+    networks.iter().enumerate().try_for_each(|(kind, network)| create(host, network, kind, app))
+}
+
+/// Creates a network of one of the [`KINDS`]. Of the 400 rules, 20 concern `app`; the last one allows iperf3.
+pub fn create(host: &Host, network: &str, kind: usize, app: &str) -> io::Result<()> {
     host.make_issuer();
-    let others = (1..=380).map(|n| format!("client{n} server{}:{n}\n", n % 40));
-    let file = host.dir().join("rules");
-    fs::write(
-        &file,
-        others.chain((5182..=5201).map(|port| format!("{app} {app}:{port}\n"))).collect::<String>(),
-    )?;
-    host.warren(&["network", "create", &networks[0]]).ok();
-    host.warren(&["network", "create", &networks[1], "--balance", "on"]).ok();
-    host.warren(&["network", "create", &networks[2], "--rules", "enforce"]).ok();
-    host.warren(&["rules", "apply", "--network", &networks[2], &file.display().to_string()]).ok();
+    host.warren(&["network", "create", network]).ok();
+    if kind == 1 {
+        host.warren(&["network", "update", network, "--balance", "on"]).ok();
+    } else if kind == 2 {
+        let others = (1..=380).map(|n| format!("client{n} server{}:{n}\n", n % 40));
+        let file = host.dir().join("rules");
+        fs::write(
+            &file,
+            others.chain((5182..=5201).map(|port| format!("{app} {app}:{port}\n"))).collect::<String>(),
+        )?;
+        host.warren(&["rules", "apply", "--network", network, &file.display().to_string()]).ok();
+        host.warren(&["network", "update", network, "--rules", "enforce"]).ok();
+    }
     Ok(())
 }
 
@@ -103,35 +109,6 @@ fn streams() -> io::Result<Vec<f64>> {
         (kind, [from.netns().clone(), to.netns().clone()], address)
     };
     datapath::compare(KINDS.into_iter().zip(&ends).map(path))
-}
-
-/// The time until a drain on another host is in the tables of 100 members.
-fn many_local_members() -> Row {
-    let lab = Lab::new("bench-tables");
-    let hosts = lab.region(&["a", "b"]);
-    hosts[0].warren(&["network", "create", "shop", "--balance", "on"]).ok();
-    let members = (0..102).map(|n| {
-        (
-            hosts[usize::from(n >= 100)].bare_container(&format!("c{n}")),
-            if n < 100 { "client" } else { "api" },
-        )
-    });
-    let _members: Vec<_> =
-        members.inspect(|(container, app)| _ = container.join("shop", app, "web")).collect();
-    eventually(seconds(60), "the host is idle", || want(hosts[0].warren(&["status"]).code == 0, ()));
-    let drain = |round: usize| {
-        pause(Duration::from_millis(500));
-        let body = json!({ "draining": round.is_multiple_of(2) }).to_string();
-        let (answer, took) =
-            timed(|| hosts[1].api("POST", "/v1/drain/c100", "application/json", body.as_bytes()));
-        assert_eq!(answer.expect("the agent responds").json()["applied"], json!(["a", "b"]));
-        took
-    };
-    Row::millis(
-        "drain on another host, until 100 members have it, p50",
-        Samples::new((0..20).map(drain).collect()).p50(),
-    )
-    .at_most(50.0)
 }
 
 /// The mean time of three audits of 100 members under rules: with idle containers, and if a program in each has

@@ -45,7 +45,7 @@ pub struct Size {
 
 /// The running stub hosts. They stop on drop.
 pub struct StubHosts {
-    _instances: Vec<(Gossip, Arc<StubWire>)>,
+    _instances: Vec<Gossip>,
     _runtime: Runtime,
 }
 
@@ -69,15 +69,64 @@ impl StubHosts {
             region: identities[0].region.to_string(),
             address: (subject.address(), GOSSIP_PORT).into(),
         };
+        StubHosts::run(place, async move |vtep| start_all(identities, vtep, subject, size).await)
+    }
+
+    /// Like [`StubHosts::start`], but the stubs gossip with every host, so the region may have several agents. That suits
+    /// only a few stubs.
+    pub fn gossiping(lab: &Lab, place: &Host, seed: &Host, size: Size) -> io::Result<StubHosts> {
+        let identities = identities(&lab.dir().join("region"), place, size.hosts - 1)?;
+        let seed = SocketAddr::new(seed.address(), GOSSIP_PORT).to_string();
+        StubHosts::run(place, async move |vtep| {
+            let (ordinals, mut instances) =
+                (Arc::new(AtomicU32::new((size.hosts * size.members) as u32)), Vec::new());
+            for (number, identity) in (1..).zip(identities) {
+                let config = Config {
+                    seeds: vec![seed.parse()?],
+                    eager_push: true,
+                    ..config(identity, vtep, number, size)
+                };
+                let records = records(number.into(), &config.identity.host, vtep, size)?;
+                let wire = Arc::new(Quic::bind(config.listen, config.listen, &config.identity).await?);
+                let (gossip, requests) =
+                    JoinAttempt::probe(config, wire).await?.join(records, |_| Ok(())).await?;
+                tokio::spawn(serve_requests(requests, ordinals.clone()));
+                instances.push(gossip);
+            }
+            Ok(instances)
+        })
+    }
+
+    fn run(
+        place: &Host,
+        start: impl AsyncFnOnce(SocketAddr) -> anyhow::Result<Vec<Gossip>> + Send + 'static,
+    ) -> io::Result<StubHosts> {
         let (netns, vtep) = (place.netns().clone(), (place.address(), TUNNEL_PORT).into());
         // Threads inherit the namespace of the thread that spawns them.
         let starting = std::thread::spawn(move || -> io::Result<StubHosts> {
             netns.enter_permanently()?;
             let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-            let instances = runtime.block_on(start_all(identities, vtep, subject, size));
+            runtime.spawn(answer_echoes(runtime.block_on(UdpSocket::bind(vtep))?));
+            let instances = runtime.block_on(start(vtep));
             Ok(StubHosts { _instances: instances.map_err(io::Error::other)?, _runtime: runtime })
         });
         starting.join().map_err(|_| io::Error::other("the stub hosts' thread panicked"))?
+    }
+}
+
+fn config(identity: Identity, vtep: SocketAddr, number: u16, size: Size) -> Config {
+    let at = SocketAddr::new(vtep.ip(), GOSSIP_PORT + number - 1);
+    Config {
+        identity: Arc::new(identity),
+        listen: at,
+        advertise: at,
+        seeds: Vec::new(),
+        interval: size.interval,
+        known_hosts: Vec::new(),
+        generation_floor: 0,
+        timings: Timings::of(size.interval),
+        eager_push: false,
+        now_ns: Arc::new(gossip::unix_ns),
     }
 }
 
@@ -108,34 +157,21 @@ async fn start_all(
     vtep: SocketAddr,
     subject: Subject,
     size: Size,
-) -> anyhow::Result<Vec<(Gossip, Arc<StubWire>)>> {
+) -> anyhow::Result<Vec<Gossip>> {
     let ordinals = Arc::new(AtomicU32::new((GROUP * size.members) as u32));
     let (mut instances, (rounds, started_rounds)) = (Vec::new(), mpsc::unbounded_channel());
     for (number, identity) in (1..).zip(identities) {
-        let (at, host) = (SocketAddr::new(vtep.ip(), GOSSIP_PORT + number - 1), identity.host.clone());
-        let quic = Quic::bind(at, at, &identity).await?;
+        let (host, config) = (identity.host.clone(), config(identity, vtep, number, size));
+        let quic = Quic::bind(config.listen, config.listen, &config.identity).await?;
         let (subject, rounds) = (subject.clone(), rounds.clone());
         let wire = Arc::new(StubWire { quic, subject, announce: Default::default(), rounds });
-        let config = Config {
-            identity: Arc::new(identity),
-            listen: at,
-            advertise: at,
-            seeds: Vec::new(),
-            interval: size.interval,
-            known_hosts: Vec::new(),
-            generation_floor: 0,
-            timings: Timings::of(size.interval),
-            eager_push: false,
-            now_ns: Arc::new(gossip::unix_ns),
-        };
         let attempt = JoinAttempt::probe(config, wire.clone()).await?;
         let (gossip, requests) = attempt.join(records(number.into(), &host, vtep, size)?, |_| Ok(())).await?;
         tokio::spawn(serve_requests(requests, ordinals.clone()));
         instances.push((gossip, wire));
     }
-    let wires = instances.iter().map(|(_, wire)| wire.clone()).collect();
+    let (instances, wires) = instances.into_iter().unzip();
     tokio::spawn(heartbeats::gossip(wires, started_rounds, size.interval));
-    tokio::spawn(answer_echoes(UdpSocket::bind(vtep).await?));
     Ok(instances)
 }
 
@@ -175,6 +211,12 @@ fn answer(body: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
         // Without an answer, the agent would ask again every second.
         return Some(b"[]".to_vec());
     }
+    if body.get("confirm-member").is_some() {
+        return Some(b"true".to_vec());
+    }
+    if body.get("confirm-drain").or(body.pointer("/rules/confirm")).is_some() {
+        return serde_json::to_vec(&json!({ "Ok": null })).ok();
+    }
     let request = body.get("allocate")?;
     let answer = match request.get("address") {
         Some(wanted) => json!({ "address": wanted["preferred"] }),
@@ -187,7 +229,9 @@ fn records(number: usize, host: &HostId, vtep: SocketAddr, size: Size) -> io::Re
     let mut records = Vec::new();
     for network in (number / GROUP * size.networks..).take(size.networks) {
         let id: NetworkId = self::network(network).parse().map_err(io::Error::other)?;
-        let subnet = "10.240.0.0/22".parse().map_err(io::Error::other)?;
+        let is_default = size.hosts.min(GROUP) * size.members <= 1000;
+        let subnet =
+            if is_default { "10.240.0.0/22" } else { "10.240.0.0/19" }.parse().map_err(io::Error::other)?;
         let vni = VNI + network as u32;
         let record = NetworkRecord::new(1, vni, subnet);
         records.push(Record::Network(id, record));
@@ -197,7 +241,10 @@ fn records(number: usize, host: &HostId, vtep: SocketAddr, size: Size) -> io::Re
             records.push(Record::Member(id, name, self::member(network, place)?));
         }
     }
-    records.push(Record::Host(HostRecord { counter: 1, ..HostRecord::new(host.clone(), vtep, 1500) }));
+    records.push(Record::Host(
+        HostRecord { counter: 1, ..HostRecord::new(host.clone(), vtep, 1500) }
+            .with_version(env!("CARGO_PKG_VERSION")),
+    ));
     Ok(records)
 }
 
