@@ -218,8 +218,9 @@ impl<K: Kernel> Reconciler<K> {
         let mut report = Report::default();
         while let Some(Location { network: name, member }) = self.suspects.pop_front() {
             let one = member.as_ref().and_then(|id| owned.networks.get(&name)?.get_key_value(id));
-            let one = one.filter(|(id, owned_member)| self.knows(&name, id, owned_member));
-            if let Some((id, owned_member)) = one {
+            if let Some(unknown) = one.filter(|(id, of)| !self.knows(&name, id, of)) {
+                self.retry(&name, unknown, target, &mut report).await;
+            } else if let Some((id, owned_member)) = one {
                 let seen = self
                     .kernel
                     .observe_members(&[(id.clone(), owned_member.clone())].into())
@@ -241,6 +242,27 @@ impl<K: Kernel> Reconciler<K> {
             }
         }
         report
+    }
+
+    /// Repairs a member that was forgotten after a failed op. New members are left to the next reconciliation.
+    async fn retry(
+        &mut self,
+        name: &str,
+        (id, member): (&String, &OwnedMember),
+        (desired, _, prune): (&Desired, &OwnedObjects, Prune),
+        report: &mut Report,
+    ) {
+        let was_known = self.owned_members.get(name).and_then(|previous| previous.get(id)) == Some(member);
+        if !was_known || !self.known.networks.contains_key(name) {
+            return;
+        }
+        let alone = BTreeMap::from([(id.clone(), member.clone())]);
+        if let Err(error) = self.observe_members(name, alone.clone()).await {
+            return report.unobserved.push((name.to_owned(), error));
+        }
+        self.settled.remove(name);
+        let owned = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), alone)]) };
+        self.apply(diff(&self.known, desired, &owned, prune), report).await;
     }
 
     /// Observes a network's namespace again, and these members unless they have just been `seen`. Repairs the network.

@@ -47,8 +47,7 @@ pub(super) async fn reconcile<K: Kernel>(
     metrics: Arc<Metrics>,
 ) {
     let mut reconciler = Reconciler::new(kernel);
-    let mut backoff = BACKOFF.0;
-    let mut retry: Option<Instant> = None;
+    let (mut retry, mut backoff) = (None::<Instant>, BACKOFF.0);
     let mut audit = AuditTimes { next: Instant::now() + AUDIT_PERIOD, spent: None };
     let (mut flushed, mut altered) = (BTreeMap::new(), BTreeMap::new());
     let mut changes = ReportedChanges::default();
@@ -85,11 +84,8 @@ pub(super) async fn reconcile<K: Kernel>(
         }
         let is_interrupted = || targets.has_changed().unwrap_or(true);
         let report = run(&mut reconciler, trigger, &target, is_interrupted).await;
-        audit.add(
-            if is_complete { Duration::ZERO } else { started.elapsed() },
-            reconciler.has_suspects(),
-            &metrics,
-        );
+        let spent = if is_complete { Duration::ZERO } else { started.elapsed() };
+        audit.add(spent, reconciler.has_suspects(), &metrics);
         metrics.reconciled(&report, started.elapsed());
         report_repairs(&report, &target.names, &mut flushed, started);
         note_altered_tables(&report, &mut altered, started);
