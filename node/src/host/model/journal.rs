@@ -5,6 +5,7 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::{
@@ -18,7 +19,8 @@ use super::{Entry, HostItems, Item, ItemId, RuntimeEndpoint};
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
 pub struct Journal {
-    entries: BTreeMap<MemberId, Entry>,
+    /// Shared, because each change copies the journal.
+    entries: BTreeMap<MemberId, Arc<Entry>>,
     /// Members that are on disk. Only these are built in the kernel, so that a restarted agent can clean up.
     durable: BTreeSet<MemberId>,
     released: BTreeMap<MemberId, Released>,
@@ -75,17 +77,17 @@ impl Journal {
             self.released.insert(entry.member.clone(), released);
         }
         self.durable.insert(entry.member.clone());
-        self.entries.insert(entry.member.clone(), entry);
+        self.entries.insert(entry.member.clone(), entry.into());
     }
 
     /// All members, released ones included.
     pub fn all(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.values()
+        self.entries.values().map(Arc::as_ref)
     }
 
     /// Members that are not released.
     pub fn live(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.values().filter(|e| e.state != MemberState::Released)
+        self.all().filter(|e| e.state != MemberState::Released)
     }
 
     /// Live members that are on disk.
@@ -101,18 +103,18 @@ impl Journal {
 
     /// The shadowed members, each with the member that shadows it. See [`shadowed`].
     pub fn shadowed(&self) -> BTreeMap<MemberId, MemberId> {
-        shadowed(self.entries.values())
+        shadowed(self.all())
     }
 
     /// Members that may have objects in the kernel.
     pub fn in_kernel(&self) -> impl Iterator<Item = &Entry> {
         let is_torn_down = |e: &Entry| self.released.get(&e.member).is_some_and(|r| r.torn_down);
-        self.entries.values().filter(move |e| self.durable.contains(&e.member) && !is_torn_down(e))
+        self.all().filter(move |e| self.durable.contains(&e.member) && !is_torn_down(e))
     }
 
     /// A member by its id.
     pub fn get(&self, member: &MemberId) -> Option<&Entry> {
-        self.entries.get(member)
+        self.entries.get(member).map(Arc::as_ref)
     }
 
     /// A live member by its id, or by its container's name or id.
@@ -124,7 +126,7 @@ impl Journal {
 
     /// The address that this name had last, with the released member if the address is still cooling down.
     pub fn former_address(&self, network: NetworkId, name: &str) -> Option<(Ipv4Addr, Option<MemberId>)> {
-        let released = self.released.keys().filter_map(|member| self.entries.get(member));
+        let released = self.released.keys().filter_map(|member| self.get(member));
         let named = released.filter(|e| e.network == network && e.stable_name() == Some(name));
         match named.max_by_key(|e| e.counter) {
             Some(entry) => Some((entry.address, Some(entry.member.clone()))),
@@ -150,13 +152,14 @@ impl Journal {
 
     /// Adds a member.
     pub fn insert(&mut self, entry: Entry) {
-        self.touched.extend(self.entries.get(&entry.member).into_iter().chain([&entry]).map(place));
-        self.entries.insert(entry.member.clone(), entry);
+        self.touched.extend(self.get(&entry.member).map(place).into_iter().chain([place(&entry)]));
+        self.entries.insert(entry.member.clone(), entry.into());
     }
 
     /// Changes a live member. Returns None if no live member has this id.
     pub fn change(&mut self, member: &MemberId, change: impl FnOnce(&mut Entry)) -> Option<&Entry> {
-        let entry = self.entries.get_mut(member).filter(|e| e.state != MemberState::Released)?;
+        let entry =
+            self.entries.get_mut(member).map(Arc::make_mut).filter(|e| e.state != MemberState::Released)?;
         self.touched.insert(place(entry));
         change(entry);
         self.touched.insert(place(entry));
@@ -165,7 +168,7 @@ impl Journal {
 
     /// Replaces a member's copy of its network's record, also in its cool-down.
     pub fn set_claim(&mut self, member: &MemberId, claim: NetworkRecord) {
-        if let Some(entry) = self.entries.get_mut(member) {
+        if let Some(entry) = self.entries.get_mut(member).map(Arc::make_mut) {
             entry.claim = claim;
             self.changed.insert(entry.network);
         }
@@ -203,7 +206,7 @@ impl Journal {
     /// Records that a member is on disk.
     pub fn mark_durable(&mut self, member: &MemberId) {
         self.durable.insert(member.clone());
-        self.touched.extend(self.entries.get(member).map(place));
+        self.touched.extend(self.get(member).map(place));
     }
 
     /// Releases a member. Its address is in cool-down until `until`. The counter orders released addresses by age.
@@ -219,7 +222,7 @@ impl Journal {
     pub fn mark_torn_down(&mut self, member: &MemberId) {
         if let Some(released) = self.released.get_mut(member) {
             released.torn_down = true;
-            self.touched.extend(self.entries.get(member).map(place));
+            self.touched.extend(self.get(member).map(place));
         }
     }
 
@@ -240,7 +243,7 @@ impl Journal {
         let remove = |member: &MemberId| {
             self.released.remove(member);
             self.durable.remove(member);
-            let entry = self.entries.remove(member)?;
+            let entry = Arc::unwrap_or_clone(self.entries.remove(member)?);
             self.touched.insert(place(&entry));
             Some(entry)
         };
@@ -256,7 +259,7 @@ impl Journal {
 
     /// The networks that this host publishes.
     pub fn networks(&self) -> BTreeSet<NetworkId> {
-        self.entries.values().map(|e| e.network).chain(self.created.keys().copied()).collect()
+        self.all().map(|e| e.network).chain(self.created.keys().copied()).collect()
     }
 
     /// The networks that were created on this host, as last published.
@@ -303,14 +306,14 @@ impl Journal {
             }
             MemberRecord { key: self.former_keys.get(&e.member).copied().unwrap_or(record.key), ..record }
         };
-        self.entries.values().map(|e| ((e.network, e.member.clone()), record(e))).collect()
+        self.all().map(|e| ((e.network, e.member.clone()), record(e))).collect()
     }
 
     /// The records of the networks that this host publishes. A released member's copy of the network record may be
     /// outdated, so it is used only if the network has no live member here.
     pub fn network_records(&self) -> BTreeMap<NetworkId, NetworkRecord> {
         let mut networks = BTreeMap::new();
-        for entry in self.live().chain(self.entries.values()) {
+        for entry in self.live().chain(self.all()) {
             networks.entry(entry.network).or_insert_with(|| entry.claim.clone());
         }
         networks.extend(self.created.clone());
@@ -324,7 +327,7 @@ impl Journal {
             let stored = stored.get(&ItemId::Member(entry.member.clone()));
             matches!(stored, Some(Item::Member(stored)) if **stored == *entry)
         };
-        let members = self.entries.values().filter(|e| e.endpoint != Some(RuntimeEndpoint::Reserved));
+        let members = self.all().filter(|e| e.endpoint != Some(RuntimeEndpoint::Reserved));
         let members = members.filter(|e| !is_stored(e)).map(|e| Item::Member(Box::new(e.clone())));
         let networks = self.created.iter().map(|(network, record)| Item::Network(*network, record.clone()));
         let of_host = self.host.items();
@@ -377,8 +380,6 @@ pub(crate) fn overlap(one: &Entry, other: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::host::model::ItemFile;
     use crate::host::projection;
