@@ -50,6 +50,7 @@ pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
         }
     }
     if is_wanted("PART", "bridge") && env::var_os("WARREN_BIN").is_none() {
+        scene::wait_for_cleanup()?;
         rows.extend(bridge());
     }
     let before = env::var_os("BEFORE")

@@ -49,7 +49,7 @@ pub fn create(host: &Host, network: &str, kind: usize, app: &str) -> io::Result<
             others.chain((5182..=5201).map(|port| format!("{app} {app}:{port}\n"))).collect::<String>(),
         )?;
         host.warren(&["rules", "apply", "--network", network, &file.display().to_string()]).ok();
-        host.warren(&["network", "update", network, "--rules", "enforce"]).ok();
+        host.warren(&["network", "update", network, "--rules", "enforce", "--yes"]).ok();
     }
     Ok(())
 }

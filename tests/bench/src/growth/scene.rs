@@ -35,6 +35,7 @@ pub struct GrowthScene {
 impl GrowthScene {
     /// `kind` is an index of [`tables::KINDS`]. Stub hosts have `others` members.
     pub fn new(kind: usize, others: usize) -> io::Result<GrowthScene> {
+        wait_for_cleanup()?;
         let lab = Lab::new("growth");
         let hosts = ["a", "b"].map(|name| lab.host(name));
         hosts.iter().for_each(|host| _ = host.set("gossip.interval_ms", "500"));
@@ -106,18 +107,33 @@ impl GrowthScene {
 
     /// The memory of the first host's agent, of its engine, and of the machine's kernel.
     pub fn memory_mb(&self) -> io::Result<[f64; 3]> {
-        let text = fs::read_to_string("/proc/meminfo")?;
-        let kb = |field| {
-            text.lines()
-                .find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse::<f64>().ok())
-        };
-        let kernel_kb: Option<f64> = ["Slab:", "VmallocUsed:", "Percpu:"].into_iter().map(kb).sum();
         Ok([
             cost::resident_mb(self.hosts[0].agent_pid().cast_signed())?,
             self.hosts[0].engine_pid().map_or(Ok(0.0), cost::resident_mb)?,
-            kernel_kb.ok_or(io::ErrorKind::InvalidData)? / 1024.0,
+            kernel_mb()?,
         ])
     }
+}
+
+fn kernel_mb() -> io::Result<f64> {
+    let text = fs::read_to_string("/proc/meminfo")?;
+    let kb = |field| {
+        text.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse::<f64>().ok())
+    };
+    let kb: Option<f64> = ["Slab:", "VmallocUsed:", "Percpu:"].into_iter().map(kb).sum();
+    Ok(kb.ok_or(io::ErrorKind::InvalidData)? / 1024.0)
+}
+
+/// The kernel destroys the namespaces of the last scene in the background.
+pub fn wait_for_cleanup() -> io::Result<()> {
+    for _ in 0..24 {
+        let before = kernel_mb()?;
+        pause(seconds(5));
+        if kernel_mb()? > before - 1.0 {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Fails unless all hosts have confirmed the change.
