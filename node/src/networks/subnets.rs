@@ -20,6 +20,8 @@ const RANGES: [Ipv4Net; 2] = [
     Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12),
     Ipv4Net::new_assert(Ipv4Addr::new(100, 80, 0, 0), 12),
 ];
+/// The pods of flannel and of many other clusters. Hosts outside of the cluster have no route that shows it.
+const POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
 /// The usual size of a cloud's private network. Its hosts reach most of it by their default route, so their routes do
 /// not show it.
 const HOST_NETWORK_PREFIX: u8 = 16;
@@ -66,7 +68,10 @@ pub fn new_subnet(
 /// A subnet of the default size that overlaps nothing in `occupied` and no network of the region. The search begins at
 /// candidate number `start` and wraps around.
 fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start: usize) -> Option<Ipv4Net> {
-    let taken: Vec<IpNet> = occupied.chain(networks.iter().map(|(_, record)| record.subnet.into())).collect();
+    let taken: Vec<IpNet> = occupied
+        .chain([POD_RANGE.into()])
+        .chain(networks.iter().map(|(_, record)| record.subnet.into()))
+        .collect();
     RANGES.iter().find_map(|range| {
         let candidates: Vec<Ipv4Net> = range.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();
         let in_order = candidates.iter().cycle().skip(start % candidates.len()).take(candidates.len());
@@ -193,6 +198,7 @@ mod tests {
         let shop = subnet("shop", &none, &[]);
         assert!(shop != DEFAULT_SUBNET && RANGES[0].contains(&shop) && shop.prefix_len() == 22, "{shop}");
         assert_eq!(subnet("shop", &none, &[]), shop, "every host chooses the same subnet");
+        assert!((0..200).all(|n| !POD_RANGE.contains(&subnet(&format!("net{n}"), &none, &[]))));
         assert_ne!(subnet("test", &none, &[]), shop);
         assert_ne!(subnet("shop", &none, &[&shop.to_string()]), shop);
         assert!(RANGES[1].contains(&subnet("shop", &none, &["10.0.0.0/8"])));
