@@ -2,6 +2,7 @@
 
 mod file;
 mod lists;
+mod orchestrators;
 #[cfg(test)]
 pub(crate) mod reference;
 mod relay;
@@ -16,6 +17,7 @@ use gossip::text_file;
 
 use self::file::ConfigFile;
 pub(crate) use self::lists::seed;
+pub use self::orchestrators::{Kubernetes, NamespaceGrant, Nomad};
 pub use self::relay::Relay;
 use crate::error::Error;
 
@@ -72,6 +74,10 @@ pub struct Config {
     pub watch: Vec<PathBuf>,
     /// The CDI file with a device for each network; none to write no file.
     pub cdi: Option<PathBuf>,
+    /// The Nomad client.
+    pub nomad: Nomad,
+    /// The Kubernetes node.
+    pub kubernetes: Kubernetes,
     /// The address of the read-only HTTP listener: metrics, health and the status page.
     pub http: SocketAddr,
     /// The WireGuard implementation.
@@ -289,6 +295,8 @@ impl Config {
             docker: Docker { plugin: None, socket: none() },
             watch: Vec::new(),
             cdi: None,
+            nomad: Nomad::default(),
+            kubernetes: Kubernetes::default(),
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             backend: netplumb::Backend::Auto,
             threads: 1,

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Config, DEFAULT_CDI, DEFAULT_DOCKER_SOCKET, DEFAULT_PLUGIN, DEFAULT_PODMAN_SOCKET, DEFAULT_STATE_DIR,
-    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Relay, Thresholds, Tls, Underlay,
-    lists,
+    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Kubernetes, Nomad, Relay, Thresholds,
+    Tls, Underlay, lists,
 };
 
 /// The maximum for `wireguard.threads`: more than any host needs.
@@ -63,6 +63,12 @@ pub(super) struct ConfigFile {
     /// Networks as CDI devices.
     #[serde(default)]
     cdi: CdiSection,
+    /// The Nomad client on this host.
+    #[serde(default)]
+    nomad: Nomad,
+    /// The Kubernetes node on this host. `warren up --kubernetes` writes this section.
+    #[serde(default)]
+    kubernetes: Kubernetes,
     /// Metrics, health checks and the status page.
     #[serde(default)]
     http: HttpSection,
@@ -337,6 +343,8 @@ impl ConfigFile {
             docker,
             watch,
             cdi: some(self.cdi.file),
+            nomad: self.nomad.check(base)?,
+            kubernetes: self.kubernetes.check()?,
             http: self.http.listen,
             backend: match self.wireguard.backend {
                 WireguardBackend::Auto => netplumb::Backend::Auto,
