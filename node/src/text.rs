@@ -2,6 +2,7 @@
 //! pages.
 
 pub(crate) mod deprecated;
+pub(crate) mod placement_names;
 #[cfg(test)]
 pub(crate) mod reference;
 pub(crate) mod schema;

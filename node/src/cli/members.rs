@@ -147,6 +147,7 @@ pub fn call(
         forward: what.forward.map(|forward| forward == Switch::On),
         balance: what.balance,
         is_starting: false,
+        placement: None,
         netns: container.netns,
         resolv_conf: container.resolv_conf,
         // Like the names that the agent reads from a runtime's API socket.

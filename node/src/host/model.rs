@@ -8,7 +8,7 @@ mod item;
 mod journal;
 mod paths;
 
-pub use entry::{Entry, RuntimeEndpoint};
+pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
 pub use inventory::{Inventories, Inventory, RuntimeLabels};
 pub use invitations::Invitations;

@@ -1,12 +1,14 @@
 //! The first step of an attach: allocates a member's resources, and adds it to the journal as joining. No I/O.
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 
 use gossip::id::{MemberId, NetworkId};
 use gossip::port::Port;
 use gossip::record::{DEFAULT_IFNAME_PREFIX, Discovery, MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
+use netplumb::state::PrivateKey;
 
 use super::attach::{AttachOptions, AttachRequest, Balance, PODMAN_RESOLV_CONF, interface};
 use crate::error::Error;
@@ -72,7 +74,8 @@ pub(super) fn add_member(
     let allocation = allocate(local, &Requirements { network, subnet, address, ordinal }, attempt)?;
     let address = allocation.address.ok_or_else(|| Error::failed("no address was allocated"))?;
     subnet_check(local, &container).check(&written, network, allocation.network.subnet)?;
-    let private_key = netplumb::state::PrivateKey::generate();
+    let (private_key, discovery, resolv_conf) =
+        (PrivateKey::generate(), discovery(&options), resolv_conf(&options));
     let ordinal = allocation.ordinal.map(|ordinal| (app_id, &options.process, ordinal));
     let entry = Entry {
         counter: local.resources.claim_counter(&local.view, network, Some(address), ordinal),
@@ -99,18 +102,25 @@ pub(super) fn add_member(
         key_since_ms: local.events.now_ms(),
         private_key,
         ports: options.ports,
-        discovery: discovery(options.aliases, options.balance, options.is_starting),
+        discovery,
         state: MemberState::Joining,
         endpoint: None,
-        resolv_conf: options.resolv_conf.filter(|path| path.ends_with(PODMAN_RESOLV_CONF)),
+        resolv_conf,
+        placement: options.placement,
     };
     local.journal_mut().insert(entry.clone());
     Ok(AddOutcome::New(Box::new(entry)))
 }
 
-fn discovery(aliases: Vec<gossip::id::Name>, balance: Option<Balance>, starting: bool) -> Discovery {
-    let [plain, stable] = [Balance::Off, Balance::Always].map(|value| balance == Some(value));
-    Discovery { aliases, plain, stable, starting, ..Discovery::default() }
+fn discovery(options: &AttachOptions) -> Discovery {
+    let [plain, stable] = [Balance::Off, Balance::Always].map(|value| options.balance == Some(value));
+    let (starting, unhealthy) = (options.is_starting, options.placement.is_some());
+    Discovery { aliases: options.aliases.clone(), plain, stable, starting, unhealthy, ..Discovery::default() }
+}
+
+fn resolv_conf(options: &AttachOptions) -> Option<PathBuf> {
+    let end = if options.placement.is_some() { "resolv.conf" } else { PODMAN_RESOLV_CONF };
+    options.resolv_conf.clone().filter(|path| path.ends_with(end))
 }
 
 /// The name of a new member's interface. `network` is None if no host publishes the network yet.

@@ -18,6 +18,7 @@ pub use balance::Balance;
 pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
 
 use crate::error::Error;
+use crate::host::model::PlacementId;
 use crate::text::schema;
 
 /// How a warning about published ports ends. The agent lists such a warning only while the container has no default
@@ -76,8 +77,8 @@ pub struct AttachOptions {
     pub forward: Option<bool>,
     /// The container's network namespace.
     pub netns: Netns,
-    /// The resolv.conf that Podman writes for the container, `…/userdata/resolv.conf`. The agent keeps its name server
-    /// first in this file. Other files are ignored.
+    /// The resolv.conf that Podman writes for the container, `…/userdata/resolv.conf`, or that of a `placement`. The
+    /// agent keeps its name server first in this file. Other files are ignored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolv_conf: Option<PathBuf>,
     /// Milliseconds to wait until other hosts confirm the member. Default: 250.
@@ -98,6 +99,9 @@ pub struct AttachOptions {
     /// containers in a network with stable addresses. Default: true, which follows the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<Balance>,
+    /// The pod or allocation. The member is unhealthy until the agent hears from the orchestrator that it is ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlacementId>,
     /// Whether the container has a health check that has not passed yet.
     #[serde(skip)]
     pub is_starting: bool,
@@ -122,6 +126,7 @@ impl AttachOptions {
             wait_ms: None,
             container_id: None,
             stable_name: None,
+            placement: None,
             aliases: Vec::new(),
             balance: None,
             is_starting: false,

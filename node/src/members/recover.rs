@@ -224,6 +224,7 @@ fn rebuild_entry(
         resolv_conf: None,
         container_id: None,
         stable_name: None,
+        placement: None,
         warnings: Vec::new(),
     }
 }

@@ -71,6 +71,7 @@ pub(super) fn reserve_address(
         resolv_conf: None,
         container_id: None,
         stable_name: asked.container,
+        placement: None,
         warnings: Vec::new(),
     };
     local.journal_mut().insert(entry.clone());

@@ -39,7 +39,11 @@ pub(super) fn start(handle: &Handle, registry: &mut Registry) {
         let mut tick = interval(TICK);
         loop {
             let (now, journal) = (tick.tick().await, handle.state.borrow().journal.clone());
-            let stopping = journal.live().filter(|entry| entry.discovery.stopping).map(|entry| &entry.member);
+            // An orchestrator ends its placements itself, after any grace period.
+            let stopping = journal
+                .live()
+                .filter(|entry| entry.discovery.stopping && entry.placement.is_none())
+                .map(|entry| &entry.member);
             signalled.send_modify(|all| {
                 *all = stopping
                     .map(|member| (member.clone(), all.get(member).copied().unwrap_or(now)))

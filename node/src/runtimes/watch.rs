@@ -272,7 +272,10 @@ impl Watcher {
         let netns = netns.filter(|_| !container.host_config.network_mode.starts_with("container:"));
         let is_its = |entry: &&Entry| match &entry.endpoint {
             Some(_) => entry.endpoint_id().is_some_and(|id| container.settings(id).is_some()),
-            None => netns.as_ref().is_some_and(|netns| netns.ino() == entry.inode),
+            // Nomad knows more about an allocation than Docker does.
+            None => {
+                entry.placement.is_none() && netns.as_ref().is_some_and(|netns| netns.ino() == entry.inode)
+            }
         };
         self.api.state.borrow().journal.live().filter(is_its).cloned().collect()
     }

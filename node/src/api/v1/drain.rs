@@ -114,6 +114,7 @@ fn members_of(api: &ApiState, id: &str) -> Result<Vec<Entry>, Error> {
     // Of the names that `find` takes, only that in `warren ps` is sure to mean one container.
     let found = find::find(&state, &api.config.dns.zone, id);
     let is_listed = |e: &Entry| id.contains('/') && found.iter().any(|end| end.member == e.member);
+    let has_id = |e: &Entry| has_id(e) || e.is_placement(id);
     let is_it = |e: &&Entry| e.member.as_str() == id || e.container == id || has_id(e) || is_listed(e);
     let entries: Vec<Entry> = state.journal.live().filter(is_it).cloned().collect();
     if !entries.is_empty() {

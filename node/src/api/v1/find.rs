@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::host::allocation::networks::Networks;
 use crate::host::projection::{self, StableName};
 use crate::members::has_stable_address;
-use crate::text::member_name;
+use crate::text::{member_name, placement_names};
 
 /// The live members that `text` names, the ready ones first.
 pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
@@ -22,11 +22,14 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
     let stable = text.parse().ok().filter(|address: &Ipv4Addr| STABLE_RANGE.contains(address));
     let name = PrivateName::parse(text, zone);
     let address: Option<IpAddr> = text.parse().ok();
+    let placement = placement_names::alias(text);
     let means = |host: &HostId, network: &NetworkId, member: &MemberId, record: &MemberRecord| {
         let container = state
             .journal
             .get(member)
             .is_some_and(|entry| entry.container == text || entry.container_id() == Some(text));
+        let container =
+            container || placement.as_ref().is_some_and(|alias| record.discovery.aliases.contains(alias));
         let is_address =
             address.is_some_and(|a| a == record.address || Some(a) == record.address6.map(IpAddr::V6));
         let is_address = is_address

@@ -183,12 +183,17 @@ pub(crate) struct DetachQuery {
 
 impl DetachQuery {
     fn find<'s>(&self, state: &'s AgentState, network: NetworkId, name: &str) -> Option<&'s Entry> {
-        let Some(id) = self.container_id.as_deref() else { return state.journal.find(network, name) };
+        let Some(id) = self.container_id.as_deref() else { return find_local(state, network, name) };
         let members = || state.journal.live().filter(move |e| e.network == network);
         let is_same = |e: &&Entry| self.netns_inode.map_or(e.container == name, |inode| e.inode == inode);
         let without_id = || members().filter(|e| e.container_id.is_none()).find(is_same);
         members().find(|e| e.container_id() == Some(id)).or_else(without_id)
     }
+}
+
+fn find_local<'s>(state: &'s AgentState, network: NetworkId, name: &str) -> Option<&'s Entry> {
+    let placement = || state.journal.live().find(|e| e.network == network && e.is_placement(name));
+    state.journal.find(network, name).or_else(placement)
 }
 
 pub(crate) async fn attach(
@@ -234,7 +239,7 @@ pub(crate) async fn inspect(
     Path(MemberPath { network, id }): Path<MemberPath>,
 ) -> Result<Json<AttachResponse>, Error> {
     let state = api.state.borrow().clone();
-    let entry = state.journal.find(network.id(&api.config.region), &id);
+    let entry = find_local(&state, network.id(&api.config.region), &id);
     let entry = entry.ok_or_else(|| not_found(&network, &id))?;
     Ok(Json(response(&api.config, &state, entry, Propagation::default())))
 }

@@ -24,6 +24,9 @@ pub struct Entry {
     /// The name under which this host remembers the address, if that is not `container`.
     #[serde(default)]
     pub stable_name: Option<String>,
+    /// The pod or allocation whose readiness the member follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlacementId>,
     /// What the runtime was asked for but warren cannot do, for `warren status`.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -83,6 +86,16 @@ pub struct Entry {
     pub endpoint: Option<RuntimeEndpoint>,
 }
 
+/// An orchestrator's id for the containers that share a network namespace.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PlacementId {
+    /// The id of a Nomad allocation.
+    Allocation(String),
+    /// The UID of a Kubernetes pod.
+    Pod(String),
+}
+
 /// An endpoint in libnetwork's protocol. The runtime reserves an address, creates the endpoint, and then moves the
 /// interface into the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +153,13 @@ impl Entry {
     pub fn container_id(&self) -> Option<&str> {
         let in_path = || self.resolv_conf.as_ref()?.ancestors().nth(2)?.file_name()?.to_str();
         self.container_id.as_deref().or_else(in_path)
+    }
+
+    /// Whether `text` names the member's pod or allocation.
+    pub fn is_placement(&self, text: &str) -> bool {
+        self.placement.is_some()
+            && crate::text::placement_names::alias(text)
+                .is_some_and(|alias| self.discovery.aliases.contains(&alias))
     }
 
     /// The name under which this host remembers the address. None while the container is not known.

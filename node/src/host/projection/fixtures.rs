@@ -54,6 +54,7 @@ pub fn entry(last: u8, state: MemberState) -> Entry {
         resolv_conf: None,
         container_id: None,
         stable_name: None,
+        placement: None,
         warnings: Vec::new(),
     }
 }
