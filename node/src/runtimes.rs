@@ -2,12 +2,16 @@
 
 pub mod cdi;
 pub mod cni;
+pub mod cni_lists;
 pub mod docker;
 mod hints;
 pub mod hook;
 pub mod netavark;
 pub mod networks;
+mod orchestrator_api;
+mod placements;
 pub mod podman;
+pub mod processes;
 mod spelling;
 pub mod watch;
 

@@ -111,6 +111,8 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/daemon/service.rs",
                 "node/src/setup/systemd.rs",
                 "node/src/runtimes/docker/connections.rs",
+                "node/src/runtimes/kubernetes/kubeconfig.rs",
+                "node/src/runtimes/nomad/outside.rs",
                 "node/src/runtimes/podman.rs",
             ],
             "process::Command",
