@@ -6,6 +6,7 @@ pub mod cni_lists;
 pub mod docker;
 mod hints;
 pub mod hook;
+pub mod kubernetes;
 pub mod netavark;
 pub mod networks;
 mod orchestrator_api;
