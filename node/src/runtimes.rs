@@ -9,6 +9,7 @@ pub mod hook;
 pub mod kubernetes;
 pub mod netavark;
 pub mod networks;
+pub mod nomad;
 mod orchestrator_api;
 mod placements;
 pub mod podman;

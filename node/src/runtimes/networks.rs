@@ -32,16 +32,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of networks that the agent creates in one runtime. Another host could publish any number of names.
-const NETWORKS_MAX: usize = 512;
+pub(super) const NETWORKS_MAX: usize = 512;
 /// How many callers can wait for an update.
 const REQUESTS_MAX: usize = 64;
 
 /// The networks that the runtimes should have.
 #[derive(Default, PartialEq)]
-struct WantedNetworks {
+pub(super) struct WantedNetworks {
     /// The named networks, each with its subnet if all hosts agree on it.
-    named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
-    removed: BTreeSet<NetworkId>,
+    pub(super) named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
+    pub(super) removed: BTreeSet<NetworkId>,
     is_leaving: bool,
 }
 
@@ -92,12 +92,15 @@ pub(crate) fn follow(
 }
 
 /// The finding for a runtime's network that does not match the region's.
-fn wrong_network(name: &str, what: String, fix: &str) -> Finding {
+pub(super) fn wrong_network(name: &str, what: String, fix: &str) -> Finding {
     Finding::problem("runtime-network-wrong", Impact::NewContainers, name, what, fix)
 }
 
 impl WantedNetworks {
-    fn of(AgentState { view, journal, generation, .. }: &AgentState, config: &Config) -> WantedNetworks {
+    pub(super) fn of(
+        AgentState { view, journal, generation, .. }: &AgentState,
+        config: &Config,
+    ) -> WantedNetworks {
         let is_leaving = journal.host.removed_hosts.get(&config.host.node_id()) == Some(generation);
         if is_leaving || !view.complete {
             return WantedNetworks { is_leaving, ..WantedNetworks::default() };

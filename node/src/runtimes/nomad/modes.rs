@@ -1,0 +1,190 @@
+//! A plugin list for each network, which makes it the network mode `cni/NAME`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::{fs, io};
+
+use blake2::{Blake2s256, Digest as _};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::outside;
+use crate::agent::TICK;
+use crate::api::ApiState;
+use crate::config::{Config, Nomad};
+use crate::finding::Finding;
+use crate::runtimes::cni_lists::{self, PluginList};
+use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
+use crate::runtimes::processes;
+use crate::store::write_whole;
+
+const STAMP: &str = "warren-networks";
+/// How long Nomad may take to start, if its API cannot tell.
+const START: Duration = Duration::from_secs(120);
+
+/// The Nomad agents on this host.
+pub fn agent_pids() -> Vec<i32> {
+    processes::named("nomad")
+        .into_iter()
+        .filter(|(_, words)| words.first().is_some_and(|word| word == "agent"))
+        .map(|(pid, _)| pid)
+        .collect()
+}
+
+pub(super) async fn keep(api: &ApiState) {
+    let (report, problems) = watch::channel(Vec::new());
+    api.agent.findings.add(move |_, _| problems.borrow().clone());
+    // The processes that may have read older lists, each with the time at which to reload it.
+    let mut outdated = BTreeMap::<i32, Instant>::new();
+    loop {
+        let (wanted, config) = (WantedNetworks::of(&api.state.borrow(), &api.config), api.config.clone());
+        let Ok((has_changed, findings)) = tokio::task::spawn_blocking(move || write(&config, &wanted)).await
+        else {
+            return;
+        };
+        report.send_replace(findings);
+        if has_changed {
+            agent_pids()
+                .into_iter()
+                .for_each(|pid| _ = outdated.entry(pid).or_insert(Instant::now() + START));
+        }
+        // SIGHUP kills a Nomad that is still starting. It serves its API just before it handles signals.
+        if !outdated.is_empty() && super::connect(&api.config.nomad).await.is_ok() {
+            outdated.values_mut().for_each(|at| *at = (*at).min(Instant::now() + 2 * TICK));
+        }
+        sleep(TICK).await;
+        for (pid, _) in outdated
+            .extract_if(.., |_, at| *at <= Instant::now())
+            .filter(|(pid, _)| agent_pids().contains(pid))
+        {
+            tracing::info!(pid, "reloading Nomad, because its networks have changed");
+            if let Some(Err(error)) = Pid::from_raw(pid).map(|pid| kill_process(pid, Signal::HUP)) {
+                tracing::warn!(pid, "cannot reload Nomad: {error}");
+            }
+        }
+    }
+}
+
+/// Returns whether a file has changed.
+fn write(config: &Config, wanted: &WantedNetworks) -> (bool, Vec<Finding>) {
+    let (dir, mut findings, mut has_changed) = (&config.nomad.cni_config_dir, Vec::new(), false);
+    let (own, others): (Vec<_>, Vec<_>) =
+        cni_lists::read_all(dir).into_iter().partition(PluginList::has_own_entry);
+    let mut changes = Vec::new();
+    for list in &own {
+        let name = list.content["name"].as_str().unwrap_or_default();
+        let is_removed = name.parse().is_ok_and(|name| {
+            wanted.removed.contains(&gossip::id::NetworkId::of_name(&config.region, &name))
+        });
+        let is_replaced = others.iter().any(|other| other.content["name"] == name);
+        changes.extend((is_removed || is_replaced).then(|| (name, list.clone(), None)));
+    }
+    let mut room = NETWORKS_MAX.saturating_sub(own.len());
+    for name in wanted.named.keys().map(|name| name.as_str()) {
+        let path = dir.join(format!("warren-{name}.conflist"));
+        if let Some(other) = others.iter().find(|list| list.content["name"] == name || list.path == path) {
+            let what = format!(
+                "Nomad's mode cni/{name} is not the private network {name}, because of {}",
+                other.path.display()
+            );
+            findings.extend(
+                (!other.has_operators_entry())
+                    .then(|| wrong_network(name, what, "remove that file, or rename it and its network")),
+            );
+            continue;
+        }
+        let existing = own.iter().find(|list| list.path == path).cloned();
+        if existing.is_none() && room == 0 {
+            let what = format!("cannot offer the network {name} to Nomad: the limit is {NETWORKS_MAX}");
+            findings.push(wrong_network(name, what, "Remove unused ones with `warren network rm`"));
+            break;
+        }
+        room -= usize::from(existing.is_none());
+        let list = existing.unwrap_or(PluginList {
+            path,
+            content: json!({ "cniVersion": "1.0.0", "name": name, "plugins": [] }),
+        });
+        let entry = cni_lists::entry(json!({
+            "orchestrator": "nomad", "network": name, "subnet": config.nomad.subnet, "socket": config.socket(),
+            "capabilities": { "portMappings": true },
+        }));
+        changes.push((name, list, Some(entry)));
+    }
+    for (name, list, entry) in changes {
+        match list.set_own_entry(entry) {
+            Ok(is_new) => has_changed |= is_new,
+            Err(error) => findings.push(wrong_network(name, error.to_string(), "Check nomad.cni_config_dir")),
+        }
+    }
+    match set_stamp(&config.nomad, true) {
+        Ok(is_new) => has_changed |= is_new,
+        Err(error) => findings.push(wrong_network(STAMP, error.to_string(), "Check nomad.cni_bin_dir")),
+    }
+    (has_changed, findings)
+}
+
+/// Writes or removes a script whose "version" follows the modes. Nomad makes an attribute of that. Its scheduler takes clients
+/// with the same attributes to be alike, so a job that was submitted a moment before its mode appeared would wait for ever.
+pub fn set_stamp(config: &Nomad, exists: bool) -> io::Result<bool> {
+    const HEAD: &str = "#!/bin/sh\n# Written by the warren agent. It tells Nomad's scheduler that the \
+        networks have changed.\n";
+    let (path, hash) =
+        (config.cni_bin_dir.join(STAMP), Blake2s256::digest(format!("{:?}", networks(config))));
+    let (old, new) =
+        (fs::read(&path).ok(), exists.then(|| format!("{HEAD}echo v1.0.0-x{hash:.12x}\n").into_bytes()));
+    if old == new || old.is_some_and(|old| !old.starts_with(HEAD.as_bytes())) {
+        return Ok(false);
+    }
+    let written = new.map_or_else(|| fs::remove_file(&path), |new| write_whole(&path, &new, 0o755, true));
+    written
+        .map(|()| true)
+        .map_err(|error| io::Error::other(format!("cannot write {}: {error}", path.display())))
+}
+
+/// The private network of each mode, whoever wrote its list.
+pub(super) fn networks(config: &Nomad) -> BTreeMap<String, String> {
+    let of = |list: &PluginList| {
+        let network = list.plugins().iter().find(|plugin| plugin["type"] == "warren")?["network"].as_str()?;
+        Some((format!("cni/{}", list.content["name"].as_str()?), network.to_owned()))
+    };
+    cni_lists::read_all(&config.cni_config_dir).iter().filter_map(of).collect()
+}
+
+/// What keeps the client from using the modes. `node` is Nomad's description of it.
+pub(super) fn findings(config: &Config, node: &Value, networks: &BTreeMap<String, String>) -> Vec<Finding> {
+    let (Nomad { cni_config_dir, cni_bin_dir, .. }, mut findings) = (&config.nomad, Vec::new());
+    let offered = node["NodeResources"]["Networks"].as_array().into_iter().flatten();
+    if let Some(mode) = networks.keys().find(|mode| !offered.clone().any(|network| network["Mode"] == **mode))
+    {
+        let fix = format!("reload Nomad, and check that its cni_config_dir is {}", cni_config_dir.display());
+        findings.push(Finding::warning(
+            "nomad-mode-missing",
+            mode,
+            format!("Nomad does not know the mode {mode} on this client yet"),
+            fix,
+        ));
+    }
+    let install =
+        format!("install the CNI plugins, 1.3.0 or newer, in {}, and reload Nomad", cni_bin_dir.display());
+    let lacks = |plugin: &&str| outside::find_plugin(cni_bin_dir.as_os_str(), plugin).is_none();
+    let missing = outside::PLUGINS.into_iter().find(lacks).map(|plugin| (plugin, install.as_str()));
+    if let Some((plugin, fix)) =
+        missing.or((!cni_bin_dir.join("warren").exists()).then_some(("warren", "run `warren up`")))
+    {
+        findings.push(Finding::warning(
+            "cni-plugin-missing",
+            plugin,
+            format!("allocations cannot join a network without the CNI plugin {plugin}"),
+            fix,
+        ));
+    }
+    let version = node["Attributes"]["plugins.cni.version.bridge"].as_str().unwrap_or_default();
+    if version.trim_start_matches('v').split('.').map_while(|part| part.parse::<u32>().ok()).lt([1, 3]) {
+        let what = "allocations will have no network after a reboot, because Nomad has found no CNI plugin \
+            bridge that reports version 1.3.0 or newer";
+        findings.push(Finding::warning("nomad-bridge-old", &config.host, what, install));
+    }
+    findings
+}
