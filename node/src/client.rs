@@ -28,12 +28,25 @@ const REPEATS_MAX: usize = 3;
 /// The API of the agent at one socket.
 pub struct Client {
     socket: PathBuf,
+    timeout: Duration,
+    /// How long a request waits for an agent to start.
+    patience: Duration,
 }
 
 impl Client {
     /// A client of the agent at `socket`.
     pub fn new(socket: PathBuf) -> Client {
-        Client { socket }
+        Client { socket, timeout: TIMEOUT, patience: Duration::ZERO }
+    }
+
+    /// Gives up on a request after this time.
+    pub fn within(self, timeout: Duration) -> Client {
+        Client { timeout, ..self }
+    }
+
+    /// Waits this long for an agent that is not running.
+    pub fn waiting(self, patience: Duration) -> Client {
+        Client { patience, ..self }
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -119,16 +132,17 @@ impl Client {
     }
 
     fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
-        let timeout = || Error::timeout(format!("the agent did not respond within {} s", TIMEOUT.as_secs()));
+        let timeout =
+            || Error::timeout(format!("the agent did not respond within {} s", self.timeout.as_secs()));
         block_on(async {
-            let response = tokio::time::timeout(TIMEOUT, self.across_restarts(method, path, body)).await;
+            let response = tokio::time::timeout(self.timeout, self.across_restarts(method, path, body)).await;
             response.unwrap_or_else(|_| Err(timeout()))
         })?
     }
 
     /// Sends a request. If the agent stops meanwhile, repeats it with the next agent, provided that is harmless.
     async fn across_restarts(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
-        let (mut repeats, mut absent_until) = (0, Instant::now());
+        let (mut repeats, mut absent_until) = (0, Instant::now() + self.patience);
         loop {
             let response = http::request(&self.socket, method.clone(), path, body.clone()).await;
             let is_broken = matches!(response, Err(RequestError::Broken(_)));
@@ -141,7 +155,7 @@ impl Client {
                     return Err(error);
                 }
                 repeats += 1;
-                absent_until = Instant::now() + RESTART_TIMEOUT;
+                absent_until = Instant::now() + RESTART_TIMEOUT.max(self.patience);
             } else if error.kind != ErrorKind::NoAgent || Instant::now() >= absent_until {
                 return Err(error);
             }

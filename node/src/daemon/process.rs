@@ -34,7 +34,7 @@ use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
 use crate::runtimes::docker::Plugin;
-use crate::runtimes::{cdi, networks, watch};
+use crate::runtimes::{cdi, cni, kubernetes, networks, nomad, watch};
 use crate::store::DirStore;
 
 /// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
@@ -235,6 +235,13 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
     if let Some((file, warren)) = config.cdi.clone().zip(std::env::current_exe().ok()) {
         let hook = cdi::Hook { warren, socket: config.socket() };
         tasks.spawn(cdi::follow(file, hook, api.state.clone()));
+    }
+    tasks.spawn(cni::deferred::catch_up(api.clone()));
+    if config.nomad.enabled {
+        tasks.spawn(nomad::follow(api.clone()));
+    }
+    if config.kubernetes.cni_config_dir.is_some() || !config.kubernetes.networks.is_empty() {
+        tasks.spawn(kubernetes::follow(api.clone()));
     }
     (plugin, tasks)
 }

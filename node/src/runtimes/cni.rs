@@ -3,18 +3,24 @@
 //! adds another interface.
 
 mod check;
+pub mod deferred;
+mod input;
 mod names;
+mod orchestrated;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
-use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
+use self::deferred::DetachNote;
+use self::input::{Attachment, KEYS, NetworkConfig};
+use super::cni_lists::VERSIONS;
 use super::hints::Caller;
 use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
@@ -25,8 +31,11 @@ use crate::members::attach::{AttachOptions, AttachResponse, Balance, Netns};
 /// What release 0.1.0 put before the container ID to name an attachment.
 const OLD_PREFIX: &str = "cni-";
 
-/// The supported versions of CNI, the oldest first.
-const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// How long ADD waits for an agent to start. Nomad tries three times, and the kubelet for ever.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long DEL and CHECK wait for an answer before they go on without the agent. systemd accepts connections for an agent that
+/// fails to start.
+const BRIEF: Duration = Duration::from_secs(5);
 
 /// Error codes of the specification.
 const UNSUPPORTED_VERSION: u32 = 1;
@@ -37,54 +46,6 @@ const TRY_AGAIN: u32 = 11;
 const UNAVAILABLE: u32 = 50;
 /// The base of plugin-specific error codes. The error's exit code is added to it.
 const OWN: u32 = 100;
-
-/// The network's configuration.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct NetworkConfig {
-    cni_version: String,
-    /// The configuration's own name, not that of the private network.
-    name: String,
-    network: Option<String>,
-    app: Option<IdOrName<AppId>>,
-    #[serde(rename = "processType")]
-    process: Option<ProcessType>,
-    /// The interface's name when chained.
-    ifname: Option<String>,
-    socket: Option<PathBuf>,
-    prev_result: Option<Value>,
-    runtime_config: RuntimeConfig,
-    /// The attachments that the GC command must keep. `None` if the runtime did not send a list.
-    #[serde(rename = "cni.dev/valid-attachments", deserialize_with = "present")]
-    valid: Option<Vec<Attachment>>,
-    /// All other keys. Runtimes add their own, so they are not errors.
-    #[serde(flatten)]
-    others: BTreeMap<String, Value>,
-}
-
-/// The keys that a user sets for warren.
-const KEYS: [&str; 5] = ["network", "app", "processType", "ifname", "socket"];
-
-/// Reads `null` as an empty list, because runtimes written in Go encode empty lists that way. Only a missing field
-/// yields `None`.
-fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Attachment>>, D::Error> {
-    Option::deserialize(from).map(|list| Some(list.unwrap_or_default()))
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct RuntimeConfig {
-    #[serde(rename = "io.kubernetes.cri.pod-annotations")]
-    annotations: BTreeMap<String, String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Attachment {
-    #[serde(rename = "containerID")]
-    container_id: String,
-    ifname: String,
-}
 
 /// An error in the protocol's format.
 #[derive(Debug)]
@@ -192,9 +153,14 @@ impl Invocation {
             return Err(CniError::new(UNSUPPORTED_VERSION, message));
         }
         match command {
+            "ADD" | "DEL" | "CHECK" | "GC" | "STATUS"
+                if let Some(orchestrator) = self.config.orchestrator =>
+            {
+                self.answer_for(orchestrator, command)
+            }
             "ADD" => self.add().map(Some).map_err(|error| error.with_details(self.ignored())),
             "DEL" => self.delete().map(|()| None),
-            "CHECK" => self.check().map(|()| None),
+            "CHECK" => self.check(&self.member()?).map(|()| None),
             "GC" => self.collect().map(|()| None),
             "STATUS" => self.status().map(|()| None),
             other => Err(CniError::new(
@@ -205,38 +171,63 @@ impl Invocation {
     }
 
     fn add(&self) -> Result<Value, CniError> {
-        self.ignored().iter().for_each(|text| warn(text));
-        let options = self.options()?;
-        let chained = self.config.prev_result.is_some();
-        let alone = (!chained).then(|| self.variable("CNI_IFNAME").map(str::to_owned)).transpose()?;
-        let request = AttachOptions {
-            app: Some(options.app),
-            process: options.process,
+        let (options, network) = (self.options()?, self.network()?);
+        let mut request = self.request(&options)?;
+        if self.config.prev_result.is_none() {
+            request.ifname = Some(self.variable("CNI_IFNAME")?.to_owned());
+        }
+        Ok(self.result(&self.attach(&network, &self.attachment()?, &options, request)?))
+    }
+
+    fn request(&self, options: &MemberOptions) -> Result<AttachOptions, CniError> {
+        Ok(AttachOptions {
+            app: Some(options.app.clone()),
+            process: options.process.clone(),
             ordinal: options.ordinal.or(options.index),
-            ifname: alone.or_else(|| self.config.ifname.clone()),
+            ifname: self.config.ifname.clone(),
             stable_name: names::stable(&self.arguments()),
             warnings: self.ignored(),
             balance: options.balance,
             ..AttachOptions::new(Netns::Path(self.variable("CNI_NETNS")?.into()))
-        };
-        let (client, network, name) = (self.client(), self.network()?, self.attachment()?);
-        let attached = match client.attach(&network, &name, &request) {
+        })
+    }
+
+    fn attach(
+        &self,
+        network: &IdOrName<NetworkId>,
+        name: &str,
+        options: &MemberOptions,
+        request: AttachOptions,
+    ) -> Result<AttachResponse, CniError> {
+        request.warnings.iter().for_each(|text| warn(text));
+        DetachNote::new(&self.socket(), network, request.container_id.as_deref().unwrap_or(name)).withdraw();
+        // Otherwise the path is more likely wrong.
+        let is_expected = self.config.orchestrator.is_some() || self.socket().with_file_name("lock").exists();
+        let client = self.client().waiting(if is_expected { START_TIMEOUT } else { Duration::ZERO });
+        let attached = match client.attach(network, name, &request) {
             // Retry without the preferred ordinal: the container that this one replaces may still hold it.
             Err(Error { kind: ErrorKind::Conflict, .. })
                 if options.ordinal.is_none() && options.index.is_some() =>
             {
-                client.attach(&network, &name, &AttachOptions { ordinal: None, ..request })?
+                client.attach(network, name, &AttachOptions { ordinal: None, ..request })?
             }
             attached => attached?,
         };
         if attached.container != name {
             return Err(taken(&attached));
         }
-        Ok(self.result(&attached))
+        Ok(attached)
+    }
+
+    fn options(&self) -> Result<MemberOptions, CniError> {
+        let arguments = self.arguments();
+        let job = arguments.get("NOMAD_JOB_ID").map(|id| names::parent_job(id));
+        self.options_of(job.or(arguments.get("K8S_POD_NAME").map(String::as_str)))
     }
 
     /// The member's options. Pod annotations override CNI_ARGS, which override Nomad's variables and the configuration.
-    fn options(&self) -> Result<MemberOptions, CniError> {
+    /// The app is `named` after its job, pod or owner by default.
+    fn options_of(&self, named: Option<&str>) -> Result<MemberOptions, CniError> {
         let arguments = self.arguments();
         let given = |key: &str| {
             let annotation = self.config.runtime_config.annotations.get(&format!("warren.{key}"));
@@ -244,8 +235,6 @@ impl Invocation {
         };
         let bad =
             |what: &str, error: &dyn std::fmt::Display| CniError::new(BAD_CONFIG, format!("{what}: {error}"));
-        let job = arguments.get("NOMAD_JOB_ID").map(|id| names::parent_job(id));
-        let named = job.or(arguments.get("K8S_POD_NAME").map(String::as_str));
         let app = match (given("app"), &self.config.app, named) {
             (Some(app), ..) => app.parse().map_err(|e| bad("app", &e))?,
             (None, Some(app), _) => app.clone(),
@@ -277,13 +266,20 @@ impl Invocation {
 
     /// Warnings about keys, arguments and annotations that look like warren's, but are not.
     fn ignored(&self) -> Vec<String> {
-        let keys = self.config.others.keys().filter_map(|key| {
+        let is_orchestrated = self.config.orchestrator.is_some();
+        let is_unknown =
+            |key: &&String| !(is_orchestrated && ["networks", "warren.network"].contains(&key.as_str()));
+        let keys = self.config.others.keys().filter(is_unknown).filter_map(|key| {
             Some(format!("the key {key:?} is ignored: did you mean {:?}?", spelling::resembled(key, &KEYS)?))
         });
         let known = ["WARREN_APP", "WARREN_TYPE", "WARREN_ORDINAL", "WARREN_BALANCE"];
         let arguments = spelling::unknown("argument", self.arguments().keys(), "WARREN_", &known);
         let known = ["warren.app", "warren.type", "warren.ordinal", "warren.balance"];
-        let annotations = self.config.runtime_config.annotations.keys();
+        let annotations = self.config.runtime_config.annotations.keys().filter(is_unknown);
+        let namespace =
+            self.arguments().remove("NOMAD_NAMESPACE").filter(|name| !is_orchestrated && name != "default");
+        let shared = "its jobs share their apps with other namespaces; remove this file to get the agent's";
+        let keys = keys.chain(namespace.map(|name| format!("the namespace {name} is ignored, so {shared}")));
         let all =
             keys.chain(arguments).chain(spelling::unknown("pod annotation", annotations, "warren.", &known));
         all.map(|text| format!("CNI configuration {}: {text}", self.config.name)).collect()
@@ -322,12 +318,30 @@ impl Invocation {
     }
 
     fn delete(&self) -> Result<(), CniError> {
-        Ok(self.client().delete_if_exists(&self.member()?)?)
+        let (network, name) = (self.network()?, self.attachment()?);
+        self.detach(&network, &name, &member_path(&network, &name))
     }
 
-    fn check(&self) -> Result<(), CniError> {
-        let member: AttachResponse = self.client().get(&self.member()?)?;
-        Ok(check::container(self.variable("CNI_NETNS")?, &member)?)
+    /// Sends DELETE to `path`, or else leaves a note about the container for the next agent.
+    fn detach(&self, network: &IdOrName<NetworkId>, container: &str, path: &str) -> Result<(), CniError> {
+        match self.client().within(BRIEF).delete_if_exists(path) {
+            Err(error) if is_absence(&error) => {
+                let noted = DetachNote::new(&self.socket(), network, container).write();
+                let when =
+                    if noted.is_ok() { "when it starts" } else { "once its network namespace is gone" };
+                warn(&format!("{error}; the agent detaches the container {when}"));
+                Ok(())
+            }
+            deleted => Ok(deleted?),
+        }
+    }
+
+    fn check(&self, path: &str) -> Result<(), CniError> {
+        let member = match self.client().within(BRIEF).get::<AttachResponse>(path) {
+            Err(error) if is_absence(&error) => None,
+            member => Some(member?),
+        };
+        Ok(check::container(self.variable("CNI_NETNS")?, member.as_ref())?)
     }
 
     /// Detaches the containers of this configuration that the runtime no longer lists. Other configurations may use the
@@ -371,8 +385,11 @@ impl Invocation {
     }
 
     fn client(&self) -> Client {
-        let socket = self.config.socket.clone();
-        Client::new(socket.unwrap_or_else(|| crate::config::DEFAULT_SOCKET.into()))
+        Client::new(self.socket())
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.config.socket.clone().unwrap_or_else(|| crate::config::DEFAULT_SOCKET.into())
     }
 
     fn network(&self) -> Result<IdOrName<NetworkId>, CniError> {
@@ -391,7 +408,8 @@ impl Invocation {
         let (container, ifname) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
         let (name, old) =
             (format!("{}{container}:{ifname}", self.prefix()?), format!("{OLD_PREFIX}{container}"));
-        let is_old = self.client().get::<AttachResponse>(&member_path(&self.network()?, &old)).is_ok();
+        let is_old =
+            self.client().within(BRIEF).get::<AttachResponse>(&member_path(&self.network()?, &old)).is_ok();
         Ok(if is_old { old } else { name })
     }
 
@@ -414,6 +432,10 @@ impl Invocation {
         let found = self.environment.get(name).filter(|value| !value.is_empty());
         found.map(String::as_str).ok_or_else(|| CniError::new(BAD_ENVIRONMENT, format!("{name} is not set")))
     }
+}
+
+fn is_absence(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::NoAgent | ErrorKind::Timeout) || *error == Error::stopping()
 }
 
 /// The error for a second attachment of a container to the same network.

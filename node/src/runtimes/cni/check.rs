@@ -9,10 +9,15 @@ use netplumb::netlink::underlay_mtu;
 use crate::error::Error;
 use crate::members::attach::AttachResponse;
 
-/// Checks that the member's interface, address and route are in the namespace at `path`.
-pub(super) fn container(path: &str, member: &AttachResponse) -> Result<(), Error> {
-    let missing =
-        File::open(path).and_then(|netns| netplumb::netns::enter(netns.as_fd(), || missing(member))?);
+/// Checks that the member's interface, address and route are in the namespace at `path`. If no agent describes the member, its
+/// `unreachable` route is enough: the next agent restores the rest.
+pub(super) fn container(path: &str, member: Option<&AttachResponse>) -> Result<(), Error> {
+    let unattached = || {
+        Ok((!fs::read_to_string("/proc/thread-self/net/route")?.contains("\n*\t"))
+            .then(|| "private network".to_owned()))
+    };
+    let missing = File::open(path)
+        .and_then(|netns| netplumb::netns::enter(netns.as_fd(), || member.map_or_else(unattached, missing))?);
     match missing {
         Ok(None) => Ok(()),
         Ok(Some(what)) => Err(Error::not_found(format!("the container has no {what}"))

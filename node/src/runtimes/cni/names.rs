@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use blake2::{Blake2s256, Digest as _};
-use gossip::id::{AppId, IdOrName, MalformedId, ProcessType};
+use gossip::id::{AppId, IdOrName, MalformedId, Name, ProcessType};
 
+use crate::error::Error;
 use crate::members::attach::app_of_container;
+use crate::text::placement_names::IN_NAMESPACE;
 
 /// The job that the user wrote. Nomad runs a periodic or dispatched job as a child job, whose id has a suffix that
 /// differs for each run.
@@ -30,6 +32,29 @@ pub(super) fn stable(arguments: &BTreeMap<String, String>) -> Option<String> {
 /// The app of a job or a pod.
 pub(super) fn app(name: &str) -> Result<IdOrName<AppId>, MalformedId> {
     app_of_container(name).or_else(|_| label(name))
+}
+
+/// The name of an app with its namespace, or without in the one namespace that has plain names. No two namespaces get the same.
+pub(super) fn in_namespace(app: &IdOrName<AppId>, namespace: Option<&str>) -> Result<Name, Error> {
+    let refused = |why: String| {
+        Error::invalid(why).hint("choose another name with the annotation warren.app, or in Nomad with the CNI argument WARREN_APP")
+    };
+    let name = app.name().filter(|name| !name.as_str().contains(IN_NAMESPACE));
+    let name = name.ok_or_else(|| {
+        refused(format!(
+            "the app {app} could be that of another namespace, because it contains {IN_NAMESPACE} or has the form ap-UUID"
+        ))
+    })?;
+    let Some(namespace) = namespace else { return Ok(name.clone()) };
+    // Nomad's namespaces may have capitals and a final hyphen, but no underscore.
+    let mut suffix = String::from_iter(
+        namespace
+            .chars()
+            .flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain(c.to_lowercase())),
+    );
+    suffix.extend(suffix.ends_with('-').then_some("_0"));
+    let whole = format!("{name}{IN_NAMESPACE}{suffix}");
+    whole.parse().map_err(|_| refused(format!("the app {whole} is longer than 63 characters")))
 }
 
 /// The process type of a task group.
@@ -87,6 +112,16 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn namespaces_share_no_app(all in prop::collection::vec(("[a_-]{1,4}", prop::option::of("[aA-]{1,3}")), 60)) {
+            let mut owners = BTreeMap::new();
+            for (name, namespace) in &all {
+                if let Ok(name) = in_namespace(&app(name).unwrap(), namespace.as_deref()) {
+                    prop_assert_eq!(*owners.entry(name).or_insert(namespace), namespace);
+                }
+            }
+        }
+
         #[test]
         fn every_name_is_mapped_and_valid_ones_are_kept(name in "(ap-|pn-|0x)?([0-9]{0,4}|[a-zA-Z0-9_./-]{0,70}|.*)") {
             let (app, process) = (app(&name).unwrap(), process(&name).unwrap());

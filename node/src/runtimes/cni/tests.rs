@@ -86,3 +86,19 @@ fn errors_use_the_codes_of_the_specification() {
         assert_eq!(error.code, code, "{config} {environment:?}: {}", error.message);
     }
 }
+
+#[test]
+fn a_pod_without_the_annotation_needs_no_agent() {
+    let before = json!({ "cniVersion": "1.1.0", "ips": [{ "address": "10.244.0.5/24" }] });
+    for annotations in [Value::Null, json!({ "warren.app": "!", "warren.network": "" })] {
+        let config = json!({
+            "cniVersion": "1.1.0", "orchestrator": "kubernetes", "socket": "/nowhere", "prevResult": before,
+            "runtimeConfig": { "io.kubernetes.cri.pod-annotations": annotations },
+        });
+        for command in ["ADD", "CHECK", "DEL", "GC", "STATUS"] {
+            let answer =
+                call(&config.to_string(), &[("CNI_COMMAND", command), ("CNI_CONTAINERID", "c")]).answer();
+            assert_eq!(answer.unwrap(), (command == "ADD").then(|| before.clone()), "{command}");
+        }
+    }
+}

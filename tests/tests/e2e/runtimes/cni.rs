@@ -195,12 +195,21 @@ fn as_a_chained_plugin_it_adds_an_interface_and_gc_removes_stale_members() {
     let (ok, reply) = call("STATUS", &config, &[]);
     assert!(!ok && reply["code"] == 50, "{reply}");
     let path = containers[0].netns().path().display().to_string();
-    let (ok, reply) = call("DEL", &config, &of(&containers[0], &path));
-    assert!(!ok && reply["code"] == 11, "the runtime tries again: {reply}");
+    let lost = containers[1].netns().path().display().to_string();
+    assert_eq!(call("CHECK", &config, &of(&containers[0], &path)), (true, Value::Null));
+    let bare = host.bare_container("bare");
+    assert!(!call("CHECK", &config, &of(&bare, &bare.netns().path().display().to_string())).0);
+    assert_eq!(call("DEL", &config, &of(&containers[0], &path)), (true, Value::Null));
+    let adding = start("ADD", &config, &of(&containers[1], &lost));
+    host.restart_agent();
+    assert!(adding.wait_with_output().unwrap().status.success(), "ADD waits for the agent");
+    eventually(seconds(10), "the agent has caught up", || {
+        want(left() == ["by-hand", "cni:shop:lost:eth1"], left())
+    });
 }
 
 /// Replays Nomad's arguments (client/allocrunner/networking_cni.go) for a task group with two allocations, the first of
-/// which is replaced. Nomad itself is not run, because no package is available.
+/// which is replaced.
 #[test]
 fn nomad_job_group_and_index_become_app_type_and_ordinal() {
     let lab = Lab::new("cni-nomad");
