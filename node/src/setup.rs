@@ -5,6 +5,7 @@ pub(crate) mod config_document;
 pub(crate) mod files;
 pub(crate) mod join;
 pub(crate) mod membership;
+pub(crate) mod orchestrators;
 pub(crate) mod paths;
 pub(crate) mod program;
 pub(crate) mod progress;

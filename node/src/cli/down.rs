@@ -15,7 +15,7 @@ use crate::setup::files::InstalledFiles;
 use crate::setup::membership::Membership;
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, remove_state};
-use crate::setup::systemd;
+use crate::setup::{orchestrators, systemd};
 use crate::text::count;
 
 #[derive(Debug, clap::Args)]
@@ -52,6 +52,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     }
     membership.end(&config, &mut progress)?;
     reset::reset_host(&config, &log)?;
+    orchestrators::uninstall(&config).iter().for_each(|text| output::note(text));
     let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() && systemd::is_installed() {
         systemd::uninstall(&files, &mut progress)?;

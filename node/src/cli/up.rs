@@ -12,7 +12,7 @@ use crate::daemon::process;
 use crate::error::Error;
 use crate::region::{address, displacement};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::{join, program, runtimes, systemd, via};
+use crate::setup::{join, orchestrators, program, runtimes, systemd, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
@@ -27,13 +27,15 @@ use crate::setup::progress::Progress;
 #[command(
     long_about = "Set up this machine as a host in a region: create the region, its certificates and the network \
                   `private`, write \
-                  /etc/warren/agent.toml, install the plugins for Podman and CNI, install the systemd services and \
+                  /etc/warren/agent.toml, install the plugins for Podman, Nomad and CNI, install the systemd services and \
                   start them. Without systemd, the agent runs in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
                   `warren down` undoes it."
 )]
 pub struct UpArgs {
     #[command(flatten)]
     choices: Choices,
+    #[command(flatten)]
+    kubernetes: orchestrators::KubernetesChoices,
     /// Set by `warren up` when it starts over after the host has joined
     #[arg(long, hide = true, overrides_with = "joined")]
     joined: bool,
@@ -45,6 +47,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let mut progress = Progress::new(output::note);
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     let mut config = choose(&args.choices, &mut settings)?;
+    orchestrators::choose(&args.kubernetes, &mut settings)?;
     let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() && !systemd::is_packaged(&files) {
         program::check(&files)?;
@@ -69,7 +72,15 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     if let Some(shared) = shared_vxlan_port(config.underlay.vxlan_port, running.members > 0) {
         output::note(&shared);
     }
-    let has_changed = settings.save()? || is_certified || has_moved || running.is_outdated();
+    let is_replaced = match orchestrators::install(&config, &files) {
+        // Nobody has asked for Nomad.
+        Err(error) if config.kubernetes.networks.is_empty() => {
+            output::note(&format!("Nomad cannot use this warren yet: {}", error.one_line()));
+            false
+        }
+        installed => installed?,
+    };
+    let has_changed = settings.save()? || is_replaced || is_certified || has_moved || running.is_outdated();
     let report = Report {
         config: displacement::applied(config.clone()),
         has_joined: has_joined || args.joined,

@@ -44,6 +44,7 @@ fn unusable(dir: &Path, error: &io::Error) -> Error {
 }
 
 async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Result<()> {
+    super::orchestrators::remove_entries(config)?;
     let stored = store.load()?;
     let engine = Arc::new(engine::find(config, log)?);
     let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())?;
@@ -64,6 +65,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
     if let Some(engine) = Arc::into_inner(engine) {
         engine.shut_down()?;
     }
+    gone(std::fs::remove_dir_all(crate::runtimes::cni::deferred::directory(&config.socket())))?;
     clear(&config.run_dir)?;
     for file in config.cdi.iter().chain(&config.docker.plugin) {
         gone(std::fs::remove_file(file).and_then(|()| sync_name(file)))?;

@@ -93,7 +93,18 @@ impl Report {
             let seeds = status.silent_seeds.join(", ");
             output::note(&format!("no seed answers ({seeds}): check the address after --via"));
         }
-        status.problems.iter().chain(&status.warnings).for_each(|text| output::note(text));
+        for network in self.config.kubernetes.networks.iter().map(|grant| &grant.network) {
+            if status.addresses.iter().all(|of| of.network_name.as_ref() != Some(network)) {
+                output::note(&format!(
+                    "the region has no network {network} yet; its first pod will create it"
+                ));
+            }
+        }
+        crate::setup::orchestrators::usage(&self.config)
+            .iter()
+            .chain(&status.problems)
+            .chain(&status.warnings)
+            .for_each(|text| output::note(text));
         Ok(())
     }
 
