@@ -19,7 +19,8 @@ pub struct Internet<'a> {
 
 /// A LAN behind NAT. All sites use 192.168.1.0/24.
 pub struct HomeSite {
-    lan: Switch,
+    /// The switch behind the router.
+    pub lan: Switch,
     /// The line to the provider.
     pub line: Switch,
     router: Netns,

@@ -39,6 +39,8 @@ pub const WARREN: &str = "/root/bin/warren";
 pub enum Init {
     /// systemd and its basic target.
     Systemd,
+    /// The same, for an orchestrator: with all cgroup controllers of its own, and images that survive a reboot.
+    Node,
     /// No service manager, as in a container.
     Nothing,
 }
@@ -47,7 +49,10 @@ pub enum Init {
 pub struct Machine {
     dir: PathBuf,
     unshare: Child,
-    _cgroup: Cgroup,
+    cgroup: Cgroup,
+    init: Init,
+    /// The arguments of systemd-nspawn that differ between machines.
+    arguments: Vec<String>,
 }
 
 impl Machine {
@@ -101,39 +106,40 @@ impl Machine {
         let options = std::ffi::CString::new(options).expect("paths contain no NUL");
         mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
             .unwrap_or_else(|e| panic!("cannot mount an overlay at {}: {e}", root.display()));
-        // Killing systemd-nspawn would leave the machine running. Run both in a PID namespace, which is destroyed when
-        // `unshare` is killed.
-        let cgroup = Cgroup::create(&format!("warren-{}-{number}", std::process::id()));
-        let mut command = process::command("sh", Place::Here);
-        command
-            .args(["-c", &cgroup.script(), "sh", "unshare"])
-            .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])
-            .args(["--quiet", "--register=no", "--keep-unit", "--private-network", "--console=pipe"])
-            .args(["--link-journal=no", "--bind=/dev/net/tun", "--machine", name])
-            // Required by Docker.
-            .args(["--capability=all", "--system-call-filter=add_key keyctl bpf", "--tmpfs=/var/lib/docker"])
-            .arg("--directory")
-            .arg(&root)
-            .args(binds.iter().map(|(from, to)| format!("--bind-ro={}:{to}", from.display())))
-            .args(match init {
-                Init::Systemd => ["--boot", "--", "systemd.unit=basic.target"],
-                Init::Nothing => ["--as-pid2", "sleep", "infinity"],
-            })
-            .stdin(Stdio::null())
-            .stdout(fs::File::create(dir.join("boot.log")).expect("a log file"))
-            .stderr(fs::File::create(dir.join("nspawn.log")).expect("a log file"));
-        let unshare = process::spawn(command).unwrap_or_else(|e| panic!("unshare: {e}"));
-        let machine = Machine { dir, unshare, _cgroup: cgroup };
-        let (line, ready): (_, &[&str]) = match init {
-            Init::Systemd => ("systemctl is-system-running", &["running", "degraded"]),
+        let mut arguments = vec![format!("--machine={name}"), "--tmpfs=/var/lib/docker".to_owned()];
+        if init == Init::Node {
+            fs::create_dir(dir.join("docker")).expect("the directory is writable");
+            arguments[1] = format!("--bind={}/docker:/var/lib/docker", dir.display());
+        }
+        arguments.extend(binds.iter().map(|(from, to)| format!("--bind-ro={}:{to}", from.display())));
+        let (unshare, cgroup) = power_on(&dir, init, &arguments);
+        let machine = Machine { dir, unshare, cgroup, init, arguments };
+        machine.wait_until_started();
+        machine
+    }
+
+    /// Kills all processes at once, and boots again. The machine is not connected afterwards.
+    #[track_caller]
+    pub fn cut_power(&mut self) {
+        _ = self.unshare.kill();
+        _ = self.unshare.wait();
+        // Waits for the processes.
+        drop(std::mem::take(&mut self.cgroup));
+        (self.unshare, self.cgroup) = power_on(&self.dir, self.init, &self.arguments);
+        self.wait_until_started();
+    }
+
+    #[track_caller]
+    fn wait_until_started(&self) {
+        let (line, ready): (_, &[&str]) = match self.init {
+            Init::Systemd | Init::Node => ("systemctl is-system-running", &["running", "degraded"]),
             Init::Nothing => ("ps -C sleep -o comm=", &["sleep"]),
         };
         eventually(seconds(60), "the machine has started", || {
-            let state = machine.run(line);
-            let log = || fs::read_to_string(machine.dir.join("nspawn.log")).unwrap_or_default();
+            let state = self.run(line);
+            let log = || fs::read_to_string(self.dir.join("nspawn.log")).unwrap_or_default();
             want(ready.contains(&state.stdout.trim()), (&state, log()))
         });
-        machine
     }
 
     /// Starts a machine that has only the binary, at [`WARREN`].
@@ -178,6 +184,11 @@ impl Machine {
         Netns::at(format!("/proc/{}/ns/net", self.leader()))
     }
 
+    /// A path on the machine, as this process reaches it.
+    pub fn file(&self, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.leader()).into()
+    }
+
     /// The pid of the machine's init process, in our PID namespace.
     fn leader(&self) -> String {
         // The first child of systemd-nspawn only creates the namespaces, then exits.
@@ -213,6 +224,31 @@ impl Machine {
     pub fn status(&self) -> Value {
         self.run("warren status -o json").json()
     }
+}
+
+fn power_on(dir: &Path, init: Init, arguments: &[String]) -> (Child, Cgroup) {
+    let cgroup = Cgroup::create(&dir.file_name().unwrap_or_default().to_string_lossy(), init == Init::Node);
+    // Killing systemd-nspawn would leave the machine running. Run both in a PID namespace, which is destroyed when
+    // `unshare` is killed.
+    let mut command = process::command("sh", Place::Here);
+    command
+        .args(["-c", &cgroup.script(), "sh", "unshare"])
+        .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])
+        .args(["--quiet", "--register=no", "--keep-unit", "--private-network", "--console=pipe"])
+        .args(["--link-journal=no", "--bind=/dev/net/tun"])
+        // Required by Docker.
+        .args(["--capability=all", "--system-call-filter=add_key keyctl bpf"])
+        .arg("--directory")
+        .arg(dir.join("root"))
+        .args(arguments)
+        .args(match init {
+            Init::Systemd | Init::Node => ["--boot", "--", "systemd.unit=basic.target"],
+            Init::Nothing => ["--as-pid2", "sleep", "infinity"],
+        })
+        .stdin(Stdio::null())
+        .stdout(fs::File::create(dir.join("boot.log")).expect("a log file"))
+        .stderr(fs::File::create(dir.join("nspawn.log")).expect("a log file"));
+    (process::spawn(command).unwrap_or_else(|e| panic!("unshare: {e}")), cgroup)
 }
 
 impl Drop for Machine {

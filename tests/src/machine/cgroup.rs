@@ -14,16 +14,28 @@ const HIERARCHIES: [(&str, &str); 3] = [
 ];
 
 /// A group below this process's own. Removed on drop.
+#[derive(Default)]
 pub(super) struct Cgroup(Vec<PathBuf>);
 
 impl Cgroup {
-    pub(super) fn create(name: &str) -> Cgroup {
+    /// Nomad and containerd give their groups fixed names, so their machines need `all` hierarchies of version 1.
+    pub(super) fn create(name: &str, all: bool) -> Cgroup {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let mounted = HIERARCHIES.iter().filter(|(root, _)| Path::new(root).join("cgroup.procs").exists());
+        let controllers =
+            own.lines().filter_map(|line| line.split(':').nth(1)).filter(|of| all && !of.is_empty());
+        let controllers = controllers.map(|of| (format!("/sys/fs/cgroup/{of}"), format!(":{of}:/")));
+        let hierarchies =
+            HIERARCHIES.iter().map(|(root, key)| (root.to_string(), key.to_string())).chain(controllers);
+        let mounted = hierarchies.filter(|(root, _)| Path::new(root).join("cgroup.procs").exists());
         let dirs = mounted.filter_map(|(root, key)| {
-            let (_, below) = own.lines().find_map(|line| line.split_once(key))?;
-            let dir = Path::new(root).join(below).join(name);
+            let (_, below) = own.lines().find_map(|line| line.split_once(&key))?;
+            let dir = Path::new(&root).join(below).join(name);
             fs::create_dir(&dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
+            for file in ["cpuset.cpus", "cpuset.mems"].into_iter().filter(|_| key == ":cpuset:/") {
+                fs::read(dir.with_file_name(file))
+                    .and_then(|all| fs::write(dir.join(file), all))
+                    .expect("a cpuset is writable");
+            }
             Some(dir)
         });
         Cgroup(dirs.collect())
