@@ -10,7 +10,7 @@ LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of mis
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -30,7 +30,7 @@ test-all: ## every test, including those that CI leaves out; needs root
 	@.ci/deps test
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
-	  'make e2e-'{podman-network,newest-docker} 'make e2e-kernel SUITES='{suites,links,tables} \
+	  'make e2e-'{podman-network,newest-docker,orchestrators} 'make e2e-kernel SUITES='{suites,links,tables} \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check}; code=$$?; $(LIST_SKIPS); exit $$code
 
 check: ## formatting, lints, licences
@@ -59,6 +59,10 @@ e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without inst
 e2e-podman-network: ## warren as a network of Podman, in a Debian 13 root
 	@.ci/deps test
 	@$(TESTS) podman-network .ci/podman-5
+
+e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs micromamba [MATCH=::nomad::]
+	@.ci/deps test
+	@THREADS=1 VERBOSE=1 CARGO="$(CARGO)" .ci/orchestrators .ci/tests orchestrators
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run

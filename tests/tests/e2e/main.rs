@@ -7,6 +7,7 @@ mod dns;
 mod faults;
 mod install;
 mod observation;
+mod orchestrators;
 mod region;
 mod runtimes;
 mod security;
