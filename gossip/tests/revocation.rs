@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::stand_in::LinkId;
 use gossip::testing::{self, MemoryNetwork, MemoryWire};
 use gossip::trust::Statements;
 use gossip::trust::statement::{Revocation, Signed};
@@ -115,6 +116,32 @@ async fn a_host_that_was_cut_off_learns_of_a_revocation() {
     assert!(healed.elapsed() < Duration::from_secs(1), "{:?}", healed.elapsed());
     for host in &hosts[..4] {
         host.until("the remaining hosts see each other", |view| view.hosts_up().count() == 4).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remote_host_learns_of_a_revocation_as_soon_as_another_host_is_back() {
+    // It compares statements with a live host every 10 intervals, so the partition ends at each point of that period.
+    for intervals in 20..30 {
+        let network = MemoryNetwork::new();
+        let mut hosts = region(&network, 6).await;
+        let (identity, at) = (identity(6), LinkId::of(&host_id("h6")).address());
+        let interval = Duration::from_millis(500);
+        let config = Config { advertise: at, interval, ..config_of(6, &identity, Vec::new()) };
+        let wire = network.wire(&identity.region, &identity.host, at).with_identity(identity.clone());
+        let attempt = JoinAttempt::probe(config, wire).await.unwrap();
+        let gossip = attempt.join(vec![host_record("h6")], |_| Ok(())).await.unwrap().0;
+        let (remote, statements) = (Host { identity, gossip }, revocation(&hosts, 5));
+        hosts.truncate(1);
+        network.cut(address(0), at);
+        network.cut(at, address(0));
+        hosts[0].identity.trust.merge(&statements).unwrap();
+        sleep(intervals * interval).await;
+        assert!(remote.knows(5));
+        network.heal();
+        remote.until("h0 is back", |view| view.hosts_up().count() == 2).await;
+        sleep(3 * interval + Duration::from_secs(1)).await;
+        assert!(!remote.knows(5), "after a partition of {intervals} intervals");
     }
 }
 

@@ -74,9 +74,16 @@ pub(crate) async fn compare_with_all(
 ) {
     let mut ticks = time::interval(interval);
     ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+    let mut view = views.borrow().clone();
     for round in 0_u64.. {
         ticks.tick().await;
-        let view = views.borrow().clone();
+        let before = std::mem::replace(&mut view, views.borrow().clone());
+        // A host that is back may bring what the other side of a partition has stated, so it does not wait for its turn.
+        let was_down = |id| before.hosts.get(id).is_some_and(|host: &Host| !host.liveness.is_up());
+        let back = view.hosts_up().filter(|(id, _)| was_down(*id)).choose(&mut rand::rng());
+        if let Some((_, host)) = back {
+            compare(&*wire, host.address, &trust).await;
+        }
         let others = view.hosts.values().filter(|host| host.address != wire.advertise());
         // During a partition, either side may miss statements, so rounds alternate between hosts that are up and hosts
         // that are down.
