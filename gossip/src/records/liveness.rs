@@ -203,6 +203,13 @@ impl LivenessTracker {
         self.live_since.is_some() && now < self.heartbeat_at + timeout
     }
 
+    /// Whether the host is still alive, but half of chitchat's timeout has passed. Gossip is random, so that happens to
+    /// healthy hosts too. A direct contact then keeps them from being suspected.
+    pub(crate) fn is_late(&self, now: Instant) -> bool {
+        self.liveness == Liveness::Alive
+            && self.timeout.is_some_and(|timeout| now >= self.heartbeat_at + timeout / 2)
+    }
+
     /// Whether the host expired so long ago that it is forgotten.
     pub(crate) fn is_forgotten(&self, now: Instant, timings: &Timings) -> bool {
         self.silent_since().is_some_and(|since| now >= since + timings.expiry + timings.retention)
@@ -247,16 +254,20 @@ impl LivenessTracker {
             let is_open = now < stopped_at + window;
             return if is_open { Liveness::Restarting } else { self.dead_or_expired(now, timings) };
         }
+        // A suspect's members get no new connections, so a short timeout only makes the host `is_late`.
+        let is_overdue = now >= self.heartbeat_at + timings.silence_min / 2;
         if self.sends_heartbeats(now, timings) {
-            // Suspect the host after half the timeout, to leave time to contact it directly before `silence_min` ends.
-            let timeout = self.timeout.map(|timeout| timeout.min(timings.silence_min));
-            let is_overdue = timeout.is_some_and(|timeout| now >= self.heartbeat_at + timeout / 2);
             return if is_overdue { Liveness::Suspect } else { Liveness::Alive };
         }
         if self.down_since.is_none() && now < self.started_at + timings.detection {
             // Detection has just started, so the host is not dead yet. A suspect stays suspect until it is heard
             // from.
-            return if self.liveness == Liveness::Suspect { Liveness::Suspect } else { Liveness::Alive };
+            let has_fallen_silent = is_overdue && self.heartbeat_at > self.started_at;
+            return if has_fallen_silent || self.liveness == Liveness::Suspect {
+                Liveness::Suspect
+            } else {
+                Liveness::Alive
+            };
         }
         if self.down_since.is_none() && self.has_heartbeat() && now < self.heartbeat_at + timings.silence_min
         {

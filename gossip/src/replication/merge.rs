@@ -209,6 +209,12 @@ impl ViewBuilder {
         self.hosts.get(node_id).is_some_and(|track| track.tracker.is_live(now, &self.timings))
     }
 
+    /// Gossip addresses of the hosts that are alive, but whose heartbeats are late.
+    pub(crate) fn late(&self, now: Instant) -> impl Iterator<Item = SocketAddr> {
+        let late = self.hosts.values().filter(move |track| track.tracker.is_late(now));
+        late.filter_map(|track| Some(track.accepted()?.address))
+    }
+
     /// A host's current generation: the one that the view uses.
     pub(crate) fn accepted_generation(&self, node_id: &str) -> Option<u64> {
         self.hosts.get(node_id)?.accepted().map(|accepted| accepted.generation)

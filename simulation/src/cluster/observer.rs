@@ -164,7 +164,7 @@ fn fingerprint(view: &View, served: &ServedNames) -> u64 {
 
 fn describe(state: &AgentState, fingerprint: u64) -> String {
     let view = &state.view;
-    let down = view.hosts.iter().filter(|(_, host)| !host.liveness.is_up());
+    let down = view.hosts.iter().filter(|(_, host)| host.liveness != Liveness::Alive);
     let down: Vec<String> = down.map(|(id, host)| format!("{id} {}", host.liveness.as_str())).collect();
     let down = if down.is_empty() { String::new() } else { format!(" ({})", down.join(", ")) };
     format!(

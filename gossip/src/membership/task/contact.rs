@@ -88,6 +88,7 @@ impl GossipTask {
         let now = Instant::now();
         let is_recovering = |host: &HostId| self.builder.is_live(&host.node_id(), now);
         let suspects = suspects(&view, now, self.context.config.timings.detection, is_recovering);
+        let suspects = suspects.chain(self.builder.late(self.checked_at));
         for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
             self.rounds.start(address);
         }

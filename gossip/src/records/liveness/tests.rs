@@ -115,10 +115,21 @@ fn a_host_is_suspect_after_half_of_the_failure_timeout() {
 }
 
 #[test]
+fn after_frequent_heartbeats_a_short_pause_makes_a_host_late_but_not_suspect() {
+    let (start, timings) = (Instant::now(), Timings::of(INTERVAL));
+    let mut tracker = LivenessTracker::new(1, start);
+    let states = [0, 1400, 1500, 1900, 2000].map(|ms| {
+        let now = start + Duration::from_millis(ms);
+        (tracker.update(&sample(StuckWithTimeout(3), 0), now, &timings), tracker.is_late(now))
+    });
+    assert_eq!(states, [(Alive, false), (Alive, false), (Alive, true), (Alive, true), (Suspect, false)]);
+}
+
+#[test]
 fn a_new_host_that_crashes_stays_suspect_until_it_is_dead() {
     check(
         &[(0.0, Beats(1)), (1.0, StuckWithTimeout(2))],
-        &[(1.5, Alive), (2.2, Suspect), (3.5, Suspect), (5.8, Suspect), (6.1, Dead)],
+        &[(2.8, Alive), (2.9, Suspect), (3.5, Suspect), (5.8, Suspect), (6.1, Dead)],
     );
 }
 
