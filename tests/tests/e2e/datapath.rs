@@ -1,6 +1,7 @@
 //! Packets between members: tunnels, keys, MTUs, and the life of a member.
 
 mod connectivity;
+mod full_host;
 mod kernel_wireguard;
 mod keys;
 mod lifecycle;
