@@ -40,6 +40,9 @@ const RATIOS: [(&str, f64, &str); 4] = [
 /// Measures the selected parts, beside the latest results of the binary `BEFORE`.
 pub fn measure(target: &Path) -> io::Result<Vec<Row>> {
     let is_wanted = |option: &str, name: &str| env::var(option).ok().is_none_or(|only| name.contains(&only));
+    if !KINDS.iter().any(|kind| is_wanted("KIND", kind)) {
+        return Err(io::Error::other("KIND must be plain, stable or rules"));
+    }
     let mut rows = Vec::new();
     for kind in (0..KINDS.len()).filter(|kind| is_wanted("KIND", KINDS[*kind])) {
         for size in NETWORK_SIZES.into_iter().filter(|_| is_wanted("PART", "network")) {
@@ -97,8 +100,8 @@ fn in_network(kind: usize, size: usize) -> io::Result<Vec<Row>> {
 
 /// Attaches `MEMBERS` in a row, until one fails. With `BUSY=1`, another process keeps a core busy.
 fn fill(kind: usize) -> io::Result<Vec<Row>> {
-    let members =
-        env::var("MEMBERS").map_or(Ok(MEMBERS), |number| number.parse()).map_err(io::Error::other)?;
+    let members = env::var("MEMBERS").map_or(Ok(MEMBERS), |number| number.parse());
+    let members = members.map_err(|_| io::Error::other("MEMBERS must be a number, such as 260"))?;
     let (mut scene, name) = (GrowthScene::new(kind, 0)?, KINDS[kind]);
     let busy = env::var_os("BUSY")
         .map(|_| Background::start(scene.hosts[0].netns().command("sha256sum"), "/dev/zero"));
@@ -122,8 +125,7 @@ fn fill(kind: usize) -> io::Result<Vec<Row>> {
         rows.extend(cost_rows(format!("{name}, {size} local: attach"), cost));
     }
     rows.push(
-        Row::figure(format!("{name}: attaches before a failure"), "", took.len() as f64)
-            .at_least(members as f64),
+        Row::figure(format!("{name}: successful attaches"), "", took.len() as f64).at_least(members as f64),
     );
     if took.len() > HOST_SIZES[0] {
         let worst =
