@@ -36,4 +36,5 @@ pub use transport::counters::Counters;
 pub use transport::wire::{Rejection, RequestError, Wire};
 pub use transport::{counters, datagram, quic, wire};
 pub use trust::identity::{Identity, IdentityError};
+pub use trust::limit::Limit;
 pub use trust::{identity, text_file};

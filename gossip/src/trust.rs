@@ -8,6 +8,7 @@ pub mod authority;
 pub mod certificate;
 pub mod identity;
 pub mod key;
+pub mod limit;
 mod pem;
 pub mod statement;
 mod store;
@@ -271,7 +272,7 @@ impl Trust {
                 &self.anchors,
                 &issuers,
                 time,
-                KeyUsage::client_auth(),
+                if host.limit.is_set() { KeyUsage::server_auth() } else { KeyUsage::client_auth() },
                 None,
                 None,
             )

@@ -9,6 +9,7 @@ use crate::trust::authority::Authority;
 use crate::trust::certificate::Validity;
 use crate::trust::identity::Identity;
 use crate::trust::key::SigningKey;
+use crate::trust::limit::Limit;
 use crate::trust::{Trust, TrustStore};
 
 /// From 1970 to 2170.
@@ -26,8 +27,13 @@ pub fn authority(region: &Region) -> Authority {
 
 /// Creates the identity of a host in a simulated region. Each returned identity has its own trust store.
 pub fn identity(region: &Region, host: &HostId) -> Arc<Identity> {
+    identity_within(&Limit::default(), region, host)
+}
+
+/// Like [`identity`], for a host that may be limited.
+pub fn identity_within(limit: &Limit, region: &Region, host: &HostId) -> Arc<Identity> {
     let (ca, key) = (authority(region), key(host.as_str()));
-    let certificate = ca.issue(host, &key.verifying_key(), VALIDITY);
+    let certificate = ca.issue_within(limit, host, &key.verifying_key(), VALIDITY);
     let trust = Trust::new(vec![ca.certificate().clone()]).expect("the CA is valid");
     Arc::new(Identity::new(vec![certificate], key, TrustStore::new(trust)).expect("the certificate is valid"))
 }

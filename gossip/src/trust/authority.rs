@@ -8,8 +8,9 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 use time::OffsetDateTime;
 
-use super::certificate::{AuthorityCertificate, MalformedCertificate, SERVER_NAME, Validity};
+use super::certificate::{AuthorityCertificate, LIMIT_SCHEME, MalformedCertificate, SERVER_NAME, Validity};
 use super::key::{SigningKey, VerifyingKey};
+use super::limit::Limit;
 use crate::id::{HostId, Region};
 
 /// The attribute `generationQualifier` of a distinguished name (RFC 5280, appendix A.1).
@@ -59,15 +60,31 @@ impl Authority {
         &self.key
     }
 
-    /// Issues a host's certificate.
+    /// Issues the certificate of a host without a limit.
     pub fn issue(&self, host: &HostId, key: &VerifyingKey, validity: Validity) -> CertificateDer<'static> {
+        self.issue_within(&Limit::default(), host, key, validity)
+    }
+
+    /// Issues a host's certificate.
+    pub fn issue_within(
+        &self,
+        limit: &Limit,
+        host: &HostId,
+        key: &VerifyingKey,
+        validity: Validity,
+    ) -> CertificateDer<'static> {
         let mut params = params(host.as_str(), validity);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let uri = format!("warren://{}/{host}", self.region);
         let text = |text: &str| Ia5String::try_from(text).expect("names are ASCII");
         params.subject_alt_names = vec![SanType::URI(text(&uri)), SanType::DnsName(text(SERVER_NAME))];
+        if limit.is_set() {
+            params.subject_alt_names.push(SanType::URI(text(&format!("{LIMIT_SCHEME}{}", limit.encode()))));
+        } else {
+            // Agents before 0.5.0 require this usage. So they refuse a limited host, instead of trusting it fully.
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        }
         self.sign(&params, key)
     }
 

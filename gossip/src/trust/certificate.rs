@@ -14,11 +14,15 @@ use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::FromDer;
 
 use super::key::VerifyingKey;
+use super::limit::Limit;
 use super::pem;
 use crate::id::{HostId, Region};
 
 /// The DNS name in every host certificate. rustls requires one; the host's name is in the `warren://` URI.
 pub const SERVER_NAME: &str = "warren.internal";
+
+/// Starts the URI that lists the networks of a limited host.
+pub(super) const LIMIT_SCHEME: &str = "warren-networks:";
 
 /// Tolerated clock skew in seconds. Certificates are backdated by this much.
 pub const CLOCK_SLACK_S: i64 = 3600;
@@ -82,6 +86,8 @@ pub struct HostCertificate {
     pub key: VerifyingKey,
     /// The validity period.
     pub validity: Validity,
+    /// The networks that the host may use.
+    pub limit: Limit,
 }
 
 /// The contents of a CA or issuer certificate.
@@ -132,7 +138,12 @@ impl HostCertificate {
         });
         let has_server_name = names.contains(&GeneralName::DNSName(SERVER_NAME));
         let (region, host) = name.filter(|_| has_server_name).ok_or(MalformedCertificate::Name)?;
-        Ok(Self { region, host, key: key(&certificate)?, validity: validity(&certificate) })
+        let limit = names.iter().find_map(|name| match name {
+            GeneralName::URI(uri) => uri.strip_prefix(LIMIT_SCHEME),
+            _ => None,
+        });
+        let limit = limit.map_or(Some(Limit::default()), Limit::decode).ok_or(MalformedCertificate::Name)?;
+        Ok(Self { region, host, key: key(&certificate)?, validity: validity(&certificate), limit })
     }
 }
 

@@ -13,6 +13,7 @@ use crate::trust::certificate::{
     HostCertificate, MalformedCertificate, SERVER_NAME, Validity, all_from_pem_file,
 };
 use crate::trust::key::SigningKey;
+use crate::trust::limit::Limit;
 use crate::trust::statement::{InvalidStatement, Revocation};
 use crate::trust::{Statements, Trust, TrustStore, Untrusted};
 
@@ -24,6 +25,8 @@ pub struct Identity {
     pub host: HostId,
     /// The region it belongs to.
     pub region: Region,
+    /// The networks that it may use. They change only with its key.
+    pub limit: Limit,
     /// Decides which hosts belong to the region.
     pub trust: TrustStore,
     pub(crate) key: SigningKey,
@@ -139,7 +142,14 @@ impl Identity {
         }
         let certificate = Arc::new(OwnCertificate { validity: certified.validity, chain });
         let certificate = Arc::new(watch::Sender::new(certificate));
-        Ok(Self { host: certified.host, region: certified.region, trust, key, certificate })
+        Ok(Self {
+            host: certified.host,
+            region: certified.region,
+            limit: certified.limit,
+            trust,
+            key,
+            certificate,
+        })
     }
 
     /// The certificate in use.
@@ -161,10 +171,10 @@ impl Identity {
     /// certificate changed.
     ///
     /// # Errors
-    /// `new` has a different name or key.
+    /// `new` has a different name, limit or key.
     pub fn renew(&self, new: &Identity) -> Result<bool, MalformedCertificate> {
-        let is_same = (&self.region, &self.host, self.key.verifying_key())
-            == (&new.region, &new.host, new.key.verifying_key());
+        let is_same = (&self.region, &self.host, &self.limit, self.key.verifying_key())
+            == (&new.region, &new.host, &new.limit, new.key.verifying_key());
         if !is_same {
             return Err(MalformedCertificate::OtherKey);
         }

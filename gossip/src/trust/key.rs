@@ -28,6 +28,8 @@ pub enum Purpose {
     Join,
     /// The rules of a network.
     Rules,
+    /// A host's new key, signed by its former one.
+    Successor,
 }
 
 impl Purpose {
@@ -39,6 +41,7 @@ impl Purpose {
             Purpose::Certificate => b"warren certificate\0",
             Purpose::Join => b"warren join\0",
             Purpose::Rules => b"warren rules\0",
+            Purpose::Successor => b"warren successor\0",
         };
         [purpose, message].concat()
     }
