@@ -1,5 +1,6 @@
 //! What hosts publish, and the view of the region that their records add up to. Pure.
 
+mod confine;
 pub(crate) mod delta;
 pub mod liveness;
 pub(crate) mod owner;

@@ -9,6 +9,7 @@ mod desired_kernel;
 mod event;
 mod event_log;
 mod facts;
+pub(crate) mod limit;
 pub mod model;
 pub mod policy;
 pub mod projection;
@@ -106,7 +107,7 @@ impl HostState {
     ) -> HostState {
         HostState {
             now,
-            resources: Resources::new(here.host.clone(), settings.timings, now),
+            resources: Resources::new(here.host.clone(), here.limit.clone(), settings.timings, now),
             here,
             settings,
             facts,

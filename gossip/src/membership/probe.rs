@@ -97,7 +97,7 @@ pub(crate) async fn probe(
     let mut others: Vec<SocketAddr> = config
         .known_hosts
         .iter()
-        .filter(|known| known.host != config.identity.host)
+        .filter(|known| known.host != config.identity.host && !known.is_limited())
         .map(|known| known.address)
         .take(KNOWN_HOSTS_MAX)
         .collect();

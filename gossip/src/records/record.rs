@@ -35,6 +35,8 @@ pub const FORMAT: u32 = 1;
 pub const KEY_BYTES_MAX: usize = 64;
 /// Longest value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024;
+/// Longest certificate that fits into a value as base64, in bytes.
+pub const CERTIFICATE_BYTES_MAX: usize = VALUE_BYTES_MAX / 4 * 3;
 /// Maximum number of removed hosts in one host's record: no more would fit.
 pub const REMOVED_HOSTS_MAX: usize = 16;
 /// Maximum number of removed networks in one host's record. Each removed host lowers this limit by one.
@@ -45,6 +47,8 @@ pub const RELAY_ADDRESSES_MAX: usize = 2;
 pub const MEMBERS_MAX: usize = 512;
 /// Upper bound on counters. Higher values are rejected, because they could exhaust the region's Lamport clock.
 pub const COUNTER_MAX: u64 = 1 << 48;
+/// The highest valid counter. A claim with it loses every conflict.
+pub const COUNTER_LAST: u64 = COUNTER_MAX - 1;
 /// Valid prefix lengths for a network's subnet. A /16 has 65,534 addresses, each of which coordinators must check; a
 /// /29 has only six.
 pub const SUBNET_PREFIXES: std::ops::RangeInclusive<u8> = 16..=29;

@@ -16,14 +16,22 @@ use rustls::pki_types::CertificateDer;
 use super::owner::Owner;
 use super::record::{CERTIFICATE_KEY, SEAL_KEY, Seal};
 use super::shared::shared;
+use super::stand_in::LinkId;
 use crate::clock::{WallClock, generation_max};
 use crate::id::{HostId, Region};
 use crate::trust::certificate::HostCertificate;
 use crate::trust::identity::Identity;
 use crate::trust::key::{Purpose, Signature, VerifyingKey};
+use crate::trust::limit::Limit;
 use crate::trust::{AuthoritiesVersion, Trust, TrustStore, Untrusted};
 
 impl Seal {
+    /// The limit in a certificate as its host has published it.
+    pub(crate) fn limit_in(certificate: &str) -> Limit {
+        let read = BASE64.decode(certificate).ok().and_then(|der| HostCertificate::read(&der.into()).ok());
+        read.map(|certificate| certificate.limit).unwrap_or_default()
+    }
+
     /// The host's certificate.
     pub(crate) fn certificate(&self) -> Option<CertificateDer<'static>> {
         Some(CertificateDer::from(BASE64.decode(&self.certificate).ok()?))
@@ -60,6 +68,8 @@ pub(crate) enum InvalidSeal {
     Replaced,
     #[error("the seal does not match the records")]
     Signature,
+    #[error("a limited host has not published its own stand-in address")]
+    Address,
 }
 
 impl InvalidSeal {
@@ -120,6 +130,8 @@ struct VerifiedCertificate {
     /// The certificate as its host publishes it.
     text: String,
     key: VerifyingKey,
+    /// The only address that a limited host may have. With another one, it could attract the gossip for another host.
+    fixed_address: Option<SocketAddr>,
     /// The start of its validity, in seconds since 1970.
     since: i64,
     /// The authorities that it was verified with.
@@ -168,6 +180,9 @@ impl SealVerifier {
         let seal = *records.key_values.get(SEAL_KEY).ok_or(InvalidSeal::Missing)?;
         let trust = self.trust.current();
         let host = self.verified(&trust, records.node_id, certificate)?;
+        if host.certificate.fixed_address.is_some_and(|fixed| fixed != records.address) {
+            return Err(InvalidSeal::Address);
+        }
         let verify = || {
             let message = records.message(trust.region());
             if host.last.0 != message || host.last.1 != seal {
@@ -215,7 +230,8 @@ fn verify_certificate(
     text: &str,
 ) -> Result<VerifiedCertificate, InvalidSeal> {
     let der = CertificateDer::from(BASE64.decode(text).map_err(|_| InvalidSeal::Missing)?);
-    let HostCertificate { host, validity, .. } = HostCertificate::read(&der).map_err(Untrusted::from)?;
+    let HostCertificate { host, validity, limit, .. } =
+        HostCertificate::read(&der).map_err(Untrusted::from)?;
     if host.node_id() != node_id {
         return Err(InvalidSeal::OtherHost(host));
     }
@@ -225,6 +241,7 @@ fn verify_certificate(
     Ok(VerifiedCertificate {
         text: text.to_owned(),
         key,
+        fixed_address: limit.is_set().then(|| LinkId::of(&host).address()),
         since: validity.from,
         authorities: trust.authorities_version(),
     })

@@ -16,6 +16,7 @@ use super::record::{
 };
 use crate::id::{HostId, MemberId, NetworkId};
 use crate::trust::certificate::CertificateDer;
+use crate::trust::limit::Limit;
 
 /// The version whose agents cannot talk to any later one.
 pub const FIRST_RELEASE: &str = "0.1.0";
@@ -31,6 +32,8 @@ pub struct HostRecords {
     pub members: BTreeMap<(NetworkId, MemberId), MemberRecord>,
     /// The host's certificate, and its signature over all of these records.
     pub seal: Option<Seal>,
+    /// The limit in its certificate. The records contain nothing beyond it.
+    pub limit: Limit,
 }
 
 impl HostRecords {
@@ -56,7 +59,7 @@ impl HostRecords {
     }
 
     /// Whether the records have a signature that other hosts can verify.
-    pub(crate) fn is_sealed(&self) -> bool {
+    pub fn is_sealed(&self) -> bool {
         self.seal.as_ref().is_some_and(|seal| seal.signature.is_some())
     }
 }
@@ -104,8 +107,23 @@ impl Host {
         super::stand_in::is_stand_in(self.address)
     }
 
+    /// Whether it may use only some networks. Such a host is always remote.
+    pub fn is_limited(&self) -> bool {
+        self.records.limit.is_set()
+    }
+
+    /// The MTU that it imposes on the region. A limited host imposes none: links carry what its line cannot.
+    pub fn imposed_mtu(&self) -> Option<u32> {
+        (!self.is_limited()).then_some(self.records.host.mtu)
+    }
+
     /// The addresses at which it is a relay.
     pub fn relay_addresses(&self) -> &[SocketAddr] {
+        if self.is_limited() { &[] } else { self.link_addresses() }
+    }
+
+    /// The addresses at which it takes links from outside.
+    pub fn link_addresses(&self) -> &[SocketAddr] {
         let addresses = self.records.host.links.as_deref().unwrap_or_default();
         &addresses[..addresses.len().min(super::record::RELAY_ADDRESSES_MAX)]
     }
@@ -126,9 +144,16 @@ impl Host {
         self.source == RecordSource::Disk && self.release() == Some(FIRST_RELEASE)
     }
 
+    /// Whether its agent refuses limited hosts.
+    pub fn predates_limits(&self) -> bool {
+        !self.is_limited() && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0" | "0.3.0" | "0.4.0"))
+    }
+
     /// Whether its agent knows neither stable addresses nor rules.
     pub fn predates_rules(&self) -> bool {
-        self.records.host.rules.is_none() && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0"))
+        self.records.host.rules.is_none()
+            && !self.is_limited()
+            && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0"))
     }
 }
 
@@ -329,6 +354,11 @@ pub struct KnownHost {
 }
 
 impl KnownHost {
+    /// Whether it may use only some networks.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.key_values.get(CERTIFICATE_KEY).is_some_and(|certificate| Seal::limit_in(certificate).is_set())
+    }
+
     /// Its readable records.
     pub fn records(&self) -> impl Iterator<Item = Record> {
         let node_id = self.host.node_id();

@@ -90,6 +90,8 @@ pub(crate) struct TrackedHost {
     accepted: Option<Accepted>,
     /// Newer generations without a valid `host` record, each with the version that was read.
     pending: BTreeMap<u64, u64>,
+    /// False for a limited host that has withheld its `host` record: it must not keep the view incomplete.
+    is_awaited: bool,
 }
 
 /// A host's current generation, with its records.
@@ -118,7 +120,8 @@ impl KnownRecords<'_> {
 
 impl TrackedHost {
     fn new(tracker: LivenessTracker) -> Self {
-        Self { tracker, sample: HeartbeatSample::default(), accepted: None, pending: BTreeMap::new() }
+        let (sample, pending) = Default::default();
+        Self { tracker, sample, accepted: None, pending, is_awaited: true }
     }
 
     pub(crate) fn accepted(&self) -> Option<&Accepted> {
@@ -448,7 +451,7 @@ impl ViewBuilder {
             track.accepted.as_ref().is_some_and(|a| a.generation >= track.sample.newest_generation)
         };
         self.others().any(|track| track.sample.live_generation.is_some())
-            && self.others().filter(|track| track.tracker.liveness().is_up()).all(complete)
+            && self.others().filter(|of| of.is_awaited && of.tracker.liveness().is_up()).all(complete)
     }
 
     fn is_alone(&self) -> bool {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::Identity;
+use gossip::Limit;
 use gossip::WallClock;
 use gossip::quic::Links;
 use gossip::record::MemberState;
@@ -100,7 +101,7 @@ where
     let (items, saving) = (stored.items(), store.clone());
     identity.restore_trust(&stored.statements, move |statements| saving.set_statements(statements));
     let delay = count_start(&store, &mut stored, &clock);
-    let search = check_entries(&mut stored, &*kernel, &boot_id).await?;
+    let search = check_entries(&mut stored, &*kernel, (&boot_id, &identity.limit)).await?;
     let (mtu, facts) = read_facts(&*kernel, &config, certificates.as_ref()).await?;
     let gossip = gossip_config(&config, &identity, &mut stored, clock.clone());
     let (cool_down, advertise, vtep) =
@@ -119,7 +120,8 @@ where
     let (events, now) = (restore_events(&stored, clock.clone()), Instant::now());
     let journal = restore_journal(stored, &config, &identity, now + cool_down);
     let restored = (journal, gossip.persisted_view(), events);
-    let mut local = HostState::new((local_host(&config, mtu), settings, facts), restored, metrics, now);
+    let mut local =
+        HostState::new((local_host(&config, &identity, mtu), settings, facts), restored, metrics, now);
     if let Some(revocation) = identity.revocation() {
         region::expel(&mut local, &revocation);
     }
@@ -165,13 +167,16 @@ fn count_start(store: &impl Store, stored: &mut StoredState, clock: &WallClock) 
     delay
 }
 
-/// Releases the members that did not survive the restart. Returns the search for further members, if any may be missing.
+/// Releases the members that did not survive the restart, or a change of the limit. Returns the search for further members, if
+/// any may be missing.
 async fn check_entries<K: Kernel>(
     stored: &mut StoredState,
     kernel: &K,
-    boot_id: &str,
+    (boot_id, limit): (&str, &Limit),
 ) -> anyhow::Result<Option<Search>> {
-    stored.entries = release_dead_entries(std::mem::take(&mut stored.entries), boot_id, kernel).await;
+    stored.entries =
+        release_dead_entries(std::mem::take(&mut stored.entries), (boot_id, limit), kernel).await;
+    stored.networks.retain(|network, _| limit.allows(*network));
     // An empty journal is indistinguishable from a lost one.
     if !stored.damaged.is_empty() || stored.has_damaged_members || stored.entries.is_empty() {
         return Ok(Some(Search::new(stored.published.as_ref())));
@@ -221,7 +226,7 @@ fn start_dns(
     dns
 }
 
-fn local_host(config: &Config, underlay_mtu: u32) -> LocalHost {
+fn local_host(config: &Config, identity: &Identity, underlay_mtu: u32) -> LocalHost {
     let guard = (!config.unguarded).then(|| config.dns.listener());
     LocalHost {
         region: config.region.clone(),
@@ -229,6 +234,7 @@ fn local_host(config: &Config, underlay_mtu: u32) -> LocalHost {
         vtep: Vtep { address: config.underlay.address, port: config.underlay.vxlan_port },
         underlay_mtu: if config.is_remote() { projection::REMOTE_MTU } else { underlay_mtu },
         guard,
+        limit: identity.limit.clone(),
         links: LinkUse { is_on: config.underlay.links, is_remote: config.is_remote(), vxlan: Arc::default() },
     }
 }

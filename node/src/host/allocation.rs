@@ -83,11 +83,16 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn new(own: HostId, timings: gossip::Timings, now: Instant) -> Resources {
+    pub(crate) fn new(
+        own: HostId,
+        limit: gossip::Limit,
+        timings: gossip::Timings,
+        now: Instant,
+    ) -> Resources {
         Resources {
             ledger: Ledger::new(),
             disputes: Disputes::new(own.clone(), timings, now),
-            coordinators: Coordinators::new(own, timings.stabilization, now),
+            coordinators: Coordinators::new(own, timings.stabilization, now).within(limit),
             grants: Grants::new(timings.stabilization),
             requested: BTreeSet::new(),
             next_untracking: now,

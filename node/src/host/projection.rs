@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
+use gossip::Limit;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId, Region};
 use gossip::liveness::Liveness;
@@ -57,6 +58,8 @@ pub struct LocalHost {
     pub guard: Option<SocketAddrV4>,
     /// How this host uses links.
     pub links: LinkUse,
+    /// The networks that it may use.
+    pub limit: Limit,
 }
 
 /// The MTU of every bridge, VXLAN device and veth in the region, in bytes.
@@ -64,7 +67,10 @@ pub fn fabric_mtu(view: &View, here: &LocalHost) -> u32 {
     let others = view.hosts.iter().filter(|(host, h)| **host != here.host && h.liveness != Liveness::Expired);
     let is_ipv6 = is_ipv6(view, here);
     let others = others.filter(|(_, h)| h.is_remote() || h.records.host.vtep.is_ipv6() == is_ipv6);
-    let smallest = others.map(|(_, h)| h.records.host.mtu).chain([here.underlay_mtu]).min();
+    let smallest = others
+        .filter_map(|(_, h)| h.imposed_mtu())
+        .chain((!here.limit.is_set()).then_some(here.underlay_mtu))
+        .min();
     netplumb::state::fabric_mtu(smallest.unwrap_or(here.underlay_mtu), is_ipv6)
 }
 

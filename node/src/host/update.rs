@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use gossip::View;
 use gossip::id::MemberId;
-use gossip::record::{HostRecord, MemberState};
+use gossip::record::{HostRecord, MemberState, Record};
 use gossip::view::{Host, HostChange, HostRecords};
 use netplumb::plan::Prune;
 use netplumb::state::OwnedObjects;
@@ -146,15 +146,17 @@ impl HostState {
     /// The region's view with this host's current records in place of those that it has published.
     fn merged_view(&mut self) -> Arc<View> {
         if !self.own.journal.as_ref().is_some_and(|journal| Arc::ptr_eq(journal, &self.journal)) {
-            let host = self.host_record();
+            let mut records = HostRecords {
+                host: self.host_record(),
+                networks: self.journal.network_records(),
+                members: self.journal.member_records(),
+                seal: None,
+                limit: self.here.limit.clone(),
+            };
+            records.confine();
             self.own = OwnRecords {
                 journal: Some(self.journal.clone()),
-                records: Some(Arc::new(HostRecords {
-                    host,
-                    networks: self.journal.network_records(),
-                    members: self.journal.member_records(),
-                    seal: None,
-                })),
+                records: Some(Arc::new(records)),
                 objects: Arc::new(projection::owned_objects(self.journal.in_kernel())),
             };
         }
@@ -280,6 +282,12 @@ impl HostState {
         .if_fitting(|record| record.relay_name = journal.host.paths.name.clone().filter(|_| relay.enabled))
         .with_version(env!("CARGO_PKG_VERSION"))
         .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
+        .within(&self.here.limit)
+    }
+
+    /// This host's records of its networks and members.
+    pub(crate) fn journal_records(&self) -> impl Iterator<Item = Record> {
+        self.journal.initial_records().into_iter().filter_map(|record| record.within(&self.here.limit))
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
 use gossip::{KnownHost, View};
@@ -92,7 +93,8 @@ impl<K: Kernel> Recovery<K> {
         while self.lock().is_some() {
             tick.tick().await;
             let choose = |local: &mut HostState| {
-                let hosts = local.live_hosts().filter(|_| local.gossiped.complete);
+                let hosts =
+                    local.live_hosts().filter(|(_, host)| local.gossiped.complete && !host.is_limited());
                 hosts.map(|(host, _)| host.clone()).choose(&mut rand::rng())
             };
             if let Some(host) = self.handle.change(choose).await?
@@ -247,13 +249,13 @@ fn published_members(view: &View, host: &HostId) -> Vec<PublishedMember> {
 /// reconciler then removes their kernel objects. An unfinished attach is kept if it was already reported to a runtime.
 pub(crate) async fn release_dead_entries<K: Kernel>(
     mut entries: Vec<Entry>,
-    boot_id: &str,
+    (boot_id, limit): (&str, &Limit),
     kernel: &K,
 ) -> Vec<Entry> {
     for entry in &mut entries {
         let is_alive = entry.boot == boot_id && kernel.netns_exists(&entry.netns, entry.inode).await;
         let is_promised = entry.state == MemberState::Ready || entry.endpoint_id().is_some();
-        if entry.state == MemberState::Released || (is_promised && is_alive) {
+        if entry.state == MemberState::Released || (is_promised && is_alive && limit.allows(entry.network)) {
             continue;
         }
         let Entry { member, container, .. } = &*entry;

@@ -11,10 +11,10 @@ use super::allocate::{Blocked, Round, allocate};
 use super::change::NetworkChange;
 use super::subnets::{self, nets_of_hosts};
 use crate::error::Error;
-use crate::host::HostState;
 use crate::host::allocation::allocator::AddressRequirement;
 use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
+use crate::host::{HostState, limit};
 use crate::text::count;
 
 /// Maximum number of networks created on one host. The limit exists because every host in the region stores a record of
@@ -67,6 +67,7 @@ pub(super) fn create_network(
 /// Removes a network that was created here and has no members.
 pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
     let network = written.id(&local.here.region);
+    limit::check(&local.here, &local.view, network)?;
     let live = local.view.members().filter(|(.., record)| record.state != MemberState::Released);
     let members = live.filter(|(_, _, of, ..)| **of == network).count();
     if members > 0 {
@@ -112,6 +113,7 @@ fn hosts_that_created(local: &HostState, network: NetworkId) -> Vec<HostId> {
 /// This host's record of a network that was created here or has members here.
 pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Result<NetworkRecord, Error> {
     let network = written.id(&local.here.region);
+    limit::check(&local.here, &local.view, network)?;
     let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
     own.or(local.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
         Error::not_found(format!("{written} has no members on this host")).hint(
@@ -127,14 +129,16 @@ pub(super) fn update_network(
     change: &NetworkChange,
 ) -> Result<(), Error> {
     let network = written.id(&local.here.region);
-    let record = change.apply_names(own_record(local, written)?, local.resources.ledger.next_counter())?;
+    let record = own_record(local, written)?;
+    let counter = local.resources.ledger.setting_counter(&record);
+    let record = change.apply_names(record, counter)?;
     let mut record = with_forwarding(local, network, record, change.forward);
     if let Some(observe) = change.requests.filter(|observe| *observe != record.observes_requests()) {
-        record.requests = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !observe });
+        record.requests = Some(Toggle { counter, disabled: !observe });
         local.report_requests(network, observe);
     }
     if let Some(balance) = change.balance.filter(|balance| *balance != record.balances()) {
-        record.balance = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !balance });
+        record.balance = Some(Toggle { counter, disabled: !balance });
     }
     replace_network_record(local, network, &record);
     Ok(())
@@ -148,7 +152,8 @@ pub(crate) fn with_forwarding(
     forward: Option<bool>,
 ) -> NetworkRecord {
     let Some(forward) = forward.filter(|forward| *forward != record.forwards()) else { return record };
-    record.forwarding = Some(Toggle { counter: local.resources.ledger.next_counter(), disabled: !forward });
+    record.forwarding =
+        Some(Toggle { counter: local.resources.ledger.setting_counter(&record), disabled: !forward });
     replace_network_record(local, network, &record);
     local.report_forwarding(network, forward);
     record

@@ -28,7 +28,12 @@ const HOST_NETWORK_PREFIX: u8 = 16;
 
 /// What a new subnet must avoid for the hosts' sake: this host's routes, and the surroundings of each host's address.
 pub fn nets_of_hosts<'a>(view: &'a View, here: &'a HostFacts) -> impl Iterator<Item = IpNet> + 'a {
-    let addresses = view.hosts.values().map(|host| host.records.host.vtep).chain([here.address]);
+    let addresses = view
+        .hosts
+        .values()
+        .filter(|host| !host.is_limited())
+        .map(|host| host.records.host.vtep)
+        .chain([here.address]);
     let around = addresses.filter_map(|address| IpNet::new(address, HOST_NETWORK_PREFIX).ok());
     around.chain(here.routes.iter().copied().map(IpNet::V4))
 }

@@ -313,6 +313,7 @@ impl Host {
     /// The host's local settings, as input to the projection.
     pub fn local_host(&self) -> LocalHost {
         LocalHost {
+            limit: Default::default(),
             region: self.config.region.clone(),
             host: self.id.clone(),
             vtep: Vtep { address: self.config.underlay.address, port: self.config.underlay.vxlan_port },

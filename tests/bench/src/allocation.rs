@@ -75,6 +75,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
 
 fn measure_projection(view: &View, ledger: &Ledger, network: NetworkId) -> [Row; 2] {
     let here = LocalHost {
+        limit: Default::default(),
         links: Default::default(),
         region: "r".parse().expect("a region name"),
         host: host(0),
@@ -137,7 +138,13 @@ fn region(networks: &[NetworkId]) -> View {
             let vni = 10 + (member % NETWORKS) as u32;
             own_networks.insert(network, NetworkRecord::new(1, vni, DEFAULT_SUBNET));
         }
-        let records = HostRecords { host: record, networks: own_networks, members, seal: None };
+        let records = HostRecords {
+            host: record,
+            networks: own_networks,
+            members,
+            seal: None,
+            limit: Default::default(),
+        };
         let host = Host {
             generation: 1,
             version: 1,

@@ -1,6 +1,7 @@
 //! This host as the others know it: starts its generation, and a new one if they ignore it, contacts them, and answers
 //! their probes and snapshot requests.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -47,12 +48,7 @@ impl GossipTask {
 
     /// Returns one page of a snapshot, or why there is none.
     pub(super) async fn serve_snapshot(&mut self, to: SocketAddr, body: &[u8]) -> Vec<u8> {
-        let others = self
-            .builder
-            .reachable()
-            .sample(&mut rand::rng(), 2 * SNAPSHOT_SOURCES)
-            .copied()
-            .collect::<Vec<_>>();
+        let others = self.informants(2 * SNAPSHOT_SOURCES);
         let states = self.replica.lock().await;
         self.read_states(&states);
         self.view_pending = true;
@@ -108,7 +104,7 @@ impl GossipTask {
         // otherwise be ignored and never find out.
         if (self.intervals.is_multiple_of(SEED_PERIOD) || !self.higher_generations.is_empty())
             && self.generation_request.is_none()
-            && let Some(address) = self.builder.reachable().choose(&mut rand::rng())
+            && let Some(address) = self.informants(1).first()
         {
             let (wire, generation_max) = (self.context.wire.clone(), self.context.config.generation_max());
             self.generation_request =
@@ -116,12 +112,19 @@ impl GossipTask {
         }
         if !self.builder.is_complete() && self.snapshot_request.is_none() && !alone {
             let wire = self.context.wire.clone();
-            let peers: Vec<_> =
-                self.builder.reachable().sample(&mut rand::rng(), SNAPSHOT_SOURCES).copied().collect();
+            let peers = self.informants(SNAPSHOT_SOURCES);
             let generation_max = self.context.config.generation_max();
             self.snapshot_request =
                 Some(Box::pin(async move { snapshot::fetch(&*wire, peers, generation_max).await }));
         }
+    }
+
+    /// Random hosts to ask about the whole region. A limited host is none, because it could leave out other networks' hosts.
+    fn informants(&self, count: usize) -> Vec<SocketAddr> {
+        let limited = self.builder.view().hosts.values().filter(|host| host.is_limited());
+        let limited = BTreeSet::from_iter(limited.map(|host| host.address));
+        let drawn = self.builder.reachable().sample(&mut rand::rng(), count + limited.len()).copied();
+        drawn.filter(|address| !limited.contains(address)).take(count).collect()
     }
 
     /// Starts a gossip round with each of a few random hosts, and returns how many were contacted.
@@ -272,8 +275,13 @@ mod tests {
         let hosts = (0..).zip(states).map(|(port, liveness): (u16, _)| {
             let name = format!("h{port}");
             let Record::Host(record) = host(&name) else { unreachable!("expected a host record") };
-            let records =
-                HostRecords { host: record, networks: BTreeMap::new(), members: BTreeMap::new(), seal: None };
+            let records = HostRecords {
+                host: record,
+                networks: BTreeMap::new(),
+                members: BTreeMap::new(),
+                seal: None,
+                limit: Default::default(),
+            };
             let host = Host {
                 generation: 1,
                 version: 1,

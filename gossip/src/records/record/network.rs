@@ -106,12 +106,17 @@ impl NetworkRecord {
 
     /// The highest counter in the record, including those of its settings.
     pub fn counter_max(&self) -> u64 {
+        self.counter.max(self.settings_counter())
+    }
+
+    /// The counter of the latest setting; 0 if there is none.
+    pub fn settings_counter(&self) -> u64 {
         let settings = [
             self.forwarding.max(self.requests).max(self.balance).map(|setting| setting.counter),
             self.domains.as_ref().map(|setting| setting.counter),
             self.ifname_prefix.as_ref().map(|setting| setting.counter),
         ];
-        settings.into_iter().flatten().fold(self.counter, u64::max)
+        settings.into_iter().flatten().fold(0, u64::max)
     }
 }
 

@@ -60,7 +60,13 @@ impl ViewBuilder {
             return host;
         }
         let (own, networks) = (host.records.host.clone(), host.records.networks.clone());
-        let records = Arc::new(HostRecords { host: own, networks, members: BTreeMap::new(), seal: None });
+        let records = Arc::new(HostRecords {
+            host: own,
+            networks,
+            members: BTreeMap::new(),
+            seal: None,
+            limit: host.records.limit.clone(),
+        });
         removed.insert(name.clone(), host.records);
         Host { liveness: Liveness::Expired, records, ..host }
     }

@@ -129,6 +129,7 @@ impl ViewBuilder {
     fn defer(&mut self, state: StoredState<'_>) {
         if let Some(track) = self.hosts.get_mut(state.node_id()) {
             track.pending.insert(state.generation(), state.version());
+            track.is_awaited = state.get(CERTIFICATE_KEY).is_none_or(|of| !Seal::limit_in(of).is_set());
         }
     }
 
@@ -177,11 +178,14 @@ impl ViewBuilder {
         // Use `collect` to save memory: it fills the B-tree's nodes, whereas inserting in order leaves them half empty.
         let members = members.into_iter().collect();
         clean &= host.is_some();
-        let last = || last_host.cloned();
+        let limit = certificate.as_deref().map(Seal::limit_in).unwrap_or_default();
+        let host = host.or_else(|| last_host.cloned())?;
+        let mut records = HostRecords { host, networks, members, seal: None, limit };
+        clean &= !records.confine();
         // Drop the signature if malformed records were skipped, because it would no longer verify.
         let signature = signature.filter(|_| clean);
-        let seal = certificate.map(|certificate| Seal { certificate, signature });
-        Some(Read { records: HostRecords { host: host.or_else(last)?, networks, members, seal }, clean })
+        records.seal = certificate.map(|certificate| Seal { certificate, signature });
+        Some(Read { records, clean })
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gossip::Limit;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::view::{Host, HostChange};
@@ -25,6 +26,7 @@ const SUSPENSION_PERIOD: Duration = Duration::from_secs(60);
 pub struct Coordinators {
     local: HostId,
     local_hash: u64,
+    local_limit: Limit,
     stabilization_period: Duration,
     others: BTreeMap<HostId, Candidate>,
     /// When this host published its record.
@@ -47,6 +49,7 @@ pub struct Coordinators {
 #[derive(Debug, Clone)]
 struct Candidate {
     hash: u64,
+    limit: Limit,
     generation: u64,
     eligible: bool,
     down_since: Option<Instant>,
@@ -70,6 +73,7 @@ impl Coordinators {
         Coordinators {
             local,
             local_hash,
+            local_limit: Limit::default(),
             stabilization_period,
             others: BTreeMap::new(),
             published: None,
@@ -80,6 +84,12 @@ impl Coordinators {
             suspended: None,
             last_run: now,
         }
+    }
+
+    /// Sets this host's limit.
+    #[must_use]
+    pub fn within(self, local_limit: Limit) -> Coordinators {
+        Coordinators { local_limit, ..self }
     }
 
     /// This host.
@@ -121,7 +131,8 @@ impl Coordinators {
         }
         // Treat the view as complete if no other host is alive. Otherwise attaches would keep failing until the dead
         // hosts expire.
-        self.complete = changes.view.complete || !self.others.values().any(|candidate| candidate.eligible);
+        self.complete = changes.view.complete
+            || !self.others.values().any(|other| other.eligible && !other.limit.is_set());
         self.alone = changes.view.complete && !changes.view.seeds_unreachable && self.others.is_empty();
         self.duplicate = changes.view.duplicate_host;
         self.isolated = changes.view.isolated;
@@ -155,10 +166,16 @@ impl Coordinators {
 
     /// The coordinator of a resource: the live host with the highest rank.
     pub fn coordinator_of(&self, resource: &Resource) -> &HostId {
-        let resource = resource.hash();
-        let local = (rank(resource, self.local_hash), &self.local);
-        let others = self.others.iter().filter(|(_, candidate)| candidate.eligible);
-        others.map(|(host, candidate)| (rank(resource, candidate.hash), host)).fold(local, Ord::max).1
+        let hash = resource.hash();
+        let others =
+            self.others.iter().filter(|(_, other)| other.eligible && resource.is_within(&other.limit));
+        let others = others.map(|(host, candidate)| (rank(hash, candidate.hash), host));
+        others.chain(self.local_rank(resource, hash)).max().map_or(&self.local, |(_, host)| host)
+    }
+
+    /// None if this host's limit excludes the resource.
+    fn local_rank(&self, resource: &Resource, hash: u64) -> Option<(u64, &HostId)> {
+        resource.is_within(&self.local_limit).then(|| (rank(hash, self.local_hash), &self.local))
     }
 
     /// Whether this host coordinates a resource now: it outranks every host that is live or was live within the
@@ -185,10 +202,11 @@ impl Coordinators {
 
     /// The hosts, dead or alive, that outrank this host for a resource.
     fn ranked_higher(&self, resource: &Resource) -> impl Iterator<Item = &Candidate> {
-        let resource = resource.hash();
-        let local = (rank(resource, self.local_hash), &self.local);
-        let higher =
-            self.others.iter().filter(move |(host, other)| (rank(resource, other.hash), *host) > local);
+        let hash = resource.hash();
+        let local = self.local_rank(resource, hash);
+        let higher = self.others.iter().filter(move |(host, other)| {
+            Some((rank(hash, other.hash), *host)) > local && resource.is_within(&other.limit)
+        });
         higher.map(|(_, candidate)| candidate)
     }
 }
@@ -197,6 +215,7 @@ impl Candidate {
     fn new(id: &HostId, host: &Host) -> Candidate {
         Candidate {
             hash: hash(id.as_str().as_bytes()),
+            limit: host.records.limit.clone(),
             generation: host.generation,
             eligible: is_eligible(host.liveness),
             // A host that was dead before this agent started may still be acting as a coordinator on the other side of
@@ -213,7 +232,10 @@ impl Candidate {
         let eligible = is_eligible(host.liveness);
         let was_down_long = self.down_since.is_some_and(|since| now >= since + stabilization_period);
         let returns = eligible && !self.eligible && host.generation == self.generation && was_down_long;
-        let suspends = returns && self.suspended.is_none_or(|at| now >= at + SUSPENSION_PERIOD);
+        self.limit = host.records.limit.clone();
+        // A suspension delays all networks, so a limited host causes none.
+        let suspends =
+            returns && !host.is_limited() && self.suspended.is_none_or(|at| now >= at + SUSPENSION_PERIOD);
         if suspends {
             self.suspended = Some(now);
         }

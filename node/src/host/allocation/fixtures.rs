@@ -75,8 +75,13 @@ impl TestRegion {
     pub fn host(&mut self, name: &str) -> &mut Host {
         self.view.hosts.entry(host(name)).or_insert_with(|| {
             let host = HostRecord::new(name.parse().unwrap(), "192.0.2.1:4789".parse().unwrap(), 1500);
-            let records =
-                HostRecords { host, networks: BTreeMap::new(), members: BTreeMap::new(), seal: None };
+            let records = HostRecords {
+                host,
+                networks: BTreeMap::new(),
+                members: BTreeMap::new(),
+                seal: None,
+                limit: Default::default(),
+            };
             Host {
                 generation: 1,
                 version: 1,

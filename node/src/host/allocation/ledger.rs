@@ -162,6 +162,11 @@ impl Ledger {
         (self.counter_max + 1).min(COUNTER_MAX - 1)
     }
 
+    /// The counter for a new setting of a network. The region's clock may be behind that network's settings.
+    pub fn setting_counter(&self, record: &NetworkRecord) -> u64 {
+        self.next_counter().max(record.settings_counter() + 1).min(COUNTER_MAX - 1)
+    }
+
     /// The counter for a claim to these resources. If a dead host or a vanished member still claims one of them, the
     /// new counter is lower, so that the new claim wins in every view even after the host returns.
     pub fn claim_counter(
@@ -175,7 +180,7 @@ impl Ledger {
         let to_ordinal = ordinal.map(|(app, process, ordinal)| claims.ordinal_claims(app, process, ordinal));
         let standing = to_address.iter().chain(to_ordinal.unwrap_or_default());
         let lowest = standing.filter(|c| c.state != ClaimState::Released).map(|c| c.counter).min();
-        lowest.map_or_else(|| self.next_counter(), |lowest| lowest.saturating_sub(1))
+        lowest.map_or_else(|| self.next_counter(), |lowest| lowest.saturating_sub(1).min(self.next_counter()))
     }
 
     /// Whether another member holds this member's address.
@@ -199,8 +204,7 @@ impl Ledger {
         rivals: &mut BTreeSet<MemberKey>,
     ) {
         let moved = LedgerHost::of(*old) != LedgerHost::of(*new);
-        applied.hosts |=
-            moved || old.map(|host| host.records.host.mtu) != new.map(|host| host.records.host.mtu);
+        applied.hosts |= moved || old.map(Host::imposed_mtu) != new.map(Host::imposed_mtu);
         self.networks.apply(id, *old, *new);
         self.counter_max = self.counter_max.max(new.map_or(0, highest_counter));
         let none = BTreeMap::new();
@@ -298,10 +302,18 @@ fn members_of(records: &HostRecords, network: NetworkId) -> impl Iterator<Item =
     members.map(|((_, member), record)| (member, record))
 }
 
+/// A limited host must not use up the region's clock, so only the lower half of its counters advances it. The same goes for
+/// all records of networks, because hosts copy them from each other.
 fn highest_counter(host: &Host) -> u64 {
-    let networks = host.records.networks.values().map(NetworkRecord::counter_max);
-    let members = host.records.members.values().map(|record| record.counter);
-    networks.chain(members).chain([host.records.host.counter]).max().unwrap_or(0)
+    let is_low = |counter: &u64| *counter < COUNTER_MAX / 2;
+    let networks =
+        host.records.networks.values().flat_map(|record| [record.counter, record.settings_counter()]);
+    let own = host.records.members.values().map(|record| record.counter).chain([host.records.host.counter]);
+    networks
+        .filter(is_low)
+        .chain(own.filter(|counter| !host.is_limited() || is_low(counter)))
+        .max()
+        .unwrap_or(0)
 }
 
 #[cfg(test)]

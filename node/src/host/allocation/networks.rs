@@ -1,11 +1,12 @@
 //! The VNI and the subnet of every network, as all hosts should publish them. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use gossip::View;
 use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{NetworkRecord, Setting, Toggle};
+use gossip::record::{COUNTER_LAST, NetworkRecord, Setting, Toggle};
 use gossip::view::Host;
 
 use super::resource::vni_candidate;
@@ -87,8 +88,8 @@ struct RecordChange<'a> {
 }
 
 impl Winner {
-    fn order(&self) -> (bool, u64, &HostId) {
-        (self.expired, self.record.counter, &self.host)
+    fn order(&self) -> impl Ord {
+        order(self.expired, &self.host, &self.record)
     }
 
     /// The winner after a change. None if the records of all hosts must be compared.
@@ -118,10 +119,22 @@ impl Winner {
         });
         let settings =
             records.clone().map(|(_, _, record)| SharedSettings::of(record)).reduce(SharedSettings::merge)?;
-        let (expired, host, record) =
-            records.min_by_key(|(expired, host, r)| (*expired, r.counter, *host))?;
+        let (expired, host, record) = records.min_by_key(|(expired, host, r)| order(*expired, host, r))?;
         Some(Winner { expired, host: host.clone(), record: settings.apply(record.clone()) })
     }
+}
+
+/// The lowest record wins. That of a limited host comes even after those of expired hosts.
+fn order<'h>(expired: bool, host: &'h HostId, record: &NetworkRecord) -> (bool, bool, u64, &'h HostId) {
+    (record.counter == COUNTER_LAST, expired, record.counter, host)
+}
+
+/// The lowest claim keeps a VNI. Among networks that only limited hosts publish, that is the one which the VNI derives from.
+fn vni_claim(network: NetworkId, record: &NetworkRecord) -> (u64, NetworkId) {
+    const CANDIDATES: u32 = 64;
+    let is_foreign =
+        record.counter == COUNTER_LAST && (0..CANDIDATES).all(|i| vni_candidate(network, i) != record.vni);
+    (record.counter + u64::from(is_foreign), network)
 }
 
 /// Whether a change to one host's record may withdraw a setting that the host contributed to the merged settings.
@@ -158,6 +171,11 @@ impl Networks {
     /// VNI conflicts.
     pub fn settings(view: &View, network: NetworkId) -> Option<NetworkRecord> {
         Winner::of(view, network).map(|winner| winner.record)
+    }
+
+    /// Whether an address is in a network's subnet.
+    pub fn contains(&self, network: NetworkId, address: Ipv4Addr) -> bool {
+        self.winners.get(&network).is_some_and(|winner| winner.record.subnet.contains(&address))
     }
 
     /// Whether a network's DNS names have AAAA records.
@@ -258,13 +276,13 @@ impl Networks {
         if let Some(Winner { record, .. }) = self.winners.remove(&network)
             && let Some(networks) = self.vnis.get_mut(&record.vni)
         {
-            networks.remove(&(record.counter, network));
+            networks.remove(&vni_claim(network, &record));
             if networks.is_empty() {
                 self.vnis.remove(&record.vni);
             }
         }
         if let Some(winner) = winner {
-            self.vnis.entry(winner.record.vni).or_default().insert((winner.record.counter, network));
+            self.vnis.entry(winner.record.vni).or_default().insert(vni_claim(network, &winner.record));
             self.winners.insert(network, winner);
         }
     }

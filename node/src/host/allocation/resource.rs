@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
+use gossip::Limit;
 use gossip::id::{AppId, NetworkId, ProcessType};
 
 /// A resource, which has one holder at a time.
@@ -18,6 +19,14 @@ pub enum Resource {
 }
 
 impl Resource {
+    /// Whether a host with this limit may coordinate the resource, or ask for it. All networks compete for VNIs.
+    pub fn is_within(&self, limit: &Limit) -> bool {
+        match self {
+            Resource::Address(network, _) | Resource::Ordinal(network, ..) => limit.allows(*network),
+            Resource::Vni(_) => !limit.is_set(),
+        }
+    }
+
     /// The hash that ranks hosts for this resource. All ordinals of a process type have the same hash, so one
     /// coordinator assigns them in order.
     pub(super) fn hash(&self) -> u64 {

@@ -71,6 +71,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
             networks: BTreeMap::from([(pn(), NetworkRecord { ipv6, ..network_record() })]),
             members: entries.iter().map(|e| ((e.network, e.member.clone()), e.record())).collect(),
             seal: None,
+            limit: Default::default(),
         };
         let host = Host {
             generation: 1,
@@ -88,6 +89,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
 
 pub(crate) fn here() -> super::LocalHost {
     super::LocalHost {
+        limit: Default::default(),
         links: Default::default(),
         region: "r".parse().unwrap(),
         host: "a".parse().unwrap(),

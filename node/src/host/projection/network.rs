@@ -165,7 +165,7 @@ fn addressed_peer(
     holder: &Claim,
     own: &BTreeMap<String, Member>,
 ) -> Option<AddressedPeer> {
-    let (key, host, record) = held(inputs.view, id, holder)?;
+    let (key, host, record) = held(inputs.view, inputs.ledger, id, holder)?;
     let remote = key.0 != inputs.here.host;
     if !remote && !own.contains_key(key.2.as_str()) {
         return None;
@@ -217,7 +217,8 @@ impl<'a> PeerRecords<'a> {
     }
 
     pub(super) fn at(&self, address: Ipv4Addr) -> Option<(MemberKey, &'a Host, &'a MemberRecord)> {
-        let found = held(self.view, self.id, self.ledger.claims(self.id).address_holder(address)?)?;
+        let found =
+            held(self.view, self.ledger, self.id, self.ledger.claims(self.id).address_holder(address)?)?;
         (*self.network.peers.get(&PublicKey(found.2.key.0))?.endpoint.ip() == address).then_some(found)
     }
 }
@@ -225,12 +226,15 @@ impl<'a> PeerRecords<'a> {
 /// The record of a holder, with its host. None if the host has expired.
 pub(super) fn held<'v>(
     view: &'v View,
+    ledger: &Ledger,
     network: NetworkId,
     holder: &Claim,
 ) -> Option<(MemberKey, &'v Host, &'v MemberRecord)> {
     let host = view.hosts.get(&holder.host)?;
     let record = host.records.members.get(&(network, holder.member.clone()))?;
-    Some(((holder.host.clone(), network, holder.member.clone()), host, record))
+    // With an address of another network, its member could pose as one of that network to containers that are in both.
+    let is_beyond_limit = host.is_limited() && !ledger.networks.contains(network, record.address);
+    (!is_beyond_limit).then(|| ((holder.host.clone(), network, holder.member.clone()), host, record))
 }
 
 fn own_members<'e>(

@@ -35,6 +35,7 @@ proptest! {
     #[test]
     fn an_updated_network_equals_a_projected_one(edits in prop::collection::vec(edit(), 1..40), pause in 0usize..4) {
         let here = LocalHost {
+limit: Default::default(),
             links: Default::default(),
             region: "r".parse().unwrap(),
             host: host("h0"),

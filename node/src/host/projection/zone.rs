@@ -23,7 +23,7 @@ pub fn zone_member(
     network: NetworkId,
     address: Ipv4Addr,
 ) -> Option<ZoneMember> {
-    let (key, host, record) = held(view, network, ledger.claims(network).address_holder(address)?)?;
+    let (key, host, record) = held(view, ledger, network, ledger.claims(network).address_holder(address)?)?;
     let liveness = host.liveness;
     let is_up = liveness.is_up() || (view.isolated && liveness == Liveness::Dead);
     if record.state != MemberState::Ready || !is_up || host.records.host.draining {
