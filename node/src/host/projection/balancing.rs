@@ -33,6 +33,8 @@ pub struct Balancing {
     networks: BTreeMap<NetworkId, BalancedNetwork>,
     /// The networks of the names with each address. A container in two networks could not tell such names apart.
     uses: BTreeMap<Ipv4Addr, Vec<NetworkId>>,
+    /// The addresses that a network keeps although names of limited hosts in other networks have them too.
+    defended: BTreeMap<Ipv4Addr, NetworkId>,
     /// Until when each new member may not listen yet.
     young: BTreeMap<MemberKey, Instant>,
     zones: Arc<StableZones>,
@@ -61,6 +63,7 @@ struct Backend {
     key: MemberKey,
     record: MemberRecord,
     readiness: Readiness,
+    is_limited: bool,
 }
 
 /// How willing a member is to take connections. Those of the best kind get them all.
@@ -76,6 +79,8 @@ struct BalancedName {
     address: Ipv4Addr,
     app_name: Option<Name>,
     members: BTreeSet<Ipv4Addr>,
+    /// Whether all of its members so far were on limited hosts.
+    is_limited: bool,
     /// When the name lost its last member that is not leaving.
     vacant_since: Option<Instant>,
     /// Whether it is to have a stable address. This does not change while it is vacant.
@@ -139,13 +144,20 @@ impl Balancing {
         let (network, mut added) = (self.networks.entry(id).or_default(), Vec::new());
         network.is_whole = is_whole;
         for address in peers.changed(&network.candidates) {
-            let new = peers
-                .at(address)
-                .map(|(key, host, record)| (key, record, Readiness::of(peers.view, host, record)));
-            let old = network.candidates.get(&address).map(|old| (&old.key, &old.record, old.readiness));
-            if old != new.as_ref().map(|(key, record, readiness)| (key, *record, *readiness)) {
-                let new =
-                    new.map(|(key, record, readiness)| Backend { key, record: record.clone(), readiness });
+            let new = peers.at(address).map(|(key, host, record)| {
+                (key, record, (Readiness::of(peers.view, host, record), host.is_limited()))
+            });
+            let old = network
+                .candidates
+                .get(&address)
+                .map(|old| (&old.key, &old.record, (old.readiness, old.is_limited)));
+            if old != new.as_ref().map(|(key, record, state)| (key, *record, *state)) {
+                let new = new.map(|(key, record, (readiness, is_limited))| Backend {
+                    key,
+                    record: record.clone(),
+                    readiness,
+                    is_limited,
+                });
                 added.extend(network.set(id, address, new));
                 self.outdated.insert(id);
             }
@@ -178,10 +190,14 @@ impl Balancing {
             let ended = self.networks.get_mut(&id).map(|network| network.end_waits(now));
             ended.into_iter().flatten().for_each(|address| self.release(id, address));
         }
+        self.defend();
         let outdated = std::mem::take(&mut self.outdated);
         for id in &outdated {
             let Some(network) = self.networks.get_mut(id) else { continue };
-            let is_unique = |address: &Ipv4Addr| self.uses.get(address).is_some_and(|uses| uses.len() == 1);
+            let is_unique = |address: &Ipv4Addr| {
+                self.uses.get(address).is_some_and(|uses| uses.len() == 1)
+                    || self.defended.get(address) == Some(id)
+            };
             network.choose_names(now);
             network.build_balancer(is_unique, &self.young, now);
             if network.list() || !self.zones.contains_key(id) {
@@ -189,6 +205,31 @@ impl Balancing {
             }
         }
         outdated
+    }
+
+    /// Keeps a limited host from taking away another network's stable address, by choosing a name that has the same.
+    fn defend(&mut self) {
+        if !self.is_outdated() {
+            return;
+        }
+        let mut keepers = BTreeMap::<Ipv4Addr, Vec<NetworkId>>::new();
+        keepers.extend(
+            self.uses.iter().filter(|(_, uses)| uses.len() > 1).map(|(address, _)| (*address, Vec::new())),
+        );
+        if !keepers.is_empty() {
+            for (id, network) in &self.networks {
+                for name in network.names.values().filter(|name| !name.is_limited) {
+                    keepers.entry(name.address).and_modify(|all| all.push(*id));
+                }
+            }
+        }
+        let is_once = |address, id| self.uses[&address].iter().filter(|of| **of == id).count() == 1;
+        let only = keepers.into_iter().filter(|(address, all)| all.len() == 1 && is_once(*address, all[0]));
+        let before =
+            std::mem::replace(&mut self.defended, only.map(|(address, all)| (address, all[0])).collect());
+        if before != self.defended {
+            self.outdated.extend(before.values().chain(self.defended.values()));
+        }
     }
 
     /// The balancer of a network's members.
@@ -250,12 +291,14 @@ impl BalancedNetwork {
                     address,
                     app_name,
                     members: BTreeSet::new(),
+                    is_limited: true,
                     vacant_since: None,
                     is_wanted: false,
                     kept_until: None,
                 }
             });
             name.members.insert(address);
+            name.is_limited &= candidate.is_limited;
             if name.app_name.is_none() && candidate.record.app_name.is_some() {
                 name.app_name.clone_from(&candidate.record.app_name);
                 self.listed.clear();
