@@ -35,7 +35,7 @@ use crate::transport::wire::{
 };
 use crate::trust::identity::Identity;
 use crate::trust::statement::Revocation;
-pub use identity::{authority, identity};
+pub use identity::{authority, identity, identity_within};
 pub(crate) use interner::INTERNER;
 pub use interner::share_between_agents;
 use link::{Arrivals, Links, Transfer};
@@ -286,7 +286,14 @@ impl Agent {
     fn queue_request(&self, sender: &Agent, body: Vec<u8>) -> oneshot::Receiver<Vec<u8>> {
         self.counters.message("in", "request", body.len());
         let (reply, answer) = oneshot::channel();
-        self.questions.push(Request { from: sender.host.clone(), address: sender.address, body, reply });
+        let limit = sender.identity.get().map(|identity| identity.limit.clone()).unwrap_or_default();
+        self.questions.push(Request {
+            from: sender.host.clone(),
+            limit,
+            address: sender.address,
+            body,
+            reply,
+        });
         answer
     }
 

@@ -92,7 +92,7 @@ impl<K: Kernel> Members<K> {
             recovery,
         });
         let confirming = handle.clone();
-        registry.handle(move |from, asked, responder| {
+        registry.handle(move |(from, _), asked, responder| {
             confirm::answer(confirming.clone(), from, asked, responder)
         });
         registry.answer(handle, drain::answer);

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::Identity;
+use gossip::Limit;
 use gossip::id::HostId;
 use gossip::quic::{LinkPlan, Links};
 use gossip::trust::TrustStore;
@@ -57,6 +58,10 @@ pub(crate) struct DescribePath(pub(crate) HostId);
 impl HostRequest for DescribePath {
     const NAME: &'static [&'static str] = &["describe-path"];
     type Response = PathDetail;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 /// This host's paths to the others. Clones share their state.

@@ -20,6 +20,7 @@ use crate::transport::request::RequestKind;
 use crate::transport::spread;
 use crate::transport::wire::{Request, RequestError, Wire};
 use crate::trust::TrustStore;
+use crate::trust::limit::Limit;
 
 /// Capacity of the command queue. Callers wait when it is full.
 const COMMANDS_WAITING_MAX: usize = 256;
@@ -52,6 +53,8 @@ struct Membership {
 pub struct NodeRequest {
     /// The host in the sender's certificate.
     pub from: HostId,
+    /// The limit in that certificate. A host's requests to itself have none.
+    pub limit: Limit,
     /// The request in the node's own encoding.
     pub body: Vec<u8>,
     /// The channel for the response.
@@ -153,7 +156,8 @@ impl Gossip {
     async fn request_own_node(&self, body: Vec<u8>) -> Result<Vec<u8>, RequestError> {
         let no_response = || RequestError::NoResponse("the local agent is not accepting requests".into());
         let (reply, response) = oneshot::channel();
-        let request = NodeRequest { from: self.membership.host.clone(), body, reply };
+        let request =
+            NodeRequest { from: self.membership.host.clone(), limit: Limit::default(), body, reply };
         self.membership.requests.send(request).await.map_err(|_| no_response())?;
         response.await.map_err(|_| no_response())
     }
@@ -172,7 +176,7 @@ async fn route_requests(
 ) {
     while let Some(mut request) = wire.recv_request().await {
         let kind = RequestKind::unwrap(&mut request);
-        let Request { from, address, body, reply } = request;
+        let Request { from, limit, address, body, reply } = request;
         let accepted = match kind {
             Some(RequestKind::Probe) => {
                 commands.try_send(Command::AnswerProbe { from, address, reply }).is_ok()
@@ -181,7 +185,7 @@ async fn route_requests(
                 commands.try_send(Command::ServeSnapshot { to: address, body, reply }).is_ok()
             }
             Some(RequestKind::Records) => commands.try_send(Command::AnswerPull { body, reply }).is_ok(),
-            Some(RequestKind::Node) => requests.try_send(NodeRequest { from, body, reply }).is_ok(),
+            Some(RequestKind::Node) => requests.try_send(NodeRequest { from, limit, body, reply }).is_ok(),
             Some(RequestKind::Statements) => reply.send(spread::answer(&trust.current(), &body)).is_ok(),
             None => false,
         };

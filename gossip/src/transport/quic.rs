@@ -159,6 +159,7 @@ impl Quic {
             incarnation: rand::random(),
             trust: identity.trust.current().fingerprint(),
             link: None,
+            limit: identity.limit.clone(),
         };
         if advertise.port() == 0 {
             own.advertise.set_port(endpoint.local_addr().map_err(bind)?.port());

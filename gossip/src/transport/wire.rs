@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::counters::Counters;
 use crate::id::HostId;
+use crate::trust::limit::Limit;
 use crate::trust::statement::Revocation;
 
 /// Longest envelope or request in bytes.
@@ -62,6 +63,8 @@ pub struct ReceivedFrame {
 pub struct Request {
     /// The host in the sender's certificate.
     pub from: HostId,
+    /// The limit in that certificate.
+    pub limit: Limit,
     /// The sender's advertised address.
     pub address: SocketAddr,
     /// The request.

@@ -158,6 +158,10 @@ impl Handle {
         timeout: Duration,
     ) -> Result<R::Response, String> {
         let gossip = self.gossip().ok_or("this host has not joined the region yet")?;
+        let limit = self.state.borrow().here.limit.clone();
+        if limit.is_set() && *host != self.host && !request.is_within(&limit) {
+            return Err(format!("{} is a limited host, and may not ask for that", self.host));
+        }
         let body = encode(request).map_err(|error| error.to_string())?;
         let response = tokio::select! {
             response = gossip.request(host, body, timeout) => response.map_err(|error| error.to_string())?,

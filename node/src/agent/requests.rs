@@ -5,8 +5,8 @@ use std::marker::PhantomData;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use gossip::NodeRequest;
 use gossip::id::HostId;
+use gossip::{Limit, NodeRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -20,6 +20,11 @@ pub(crate) trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
     /// The keys under which the request is nested in JSON. A unit struct is only its name: `{"diagnose":"clock"}`.
     const NAME: &'static [&'static str];
     type Response: Serialize + DeserializeOwned;
+
+    /// Whether a limited host may send it. By default, it may not.
+    fn is_within(&self, _: &Limit) -> bool {
+        false
+    }
 }
 
 /// The way back to the host that has sent a request. Dropping it tells that host that there is no response.
@@ -74,19 +79,24 @@ impl Registry {
         F: Future<Output = Option<R::Response>> + Send + 'static,
     {
         let context = context.clone();
-        self.handle(move |from, request, responder| {
+        self.handle(move |(from, _), request, responder| {
             answer(context.clone(), from, request)
                 .map(|response| response.map(|response| responder.send(&response)))
         });
     }
 
-    /// Like [`answer`](Self::answer), for a handler that has to know whether its response was still awaited.
+    /// Like [`answer`](Self::answer), for a handler that has to know the sender's limit, or whether its response was still
+    /// awaited.
     pub(crate) fn handle<R: HostRequest, F: Future + Send + 'static>(
         &mut self,
-        handle: impl Fn(HostId, R, Responder<R::Response>) -> F + Send + 'static,
+        handle: impl Fn((HostId, Limit), R, Responder<R::Response>) -> F + Send + 'static,
     ) {
-        let handler: Handler = Box::new(move |NodeRequest { from, reply, .. }, content| {
-            Ok(handle(from, serde_json::from_value(content)?, Responder::new(reply)).map(drop).boxed())
+        let handler: Handler = Box::new(move |NodeRequest { from, limit, reply, .. }, content| {
+            let request: R = serde_json::from_value(content)?;
+            if limit.is_set() && !request.is_within(&limit) {
+                return Err(serde::de::Error::custom("it exceeds the sender's limit"));
+            }
+            Ok(handle((from, limit), request, Responder::new(reply)).map(drop).boxed())
         });
         let name = R::NAME.iter().map(|key| (*key).to_owned()).collect();
         assert!(self.handlers.insert(name, handler).is_none(), "two requests are named {:?}", R::NAME);
@@ -182,7 +192,12 @@ mod tests {
         ] {
             let (reply, response) = oneshot::channel();
             requests
-                .send(NodeRequest { from: "a".parse().unwrap(), body: body.into(), reply })
+                .send(NodeRequest {
+                    from: "a".parse().unwrap(),
+                    limit: Limit::default(),
+                    body: body.into(),
+                    reply,
+                })
                 .await
                 .unwrap();
             assert_eq!(response.await.ok(), expected.map(Vec::from), "{body}");

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use gossip::Limit;
 use gossip::id::{HostId, MemberId};
 use gossip::record::MemberState;
 use netplumb::kernel::{EchoSource, Kernel};
@@ -29,11 +30,19 @@ pub(crate) struct ReadClock;
 impl HostRequest for PathQuery {
     const NAME: &'static [&'static str] = &["diagnose", "path"];
     type Response = PathState;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.network)
+    }
 }
 
 impl HostRequest for ProbeRequest {
     const NAME: &'static [&'static str] = &["diagnose", "probe"];
     type Response = ProbeResults;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.network)
+    }
 }
 
 impl HostRequest for ListDrift {
@@ -44,6 +53,10 @@ impl HostRequest for ListDrift {
 impl HostRequest for ReadClock {
     const NAME: &'static [&'static str] = &["diagnose", "clock"];
     type Response = i64;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
@@ -79,6 +92,8 @@ async fn probe<K: Kernel>(
 ) -> Option<ProbeResults> {
     let (journal, fabric) = handle.change(|local| (local.journal.clone(), local.desired.mtu)).await.ok()?;
     let entry = journal.durable().find(|e| e.member == request.member && e.network == request.network)?;
+    // The container may be in other networks too, which the request must not reach.
+    entry.claim.subnet.contains(&request.to).then_some(())?;
     let (to, inside) = (request.to, netplumb::state::wg_mtu(fabric));
     let binding = Echoes { kernel: &kernel, from: EchoSource::Binding(entry.member.to_string()), to };
     let container = Echoes { kernel: &kernel, from: EchoSource::Container(entry.netns.clone()), to };

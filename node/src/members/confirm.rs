@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use gossip::Limit;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
@@ -46,6 +47,10 @@ pub(super) struct ConfirmMember {
 impl HostRequest for ConfirmMember {
     const NAME: &'static [&'static str] = &["confirm-member"];
     type Response = bool;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.network)
+    }
 }
 
 /// The other hosts with members of a network, live or not.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
@@ -47,6 +48,10 @@ pub(super) struct ConfirmDrain {
 impl HostRequest for ConfirmDrain {
     const NAME: &'static [&'static str] = &["confirm-drain"];
     type Response = Result<(), String>;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.network)
+    }
 }
 
 /// Drains containers, each given by its members.

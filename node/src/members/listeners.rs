@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use gossip::Limit;
 use gossip::id::{HostId, MemberId};
 use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::agent::{Handle, HostRequest, Registry};
+use crate::agent::{Handle, HostRequest, Registry, Responder};
 use crate::dns::ReachableNames;
 use crate::finding::Finding;
 use crate::host::HostState;
@@ -36,19 +37,20 @@ struct ListListeners(Vec<MemberId>);
 impl HostRequest for ListListeners {
     const NAME: &'static [&'static str] = &["listeners"];
     type Response = BTreeMap<MemberId, BTreeSet<Listener>>;
+
+    /// The response leaves out the members of other networks.
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 impl Starts {
     pub(super) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) -> Starts {
         let ((new, mut entries), (failure, failed)) = (mpsc::unbounded_channel(), watch::channel(None));
         let context = (handle.clone(), kernel.clone());
-        registry.answer(&context, async |(handle, kernel), _, ListListeners(members)| {
-            let (journal, mut all) = (handle.snapshot().journal, BTreeMap::new());
-            for entry in Vec::from_iter(members.iter().filter_map(|member| journal.get(member))) {
-                all.extend(of_member(&*kernel, entry).await.ok().map(|found| (entry.member.clone(), found)));
-            }
-            Some(all)
-        });
+        let listing = context.clone();
+        registry
+            .handle(move |(_, limit), request, responder| list(listing.clone(), limit, request, responder));
         registry.findings.add(move |_, _| Vec::from_iter(failed.borrow().clone()));
         let follow = move |entry| wait_for_listener(context.clone(), entry, failure.clone());
         registry
@@ -62,6 +64,20 @@ impl Starts {
             local.journal_mut().set_silent(&entry.member, true);
         }
     }
+}
+
+async fn list<K: Kernel>(
+    (handle, kernel): (Handle, Arc<K>),
+    limit: Limit,
+    ListListeners(members): ListListeners,
+    responder: Responder<BTreeMap<MemberId, BTreeSet<Listener>>>,
+) {
+    let (journal, mut all) = (handle.snapshot().journal, BTreeMap::new());
+    let listed = |member| journal.get(member).filter(|entry| limit.allows(entry.network));
+    for entry in Vec::from_iter(members.iter().filter_map(listed)) {
+        all.extend(of_member(&*kernel, entry).await.ok().map(|found| (entry.member.clone(), found)));
+    }
+    responder.send(&all);
 }
 
 async fn wait_for_listener<K: Kernel>(

@@ -26,6 +26,10 @@ struct ListMyMembers;
 impl HostRequest for ListMyMembers {
     const NAME: &'static [&'static str] = &["list-my-members"];
     type Response = Vec<PublishedMember>;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 /// A member as it appears in another host's view.

@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join_all;
+use gossip::Limit;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::MemberState;
 use tokio::time::{Instant, sleep_until};
 
 use crate::agent::{Handle, HostRequest};
 use crate::error::{Error, ErrorKind};
-use crate::host::HostState;
 use crate::host::allocation::allocator::{Allocation, AllocationError, ResourceHolder};
 use crate::host::allocation::{AllocationRequest, AllocationResponse, Attempt, Next, Requirements};
 use crate::host::model::Entry;
+use crate::host::{HostState, limit};
 
 /// Time limit for an allocation that a caller waits for, and for the attach around it.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -27,6 +28,10 @@ const NOTICEABLE: Duration = Duration::from_millis(500);
 impl HostRequest for AllocationRequest {
     const NAME: &'static [&'static str] = &["allocate"];
     type Response = AllocationResponse;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        self.resource().is_within(limit)
+    }
 }
 
 /// The result of one round of an allocation.
@@ -146,6 +151,12 @@ pub(crate) fn allocate(
     requirements: &Requirements,
     attempt: &mut Attempt,
 ) -> Round<Allocation> {
+    limit::check(&local.here, &local.view, requirements.network)?;
+    if local.here.limit.is_set() && local.resources.ledger.networks.get(requirements.network).is_none() {
+        return Err(Error::not_found("the network does not exist, and a limited host cannot create one")
+            .hint("run `warren network create` on a host without a limit")
+            .into());
+    }
     let mut allocator = local.resources.allocator(requirements.network, &local.view, local.now);
     match allocator.allocate(requirements, attempt, &mut rand::rng()) {
         Next::Have(allocation) => Ok(allocation),

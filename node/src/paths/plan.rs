@@ -51,7 +51,7 @@ pub fn plan(
         return plan;
     }
     let addresses = |host: &Host| match here.links.is_remote_pair(host) {
-        true => host.relay_addresses().to_vec(),
+        true => host.link_addresses().to_vec(),
         false => vec![host.address],
     };
     // A remote host may reach none of the usual relays. Try others then, and keep those that help.
@@ -64,7 +64,9 @@ pub fn plan(
     let relays = relays.filter(|(id, _)| has_remote && **id != here.host);
     plan.relays = relays.map(|(id, host)| (id.clone(), contact(here, host))).collect();
     for (id, host) in view.hosts.iter().filter(|(id, host)| **id != here.host && host.liveness.is_up()) {
+        // A limited host that has joined in reverse may reach no relay, and is none itself.
         let is_needed = here.links.vxlan.contains_key(id)
+            || (host.is_limited() && !host.link_addresses().is_empty())
             || (here.links.is_remote_pair(host) && share_network(view, &here.host, host));
         if is_needed && here.links.is_possible(host) {
             let address = addresses(host).into_iter().find(|at| at.is_ipv6() == here.vtep.address.is_ipv6());
@@ -77,7 +79,8 @@ pub fn plan(
         // A host that has joined in reverse is the relay of its seed, which it cannot dial.
         let is_plain =
             |at| view.hosts.values().any(|host| host.address == at && host.relay_addresses().is_empty());
-        let is_caller = |at| is_stand_in(at) || (is_relay && is_plain(at));
+        let is_called = view.hosts.get(&here.host).is_some_and(|own| !own.link_addresses().is_empty());
+        let is_caller = |at| is_stand_in(at) || (is_called && is_plain(at));
         plan.seeds =
             settings.seeds.iter().filter(|seed| !seed.parse().is_ok_and(is_caller)).cloned().collect();
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gossip::Limit;
 use gossip::View;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
@@ -30,12 +31,20 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
 impl HostRequest for ProbeOrder {
     const NAME: &'static [&'static str] = &["diagnose", "sendportprobes"];
     type Response = ();
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 /// This is what I receive from you. Report what you receive from me.
 impl HostRequest for Passage {
     const NAME: &'static [&'static str] = &["diagnose", "measureport"];
     type Response = Passage;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 /// Probes the VXLAN ports of other hosts. Clones share their state.
@@ -57,7 +66,7 @@ impl PortProbes {
     /// Probes both directions between this host and another. None if that host does not respond or runs release 3d01b4c.
     pub(super) async fn probe(&self, host: &HostId, state: &AgentState) -> Option<PortProbe> {
         let hosts = state.view.hosts.values().filter(|host| host.liveness != Liveness::Expired);
-        let mtu = u16::try_from(hosts.map(|host| host.records.host.mtu).min()?).unwrap_or(u16::MAX);
+        let mtu = u16::try_from(hosts.filter_map(|host| host.imposed_mtu()).min()?).unwrap_or(u16::MAX);
         let inbound = self.measure(host, mtu, state).await?;
         let probe =
             PortProbe { outbound: self.handle.ask(host, &inbound, MEASURE_TIMEOUT).await.ok()?, inbound };

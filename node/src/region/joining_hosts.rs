@@ -92,7 +92,7 @@ fn listen(
 ) {
     let is_inviting = state.journal.host.invitations.is_inviting(gossip::unix_s());
     let (config, own) = (&certificates.config, state.view.hosts.get(&state.here.host));
-    let mut wanted = own.map(|own| own.relay_addresses().to_vec()).unwrap_or_default();
+    let mut wanted = own.map(|own| own.link_addresses().to_vec()).unwrap_or_default();
     if is_inviting || !wanted.is_empty() {
         listed.take_if(|(at, _)| is_inviting || at.elapsed() > RELAY_INTERVAL);
         wanted.extend(&listed.get_or_insert_with(|| (Instant::now(), address::of_same_family(config))).1);

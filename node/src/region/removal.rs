@@ -17,6 +17,10 @@ use crate::host::{EventKind, HostState};
 /// # Errors
 /// The host is unknown, or may be alive.
 pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &HostId) -> Result<(), Error> {
+    if local.here.limit.is_set() {
+        return Err(Error::permission_denied("a limited host cannot remove hosts")
+            .hint("run the command on a host without a limit"));
+    }
     if let Some(reason) = local.not_joined() {
         return Err(Error::unavailable(reason));
     }

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use gossip::Limit;
 use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
@@ -27,6 +28,10 @@ pub(crate) struct ReportDenied(pub(crate) NetworkId);
 impl HostRequest for ReportDenied {
     const NAME: &'static [&'static str] = &["rules", "denied"];
     type Response = Result<(BTreeMap<AllowRule, DenialCount>, bool), String>;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.0)
+    }
 }
 
 #[derive(Default)]

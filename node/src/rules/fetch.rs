@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use gossip::Limit;
 use gossip::id::{HostId, NetworkId};
 
 use gossip::trust::statement::Signed;
@@ -37,11 +38,19 @@ struct FetchRules(Vec<NetworkId>);
 impl HostRequest for ListRules {
     const NAME: &'static [&'static str] = &["rules", "list"];
     type Response = BTreeMap<NetworkId, u64>;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 impl HostRequest for FetchRules {
     const NAME: &'static [&'static str] = &["rules", "fetch"];
     type Response = Vec<Vec<Signed>>;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        true
+    }
 }
 
 type Accept = fn(&mut HostState, Signed, Policy, &Trust);

@@ -40,7 +40,11 @@ pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentS
         let networks = {
             let now = state.borrow_and_update();
             // Before the join, the view may lack networks that the file lists, so do not rewrite the file yet.
-            (now.generation > 0).then(|| networks(&now.view))
+            (now.generation > 0).then(|| {
+                BTreeSet::from_iter(
+                    networks(&now.view).into_iter().filter(|(id, _)| now.here.limit.allows(*id)),
+                )
+            })
         };
         if let Some(networks) = networks
             && written.as_ref() != Some(&networks)

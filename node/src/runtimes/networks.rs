@@ -98,7 +98,7 @@ pub(super) fn wrong_network(name: &str, what: String, fix: &str) -> Finding {
 
 impl WantedNetworks {
     pub(super) fn of(
-        AgentState { view, journal, generation, .. }: &AgentState,
+        AgentState { view, journal, generation, here, .. }: &AgentState,
         config: &Config,
     ) -> WantedNetworks {
         let is_leaving = journal.host.removed_hosts.get(&config.host.node_id()) == Some(generation);
@@ -109,6 +109,7 @@ impl WantedNetworks {
         let mut removed: BTreeSet<NetworkId> =
             hosts().flat_map(|of| &of.host.removed_networks).copied().collect();
         removed.retain(|id| !view.is_in_use(*id) && !journal.created_networks().contains_key(id));
+        removed.extend(hosts().flat_map(|of| of.networks.keys()).filter(|id| !here.limit.allows(**id)));
         let mut named = BTreeMap::new();
         for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
             let Some(name) = record.name.clone().filter(|name| check_network_name(name.as_str()).is_ok())

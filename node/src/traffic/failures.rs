@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use gossip::Limit;
 use gossip::id::HostId;
 use netplumb::netns;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,10 @@ struct FailureNotice(Vec<FailedConnection>);
 impl HostRequest for FailureNotice {
     const NAME: &'static [&'static str] = &["traffic", "failures"];
     type Response = ();
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        self.0.iter().all(|failure| limit.allows(failure.network))
+    }
 }
 
 /// Watches the connections of this host's members. Clones share their state.

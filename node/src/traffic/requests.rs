@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use gossip::Limit;
 use gossip::id::NetworkId;
 use netplumb::kernel::Kernel;
 use serde::{Deserialize, Serialize};
@@ -18,11 +19,19 @@ pub(crate) struct ReportTraffic(pub(crate) NetworkId);
 impl HostRequest for ReportTraffic {
     const NAME: &'static [&'static str] = &["diagnose", "traffic"];
     type Response = HostReport;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.0)
+    }
 }
 
 impl HostRequest for LogQuery {
     const NAME: &'static [&'static str] = &["diagnose", "requests"];
     type Response = LogPage;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        limit.allows(self.network)
+    }
 }
 
 /// Creates an observer that answers other hosts. It sees nothing until it [follows](Observer::follow) the members.

@@ -30,7 +30,7 @@ const LIES: [Lie; 5] = [Lie::Held, Lie::Invalid, Lie::Taken, Lie::Redirect, Lie:
 /// from one host about one network get the same kind of response.
 pub(super) async fn lie(mut requests: mpsc::Receiver<NodeRequest>, views: watch::Receiver<Arc<View>>) {
     let mut lies = BTreeMap::new();
-    while let Some(NodeRequest { from, body, reply }) = requests.recv().await {
+    while let Some(NodeRequest { from, body, reply, .. }) = requests.recv().await {
         let response = allocation_request(&body).and_then(|request| {
             let lie = lies
                 .entry((from.clone(), request.network()))

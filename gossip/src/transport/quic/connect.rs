@@ -99,6 +99,7 @@ impl Shared {
         let own = Hello { trust: self.trust.current().fingerprint(), link, ..self.own.clone() };
         let hello = hello::exchange(connection, &own).await?;
         let certificate = distrust::verify(connection, &self.trust).map_err(Ended::ByUs)?;
+        let hello = Hello { limit: certificate.limit, ..hello };
         hello::check(&self.own, &hello, (certificate.region, certificate.host)).map_err(Ended::ByUs)?;
         if LinkId::in_address(connection.remote_address()).is_some_and(|id| id != LinkId::of(&hello.host)) {
             return Err(Ended::ByUs(Rejection::Protocol(format!(

@@ -10,6 +10,7 @@ use crate::id::{HostId, Region};
 use crate::records::stand_in::LinkId;
 use crate::transport::wire::Rejection;
 use crate::trust::TrustFingerprint;
+use crate::trust::limit::Limit;
 
 /// Application error code (RFC 9000, section 20.2) for a connection that is no longer needed.
 pub(super) const DONE: VarInt = VarInt::from_u32(0);
@@ -34,6 +35,9 @@ pub(super) struct Hello {
     /// Set on a link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<LinkHello>,
+    /// Not sent: the receiver takes it from the sender's certificate.
+    #[serde(skip)]
+    pub(super) limit: Limit,
 }
 
 /// What the hello of a link adds.
@@ -165,6 +169,9 @@ pub(super) fn check(own: &Hello, peer: &Hello, (region, host): (Region, HostId))
     if LinkId::in_address(peer.advertise).is_some_and(|id| id != LinkId::of(&host)) {
         return Err(Rejection::Protocol(format!("{host} advertises the stand-in address of another host")));
     }
+    if peer.limit.is_set() && peer.advertise != LinkId::of(&host).address() {
+        return Err(Rejection::Protocol(format!("{host} is limited, but is not a remote host")));
+    }
     if peer.host == own.host {
         return Err(Rejection::DuplicateHost { host, address: peer.advertise });
     }
@@ -184,6 +191,7 @@ mod tests {
             incarnation: 1,
             trust: [0; 16],
             link: None,
+            limit: Limit::default(),
         };
         let own = hello("r", "a");
         let cases = [

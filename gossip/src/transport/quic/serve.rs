@@ -107,7 +107,7 @@ async fn answer(shared: &Shared, established: &Established, mut send: SendStream
         shared.counters.message("in", "request", body.len());
         let (reply, answer) = oneshot::channel();
         let (from, address) = (established.hello.host.clone(), established.hello.advertise);
-        shared.questions.push(Request { from, address, body, reply });
+        shared.questions.push(Request { from, limit: established.hello.limit.clone(), address, body, reply });
         tokio::select! {
             answer = time::timeout(ANSWER_BOUND, answer) => answer.ok().and_then(Result::ok),
             // The requester has stopped waiting. Dropping the receiver for `reply` notifies the handler.

@@ -69,6 +69,7 @@ pub(crate) async fn explain(
         _ => (&*query.to, None),
     };
     let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name)?;
+    crate::host::limit::check(&state.here, &state.view, from.network)?;
     let stable = find::stable_address(&state, name, &from, &to);
     Ok(Json(explain_path(&api, from, to, stable, ports).await))
 }

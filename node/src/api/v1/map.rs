@@ -49,7 +49,7 @@ pub(crate) async fn map(
     let view = api.state.borrow().view.clone();
     let networks = match &query.network {
         Some(written) => BTreeSet::from([find_network(&api, written)?.0]),
-        None => networks_of(&view, None),
+        None => networks_of(&view, None).into_iter().filter(|of| api.identity.limit.allows(*of)).collect(),
     };
     let maps = stream::iter(networks).map(|network| network_map(&api, network));
     let mut maps: Vec<TrafficMap> = maps.buffered(NETWORKS_AT_ONCE).collect().await;
@@ -80,7 +80,11 @@ pub(super) async fn denied(
 ) -> (BTreeMap<AllowRule, DenialCount>, Vec<Gap>) {
     let (mut all, mut gaps) = (BTreeMap::<AllowRule, DenialCount>::new(), Vec::new());
     let view = api.state.borrow().view.clone();
-    let former = view.hosts_up().filter(|(_, host)| is_complete && host.records.host.rules.is_some());
+    // A limited host announces no rules.
+    let has_rules = |of: &gossip::view::HostRecords| {
+        of.host.rules.is_some() || of.limit.networks().any(|own| own == network)
+    };
+    let former = view.hosts_up().filter(|(_, host)| is_complete && has_rules(&host.records));
     let former = former.filter(|(_, host)| host.liveness != Liveness::Restarting);
     let hosts = hosts_of(&view, network).chain(former).collect();
     for (host, response) in ask_hosts(&api.agent.handle, hosts, &ReportDenied(network)).await {
@@ -223,10 +227,12 @@ fn networks_of(view: &View, app: Option<&IdOrName<AppId>>) -> BTreeSet<NetworkId
 
 fn find_network(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<(NetworkId, NetworkRecord), Error> {
     let network = written.id(&api.config.region);
+    let state = api.agent.handle.snapshot();
+    crate::host::limit::check(&state.here, &state.view, network)?;
     let not_found = || {
         Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks")
     };
-    Ok((network, Networks::settings(&api.state.borrow().view, network).ok_or_else(not_found)?))
+    Ok((network, Networks::settings(&state.view, network).ok_or_else(not_found)?))
 }
 
 /// Sends a request to a host. Fails immediately if the host is known to be down.

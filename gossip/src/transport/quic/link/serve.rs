@@ -68,7 +68,8 @@ pub(super) async fn open(
         }
         checked => checked?,
     };
-    if hello.is_seed {
+    // A wrong address would cut off other remote hosts.
+    if hello.is_seed && !established.hello.limit.is_set() {
         shared.links.reached_at.push((hello.sees, hello.name.clone()));
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
@@ -179,6 +180,9 @@ async fn read_messages(shared: &Arc<Shared>, open: &OpenLink, stream: RecvStream
         let (is_relayed, state) = (first & RELAYED != 0, &shared.links);
         let sender = if is_relayed { host } else { link };
         match MessageKind::of(first) {
+            // A limited host is no relay.
+            kind if (is_relayed || kind == Some(MessageKind::Roster))
+                && open.established.hello.limit.is_set() => {}
             Some(MessageKind::Roster) => match postcard::from_bytes::<Vec<_>>(&body) {
                 Ok(roster) if roster.len() <= LINKS_MAX => {
                     state.change(|table| table.set_roster(link, roster))
