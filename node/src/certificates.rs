@@ -5,6 +5,7 @@ pub(crate) mod ca_files;
 mod findings;
 pub(crate) mod holders;
 mod issuer;
+pub(crate) mod limits;
 mod names;
 pub mod statements;
 
@@ -12,6 +13,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use gossip::Limit;
 use gossip::id::HostId;
 use gossip::identity::Identity;
 use gossip::trust::authority::Authority;
@@ -94,6 +96,10 @@ pub fn load(config: &Config) -> Result<Identity, Error> {
         let message = format!("the certificate is for host {}, but this is host {host}", identity.host);
         return Err(Error::failed(message).hint("set `host`, or issue a certificate for this host"));
     }
+    if identity.limit.is_set() && !config.is_remote() {
+        return Err(Error::failed("the certificate is that of a limited host, which must be a remote host")
+            .hint("set `gossip.remote` to true"));
+    }
     Ok(identity)
 }
 
@@ -166,6 +172,9 @@ impl Certificates {
     /// # Errors
     /// The key cannot be read.
     pub fn authority(&self) -> Result<Option<Authority>, Error> {
+        if self.identity.limit.is_set() {
+            return Ok(None);
+        }
         authority(&self.config.state_dir, Some(self.identity.key()), &self.identity.trust.current())
     }
 
@@ -204,10 +213,10 @@ impl Certificates {
         &self,
         authority: &Authority,
         host: &HostId,
-        key: &VerifyingKey,
+        (key, limit): (&VerifyingKey, &Limit),
     ) -> Vec<CertificateDer<'static>> {
         let lifetime = self.config.tls.lifetime.as_secs().cast_signed();
-        let certificate = authority.issue(host, key, Validity::after(unix_s(), lifetime));
+        let certificate = authority.issue_within(limit, host, key, Validity::after(unix_s(), lifetime));
         let is_ca = self.identity.trust.current().authorities().cas.contains(authority.certificate());
         let issuer = (!is_ca).then(|| authority.certificate().clone());
         [certificate].into_iter().chain(issuer).collect()
@@ -232,6 +241,11 @@ impl Certificates {
         let old = self.identity.certificate();
         if chain == old.chain || (new.from, new.to) < (old.validity.from, old.validity.to) {
             return Err(unusable(&"it is not newer than the current one"));
+        }
+        // `warren up` may have stored a new key with its certificate, and is about to restart this agent.
+        let stored = SigningKey::from_pem_file(&self.config.tls.key).map(|key| key.verifying_key());
+        if stored.is_ok_and(|key| key != self.identity.key().verifying_key()) {
+            return Err(unusable(&"the host's key was replaced"));
         }
         let saved = self.save_cas().and_then(|()| save(&self.config.tls.cert, &chain));
         // If the old certificate's authority is retiring, switch only if the new certificate was saved. The region

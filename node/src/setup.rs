@@ -3,6 +3,7 @@
 pub(crate) mod choices;
 pub(crate) mod config_document;
 pub(crate) mod files;
+pub(crate) mod host_key;
 pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod orchestrators;

@@ -36,7 +36,8 @@ const MESSAGE_CHARS_MAX: usize = 2000;
 /// Replaces tokens and private keys, which people put in the wrong place by mistake.
 pub fn without_secrets(message: &str) -> String {
     let is_token = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-    let text = without(message, "wr1.", "TOKEN", |rest| rest.find(|c| !is_token(c)).unwrap_or(rest.len()));
+    let length = |rest: &str| rest.find(|c| !is_token(c)).unwrap_or(rest.len());
+    let text = without(&without(message, "wr1.", "TOKEN", length), "wr2.", "TOKEN", length);
     without(&text, "-----BEGIN PRIVATE KEY-----", "PRIVATE-KEY", |rest| {
         let end = "-----END PRIVATE KEY-----";
         rest.find(end).map_or(rest.len(), |at| at + end.len())
@@ -194,6 +195,7 @@ mod tests {
         let key = "-----BEGIN PRIVATE KEY----- MC4CAQAwBQYDK2VwBCIEI -----END PRIVATE KEY-----";
         for (message, expected) in [
             ("run `sudo warren up wr1.k7QfZk7QfZ-k7QfZ_k7QfZ`", "run `sudo warren up TOKEN`"),
+            ("up wr2.k7QfZk7QfZ-k7QfZ_k7QfZ", "up TOKEN"),
             ("copy it from `wr1.` on", "copy it from `wr1.` on"),
             (&format!("cannot read {key}: no such file"), "cannot read PRIVATE-KEY: no such file"),
             (&format!("cannot read {}", &key[..50]), "cannot read PRIVATE-KEY"),

@@ -62,7 +62,11 @@ impl Outcome {
     /// The token that a successful `warren up` or `warren invite` has printed.
     #[track_caller]
     pub fn token(&self) -> String {
-        let token = self.ok().stdout.split_whitespace().find(|word| word.starts_with("wr1."));
+        let token = self
+            .ok()
+            .stdout
+            .split_whitespace()
+            .find(|word| word.starts_with("wr1.") || word.starts_with("wr2."));
         token.unwrap_or_else(|| panic!("no token in {}", self.stdout)).to_owned()
     }
 }

@@ -22,7 +22,7 @@ use crate::trust::key::SigningKey;
 use crate::trust::{Statements, Trust, Untrusted};
 
 pub use refused::JoinRefused;
-pub use request::{IssuedCertificate, JoinRequest, WantedCertificate};
+pub use request::{FormerIdentity, IssuedCertificate, JoinRequest, WantedCertificate};
 pub use token::{MalformedToken, RelayHints, Token};
 
 /// How long to keep retrying if no host responds.
@@ -35,6 +35,16 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const TCP_DELAY: Duration = Duration::from_secs(3);
 /// How long other addresses may take after one has found NAT. They may be on a path without it.
 const AFTER_NAT: Duration = Duration::from_secs(2);
+
+/// The host that asks for a certificate.
+pub struct JoiningHost {
+    /// Its name.
+    pub name: HostId,
+    /// The key to certify.
+    pub key: SigningKey,
+    /// See [`WantedCertificate::former`].
+    pub former: Option<FormerIdentity>,
+}
 
 /// A way from a joining host to an address in its token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,14 +115,13 @@ pub struct Admission {
 /// No host responds, or the request is refused. The error says why, and what to do next.
 pub async fn request_certificate(
     token: &Token,
-    host: &HostId,
+    host: &JoiningHost,
     routes: &[JoinRoute],
-    key: &SigningKey,
 ) -> Result<Admission, JoinRefused> {
-    match request_from_any(token, host, routes, key).await {
+    match request_from_any(token, host, routes).await {
         Err((_, Some(route))) => {
             let route = JoinRoute { remoteness: Remoteness::Always, ..route };
-            request_from_any(token, host, &[route], key).await
+            request_from_any(token, host, &[route]).await
         }
         answer => answer,
     }
@@ -122,9 +131,8 @@ pub async fn request_certificate(
 /// The error includes a route on which this host may join as a remote host, if there is one.
 async fn request_from_any(
     token: &Token,
-    host: &HostId,
+    host: &JoiningHost,
     routes: &[JoinRoute],
-    key: &SigningKey,
 ) -> Result<Admission, (JoinRefused, Option<JoinRoute>)> {
     let has_answer = AtomicBool::new(false);
     let attempt = async |(route, tcp_port): (JoinRoute, Option<u16>), delay: Duration| {
@@ -132,7 +140,7 @@ async fn request_from_any(
         if tcp_port.is_some() && has_answer.load(Relaxed) {
             return None;
         }
-        let outcome = request_from(route, tcp_port, token, host, key).await;
+        let outcome = request_from(route, tcp_port, token, host).await;
         let is_answer = !matches!(outcome, Err(None | Some(JoinRefused::OtherRegion { .. })));
         has_answer.fetch_or(is_answer && tcp_port.is_none(), Relaxed);
         Some(((route, tcp_port), outcome))
@@ -177,9 +185,9 @@ async fn request_from(
     route: JoinRoute,
     tcp_port: Option<u16>,
     token: &Token,
-    host: &HostId,
-    key: &SigningKey,
+    host: &JoiningHost,
 ) -> Result<Admission, Option<JoinRefused>> {
+    let JoiningHost { name: host, key, former } = host;
     let (at, is_remote) = (route.to, matches!(route.remoteness, Remoteness::Always | Remoteness::Called));
     let wanted = &WantedCertificate {
         host: host.clone(),
@@ -187,6 +195,7 @@ async fn request_from(
         at: unix_s(),
         source: (route.refuses_nat && !is_remote).then_some(route.from.ip()),
         via: (route.remoteness != Remoteness::Called).then_some(at),
+        former: former.clone(),
     };
     let request = JoinRequest::sign(token, key, wanted);
     let request = serde_json::to_vec(&request).expect("a request is serializable");

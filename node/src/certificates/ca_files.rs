@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use gossip::Limit;
 use gossip::id::{HostId, Region};
 use gossip::trust::Trust;
 use gossip::trust::authority::Authority;
@@ -75,13 +76,16 @@ pub fn open_ca(dir: &Path) -> Result<Authority, Error> {
 pub fn issue(
     ca: &Authority,
     host: &HostId,
-    key: &SigningKey,
+    (key, limit): (&SigningKey, &Limit),
     lifetime: Duration,
     path: &Path,
     replace: bool,
 ) -> Result<i64, Error> {
     let validity = valid_for(lifetime);
-    let certificate = ca.issue(host, &key.verifying_key(), validity);
+    let certificate = ca.issue_within(limit, host, &key.verifying_key(), validity);
+    if certificate.len() > gossip::record::CERTIFICATE_BYTES_MAX {
+        return Err(Error::invalid(gossip::invitation::JoinRefused::TooLong.to_string()));
+    }
     write(path, &to_pem(&certificate), 0o644, replace)?;
     Ok(validity.to)
 }

@@ -51,6 +51,7 @@ pub(super) fn all(
         )));
     }
     findings.extend(own);
+    findings.extend(super::limits::findings(state, now));
     findings.extend(authorities(identity, state));
     findings
 }
@@ -128,7 +129,11 @@ fn authorities(identity: &Identity, state: &AgentState) -> Vec<Finding> {
 /// Warns if one failure would leave the region without an issuer.
 fn few_issuers(view: &View, here: &HostId) -> Option<Finding> {
     let [(only, issuer)] = view.issuers().collect::<Vec<_>>()[..] else { return None };
-    let others = view.remaining_hosts().map(|(host, _)| host).filter(|host| *host != only);
+    let others = view
+        .remaining_hosts()
+        .filter(|(_, of)| !of.is_limited())
+        .map(|(host, _)| host)
+        .filter(|host| *host != only);
     let second = others.max_by_key(|host| (*host == here, view.hosts[*host].liveness == Liveness::Alive))?;
     let what = format!("only {only} can issue and renew certificates");
     // To an isolated host, all others look dead.

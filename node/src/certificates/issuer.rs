@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, RelayHints, Token};
+use gossip::record::CERTIFICATE_BYTES_MAX;
 use gossip::stand_in::is_stand_in;
 use gossip::trust::Untrusted;
 use gossip::trust::certificate::{CertificateDer, HostCertificate};
@@ -18,7 +20,7 @@ use super::Certificates;
 use super::names::HostNames;
 use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 use crate::error::Error;
-use crate::host::model::{ItemFile, ItemId};
+use crate::host::model::{ItemFile, ItemId, OpenInvitation};
 use crate::host::{EventKind, HostState};
 use crate::paths::plan::{from_outside, relays, tcp_port};
 
@@ -50,6 +52,10 @@ pub(crate) enum CertificateRequest {
 impl HostRequest for CertificateRequest {
     const NAME: &'static [&'static str] = &["certificate"];
     type Response = Result<IssuedCertificate, JoinRefused>;
+
+    fn is_within(&self, _: &Limit) -> bool {
+        matches!(self, CertificateRequest::Renew(_))
+    }
 }
 
 /// A new invitation.
@@ -92,6 +98,7 @@ impl Issuer {
         &self,
         lifetime: Duration,
         uses: usize,
+        limit: Option<Limit>,
         alternatives: Vec<SocketAddr>,
     ) -> Result<NewInvitation, Error> {
         let ca = match &self.certificates {
@@ -111,7 +118,8 @@ impl Issuer {
             return Err(Error::conflict("this host cannot issue certificates").hint(hint));
         };
         let expires = unix_s() + lifetime.as_secs().cast_signed();
-        let token = self.handle.change(move |local| invite(local, &ca, expires, uses, alternatives)).await?;
+        let invitation = OpenInvitation { expires, uses, used_by: Vec::new(), limit };
+        let token = self.handle.change(move |local| invite(local, &ca, invitation, alternatives)).await?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await?;
         Ok(NewInvitation { token, expires })
     }
@@ -128,15 +136,16 @@ impl Issuer {
             return Err(JoinRefused::NoIssuer { issuer: here, others });
         };
         let (identity, trust) = (certificates.identity.clone(), certificates.identity.trust.current());
-        let (host, key) = match request {
+        let (host, key, limit) = match request {
             CertificateRequest::Join(signed) => {
                 let request = JoinRequest::verify(&signed).ok_or(JoinRefused::Altered)?;
                 let (host, key) = (request.wanted.host.clone(), request.key);
-                self.handle
+                let limit = self
+                    .handle
                     .change(move |local| redeem(local, &identity, &request))
                     .await
                     .map_err(failed)??;
-                (host, key)
+                (host, key, limit)
             }
             CertificateRequest::Renew(chain) => {
                 let (certificate, issuers) = chain.split_first().ok_or(JoinRefused::Altered)?;
@@ -144,18 +153,23 @@ impl Issuer {
                     Untrusted::Revoked(revocation) => JoinRefused::Revoked { host: revocation.host },
                     _ => JoinRefused::Altered,
                 })?;
-                let (name, key) = (host.host.clone(), host.key);
+                let (name, key, limit) = (host.host.clone(), host.key, host.limit.clone());
                 self.handle
-                    .change(move |local| HostNames { local, identity: &identity }.claim_name(name, key))
+                    .change(move |local| {
+                        HostNames { local, identity: &identity }.claim_name(name, key, limit)
+                    })
                     .await
                     .map_err(failed)??;
-                (host.host, host.key)
+                (host.host, host.key, host.limit)
             }
         };
         // Save before issuing the certificate, so that another host cannot reuse the name or the invitation after a
         // crash.
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(failed)?;
-        let chain = certificates.issue(&authority, &host, &key);
+        let chain = certificates.issue(&authority, &host, (&key, &limit));
+        if chain[0].len() > CERTIFICATE_BYTES_MAX {
+            return Err(JoinRefused::TooLong);
+        }
         if let Ok(issued) = HostCertificate::read(&chain[0]) {
             certificates.identity.trust.note_certificate(&host.node_id(), key, issued.validity.from);
         }
@@ -192,7 +206,11 @@ async fn renew_certificate(certificates: Certificates, handle: Handle) {
 async fn renew(certificates: &Certificates, handle: &Handle) -> Result<(), String> {
     let identity = &certificates.identity;
     if let Some(authority) = certificates.authority().map_err(|error| error.message)? {
-        let chain = certificates.issue(&authority, &identity.host, &identity.key().verifying_key());
+        let chain = certificates.issue(
+            &authority,
+            &identity.host,
+            (&identity.key().verifying_key(), &identity.limit),
+        );
         return certificates.replace(chain).map_err(|error| error.message);
     }
     let mut issuers = handle.change(|local| issuers(local)).await.map_err(|error| error.message)?;
@@ -230,6 +248,7 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
             }
         };
         handle.change(store).await?;
+        super::limits::revoke_replaced(&certificates, &handle).await?;
     }
 }
 
@@ -237,8 +256,7 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
 fn invite(
     local: &mut HostState,
     ca: &CertificateDer<'_>,
-    expires: i64,
-    uses: usize,
+    invitation: OpenInvitation,
     alternatives: Vec<SocketAddr>,
 ) -> Token {
     let mut addresses: Vec<_> = seeds(local).into_iter().take(TOKEN_HOSTS_MAX).collect();
@@ -252,20 +270,27 @@ fn invite(
     }
     let tcp_port = local.settings.relay.tcp_port.or_else(|| tcp_port(&local.view));
     let hints = RelayHints { name: relays.iter().find_map(|relay| relay.seed.clone()), tcp_port };
-    let token = Token::new(ca, local.here.host.clone(), addresses).with_relay(hints);
+    let token = Token::new(ca, local.here.host.clone(), addresses)
+        .with_limit(invitation.limit.as_ref())
+        .with_relay(hints);
     let key = token.key().verifying_key();
     let now = now_s(local);
-    local.journal_mut().host.invitations.add(key, expires, uses, now);
+    local.journal_mut().host.invitations.add(key, invitation, now);
     token
 }
 
-/// Decides whether a host may join.
-fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> Result<(), JoinRefused> {
+/// Decides whether a host may join, and with which limit.
+fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> Result<Limit, JoinRefused> {
     let (host, address) = (&request.wanted.host, request.wanted.address);
     let names = HostNames { local, identity };
     let (owner, is_issuers) = (names.owner(host), names.issuer_key(host).is_some());
     if names.is_revoked(&request.key) {
         return Err(JoinRefused::Revoked { host: host.clone() });
+    }
+    let published = names.published_limit(host, request.key);
+    let issues = is_issuers || local.gossiped.issuers().any(|(issuer, _)| issuer == host);
+    if issues && request.wanted.former.is_some() {
+        return Err(JoinRefused::LimitedIssuer { host: host.clone() });
     }
     let other = local.live_hosts().find(|(other, of)| *other != host && of.address == address);
     let other = other.map(|(other, _)| other.clone());
@@ -274,17 +299,18 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
         return Err(JoinRefused::AddressTaken { address, host: other });
     }
     let (here, now) = (local.here.host.clone(), now_s(local));
-    local.journal_mut().host.invitations.redeem(request, &here, owner, now).map_err(
-        |refusal| match refusal {
-            JoinRefused::NameTaken { host, .. } if is_issuers => JoinRefused::IssuersName { host },
-            refusal => refusal,
-        },
-    )?;
+    let limit =
+        local.journal_mut().host.invitations.redeem(request, &here, (owner, published), now).map_err(
+            |refusal| match refusal {
+                JoinRefused::NameTaken { host, .. } if is_issuers => JoinRefused::IssuersName { host },
+                refusal => refusal,
+            },
+        )?;
     let place = if is_stand_in(address) { "a remote site".to_owned() } else { address.to_string() };
     let what = format!("{host} at {place} got a certificate by invitation");
     tracing::info!("{what}");
     local.events.add(EventKind::HostAdmitted, what);
-    Ok(())
+    Ok(limit)
 }
 
 fn now_s(local: &HostState) -> i64 {

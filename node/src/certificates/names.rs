@@ -2,6 +2,7 @@
 //! issuer's key can do more than use its name, so removing such a host is not enough. Pure.
 
 use gossip::Identity;
+use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::JoinRefused;
 use gossip::trust::key::VerifyingKey;
@@ -19,14 +20,19 @@ impl HostNames<'_> {
     /// Records that a host name belongs to a key, before the host's certificate is renewed. The host must have sealed
     /// its records with that key. Otherwise, an issuer could create certificates for hosts that no operator can see,
     /// and get other issuers to renew them.
-    pub(super) fn claim_name(&mut self, host: HostId, key: VerifyingKey) -> Result<(), JoinRefused> {
+    pub(super) fn claim_name(
+        &mut self,
+        host: HostId,
+        key: VerifyingKey,
+        limit: Limit,
+    ) -> Result<(), JoinRefused> {
         if self.published_key(&host) != Some(key) {
             return Err(JoinRefused::Altered);
         }
         if self.owner(&host).is_some_and(|owner| owner != key) {
             return Err(JoinRefused::NameTaken { host, issuer: self.local.here.host.clone() });
         }
-        self.local.journal_mut().host.invitations.set_owner(host, key);
+        self.local.journal_mut().host.invitations.set_owner(host, key, limit);
         Ok(())
     }
 
@@ -85,7 +91,13 @@ impl HostNames<'_> {
         key_of(self.local.gossiped.removed_hosts.get(host)?)
     }
 
-    fn published_key(&self, host: &HostId) -> Option<VerifyingKey> {
+    /// The limit with which a host's key is in the view.
+    pub(super) fn published_limit(&self, host: &HostId, key: VerifyingKey) -> Option<Limit> {
+        let records = &self.local.gossiped.hosts.get(host)?.records;
+        (self.published_key(host).or(self.last_key(host)) == Some(key)).then(|| records.limit.clone())
+    }
+
+    pub(super) fn published_key(&self, host: &HostId) -> Option<VerifyingKey> {
         key_of(&self.local.gossiped.hosts.get(host)?.records)
     }
 }

@@ -53,25 +53,28 @@ pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, 
 }
 
 fn table(hosts: &[HostRow], out: &Output) {
-    out.wide_rows(
-        hosts,
-        &["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS", "PATH", "RTT"],
-        &["VERSION", "RELAY"],
-        |h| {
-            let relay = h.relay_addresses.iter().map(ToString::to_string).chain(h.relay_name.clone());
-            let relay = Vec::from_iter(relay.chain(h.tcp_port.map(|port| format!("{port}/tcp"))));
-            vec![
-                h.host.to_string(),
-                if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
-                if is_stand_in(h.address) { "remote".to_owned() } else { h.address.to_string() },
-                h.vtep.to_string(),
-                h.mtu.to_string(),
-                h.members.to_string(),
-                h.path.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
-                h.path.as_ref().and_then(|path| path.rtt_us).map_or_else(|| "-".to_owned(), milliseconds),
-                h.version.clone().unwrap_or_else(|| "-".to_owned()),
-                if relay.is_empty() { "-".to_owned() } else { relay.join(",") },
-            ]
-        },
-    );
+    // The column comes last, and only with a limited host, so that the others keep their places.
+    let has_limits = hosts.iter().any(|host| host.limit.is_some());
+    let mut head = vec!["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS", "PATH", "RTT"];
+    head.extend(["VERSION", "RELAY"].into_iter().filter(|_| out.is_wide()));
+    let shown = head.len();
+    head.extend(has_limits.then_some("LIMIT"));
+    out.rows(hosts, &head, |h| {
+        let relay = h.relay_addresses.iter().map(ToString::to_string).chain(h.relay_name.clone());
+        let relay = Vec::from_iter(relay.chain(h.tcp_port.map(|port| format!("{port}/tcp"))));
+        let cells = [
+            h.host.to_string(),
+            if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
+            if is_stand_in(h.address) { "remote".to_owned() } else { h.address.to_string() },
+            h.vtep.to_string(),
+            h.mtu.to_string(),
+            h.members.to_string(),
+            h.path.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+            h.path.as_ref().and_then(|path| path.rtt_us).map_or_else(|| "-".to_owned(), milliseconds),
+            h.version.clone().unwrap_or_else(|| "-".to_owned()),
+            if relay.is_empty() { "-".to_owned() } else { relay.join(",") },
+        ];
+        let limit = h.limit.as_ref().map_or_else(|| "-".to_owned(), |networks| networks.join(","));
+        cells.into_iter().take(shown).chain(has_limits.then_some(limit)).collect()
+    });
 }

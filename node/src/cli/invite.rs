@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use gossip::id::{IdOrName, NetworkId};
+
 use super::output::Output;
 use crate::api::{Invitation, InvitationRequest};
 use crate::client::Client;
@@ -19,10 +21,36 @@ pub struct InviteArgs {
     /// Public address or name of a new host that cannot dial this one; this host calls it instead
     #[arg(long, value_name = "ADDRESS")]
     to: Option<String>,
+    #[command(flatten)]
+    limit: LimitArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct LimitArgs {
+    /// Limit the host to this existing network; repeat for up to 8 [default: a new host gets all networks, and a host of
+    /// the region keeps its limit]
+    #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
+    pub networks: Vec<IdOrName<NetworkId>>,
+    /// Lift the limit of a host that has one
+    #[arg(long, conflicts_with = "networks")]
+    pub all_networks: bool,
+}
+
+impl LimitArgs {
+    /// An invitation for one host with this limit.
+    pub fn invitation(&self) -> InvitationRequest {
+        let networks = Some(self.networks.clone()).filter(|networks| !networks.is_empty());
+        InvitationRequest { networks, all_networks: self.all_networks, ..InvitationRequest::default() }
+    }
 }
 
 pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode, Error> {
-    let request = InvitationRequest { ttl_s: args.ttl, uses: args.uses, to: args.to.clone() };
+    let request = InvitationRequest {
+        ttl_s: args.ttl,
+        uses: args.uses,
+        to: args.to.clone(),
+        ..args.limit.invitation()
+    };
     let invitation: Invitation = client.post("/v1/invitations", &request)?;
     out.one(&invitation, &invitation.token, || {
         text(&invitation, args.ttl, if args.to.is_some() { " --wait" } else { "" })

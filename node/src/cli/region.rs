@@ -11,7 +11,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use gossip::id::{HostId, Region};
+use gossip::id::{HostId, IdOrName, NetworkId, Region};
+use gossip::trust::certificate::{HostCertificate, from_pem_file};
 use serde::Serialize;
 
 use super::output::Output;
@@ -61,6 +62,9 @@ pub struct Issue {
     /// Name of the host
     #[arg(long)]
     host: HostId,
+    /// Limit the host to this network; repeat for up to 8 [default: all networks, or with --force the host's present limit]
+    #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
+    networks: Vec<IdOrName<NetworkId>>,
     /// Validity in days
     #[arg(long, default_value_t = HOST_DAYS, value_parser = clap::value_parser!(u32).range(0..=3650))]
     days: u32,
@@ -113,9 +117,19 @@ fn issue(args: &Issue) -> Result<Written, Error> {
         return Err(Error::conflict(format!("{} already exists", path.display()))
             .hint("replace a host's certificate with `warren region issue --force`"));
     }
+    let wanted = certificates::limits::of(&args.networks, ca.region())?;
+    let present = from_pem_file(&path).ok().and_then(|certificate| HostCertificate::read(&certificate).ok());
+    let limit = present.map_or(wanted.clone(), |present| present.limit);
+    if wanted.is_set() && wanted != limit {
+        return Err(Error::conflict(format!(
+            "{} has another limit, and a new limit needs a new key",
+            args.host
+        ))
+        .hint("revoke the host, delete its certificate and its key here, and run this again"));
+    }
     // With `--force`, keep the existing key, so that a running agent can use the new certificate immediately.
     let key = if args.force { ca_files::key_at(&key_path) } else { ca_files::new_key(&key_path) }?;
     let lifetime = Duration::from_secs(u64::from(args.days) * 86_400);
-    let expires = ca_files::issue(&ca, &args.host, &key, lifetime, &path, args.force)?;
+    let expires = ca_files::issue(&ca, &args.host, (&key, &limit), lifetime, &path, args.force)?;
     Ok(Written { region: ca.region().clone(), certificate: path, key: key_path, expires })
 }

@@ -12,7 +12,7 @@ use crate::daemon::process;
 use crate::error::Error;
 use crate::region::{address, displacement};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::{join, orchestrators, program, runtimes, systemd, via};
+use crate::setup::{host_key, join, orchestrators, program, runtimes, systemd, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
@@ -59,9 +59,9 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         check_gossip_port(&config, Membership::read(&config)?.agent_pid())?;
     }
     let is_new_region = token.is_none() && !config.tls.ca.exists();
-    let mut has_joined = false;
+    let mut has_joined = host_key::complete(&config.tls)?;
     if let Some(token) = &token {
-        has_joined = join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
+        has_joined |= join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
     }
     let has_moved = !has_joined && !args.joined && via::relocate(&args.choices, &config, &mut settings)?;
     config = settings.check(&address::find)?;

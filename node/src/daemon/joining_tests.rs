@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::invitation::{
-    Admission, JoinRefused, JoinRequest, JoinRoute, Token, WantedCertificate, request_certificate,
+    Admission, JoinRefused, JoinRequest, JoinRoute, JoiningHost, Token, WantedCertificate,
+    request_certificate,
 };
 use gossip::quic::Quic;
 use gossip::trust::authority::Authority;
@@ -130,7 +131,7 @@ impl Host {
     }
 
     async fn invite(&self, uses: usize) -> Token {
-        self.agent.issuer.invite(HOUR, uses, Vec::new()).await.unwrap().token
+        self.agent.issuer.invite(HOUR, uses, None, Vec::new()).await.unwrap().token
     }
 }
 
@@ -142,8 +143,8 @@ fn through(token: &Token, addresses: &[SocketAddr]) -> Token {
 }
 
 async fn join(token: &Token, name: &str, key: &SigningKey) -> Result<Admission, JoinRefused> {
-    request_certificate(token, &id(name), &JoinRoute::direct(token, "127.0.9.250:7946".parse().unwrap()), key)
-        .await
+    let host = JoiningHost { name: id(name), key: key.clone(), former: None };
+    request_certificate(token, &host, &JoinRoute::direct(token, "127.0.9.250:7946".parse().unwrap())).await
 }
 
 /// The identity that a new host gets when it joins.
@@ -192,23 +193,33 @@ async fn a_stolen_token_is_of_no_use_after_its_host_has_joined() {
         assert_eq!(refusal, JoinRefused::NameTaken { host: id(name), issuer: id("a") });
     }
     let address = first.address();
-    let refusal =
-        request_certificate(&token, &id("c"), &JoinRoute::direct(&token, address), &SigningKey::generate())
-            .await;
+    let refusal = request_certificate(
+        &token,
+        &JoiningHost { name: id("c"), key: SigningKey::generate(), former: None },
+        &JoinRoute::direct(&token, address),
+    )
+    .await;
     assert_eq!(refusal.unwrap_err(), JoinRefused::AddressTaken { address, host: id("a") });
 }
 
 #[tokio::test]
 async fn tokens_expire_and_clocks_must_agree() {
     let first = Host::start(&create_ca(), ("a", 21), &[]).await;
-    let token = first.agent.issuer.invite(Duration::from_secs(1), 1, Vec::new()).await.unwrap().token;
+    let token = first.agent.issuer.invite(Duration::from_secs(1), 1, None, Vec::new()).await.unwrap().token;
     sleep(Duration::from_millis(2100)).await;
     let refusal = join(&token, "b", &SigningKey::generate()).await.unwrap_err();
     assert_eq!(refusal, JoinRefused::Expired { issuer: id("a") });
 
     let token = first.invite(1).await;
     let address = "127.0.9.250:7946".parse().unwrap();
-    let wanted = WantedCertificate { via: None, host: id("b"), address, at: unix_s() - 86_400, source: None };
+    let wanted = WantedCertificate {
+        via: None,
+        former: None,
+        host: id("b"),
+        address,
+        at: unix_s() - 86_400,
+        source: None,
+    };
     let request = JoinRequest::sign(&token, &SigningKey::generate(), &wanted);
     let asked = first.agent.handle.ask(&id("a"), &CertificateRequest::Join(request), HOUR).await;
     let refusal = asked.unwrap().unwrap_err().to_string();
@@ -286,7 +297,7 @@ async fn a_key_can_be_taken_offline_and_brought_back_while_the_agent_runs() {
     let token = first.invite(1).await;
     let issuers = |state: &AgentState| state.view.hosts.values().any(|host| host.records.host.issues);
     second.shows("a can issue", issuers).await;
-    let error = second.agent.issuer.invite(HOUR, 1, Vec::new()).await.unwrap_err();
+    let error = second.agent.issuer.invite(HOUR, 1, None, Vec::new()).await.unwrap_err();
     assert_eq!((error.kind, error.hint.as_deref()), (ErrorKind::Conflict, Some("run `warren invite` on a")));
 
     fs::remove_file(first.issuer_key()).unwrap();

@@ -23,9 +23,15 @@ pub(super) async fn wait_until_revoked(handle: &Handle, identity: &Identity) -> 
         }
         trust.changed().await.ok()?;
         let before = std::mem::replace(&mut reported, trust.borrow_and_update().clone());
-        for (_, Revocation { host, .. }) in
+        for (key, Revocation { host, .. }) in
             Vec::from_iter(reported.revoked().iter().filter(|(key, _)| !before.revoked().contains_key(key)))
         {
+            let published =
+                handle.state.borrow().gossiped.hosts.get(host).and_then(|of| of.records.seal.as_ref()?.key());
+            if published.is_some_and(|published| published != *key) {
+                tracing::info!(%host, "the region has revoked a host's former key");
+                continue;
+            }
             tracing::warn!(%host, "the region has revoked a host");
             let what = format!("host {host} was revoked");
             handle.change(|local| local.events.add(EventKind::HostRevoked, what)).await.ok()?;

@@ -42,6 +42,9 @@ pub struct Choices {
     /// Wait for the call of `warren invite --to`, because this host cannot dial the region
     #[arg(long, requires = "token", conflicts_with = "via")]
     pub(super) wait: bool,
+    /// How long --wait waits, in seconds
+    #[arg(long, hide = true, default_value_t = 600)]
+    pub(super) wait_s: u64,
     /// IP address at which remote hosts reach this one; makes it a relay
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     relay: Vec<String>,
@@ -221,7 +224,7 @@ pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<
         return Err(Error::conflict(message).hint(format!("correct `region` in {DEFAULT_PATH}")));
     }
     let key = ca_files::key_at(key)?;
-    ca_files::issue(&issuer, &config.host, &key, *lifetime, cert, true)?;
+    ca_files::issue(&issuer, &config.host, (&key, &gossip::Limit::default()), *lifetime, cert, true)?;
     Ok(true)
 }
 

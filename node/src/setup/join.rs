@@ -8,24 +8,23 @@ use std::time::Duration;
 use gossip::invitation::{Admission, JoinRefused, JoinRoute, Remoteness, Token, request_certificate};
 use gossip::quic::join::wait_for_caller;
 use gossip::trust::certificate::all_from_pem_file;
+use gossip::{Identity, Limit};
 use tokio::time::timeout;
 
 use super::choices::{Choices, check_vxlan_port, has_operators_certificate};
 use super::config_document::ConfigDocument;
+use super::host_key;
 use super::membership::Membership;
 use super::progress::Progress;
 use super::routes::{self, Obstacle};
+use super::systemd;
 use super::via::Via;
 use crate::certificates;
-use crate::certificates::ca_files;
 use crate::client::block_on;
 use crate::config::{Config, DEFAULT_VXLAN_PORT};
 use crate::error::Error;
 use crate::region::address;
 use crate::store::{forget_region, gone};
-
-/// How long `--wait` waits.
-const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Reads a token, from standard input if the text is `-`.
 ///
@@ -38,7 +37,8 @@ pub fn read_token(text: &str) -> Result<Token, Error> {
     token.parse().map_err(|error: gossip::invitation::MalformedToken| Error::invalid(error.to_string()))
 }
 
-/// Gets a certificate for this host, unless it belongs to the token's region already. If this host is the only host of
+/// Gets a certificate for this host, unless it belongs to the token's region already and keeps its limit.
+/// If this host is the only host of
 /// another region, it leaves that region, because many users create such regions by first running `warren up` without a
 /// token on every host. Returns whether the certificate is new.
 ///
@@ -57,7 +57,10 @@ pub fn join(
     }
     let cas = all_from_pem_file(&config.tls.ca).unwrap_or_default();
     let is_moving = !cas.is_empty() && !cas.iter().any(|ca| token.names(ca));
-    if !cas.is_empty() && !is_moving && certificates::load_valid(config).is_ok() {
+    let present = certificates::load(config).ok().filter(|_| !is_moving);
+    if present.as_ref().is_some_and(|of| !token.changes(&of.limit))
+        && certificates::load_valid(config).is_ok()
+    {
         return Ok(false);
     }
     let old = Membership::read(config)?;
@@ -75,15 +78,27 @@ pub fn join(
         .transpose()?;
     let route = |to| {
         let route = routes::route(to, config, settings.has("gossip.advertise"))?;
-        Ok(if args.remote { JoinRoute { remoteness: Remoteness::Always, ..route } } else { route })
+        // A limited host is always remote.
+        Ok(if args.remote || token.changes(&Limit::default()) {
+            JoinRoute { remoteness: Remoteness::Always, ..route }
+        } else {
+            route
+        })
     };
     let mut addresses = via.as_ref().map_or(token.addresses(), |via| &via.addresses).to_vec();
     let named = (via.is_none() && !args.wait).then(|| Via::in_token(token)).flatten();
     addresses
         .extend(named.iter().flat_map(|named| &named.addresses).filter(|at| !token.addresses().contains(at)));
     let admission = match args.wait {
-        true => wait_for_call(token, config, progress)?,
-        false => ask(token, config, addresses.iter().map(|to| (*to, route(*to))).collect(), progress)?,
+        true => without_agent(&old, config, progress, |progress| {
+            wait_for_call((token, present.as_ref()), config, Duration::from_secs(args.wait_s), progress)
+        })?,
+        false => ask(
+            (token, present.as_ref()),
+            config,
+            addresses.iter().map(|to| (*to, route(*to))).collect(),
+            progress,
+        )?,
     };
     let via = via.or(named.filter(|_| admission.remote.is_some()));
     adopt(&admission, via.as_ref(), args, config, settings)?;
@@ -95,7 +110,7 @@ pub fn join(
     // Only now is the region's port known. The host has not joined yet, and can repeat its request with the same token.
     check_vxlan_port(&settings.check(&address::find)?)?;
     if is_moving {
-        old.end(config, progress)?;
+        Membership::read(config)?.end(config, progress)?;
         let failed = |error| Error::failed(format!("{}: {error}", config.state_dir.display()));
         for key in [certificates::CA_KEY, certificates::NEXT_CA_KEY] {
             gone(fs::remove_file(config.state_dir.join(key))).map_err(failed)?;
@@ -106,6 +121,7 @@ pub fn join(
     settings.save()?;
     certificates::save(&config.tls.ca, &admission.cas)?;
     certificates::save(&config.tls.cert, &admission.chain)?;
+    host_key::complete(&config.tls)?;
     Ok(true)
 }
 
@@ -146,20 +162,39 @@ fn adopt(
     Ok(())
 }
 
+/// Stops a running agent, which has the port that `join` needs. If that fails, systemd starts the agent again.
+fn without_agent(
+    old: &Membership,
+    config: &Config,
+    progress: &mut Progress,
+    join: impl FnOnce(&mut Progress) -> Result<Admission, Error>,
+) -> Result<Admission, Error> {
+    if old.agent_pid().is_none() || !(systemd::is_running() && systemd::is_installed()) {
+        return join(progress);
+    }
+    old.stop(config, progress)?;
+    join(progress).or_else(|error| systemd::start(false, progress).and(Err(error)))
+}
+
 /// Waits for the inviting host's packets, and answers through the NAT that they have opened.
-fn wait_for_call(token: &Token, config: &Config, progress: &mut Progress) -> Result<Admission, Error> {
+fn wait_for_call(
+    (token, present): (&Token, Option<&Identity>),
+    config: &Config,
+    patience: Duration,
+    progress: &mut Progress,
+) -> Result<Admission, Error> {
     let (port, issuer) = (config.gossip.listen.port(), token.issuer());
     let hint = format!(
         "`warren invite --to` on {issuer} needs this host's public address, and UDP {port} must be open here"
     );
     let caller = block_on(async {
         let mut caller = pin!(wait_for_caller(port));
-        while progress.elapsed() < CALL_TIMEOUT {
+        while progress.elapsed() < patience {
             match timeout(Duration::from_millis(100), &mut caller).await {
                 Ok(caller) => {
                     return caller.map_err(|error| {
                         Error::failed(format!("cannot listen on UDP {port}: {error}"))
-                            .hint("run `warren down` first")
+                            .hint("stop the agent first")
                     });
                 }
                 Err(_) => progress.waits_for(&format!("waiting for a call: {hint}")),
@@ -175,11 +210,11 @@ fn wait_for_call(token: &Token, config: &Config, progress: &mut Progress) -> Res
         refuses_nat: false,
         remoteness: Remoteness::Called,
     };
-    ask(token, config, vec![(caller, Ok(route))], progress)
+    ask((token, present), config, vec![(caller, Ok(route))], progress)
 }
 
 fn ask(
-    token: &Token,
+    (token, present): (&Token, Option<&Identity>),
     config: &Config,
     routes: Vec<(SocketAddr, Result<JoinRoute, Obstacle>)>,
     progress: &mut Progress,
@@ -194,9 +229,7 @@ fn ask(
     if open.is_empty() {
         return Err(routes::unreachable(token, &obstacles));
     }
-    ca_files::create_directory(&config.state_dir)?;
-    // Store the key before sending the request: a repeated request with the same key counts as one use of the token.
-    let key = ca_files::key_at(&config.tls.key)?;
+    let host = host_key::prepare(token, present, config)?;
     let test = |route: &JoinRoute| {
         let route = *route;
         std::thread::spawn(move || (route.to, routes::obstacle(&route)))
@@ -204,7 +237,7 @@ fn ask(
     // A test would take the port of a host that was called.
     let tests: Vec<_> = open.iter().filter(|route| route.from.port() == 0).map(test).collect();
     let answer = block_on(async {
-        let mut answer = pin!(request_certificate(token, &config.host, &open, &key));
+        let mut answer = pin!(request_certificate(token, &host, &open));
         loop {
             match timeout(Duration::from_millis(100), &mut answer).await {
                 Ok(answer) => return answer,
@@ -228,7 +261,7 @@ fn ask(
         JoinRefused::NameTaken { .. } | JoinRefused::IssuersName { .. } => {
             Error::conflict(refused.to_string()).hint("or choose another name with --host")
         }
-        JoinRefused::AddressTaken { .. } => Error::conflict(refused.to_string()),
+        JoinRefused::AddressTaken { .. } | JoinRefused::LimitedIssuer { .. } | JoinRefused::OtherLimit { .. } => Error::conflict(refused.to_string()),
         _ => Error::failed(refused.to_string()),
     })
 }

@@ -89,8 +89,9 @@ fn clear(run_dir: &Path) -> io::Result<()> {
 /// Removes certificates, keys and the agent's state. Keeps a custom state directory, which may contain unrelated files.
 pub fn remove_state(config: &Config) -> Result<(), Error> {
     let dir = &config.state_dir;
+    let next_key = super::host_key::next_path(&Tls::in_state_dir(dir));
     let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);
-    for file in [ca, dir.join(CA_KEY), dir.join(NEXT_CA_KEY), cert, key] {
+    for file in [ca, dir.join(CA_KEY), dir.join(NEXT_CA_KEY), cert, key, next_key] {
         gone(std::fs::remove_file(&file))
             .and_then(|()| sync_name(&file))
             .map_err(|e| Error::failed(format!("cannot remove {}: {e}", file.display())))?;

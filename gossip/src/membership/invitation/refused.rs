@@ -143,6 +143,27 @@ pub enum JoinRefused {
         /// The host's name.
         host: HostId,
     },
+    /// The host's key has a certificate with another limit.
+    #[error(
+        "the key of {host} is known with another limit; run `warren down`, which removes the key, and try again"
+    )]
+    OtherLimit {
+        /// The host's name.
+        host: HostId,
+    },
+    /// An issuer could give itself any certificate.
+    #[error(
+        "{host} can issue certificates, so it cannot be limited; first run `warren region issuer rm {host}`, or move ca.key off it"
+    )]
+    LimitedIssuer {
+        /// The host's name.
+        host: HostId,
+    },
+    /// The certificate would not fit into a record.
+    #[error(
+        "the host's name and networks do not fit into a certificate; choose a shorter name with --host, or fewer networks"
+    )]
+    TooLong,
     /// A signature is not valid, or the answer is for another request.
     #[error("the request or its response was modified in transit; run `warren invite` on another host")]
     Altered,

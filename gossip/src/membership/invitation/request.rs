@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::token::Token;
 use crate::id::HostId;
 use crate::trust::Statements;
-use crate::trust::key::{Purpose, SigningKey, VerifyingKey};
+use crate::trust::identity::Identity;
+use crate::trust::key::{Purpose, Signature, SigningKey, VerifyingKey};
+use crate::trust::limit::Limit;
 use crate::trust::statement::{self, Signed, Statement};
 
 /// A request to join a region, as the issuer sees it.
@@ -39,6 +41,28 @@ pub struct WantedCertificate {
     /// The address that the request is sent to. Missing before 0.3.0, and if the inviting host has called first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<SocketAddr>,
+    /// What the host has been so far, if it is limited or is changing its limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<FormerIdentity>,
+}
+
+/// The key and the limit that a host has when it asks for another certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerIdentity {
+    /// Its key.
+    pub key: VerifyingKey,
+    /// Its limit, by its own account.
+    pub limit: Limit,
+    /// That key's signature of the key in the request.
+    signature: Signature,
+}
+
+impl FormerIdentity {
+    /// Proves that `next` belongs to the same host.
+    pub fn new(former: &Identity, next: &VerifyingKey) -> FormerIdentity {
+        let signature = former.key.sign(Purpose::Successor, &next.0);
+        FormerIdentity { key: former.key.verifying_key(), limit: former.limit.clone(), signature }
+    }
 }
 
 impl WantedCertificate {
@@ -57,7 +81,7 @@ struct Invited {
 
 impl Statement for WantedCertificate {
     const PURPOSE: Purpose = Purpose::Certificate;
-    const BYTES_MAX: usize = 512;
+    const BYTES_MAX: usize = 1024;
 }
 
 impl Statement for Invited {
@@ -75,8 +99,15 @@ impl JoinRequest {
     /// Verifies a request's signatures and parses it. The issuer must still check that the invitation exists.
     pub fn verify(signed: &Signed) -> Option<Self> {
         let Invited { issuer, request } = signed.verify().ok()?;
-        let wanted = request.verify().ok()?;
-        Some(Self { invitation: signed.signer(), issuer, key: request.signer(), wanted })
+        let wanted: WantedCertificate = request.verify().ok()?;
+        let is_proven =
+            |of: &FormerIdentity| of.key.verifies(Purpose::Successor, &request.signer().0, &of.signature);
+        wanted.former.as_ref().is_none_or(is_proven).then(|| Self {
+            invitation: signed.signer(),
+            issuer,
+            key: request.signer(),
+            wanted,
+        })
     }
 }
 
@@ -101,6 +132,8 @@ pub struct IssuedCertificate {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::id::NetworkId;
+    use crate::trust::limit::NETWORKS_MAX;
 
     #[test]
     fn a_request_modified_in_transit_is_invalid() {
@@ -108,8 +141,14 @@ mod tests {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), addresses);
         let (key, thief) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();
-        let wanted =
-            WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None, via: None };
+        let wanted = WantedCertificate {
+            host: "host-b".parse().unwrap(),
+            address,
+            at: 7,
+            source: None,
+            via: None,
+            former: None,
+        };
         let signed = JoinRequest::sign(&token, &key, &wanted);
         let request = JoinRequest::verify(&signed).unwrap();
         assert_eq!((request.key, &request.wanted), (key.verifying_key(), &wanted));
@@ -126,12 +165,33 @@ mod tests {
     }
 
     #[test]
+    fn a_former_key_vouches_only_for_the_key_that_it_has_signed() {
+        let limit = Limit::try_from(Vec::from_iter((0..NETWORKS_MAX).map(|_| NetworkId::random()))).unwrap();
+        let host: HostId = "n".repeat(63).parse().unwrap();
+        let old = crate::testing::identity_within(&limit, &"r".parse().unwrap(), &host);
+        let token = Token::new(&b"ca"[..].into(), host.clone(), Vec::new());
+        let (next, thief) = (SigningKey::generate(), SigningKey::generate());
+        let address = "[2001:db8:1111:2222:3333:4444:5555:6666]:17946".parse().unwrap();
+        let former = Some(FormerIdentity::new(&old, &next.verifying_key()));
+        let wanted =
+            WantedCertificate { host, address, at: 1 << 31, source: None, via: Some(address), former };
+        let is_valid = |key| JoinRequest::verify(&JoinRequest::sign(&token, key, &wanted)).is_some();
+        assert_eq!([&next, &thief].map(is_valid), [true, false]);
+    }
+
+    #[test]
     fn a_host_cannot_get_a_certificate_for_another_hosts_key() {
         let token = Token::new(&b"ca"[..].into(), "a".parse().unwrap(), Vec::new());
         let (key, theirs) = (SigningKey::generate(), SigningKey::generate());
         let address = "192.0.2.7:7946".parse().unwrap();
-        let wanted =
-            WantedCertificate { host: "host-b".parse().unwrap(), address, at: 7, source: None, via: None };
+        let wanted = WantedCertificate {
+            host: "host-b".parse().unwrap(),
+            address,
+            at: 7,
+            source: None,
+            via: None,
+            former: None,
+        };
         let request = serde_json::to_string(&Signed::new(&wanted, &key)).unwrap();
         let request = request.replace(&key.verifying_key().to_string(), &theirs.verifying_key().to_string());
         let request = serde_json::from_str(&request).unwrap();

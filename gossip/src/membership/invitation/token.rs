@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::HostId;
 use crate::trust::certificate::CertificateHash;
 use crate::trust::key::SigningKey;
+use crate::trust::limit::Limit;
 
 /// Maximum number of addresses in a token. More would make it too long to copy.
 const ADDRESSES_MAX: usize = 6;
@@ -20,6 +21,8 @@ const ADDRESSES_MAX: usize = 6;
 const FIRST_ADDRESSES_MAX: usize = 3;
 
 const PREFIX: &str = "wr1.";
+/// The prefix of a token that sets a limit. Older versions refuse it, and ask for an upgrade.
+const LIMIT_PREFIX: &str = "wr2.";
 const CHECKSUM_BYTES: usize = 4;
 /// Maximum length of a token. It leaves room for 6 IPv6 addresses and a 63-character host name.
 const TEXT_BYTES_MAX: usize = 512;
@@ -34,6 +37,9 @@ pub struct Token {
     /// It follows the further addresses, where release c9670f05 ignores it.
     #[serde(skip)]
     relay: RelayHints,
+    /// The fingerprint of the limit that the issuer will set.
+    #[serde(skip)]
+    limit: Option<u64>,
 }
 
 /// What helps a host from outside to reach a relay.
@@ -49,7 +55,7 @@ pub struct RelayHints {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedToken {
     /// A character is wrong or missing.
-    #[error("the token is mistyped: copy all of it, from `{PREFIX}` to its last character")]
+    #[error("the token is mistyped: copy all of it, from `wr` to its last character")]
     Mistyped,
     /// The prefix indicates an unsupported token format.
     #[error("the token is for another version of warren: install the same version as the inviting host")]
@@ -67,7 +73,19 @@ impl Token {
             issuer,
             addresses,
             relay: RelayHints::default(),
+            limit: None,
         }
+    }
+
+    /// Announces the limit that the issuer will set. With `None`, a host keeps the one that it has.
+    #[must_use]
+    pub fn with_limit(self, limit: Option<&Limit>) -> Self {
+        Self { limit: limit.map(Limit::fingerprint), ..self }
+    }
+
+    /// Whether it gives a host with this limit another one.
+    pub fn changes(&self, limit: &Limit) -> bool {
+        self.limit.is_some_and(|fingerprint| fingerprint != limit.fingerprint())
     }
 
     /// Adds these hints. Leaves out a name that would make the token too long.
@@ -129,13 +147,15 @@ impl fmt::Display for Token {
         let (first, rest) = self.addresses.split_at(self.addresses.len().min(FIRST_ADDRESSES_MAX));
         let token = Token { addresses: first.to_vec(), ..self.clone() };
         let mut bytes = postcard::to_stdvec(&token).map_err(|_| fmt::Error)?;
-        if self.relay != RelayHints::default() {
+        if let Some(limit) = self.limit {
+            bytes = postcard::to_extend(&(rest, &self.relay, limit), bytes).map_err(|_| fmt::Error)?;
+        } else if self.relay != RelayHints::default() {
             bytes = postcard::to_extend(&(rest, &self.relay), bytes).map_err(|_| fmt::Error)?;
         } else if !rest.is_empty() {
             bytes = postcard::to_extend(rest, bytes).map_err(|_| fmt::Error)?;
         }
         bytes.extend(hash::<CHECKSUM_BYTES>(&[&bytes]));
-        write!(f, "{PREFIX}{}", BASE64.encode(bytes))
+        write!(f, "{}{}", if self.limit.is_some() { LIMIT_PREFIX } else { PREFIX }, BASE64.encode(bytes))
     }
 }
 
@@ -145,7 +165,7 @@ impl FromStr for Token {
     /// Finds the token in what a person has copied: the text may have quotes, a whole command or more around it, and an
     /// email client or a terminal may have wrapped it. The checksum shows where the token ends.
     fn from_str(text: &str) -> Result<Self, MalformedToken> {
-        for (start, _) in text.match_indices(PREFIX) {
+        for (start, _) in text.match_indices(PREFIX).chain(text.match_indices(LIMIT_PREFIX)) {
             let mut encoded = String::new();
             for word in text[start + PREFIX.len()..].split_whitespace() {
                 let end = word.find(|c| !is_base64(c));
@@ -162,7 +182,7 @@ impl FromStr for Token {
         }
         let mut versions = text.split("wr").skip(1).filter_map(|rest| rest.split_once('.')?.0.parse().ok());
         Err(match versions.next() {
-            Some(2_u32..) => MalformedToken::Version,
+            Some(3_u32..) => MalformedToken::Version,
             _ => MalformedToken::Mistyped,
         })
     }
@@ -181,7 +201,8 @@ fn decode(encoded: &str) -> Option<Token> {
     let (mut token, rest): (Token, _) = postcard::take_from_bytes(bytes).ok()?;
     let (further, rest) = postcard::take_from_bytes::<Vec<SocketAddr>>(rest).unwrap_or_default();
     token.addresses.extend(further);
-    token.relay = postcard::from_bytes(rest).unwrap_or_default();
+    let (relay, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    (token.relay, token.limit) = (relay, postcard::from_bytes(rest).ok());
     (1..=ADDRESSES_MAX).contains(&token.addresses.len()).then_some(token)
 }
 
@@ -257,7 +278,7 @@ mod tests {
             assert_eq!(mistyped.parse::<Token>(), Err(MalformedToken::Mistyped), "{mistyped}");
             assert_eq!(text[..at].parse::<Token>(), Err(MalformedToken::Mistyped), "{at} characters");
         }
-        assert_eq!(text.replace("wr1.", "wr2.").parse::<Token>(), Err(MalformedToken::Version));
+        assert_eq!(text.replace("wr1.", "wr3.").parse::<Token>(), Err(MalformedToken::Version));
         assert_eq!("wr1.".parse::<Token>(), Err(MalformedToken::Mistyped));
     }
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Path;
 use crate::error::Error;
+use crate::host::limit;
 use crate::paths::plan::from_outside;
 use crate::paths::report::PathDetail;
 use crate::text::schema;
@@ -52,6 +53,9 @@ pub struct HostRow {
     /// Its port for networks that block UDP.
     #[serde(default)]
     pub tcp_port: Option<u16>,
+    /// The only networks that it may use; null if it has no limit.
+    #[serde(default)]
+    pub limit: Option<Vec<String>>,
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
@@ -70,6 +74,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
         relay_addresses: host.relay_addresses().to_vec(),
         relay_name: from_outside(host).seed,
         tcp_port: host.records.host.tcp_port,
+        limit: host.is_limited().then(|| limit::names(&host.records.limit, &state.view)),
     };
     Json(state.view.remaining_hosts().map(row).collect())
 }

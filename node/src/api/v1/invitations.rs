@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use gossip::id::HostId;
+use gossip::Limit;
+use gossip::id::{HostId, IdOrName, NetworkId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
+use crate::certificates::limits;
 use crate::config::{GOSSIP_PORT, seed};
 use crate::error::Error;
+use crate::host::allocation::networks::Networks;
+use crate::networks::NetworkChange;
 use crate::region::address;
 use crate::text::schema;
 
@@ -35,11 +39,18 @@ pub struct InvitationRequest {
     /// the invitation is valid, and for an hour at most.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+    /// Limits the hosts to these existing networks: 1 to 8. This host then keeps the networks, as if it had created them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<schema::Network>>")]
+    pub networks: Option<Vec<IdOrName<NetworkId>>>,
+    /// Lifts the limit of a host that is in the region already. Without this or `networks`, it keeps its limit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub all_networks: bool,
 }
 
 impl Default for InvitationRequest {
     fn default() -> InvitationRequest {
-        InvitationRequest { ttl_s: 3600, uses: 1, to: None }
+        InvitationRequest { ttl_s: 3600, uses: 1, to: None, networks: None, all_networks: false }
     }
 }
 
@@ -61,7 +72,8 @@ pub(crate) async fn invite(
     State(api): State<ApiState>,
     body: Option<Body<InvitationRequest>>,
 ) -> Result<Json<Invitation>, Error> {
-    let InvitationRequest { ttl_s, uses, to } = body.map(|Body(request)| request).unwrap_or_default();
+    let InvitationRequest { ttl_s, uses, to, networks, all_networks } =
+        body.map(|Body(request)| request).unwrap_or_default();
     let lifetime = Duration::from_secs(ttl_s);
     if lifetime.is_zero() || lifetime > LIFETIME_MAX {
         let message = format!("an invitation cannot last for {ttl_s} s");
@@ -72,9 +84,18 @@ pub(crate) async fn invite(
         return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
     }
     let to = to.map(|to| callable(&api, &to)).transpose()?;
+    let limit = match (&networks, all_networks) {
+        (Some(_), true) => return Err(Error::invalid("`networks` and `all_networks` exclude each other")),
+        (Some(networks), false) => Some(limit_to(&api, networks)?),
+        (None, _) => all_networks.then(Limit::default),
+    };
     let mut alternatives = address::alternatives(&api.config, &api.state.borrow());
     alternatives.extend(address::of_other_family(&api.config));
-    let invited = api.agent.issuer.invite(lifetime, uses, alternatives).await?;
+    let invited = api.agent.issuer.invite(lifetime, uses, limit, alternatives).await?;
+    // A limited host could not create a network again that has ended with its last member.
+    for network in networks.into_iter().flatten() {
+        api.agent.networks.create(network, None, false, NetworkChange::default()).await?;
+    }
     if to.is_some_and(|to| !api.agent.paths.call(to, lifetime.min(CALL_MAX))) {
         return Err(Error::unavailable("this host is calling too many new hosts")
             .hint("try again when their invitations have expired"));
@@ -85,6 +106,21 @@ pub(crate) async fn invite(
         expires: invited.expires,
         uses,
     }))
+}
+
+/// Checks that the region can limit a host to these networks.
+fn limit_to(api: &ApiState, networks: &[IdOrName<NetworkId>]) -> Result<Limit, Error> {
+    let (view, region) = (api.state.borrow().view.clone(), &api.config.region);
+    let limit = limits::of(networks, region)?;
+    if !limit.is_set() {
+        return Err(
+            Error::invalid("`networks` is empty").hint("name a network, or leave the field out for no limit")
+        );
+    }
+    if let Some(missing) = networks.iter().find(|of| Networks::settings(&view, of.id(region)).is_none()) {
+        return Err(limits::unknown_network(missing));
+    }
+    limits::check_region(&view).map(|()| limit)
 }
 
 /// Checks the address of a host to call.

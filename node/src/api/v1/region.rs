@@ -41,6 +41,10 @@ pub struct RegionDetail {
     /// The public key of each host in base64. Includes removed hosts, and absent ones that this agent has admitted.
     #[schemars(with = "BTreeMap<String, String>")]
     pub keys: BTreeMap<HostId, VerifyingKey>,
+    /// Those of these hosts that may use only some networks.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub limited: Vec<HostId>,
     /// Hosts that need a new certificate before the region can drop its retiring authorities.
     #[schemars(with = "Vec<schema::HostId>")]
     pub awaiting_renewal: Vec<HostId>,
@@ -154,7 +158,11 @@ fn detail(api: &ApiState) -> RegionDetail {
         key: revocation.key.to_string(),
         at: revocation.at,
     });
+    let absent =
+        state.journal.host.invitations.limited_hosts().filter(|id| !state.view.hosts.contains_key(*id));
+    let limited = state.view.hosts.iter().filter(|(_, host)| host.is_limited()).map(|(id, _)| id);
     RegionDetail {
+        limited: limited.chain(absent).cloned().collect(),
         region: api.config.region.to_string(),
         host: api.config.host.clone(),
         state_dir: api.config.state_dir.clone(),

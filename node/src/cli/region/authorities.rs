@@ -87,6 +87,10 @@ pub fn change_issuers(client: &Client, command: &IssuerCommand, out: &Output) ->
     match command {
         IssuerCommand::Add { host, signing } => {
             let ca = signing.ca(&region, &trust)?;
+            if region.limited.contains(host) {
+                return Err(Error::conflict(format!("{host} is a limited host, which cannot be an issuer"))
+                    .hint("choose another host, or lift the limit with `warren hosts add --all-networks`"));
+            }
             publish(client, &add_issuer(&trust, &ca, host, region.key(host)?, valid_for(CA_LIFETIME))?)?;
             Ok(report(out, &format!("{host} can issue certificates"), Vec::new()))
         }

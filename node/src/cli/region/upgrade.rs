@@ -56,7 +56,7 @@ pub fn run(UpgradeArgs { dir }: &UpgradeArgs, out: &Output) -> Result<ExitCode, 
     for (file, host) in hosts {
         let key = ca_files::new_key(&new.join(file).with_extension("key"))?;
         let lifetime = Duration::from_secs(u64::from(HOST_DAYS) * 86_400);
-        ca_files::issue(&ca, &host, &key, lifetime, &new.join(file), false)?;
+        ca_files::issue(&ca, &host, (&key, &gossip::Limit::default()), lifetime, &new.join(file), false)?;
         upgraded.push(host.to_string());
     }
     // The CA goes last: as long as the old one is in place, the command can be repeated.

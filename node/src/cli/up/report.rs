@@ -9,7 +9,7 @@ use gossip::id::HostId;
 use gossip::stand_in::is_private;
 use serde::Serialize;
 
-use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
+use crate::api::{HostRow, Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
 use crate::client::Client;
@@ -46,6 +46,9 @@ struct HostUp {
     remote: bool,
     /// Number of hosts in the region.
     hosts: usize,
+    /// The only networks that this host may use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limit: Option<Vec<String>>,
     /// An invitation for the next host. Only a host that can issue certificates invites others.
     #[serde(skip_serializing_if = "Option::is_none")]
     invitation: Option<Invitation>,
@@ -71,7 +74,9 @@ impl Report {
         let (hosts, remote) = (status.hosts.values().sum(), self.config.is_remote());
         let address = if remote { local } else { self.config.gossip.advertise };
         let invitation = if self.has_joined { None } else { invite(&client)? };
+        let rows: Vec<HostRow> = client.get("/v1/hosts")?;
         let up = HostUp {
+            limit: rows.into_iter().find(|row| row.host == status.host).and_then(|row| row.limit),
             region: status.region.to_string(),
             host: status.host,
             address,
@@ -82,7 +87,9 @@ impl Report {
         self.out.one(&up, &up.region, || {
             let next =
                 up.invitation.iter().flat_map(|of| invite::text(of, InvitationRequest::default().ttl_s, ""));
-            std::iter::once(up.text(nearest)).chain(next).collect()
+            let limit =
+                up.limit.iter().map(|networks| format!("{} is limited to {}.", up.host, networks.join(", ")));
+            std::iter::once(up.text(nearest)).chain(limit).chain(next).collect()
         });
         if self.is_new_region && self.config.underlay.address_key.is_none() && is_private(address.ip()) {
             let fix =

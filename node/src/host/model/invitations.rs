@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::{JoinRefused, JoinRequest};
+use gossip::stand_in::is_stand_in;
 use gossip::trust::certificate::CLOCK_SLACK_S;
 use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
@@ -20,6 +22,12 @@ pub struct Invitations {
     /// The names of removed hosts, which a new key may take. Their old keys stay in `names`, so that they can be revoked.
     #[serde(default)]
     free_names: BTreeSet<HostId>,
+    /// The limits that those keys have, so that a plain invitation repairs a certificate without widening it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    limits: BTreeMap<HostId, Limit>,
+    /// Keys that were replaced for a new limit and are not revoked yet, each with its host and the time of that.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub replaced: BTreeMap<VerifyingKey, (HostId, i64)>,
     /// The expiry of this host's certificate when the region last had an issuer. It tells a region that has lost its
     /// issuers from one whose operator issues certificates by hand.
     #[serde(default)]
@@ -35,13 +43,16 @@ pub struct OpenInvitation {
     pub uses: usize,
     /// The hosts that have joined with it.
     pub used_by: Vec<HostId>,
+    /// The limit that it sets. Without one, a host keeps what it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<Limit>,
 }
 
 impl Invitations {
     /// Adds an invitation, and forgets old ones.
-    pub fn add(&mut self, key: VerifyingKey, expires: i64, uses: usize, now: i64) {
+    pub fn add(&mut self, key: VerifyingKey, invitation: OpenInvitation, now: i64) {
         self.open.retain(|_, invitation| now < invitation.expires + KEPT_S);
-        self.open.insert(key, OpenInvitation { expires, uses, used_by: Vec::new() });
+        self.open.insert(key, invitation);
     }
 
     /// Whether a host could join now.
@@ -49,9 +60,10 @@ impl Invitations {
         self.open.values().any(|open| now <= open.expires && open.used_by.len() < open.uses)
     }
 
-    /// Records that a name belongs to a key.
-    pub fn set_owner(&mut self, host: HostId, key: VerifyingKey) {
-        self.free_names.remove(&host);
+    /// Records that a name belongs to a key, which has this limit.
+    pub fn set_owner(&mut self, host: HostId, key: VerifyingKey, limit: Limit) {
+        self.remove_owner(&host);
+        self.limits.extend(limit.is_set().then(|| (host.clone(), limit)));
         self.names.insert(host, key);
     }
 
@@ -65,10 +77,16 @@ impl Invitations {
         &self.names
     }
 
+    /// Those of them that are limited.
+    pub fn limited_hosts(&self) -> impl Iterator<Item = &HostId> {
+        self.limits.keys()
+    }
+
     /// Releases the name of a host that has left the region voluntarily.
     pub fn remove_owner(&mut self, host: &HostId) {
         self.free_names.remove(host);
         self.names.remove(host);
+        self.limits.remove(host);
     }
 
     /// Lets a new key take the name of a removed host.
@@ -77,7 +95,8 @@ impl Invitations {
     }
 
     /// Accepts or refuses a join request. An accepted request counts as one use of its invitation, unless it repeats an
-    /// earlier request. `here` is this host, and `owner` is the key that currently owns the requested name.
+    /// earlier request. `here` is this host, and `owner` is the key that currently owns the requested name. `published` is the
+    /// limit with which the request's key is in the view. Returns the host's limit.
     ///
     /// # Errors
     /// The host may not join.
@@ -85,9 +104,9 @@ impl Invitations {
         &mut self,
         request: &JoinRequest,
         here: &HostId,
-        owner: Option<VerifyingKey>,
+        (owner, published): (Option<VerifyingKey>, Option<Limit>),
         now: i64,
-    ) -> Result<(), JoinRefused> {
+    ) -> Result<Limit, JoinRefused> {
         let (host, issuer) = (&request.wanted.host, here.clone());
         let Some(invitation) = self.open.get_mut(&request.invitation) else {
             return Err(JoinRefused::Unknown { issuer });
@@ -99,23 +118,40 @@ impl Invitations {
         if now > invitation.expires {
             return Err(JoinRefused::Expired { issuer });
         }
-        if owner.is_some_and(|owner| owner != request.key) {
+        let former = request.wanted.former.as_ref();
+        let replaced =
+            former.map(|of| of.key).filter(|key| *key != request.key && invitation.limit.is_some());
+        if owner.is_some_and(|owner| owner != request.key && Some(owner) != replaced) {
             return Err(JoinRefused::NameTaken { host: host.clone(), issuer });
         }
-        if !(owner.is_some() && invitation.used_by.contains(host)) {
+        // A key has one limit for good, because its older certificates stay valid.
+        let issued = (self.names.get(host) == Some(&request.key))
+            .then(|| self.limits.get(host).cloned().unwrap_or_default());
+        let known = issued.or(published).or(former.filter(|_| replaced.is_none()).map(|of| of.limit.clone()));
+        let limit = invitation.limit.clone().or(known.clone()).unwrap_or_default();
+        if known.is_some_and(|known| known != limit)
+            || (limit.is_set() && !is_stand_in(request.wanted.address))
+        {
+            return Err(JoinRefused::OtherLimit { host: host.clone() });
+        }
+        if !(owner == Some(request.key) && invitation.used_by.contains(host)) {
             if invitation.used_by.len() >= invitation.uses {
                 return Err(JoinRefused::Used { issuer, by: invitation.used_by.clone() });
             }
             invitation.used_by.push(host.clone());
+            self.replaced.extend(replaced.map(|key| (key, (host.clone(), now))));
         }
-        self.set_owner(host.clone(), request.key);
-        Ok(())
+        self.set_owner(host.clone(), request.key, limit.clone());
+        Ok(limit)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use gossip::invitation::WantedCertificate;
+    use gossip::id::NetworkId;
+    use gossip::invitation::{FormerIdentity, WantedCertificate};
+    use gossip::stand_in::LinkId;
+    use gossip::testing;
 
     use super::*;
 
@@ -129,6 +165,7 @@ mod tests {
             key: VerifyingKey([key; 32]),
             wanted: WantedCertificate {
                 via: None,
+                former: None,
                 host: host.parse().unwrap(),
                 address,
                 at: NOW,
@@ -137,16 +174,20 @@ mod tests {
         }
     }
 
+    fn open(expires: i64, uses: usize, limit: Option<Limit>) -> OpenInvitation {
+        OpenInvitation { expires, uses, used_by: Vec::new(), limit }
+    }
+
     /// A single invitation, with key 1, that admits `uses` hosts.
     fn invitations(uses: usize) -> Invitations {
         let mut invitations = Invitations::default();
-        invitations.add(VerifyingKey([1; 32]), NOW + 60, uses, NOW);
+        invitations.add(VerifyingKey([1; 32]), open(NOW + 60, uses, None), NOW);
         invitations
     }
 
-    fn redeem(invitations: &mut Invitations, request: &JoinRequest, now: i64) -> Result<(), JoinRefused> {
+    fn redeem(invitations: &mut Invitations, request: &JoinRequest, now: i64) -> Result<Limit, JoinRefused> {
         let owner = invitations.owner(&request.wanted.host).copied();
-        invitations.redeem(request, &"a".parse().unwrap(), owner, now)
+        invitations.redeem(request, &"a".parse().unwrap(), (owner, None), now)
     }
 
     #[test]
@@ -164,13 +205,41 @@ mod tests {
     }
 
     #[test]
+    fn a_key_keeps_its_limit_and_a_new_limit_takes_a_new_key() {
+        let [one, two] = [(); 2].map(|()| Limit::try_from(vec![NetworkId::random()]).unwrap());
+        let old = testing::identity_within(&one, &"r".parse().unwrap(), &"b".parse().unwrap());
+        let asking = |invitation, key, tells: bool| {
+            let mut request = JoinRequest { key, ..request(invitation, "b", 0) };
+            request.wanted.address = LinkId::of(&old.host).address();
+            request.wanted.former = tells.then(|| FormerIdentity::new(&old, &key));
+            request
+        };
+        let (mut all, old_key, new_key) = (invitations(1), old.key().verifying_key(), VerifyingKey([7; 32]));
+        assert_eq!(
+            redeem(&mut all.clone(), &asking(1, old_key, true), NOW),
+            Ok(one.clone()),
+            "at another issuer"
+        );
+        all.add(VerifyingKey([2; 32]), open(NOW, 1, Some(one.clone())), NOW);
+        all.add(VerifyingKey([3; 32]), open(NOW, 1, Some(two.clone())), NOW);
+        let mut ask = |invitation, key, tells| redeem(&mut all, &asking(invitation, key, tells), NOW);
+        assert_eq!([ask(2, old_key, false), ask(1, old_key, false)], [Ok(one.clone()), Ok(one)]);
+        assert!(matches!(ask(3, old_key, false), Err(JoinRefused::OtherLimit { .. })));
+        assert!(matches!(ask(3, new_key, false), Err(JoinRefused::NameTaken { .. })));
+        assert!(matches!(ask(1, new_key, true), Err(JoinRefused::NameTaken { .. })));
+        assert!(matches!(ask(2, new_key, true), Err(JoinRefused::Used { .. })));
+        assert_eq!([ask(3, new_key, true), ask(3, new_key, true)], [Ok(two.clone()), Ok(two)]);
+        assert!(all.replaced.keys().eq([&old_key]));
+    }
+
+    #[test]
     fn a_name_belongs_to_its_key() {
         let mut invitations = invitations(5);
         redeem(&mut invitations, &request(1, "b", 2), NOW).unwrap();
         let thief = request(1, "b", 3);
         assert!(matches!(redeem(&mut invitations, &thief, NOW), Err(JoinRefused::NameTaken { .. })));
         // The key was revoked, so the name has no owner.
-        invitations.redeem(&thief, &"a".parse().unwrap(), None, NOW).unwrap();
+        invitations.redeem(&thief, &"a".parse().unwrap(), (None, None), NOW).unwrap();
         assert_eq!(invitations.owner(&thief.wanted.host), Some(&thief.key));
     }
 
@@ -191,7 +260,7 @@ mod tests {
             assert!(clock.to_string().contains(words), "{clock}");
         }
         redeem(&mut invitations, &request(1, "b", 2), NOW).unwrap();
-        invitations.add(VerifyingKey([2; 32]), NOW, 1, NOW + 60 + KEPT_S);
+        invitations.add(VerifyingKey([2; 32]), open(NOW, 1, None), NOW + 60 + KEPT_S);
         let forgotten = refused(&mut invitations, &request(1, "b", 2), NOW + 60 + KEPT_S);
         assert!(matches!(forgotten, JoinRefused::Unknown { .. }), "{forgotten}");
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use gossip::invitation::{JoinRefused, JoinRoute, Token, request_certificate};
+use gossip::invitation::{JoinRefused, JoinRoute, JoiningHost, Token, request_certificate};
 use gossip::trust::certificate::to_pem;
 use gossip::trust::key::SigningKey;
 use tests::flow::Flow;
@@ -22,9 +22,8 @@ fn join(lab: &Lab, host: &Host, token: &str) -> Result<(), JoinRefused> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(request_certificate(
             &token,
-            &host.name().parse().unwrap(),
+            &JoiningHost { name: host.name().parse().unwrap(), key: key.clone(), former: None },
             &JoinRoute::direct(&token, address),
-            &key,
         ))
     })?;
     let region = lab.dir().join("region");
