@@ -6,15 +6,15 @@
 mod coordinator;
 mod records;
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use gossip::id::{HostId, NetworkId};
 use gossip::record::{HostRecord, MemberRecord, MemberState, Record};
 use gossip::testing::{MemoryWire, TamperingWire};
-use gossip::{Change, Config, Gossip, JoinAttempt, View};
+use gossip::{Change, Config, Gossip, JoinAttempt, Limit, View};
+use node::host::allocation::AllocationRequest;
 use tokio::task::JoinSet;
 
 use crate::operation::StolenResource;
@@ -30,9 +30,11 @@ pub struct ByzantineHost {
     pub wire: TamperingWire,
     /// Whether the host has been removed from all views. It must never reappear in any of them.
     pub is_expelled: bool,
+    /// The resources outside its limit that other hosts have asked it for.
+    pub misdirected: Arc<Mutex<Vec<AllocationRequest>>>,
     config: Config,
     /// The region as the host first saw it. It steals only from these members, whose claims are the oldest.
-    first_view: Arc<View>,
+    pub first_view: Arc<View>,
     /// Its networks and its one legitimate member.
     legitimate: Vec<Record>,
     stolen: Vec<Record>,
@@ -46,6 +48,7 @@ impl ByzantineHost {
         ByzantineHost {
             wire: TamperingWire::new(wire, config.identity.clone()),
             is_expelled: false,
+            misdirected: Arc::default(),
             config,
             first_view: Arc::default(),
             legitimate: Vec::new(),
@@ -60,6 +63,11 @@ impl ByzantineHost {
         &self.config.identity.host
     }
 
+    /// The limit in its certificate.
+    pub fn limit(&self) -> &Limit {
+        &self.config.identity.limit
+    }
+
     /// Joins the region in a new generation, with one member in a network of the other hosts.
     pub async fn join(&mut self) -> anyhow::Result<()> {
         self.tasks.shutdown().await;
@@ -70,13 +78,17 @@ impl ByzantineHost {
         let attempt = JoinAttempt::probe(self.config.clone(), self.wire.clone()).await?;
         if self.first_view.hosts.is_empty() {
             self.first_view = attempt.view();
-            self.legitimate = records::initial(&self.first_view)?;
+            self.legitimate = records::initial(&self.first_view, self.limit())?;
         }
-        let host =
-            HostRecord::new(self.id().clone(), SocketAddr::new(self.config.advertise.ip(), 4789), 1500);
+        let host = records::host(self.id(), &self.first_view, self.limit());
         let records = [&self.legitimate[..], &self.stolen, &[Record::Host(host.clone())]].concat();
         let (gossip, requests) = attempt.join(records, |_| Ok(())).await?;
-        self.tasks.spawn(coordinator::lie(requests, gossip.view()));
+        self.tasks.spawn(coordinator::lie(
+            requests,
+            gossip.view(),
+            self.limit().clone(),
+            self.misdirected.clone(),
+        ));
         self.tasks.spawn(attack(self.wire.clone(), gossip.clone(), host));
         self.gossip = Some(gossip);
         Ok(())
@@ -106,7 +118,9 @@ impl ByzantineHost {
     /// The host's members that stay in DNS until it is expelled. A member with a stolen ordinal loses only the ordinal.
     pub fn listed_members(&self) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
         let thieves = members(&self.stolen).filter(|(_, member)| member.ordinal.is_some());
-        members(&self.legitimate).chain(thieves).filter(|_| !self.is_expelled)
+        members(&self.legitimate)
+            .chain(thieves)
+            .filter(|(network, _)| !self.is_expelled && self.limit().allows(*network))
     }
 
     /// The version of its own records.

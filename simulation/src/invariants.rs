@@ -9,6 +9,7 @@ mod claims;
 mod dns;
 mod forgeries;
 mod kernels;
+mod limits;
 mod liveness;
 mod members;
 mod packets;
@@ -45,6 +46,7 @@ pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     dns::check_observed_zones(cluster).context(Invariant::ZonesFollowView)?;
     claims::check_ids(cluster).context(Invariant::NoWrongContainer)?;
     forgeries::check_views(cluster).context(Invariant::NoForgedRecords)?;
+    limits::check(cluster).context(Invariant::LimitsHold)?;
     revocations::check_expelled_host(cluster).context(Invariant::RevokedHostsUnknown)?;
     liveness::update_hosts(cluster);
     claims::check_new_members(cluster).context(Invariant::NoConflictWithoutFaults)?;

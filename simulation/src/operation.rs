@@ -133,6 +133,8 @@ pub enum Operation {
 pub enum ByzantineStep {
     /// Joins the region, or tries to rejoin in a new generation.
     Join,
+    /// Joins for the first time, as a host that is limited to one network. It ignores that limit.
+    JoinLimited,
     /// Starts tampering with messages to this host.
     Tamper(usize, Tampering),
     /// Stops all tampering.

@@ -45,6 +45,12 @@ scenarios! {
     byzantine_host: "byzantine-host" "5";
 }
 
+/// The seed decides whether the Byzantine host is limited.
+#[test]
+fn more_byzantine_hosts() {
+    assert_passes(&["--scenario", "byzantine-host", "--seeds", "2..5"]);
+}
+
 /// Reruns seeds that once failed. A seed produces a different run as the code changes, but may still catch regressions.
 #[test]
 #[ignore = "takes minutes: `make sim-slow`"]

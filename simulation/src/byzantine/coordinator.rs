@@ -1,11 +1,11 @@
 //! A coordinator that sends false responses.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use gossip::id::HostId;
 use gossip::record::{COUNTER_MAX, NetworkRecord};
-use gossip::{NodeRequest, View};
+use gossip::{Limit, NodeRequest, View};
 use node::host::allocation::{AllocationRequest, AllocationResponse};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{mpsc, watch};
@@ -28,10 +28,20 @@ const LIES: [Lie; 5] = [Lie::Held, Lie::Invalid, Lie::Taken, Lie::Redirect, Lie:
 
 /// Sends false responses to allocation requests, and answers all other requests with random bytes. Repeated requests
 /// from one host about one network get the same kind of response.
-pub(super) async fn lie(mut requests: mpsc::Receiver<NodeRequest>, views: watch::Receiver<Arc<View>>) {
+pub(super) async fn lie(
+    mut requests: mpsc::Receiver<NodeRequest>,
+    views: watch::Receiver<Arc<View>>,
+    limit: Limit,
+    misdirected: Arc<Mutex<Vec<AllocationRequest>>>,
+) {
     let mut lies = BTreeMap::new();
     while let Some(NodeRequest { from, body, reply, .. }) = requests.recv().await {
         let response = allocation_request(&body).and_then(|request| {
+            if limit.is_set()
+                && (!limit.allows(request.network()) || matches!(request, AllocationRequest::Network { .. }))
+            {
+                misdirected.lock().ok()?.push(request.clone());
+            }
             let lie = lies
                 .entry((from.clone(), request.network()))
                 .or_insert(LIES[rand::random_range(..LIES.len())]);

@@ -3,19 +3,46 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
-use gossip::View;
-use gossip::id::{AppId, NetworkId};
-use gossip::record::{MemberRecord, MemberState, PublicKey, Record};
+use gossip::id::{AppId, HostId, NetworkId};
+use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
+use gossip::{Limit, View};
 use node::host::allocation::DEFAULT_SUBNET;
 use rand::seq::IteratorRandom as _;
 
 use crate::operation::StolenResource;
 
-/// All networks in the view, plus one member that conflicts with no other.
-pub(super) fn initial(view: &View) -> anyhow::Result<Vec<Record>> {
-    let networks: BTreeMap<_, _> =
+/// The host's own record. A limited host claims all that it may not.
+pub(super) fn host(id: &HostId, view: &View, limit: &Limit) -> HostRecord {
+    let address = ([10, 99, 0, 1], 4789).into();
+    if !limit.is_set() {
+        return HostRecord::new(id.clone(), address, 1500);
+    }
+    HostRecord {
+        issues: true,
+        rules: Some(1),
+        links: Some(vec![address]),
+        removed_hosts: view.hosts.keys().take(8).map(|host| (host.node_id(), u64::MAX)).collect(),
+        removed_networks: view
+            .members()
+            .map(|(_, _, network, ..)| *network)
+            .filter(|of| !limit.allows(*of))
+            .take(1)
+            .collect(),
+        ..HostRecord::new(id.clone(), address, 1280)
+    }
+}
+
+/// All networks in the view, plus one member that conflicts with no other. A limited host also invents a network, and gives all
+/// of them another subnet, the strongest claim, and the VNI of one that it may not use.
+pub(super) fn initial(view: &View, limit: &Limit) -> anyhow::Result<Vec<Record>> {
+    let mut networks: BTreeMap<_, _> =
         view.hosts.values().flat_map(|host| host.records.networks.clone()).collect();
-    let (_, _, network, _, other) = view.members().next().context("the region has no members")?;
+    if let Some((_, victim)) = networks.iter().find(|(network, _)| !limit.allows(**network)) {
+        let claim = NetworkRecord::new(0, victim.vni, "10.98.0.0/22".parse()?);
+        networks = networks.into_keys().chain([NetworkId::random()]).map(|id| (id, claim.clone())).collect();
+    }
+    let (_, _, network, _, other) =
+        view.members().find(|(_, _, of, ..)| limit.allows(**of)).context("the region has no members")?;
     let own = member(*network, MemberRecord { app: AppId::random(), ..harmless(view, other)? })?;
     Ok(networks.into_iter().map(|(network, record)| Record::Network(network, record)).chain([own]).collect())
 }

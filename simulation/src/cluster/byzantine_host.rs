@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use gossip::stand_in::LinkId;
 use gossip::testing::{Delay, Link};
 use gossip::{Config, testing};
 
@@ -12,11 +13,15 @@ use crate::byzantine::ByzantineHost;
 
 impl Cluster {
     /// Makes the Byzantine host join or rejoin the region. Partitions do not affect it.
-    pub(crate) async fn join_byzantine_host(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn join_byzantine_host(&mut self, is_limited: bool) -> anyhow::Result<()> {
         if self.byzantine_host.is_none() {
-            let (id, address) = ("byzantine".parse()?, SocketAddr::from(([10, 99, 0, 1], 7946)));
+            let id = "byzantine".parse()?;
+            let address =
+                if is_limited { LinkId::of(&id).address() } else { SocketAddr::from(([10, 99, 0, 1], 7946)) };
+            let network = self.model.members.values().map(|member| member.entry.network).next();
+            let limit = Vec::from_iter(network.filter(|_| is_limited)).try_into()?;
             let config = Config {
-                identity: testing::identity(&self.region, &id),
+                identity: testing::identity_within(&limit, &self.region, &id),
                 listen: address,
                 advertise: address,
                 seeds: self.hosts.iter().map(|host| host.address.to_string()).collect(),

@@ -33,6 +33,7 @@ pub enum Invariant {
     RemovalsProceed = 25,
     ServersListenFirst = 26,
     ConnectionsEndWithAddress = 27,
+    LimitsHold = 28,
 }
 
 impl Invariant {
@@ -80,6 +81,7 @@ impl Invariant {
             Invariant::ConnectionsEndWithAddress => {
                 "A connection is aborted once its server's address is released, and never before."
             }
+            Invariant::LimitsHold => "A limited host changes nothing outside its networks.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
             Invariant::NoForgedRecords => {
                 "No view has a record that its owner did not publish, and no honest host is named as a forger."

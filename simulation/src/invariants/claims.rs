@@ -146,7 +146,8 @@ fn check_networks(view: &View) -> anyhow::Result<()> {
     let mut records: BTreeMap<NetworkId, (&HostId, &NetworkRecord)> = BTreeMap::new();
     let (mut vnis, mut balances) = (BTreeMap::<u32, NetworkId>::new(), BTreeMap::new());
 
-    for (id, host) in view.hosts.iter().filter(|(_, host)| host.liveness.is_up()) {
+    // The record of a limited host has no effect, which `limits::check` verifies.
+    for (id, host) in view.hosts.iter().filter(|(_, host)| host.liveness.is_up() && !host.is_limited()) {
         for (network, record) in &host.records.networks {
             let (first, expected) = records.entry(*network).or_insert((id, record));
             // A record that stays only for a cool-down gets no new settings.

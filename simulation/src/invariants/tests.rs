@@ -46,6 +46,7 @@ planted! {
         a_conflict_in_which_all_members_move: "none of",
         a_conflict_that_stays: " claim ",
     }
+    LimitsHold { the_mtu_of_a_limited_host: "has the MTU", }
     NoWrongContainer { a_packet_to_the_wrong_container: "receives it", }
     MembersStay {
         a_lost_member: "the journal has no member",

@@ -15,12 +15,12 @@ const ATTACK_TIMEOUT: Duration = Duration::from_secs(10);
 impl Runner {
     pub(super) async fn direct_attacker(&mut self, step: ByzantineStep) -> anyhow::Result<()> {
         let cluster = &mut self.cluster;
-        if step == ByzantineStep::Join {
-            return cluster.join_byzantine_host().await;
+        if let ByzantineStep::Join | ByzantineStep::JoinLimited = step {
+            return cluster.join_byzantine_host(step == ByzantineStep::JoinLimited).await;
         }
         let id = cluster.attacker()?.id().clone();
         match step {
-            ByzantineStep::Join => {}
+            ByzantineStep::Join | ByzantineStep::JoinLimited => {}
             ByzantineStep::Tamper(victim, tampering) => {
                 let victim = cluster.hosts[victim].address;
                 cluster.attacker()?.wire.start(victim, tampering);

@@ -29,7 +29,8 @@ pub(super) fn operations(Size { hosts, .. }: Size) -> Vec<Operation> {
     let mut operations = start(0..hosts);
     operations.extend([seconds(3), Settle]);
     operations.extend([AttachEverywhere(1, 0), AttachEverywhere(2, 0), AttachEverywhere(2, 1), Settle]);
-    operations.extend([Join, ExpectInViews].map(Byzantine));
+    operations
+        .extend([if random() { ByzantineStep::JoinLimited } else { Join }, ExpectInViews].map(Byzantine));
     operations.extend((0..before_theft).flat_map(|_| fault_round(hosts, victims)));
     for tampering in shuffled(vec![Tampering::Forge, Tampering::Flood, Tampering::Equivocate]) {
         operations.extend(stable_round(hosts, victims, tampering));

@@ -185,7 +185,7 @@ pub async fn an_ignored_revocation(mut cluster: Cluster) -> anyhow::Result<()> {
 }
 
 pub async fn a_forged_record(mut cluster: Cluster) -> anyhow::Result<()> {
-    cluster.join_byzantine_host().await.unwrap();
+    cluster.join_byzantine_host(false).await.unwrap();
     check_all(&mut cluster).unwrap();
     let forge = |state: &mut AgentState| {
         Arc::make_mut(&mut host_1(state).records)
@@ -198,9 +198,17 @@ pub async fn a_forged_record(mut cluster: Cluster) -> anyhow::Result<()> {
 }
 
 pub async fn an_honest_host_named_as_a_forger(mut cluster: Cluster) -> anyhow::Result<()> {
-    cluster.join_byzantine_host().await.unwrap();
+    cluster.join_byzantine_host(false).await.unwrap();
     let honest = cluster.hosts[1].id.clone();
     cluster.falsify(0, |state| Arc::make_mut(&mut state.view).forgers.extend([honest])).await;
+    check(&mut cluster)
+}
+
+pub async fn the_mtu_of_a_limited_host(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.join_byzantine_host(true).await.unwrap();
+    tokio::time::sleep(4 * cluster.interval).await;
+    check_all(&mut cluster).unwrap();
+    cluster.falsify(0, |state| state.mtu = 1170).await;
     check(&mut cluster)
 }
 
