@@ -3,3 +3,4 @@
 mod attackers;
 mod forgery;
 mod isolation;
+pub(crate) mod limited;

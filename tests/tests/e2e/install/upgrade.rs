@@ -2,6 +2,7 @@
 //! builds the last release. If the variable is not set, the test uses a copy of this commit's binary.
 
 mod deploys;
+mod limits;
 mod links;
 
 use std::fs;
