@@ -10,7 +10,7 @@ LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of mis
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -35,7 +35,7 @@ test-all: ## every test, including those that CI leaves out; needs root
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/run tests/kernel/init
+	shellcheck .ci/* tests/kernel/{run,init} node/dist/{all,static}
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \
@@ -160,11 +160,13 @@ install-check: ## run the quick start with a binary from `make install`
 	WARREN_BIN=$(CURDIR)/target/installed/usr/local/bin/warren $(CARGO) test --workspace --test e2e -- four_commands
 
 # cargo-deb is installed under target/. It runs once, so it is not worth optimising.
+INSTALL_CARGO_DEB := [ -x target/cargo-deb/bin/cargo-deb ] || $(CARGO) install cargo-deb --version 3.8.0 --locked --debug --root target/cargo-deb
+
 deb: ## a Debian package: target/debian/warren_*.deb
 	@.ci/deps deb
-	@[ -x target/cargo-deb/bin/cargo-deb ] || $(CARGO) install cargo-deb --version 3.8.0 --locked --debug --root target/cargo-deb
+	@$(INSTALL_CARGO_DEB)
 	$(CARGO) build --release -p node --bin warren
-	node/dist/pages target/release/warren target/dist
+	node/dist/pages target/release/warren target/pages
 	@rm -rf target/debian
 	target/cargo-deb/bin/cargo-deb -p node --no-build --strip
 
@@ -185,6 +187,11 @@ static-check: static ## run the static binary on Debian 12 and 13
 	 && mv target/roots/$$suite{.part,}; } || exit 1; done
 	$(BUILD) --bin warren
 	WARREN_ROOTS="$$(realpath target/roots/{bookworm,trixie})" $(CARGO) test --workspace --test e2e -- --ignored the_static_binary
+
+dist: ## static binaries and Debian packages for x86-64 and arm64, with checksums: target/dist
+	@.ci/deps dist
+	@$(INSTALL_CARGO_DEB)
+	CARGO="$(CARGO)" node/dist/all
 
 clean: ## remove build artifacts
 	$(CARGO) clean
