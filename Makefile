@@ -10,7 +10,7 @@ LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of mis
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-kernel upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -31,11 +31,11 @@ test-all: ## every test, including those that CI leaves out; needs root
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make e2e-'{podman-network,newest-docker,orchestrators} 'make e2e-kernel SUITES='{suites,links,tables} \
-	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check}; code=$$?; $(LIST_SKIPS); exit $$code
+	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; $(LIST_SKIPS); exit $$code
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init} node/dist/{all,static}
+	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,static}
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \
@@ -66,6 +66,9 @@ e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs microma
 
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
+
+e2e-arm64: ## an emulated arm64 host: kernel WireGuard, the engine, and a region with an x86-64 host; needs root
+	@GUEST=aarch64 tests/kernel/run
 
 upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
 	@.ci/deps test
