@@ -143,7 +143,7 @@ impl PortProbes {
 
     async fn record(&self, host: &HostId, probe: PortProbe) {
         let (passes, other) = (probe.fault(host).is_none(), host.clone());
-        let is_remote_pair = self.handle.change(move |local| choose_carrier(local, other, passes)).await;
+        let is_remote_pair = self.handle.change(move |local| choose_carrier(local, other, probe)).await;
         self.faults.send_if_modified(|faults| {
             // Nobody expects VXLAN to reach a remote host.
             if passes || is_remote_pair != Ok(Some(false)) {
@@ -156,10 +156,14 @@ impl PortProbes {
 }
 
 /// Stores whether VXLAN reaches a host. Returns whether the pair has a remote host.
-fn choose_carrier(local: &mut HostState, id: HostId, passes: bool) -> Option<bool> {
+fn choose_carrier(local: &mut HostState, id: HostId, probe: PortProbe) -> Option<bool> {
     let (view, links) = (local.view.clone(), local.here.links.clone());
     let host = view.hosts.get(&id)?;
     let is_remote_pair = links.is_remote_pair(host);
+    // The region's MTU never comes down to a limited host's, so VXLAN would depend on IP fragments for good.
+    let is_narrow = [probe.outbound, probe.inbound].iter().any(|passage| passage.largest < passage.mtu);
+    let passes =
+        probe.fault(&id).is_none() && !(is_narrow && (host.is_limited() || local.here.limit.is_set()));
     if links.is_possible(host) && links.carries(&id, host) == passes {
         let what = match passes {
             true => format!("VXLAN reaches {id}, and replaces the link"),
