@@ -200,9 +200,12 @@ impl Scope {
 
     /// Looks up a member's complete name outside our zones. Other names in its domain are forwarded.
     fn dotted_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {
+        // `db.prod.internal` selects the network `prod`, whatever aliases the container's other networks have.
+        let owns = |zone: &Zone| zone.name().is_some_and(|of| name.strip(&of.suffix).is_some());
+        let is_free = !self.zones().iter().any(|zone| owns(zone));
         let below = |prefix: &[u8]| {
             let key = dotted_key(prefix, name.wire());
-            self.first(|zone| addresses(zone, zone.records(&key)))
+            self.first(|zone| addresses(zone, zone.records(&key).filter(|_| is_free || owns(zone))))
         };
         self.project_prefix.as_deref().and_then(below).or_else(|| below(&[]))
     }

@@ -105,6 +105,18 @@ fn a_short_name_belongs_to_the_first_network_in_the_alphabet() {
 }
 
 #[test]
+fn an_alias_takes_no_full_name_from_another_network_of_the_container() {
+    let dotted_names = vec!["db.shop.internal".into(), "gone.shop.internal".into()];
+    let zones = &mut [
+        network("pn-1", Some("backup"), &[ZoneMember { dotted_names, ..named("spy", "web", 2) }]),
+        network("pn-2", Some("shop"), &[named("db", "web", 1)]),
+    ];
+    assert_eq!(ask(&mut zones[..1], "db.shop.internal", rtype::A), SECOND);
+    assert_eq!(ask(zones, "db.shop.internal", rtype::A), FIRST);
+    assert_eq!(ask(zones, "gone.shop.internal", rtype::A), MISSING);
+}
+
+#[test]
 fn a_network_named_like_the_suffix_hides_no_other_name() {
     let zones = &mut [
         network("pn-1", Some("private-network"), &[named("api", "web", 1)]),
