@@ -29,7 +29,7 @@ use crate::agent::Registry;
 use crate::config::Config;
 use crate::error::Error;
 use crate::finding::{Finding, Impact};
-use crate::store::write_whole;
+use crate::store::write_shared;
 use crate::text::duration;
 
 /// The name of the CA's key file.
@@ -71,7 +71,7 @@ pub fn save(path: &Path, certificates: &[CertificateDer<'_>]) -> Result<(), Erro
         return Ok(());
     }
     let text: String = certificates.iter().map(to_pem).collect();
-    write_whole(path, text.as_bytes(), 0o644, true)
+    write_shared(path, text.as_bytes())
         .map_err(|error| Error::failed(format!("cannot write {}: {error}", path.display())))
 }
 

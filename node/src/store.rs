@@ -26,7 +26,7 @@ pub use directory::{
     DirStore, damaged_files, displaced_seeds, forget_region, known_hosts, lock_directory, reached_address,
     save_displaced_seeds, save_reached_address,
 };
-pub(crate) use file::{create_directories, create_directory, gone, if_found, sync_name};
+pub(crate) use file::{create_directories, create_directory, gone, if_found, sync_name, write_shared};
 pub use file::{is_disk_full, write_public, write_whole};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryStore;

@@ -1,10 +1,10 @@
 //! Atomic writes: readers see the old content of a file or the new content, never a partial write. A file has one
-//! writer at a time.
+//! writer at a time, except with [`write_shared`].
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -26,7 +26,21 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// The file cannot be written. `AlreadyExists` if the file exists and `replace` is false.
 pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::Result<()> {
-    let new = path.with_added_extension("new");
+    write_through(path.with_added_extension("new"), path, bytes, mode, replace)
+}
+
+/// Like [`write_whole`], for a public file that the agent and a command may write at the same time.
+pub(crate) fn write_shared(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write_through(
+        path.with_added_extension(format!("{:x}.new", rand::random::<u32>())),
+        path,
+        bytes,
+        0o644,
+        true,
+    )
+}
+
+fn write_through(new: PathBuf, path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::Result<()> {
     // Remove any temporary file left by a crash instead of reusing it, because its permissions may differ from `mode`.
     gone(fs::remove_file(&new))?;
     let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };

@@ -250,3 +250,17 @@ async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() 
         "the removal is permanent"
     );
 }
+
+#[test]
+fn the_agent_and_a_command_can_save_certificates_at_the_same_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ca.pem");
+    let save = |writer| {
+        (0..50).for_each(|round| crate::certificates::save(&path, &[vec![writer, round].into()]).unwrap())
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| save(1));
+        save(2);
+    });
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
