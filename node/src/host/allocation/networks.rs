@@ -303,3 +303,13 @@ impl Networks {
         replaced
     }
 }
+
+#[test]
+fn a_limited_host_cannot_take_the_vni_of_a_network_that_only_limited_hosts_publish() {
+    let [one, other] = [1, 2].map(|byte| NetworkId::from_bytes([byte; _]));
+    for (owner, thief) in [(one, other), (other, one)] {
+        let record =
+            NetworkRecord::new(COUNTER_LAST, vni_candidate(owner, 1), "10.240.0.0/22".parse().unwrap());
+        assert!(vni_claim(owner, &record) < vni_claim(thief, &record));
+    }
+}

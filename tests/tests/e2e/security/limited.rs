@@ -328,3 +328,21 @@ fn an_honest_limited_host_works_in_its_networks_and_explains_refusals() {
     pi.wait_hosts(1);
     reaches(&member(pi, "backup", "alone"), &copy);
 }
+
+#[test]
+fn a_replaced_key_that_cannot_be_revoked_is_a_finding() {
+    let lab = Lab::new("unrevoked");
+    let hosts = ["a", "pi"].map(|name| lab.host(name));
+    let [a, _] = &hosts;
+    lab::start(&hosts);
+    let key = json(a, "region show")["keys"]["pi"].as_str().unwrap().to_owned();
+    // The issuer has stopped during a handover, and comes back without the CA's key.
+    a.stop_agent();
+    let invitations = json!({"open": {}, "names": {}, "replaced": {&key: ["pi", 0]}});
+    fs::write(a.dir().join("state/invitations.json"), invitations.to_string()).unwrap();
+    a.restart_agent();
+    wait_for_finding(a, ("key-unrevoked", "pi"), seconds(5));
+    a.make_issuer();
+    wait_for_no_finding(a, "key-unrevoked", seconds(20));
+    assert_eq!(json(a, "region show")["revocations"][0]["key"], key);
+}
