@@ -1,4 +1,4 @@
-//! What `warren up`, `down` and `reset` do to a host.
+//! What `warren up`, `down`, `reset` and `hosts add` do to a host.
 
 pub(crate) mod choices;
 pub(crate) mod config_document;
@@ -14,6 +14,7 @@ pub(crate) mod region_name;
 pub(crate) mod reset;
 pub(crate) mod routes;
 pub(crate) mod runtimes;
+pub(crate) mod ssh;
 pub(crate) mod systemd;
 pub(crate) mod via;
 
