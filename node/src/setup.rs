@@ -2,8 +2,10 @@
 
 pub(crate) mod choices;
 pub(crate) mod config_document;
+pub(crate) mod delivery;
 pub(crate) mod files;
 pub(crate) mod host_key;
+pub(crate) mod inspection;
 pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod orchestrators;
