@@ -97,7 +97,7 @@ enum RootCommand {
     Rules(rules::RulesArgs),
     /// List attached containers
     Ps(show::PsArgs),
-    /// List the region's hosts, or remove a dead one
+    /// List the region's hosts, add one over SSH, or remove a dead one
     #[command(name = "hosts", visible_alias = "host")]
     Hosts(hosts::HostsArgs),
     /// List, create, inspect, update and remove networks
@@ -238,7 +238,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Deprecated(command) => deprecated::run(&client, command, &out),
         RootCommand::Man { dir } => man(dir.as_deref()),
         RootCommand::Version => {
-            out.line(&format!("warren {} ({})", env!("CARGO_PKG_VERSION"), env!("WARREN_COMMIT")));
+            out.line(crate::setup::delivery::VERSION);
             Ok(ExitCode::SUCCESS)
         }
     }

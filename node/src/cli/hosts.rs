@@ -1,5 +1,7 @@
 //! `warren hosts`.
 
+mod add;
+
 use std::process::ExitCode;
 
 use clap::Subcommand;
@@ -11,6 +13,7 @@ use crate::api::HostRow;
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::error::Error;
+use crate::setup::inspection::Inspection;
 use crate::text::milliseconds;
 
 #[derive(Debug, clap::Args)]
@@ -23,6 +26,11 @@ pub struct HostsArgs {
 enum HostsCommand {
     /// List the region's hosts
     Ls,
+    /// Add a machine to the region over SSH, or upgrade it
+    Add(Box<add::AddArgs>),
+    /// Describe this machine to `warren hosts add`
+    #[command(hide = true)]
+    InspectMachine,
     /// Remove a dead host from the region and release the addresses and ordinals of its members
     #[command(
         long_about = "Remove a dead host from the region and release the addresses and ordinals of its members now, \
@@ -43,6 +51,8 @@ enum HostsCommand {
 pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, Error> {
     match &args.command {
         None | Some(HostsCommand::Ls) => table(&client.get::<Vec<HostRow>>("/v1/hosts")?, out),
+        Some(HostsCommand::Add(args)) => add::run(client, args, out)?,
+        Some(HostsCommand::InspectMachine) => out.line(&serde_json::json!(Inspection::here()?).to_string()),
         Some(HostsCommand::Rm { host }) => {
             client.delete(&format!("/v1/hosts/{}", segment(host.as_str())))?;
             let removed = serde_json::json!({ "removed": host });

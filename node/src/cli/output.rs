@@ -81,6 +81,11 @@ impl Output {
         Output { format }
     }
 
+    /// The value of `--output`.
+    pub fn format_name(&self) -> String {
+        self.format.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
     /// Whether ids are shown beside names.
     pub fn is_wide(&self) -> bool {
         self.format == Format::Wide

@@ -23,6 +23,10 @@ use crate::setup::files::InstalledFiles;
 use crate::setup::membership::Membership;
 use crate::setup::progress::Progress;
 
+/// The last note of a `warren up` that goes on as the agent.
+pub(super) const IN_FOREGROUND: &str =
+    "this machine has no systemd, so the agent runs in the foreground; Ctrl-C stops it";
+
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Set up this machine as a host in a region: create the region, its certificates and the network \
@@ -120,7 +124,7 @@ fn run_in_foreground(config: Config, report: Report, mut progress: Progress) -> 
     let again = ["agent".to_owned()].into_iter().chain(log.flags()).map(Into::into).collect();
     process::start(config, &log, again, move || {
         report.print(&mut progress).unwrap_or_else(|error| output::error(&error));
-        output::note("this machine has no systemd, so the agent runs in the foreground; Ctrl-C stops it");
+        output::note(IN_FOREGROUND);
     })
 }
 

@@ -35,6 +35,8 @@ const DRAINING: &str = "draining";
 const REACHED_ADDRESS: &str = "reached-address";
 /// The file that exists while this host is displaced. It has a seed on each line.
 const DISPLACED: &str = "displaced";
+/// The file that lists the machines on which `warren hosts add` has seen a limit, by the name that SSH dials.
+const LIMITED_MACHINES: &str = "limited-machines";
 /// The file that stores the most recent events on this host.
 const EVENTS: &str = "events.json";
 
@@ -200,6 +202,23 @@ pub fn save_reached_address(dir: &Path, address: IpAddr) -> io::Result<()> {
     super::file::write_whole(&dir.join(REACHED_ADDRESS), format!("{address}\n").as_bytes(), 0o600, true)
 }
 
+/// Notes that a machine has a limit, if `is_limited`. Returns whether it has ever had one.
+///
+/// # Errors
+/// The file cannot be read or written.
+pub fn remember_limit(dir: &Path, machine: &str, is_limited: bool) -> io::Result<bool> {
+    let path = dir.join(LIMITED_MACHINES);
+    let is_known =
+        if_found(fs::read_to_string(&path))?.is_some_and(|all| all.lines().any(|line| line == machine));
+    if is_limited && !is_known {
+        // Appended, because several commands may run at once.
+        let mut file = File::options().create(true).append(true).open(&path)?;
+        io::Write::write_all(&mut file, format!("{machine}\n").as_bytes())?;
+        file.sync_all().and_then(|()| super::sync_name(&path))?;
+    }
+    Ok(is_limited || is_known)
+}
+
 /// Removes the region's state from this state directory. Only unnamed networks are kept, because in another
 /// region, the same name maps to a different id.
 ///
@@ -214,7 +233,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
     for (file, _) in HostItems::default().fields() {
         remove(&dir.join(file.name))?;
     }
-    [VIEW, PUBLISHED, STATEMENTS_COPY, STATEMENTS, EVENTS, REACHED_ADDRESS, DISPLACED]
+    [VIEW, PUBLISHED, STATEMENTS_COPY, STATEMENTS, EVENTS, REACHED_ADDRESS, DISPLACED, LIMITED_MACHINES]
         .iter()
         .try_for_each(|file| remove(&dir.join(file)))
 }

@@ -91,9 +91,13 @@ impl Report {
                 up.limit.iter().map(|networks| format!("{} is limited to {}.", up.host, networks.join(", ")));
             std::iter::once(up.text(nearest)).chain(limit).chain(next).collect()
         });
+        if self.is_new_region {
+            output::note(
+                "if SSH reaches the next host, `warren hosts add USER@HOST` installs warren there and adds it",
+            );
+        }
         if self.is_new_region && self.config.underlay.address_key.is_none() && is_private(address.ip()) {
-            let fix =
-                "from another network, add `--via ADDRESS` to that command, with this host's public address";
+            let fix = "from another network, add `--via ADDRESS` to `warren up TOKEN`, with this host's public address";
             output::note(&format!("{} is a private address: {fix}", address.ip()));
         }
         if self.has_via && !status.silent_seeds.is_empty() {

@@ -1,0 +1,276 @@
+//! `warren hosts add`: installs warren on another machine over SSH, and runs `warren up` there.
+
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use gossip::Limit;
+use gossip::id::HostId;
+use gossip::invitation::Token;
+use gossip::trust::certificate::{CertificateHash, HostCertificate};
+
+use crate::api::{Invitation, InvitationRequest, NetworkDetail, RegionDetail};
+use crate::certificates::limits;
+use crate::cli::invite::LimitArgs;
+use crate::cli::output::{self, Output};
+use crate::cli::up::IN_FOREGROUND;
+use crate::client::Client;
+use crate::error::{Error, ErrorKind};
+use crate::setup::delivery::{Delivery, LocalBinary, failure, inspect};
+use crate::setup::pause;
+use crate::setup::ssh::{self, Shell, ShellOutput, SshTarget, quote};
+use crate::store::remember_limit;
+
+/// How long a token lasts, in seconds: enough for all ways to be tried.
+const TOKEN_TTL_S: u64 = 90;
+const LOG: &str = "/var/log/warren.log";
+
+#[derive(Debug, clap::Args)]
+#[command(
+    long_about = "Add a machine to the region over SSH: copy warren there, find a way between the two hosts, and run `warren up`. \
+                  It uses your own ssh, with its configuration and keys, and sudo where that is needed.\n\nRun it again to \
+                  upgrade the host, to repair it, or to change its limit.",
+    after_help = "Examples:\n  warren hosts add root@192.0.2.2\n  warren hosts add pi@home.example --network backup\n  \
+                  warren hosts add pi@10.0.0.5:2222 -- -i key -J gateway.example"
+)]
+pub struct AddArgs {
+    /// The machine, as `ssh` knows it
+    #[arg(value_name = "[USER@]HOST[:PORT]", value_parser = destination)]
+    destination: String,
+    #[command(flatten)]
+    limit: LimitArgs,
+    /// The binary to install, such as one for another architecture [default: this one]
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Install the binary even if the machine has a newer one
+    #[arg(long)]
+    downgrade: bool,
+    /// Name of the new host [default: its hostname]
+    #[arg(long)]
+    host: Option<HostId>,
+    /// Address or name at which the machine reaches this host [default: the first that works]
+    #[arg(long, value_name = "ADDRESS", value_parser = destination)]
+    via: Option<String>,
+    /// Address that 1:1 NAT maps to the machine, so that VXLAN can take the place of a link
+    #[arg(long, value_name = "ADDRESS")]
+    public: Option<IpAddr>,
+    /// UDP port of its agent [default: 7946]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// Its UDP port for VXLAN [default: this host's]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    vxlan_port: Option<u16>,
+    /// Options for ssh
+    #[arg(last = true)]
+    ssh_options: Vec<String>,
+}
+
+fn destination(text: &str) -> Result<String, &'static str> {
+    let text = text.trim();
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "@:.-_[]/%+=".contains(c));
+    if is_plain && (1..=512).contains(&text.len()) && !text.starts_with('-') && !text.contains("@-") {
+        return Ok(text.to_owned());
+    }
+    Err("expected a name or an address, such as home.example")
+}
+
+/// A machine that is being added.
+struct Addition<'a> {
+    client: &'a Client,
+    args: &'a AddArgs,
+    out: &'a Output,
+    shell: Shell,
+    delivery: Delivery,
+}
+
+pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
+    let region = region_as_root(client)?;
+    let trust = region.trust()?;
+    let limit = Some(limits::of(&args.limit.networks, trust.region())?)
+        .filter(|of| of.is_set() || args.limit.all_networks);
+    for network in &args.limit.networks {
+        let explain = |error: Error| {
+            if error.kind == ErrorKind::NotFound { limits::unknown_network(network) } else { error }
+        };
+        client.get::<NetworkDetail>(&format!("/v1/networks/{network}")).map_err(explain)?;
+    }
+    let binary = LocalBinary::read(args.binary.as_deref())?;
+    let target = SshTarget { destination: args.destination.clone(), options: args.ssh_options.clone() };
+    let (mut shell, name) = (target.open(output::note)?, &args.destination);
+    let system = shell.run("uname -s")?.stdout;
+    if system != "Linux" {
+        return Err(Error::conflict(format!("{name} runs {system}")).hint("warren needs Linux"));
+    }
+    let seen_as = shell.run("echo ${SSH_CONNECTION%% *}")?.stdout.parse().ok();
+    shell.become_root()?;
+    let delivery = Delivery::prepare(&mut shell, &binary, args.downgrade, output::note)?;
+    let machine = &delivery.machine;
+    let is_ours = trust.authorities().cas.iter().any(|ca| machine.cas.contains(&CertificateHash::of(ca)));
+    if let Some(region) = machine.region.as_ref().filter(|_| !is_ours && machine.is_in_use) {
+        return Err(Error::conflict(format!("{name} belongs to another region, {region}"))
+            .hint("leave it with `warren down` there, and run this again"));
+    }
+    let is_member = is_ours && machine.limit.is_some() && (limit.is_none() || limit == machine.limit);
+    // A limited machine could pose as a new one during an upgrade, to get a token for all networks.
+    let (dir, dialled) = (&region.state_dir, target.host_name().unwrap_or_else(|| name.clone()));
+    let was_limited = remember_limit(dir, &dialled, limit.iter().chain(&machine.limit).any(Limit::is_set))
+        .map_err(|error| Error::failed(format!("cannot update {}: {error}", dir.display())))?;
+    if was_limited && !is_member && limit.is_none() {
+        return Err(Error::conflict(format!(
+            "{name} needs a new certificate, and the host at {dialled} has had a limit"
+        ))
+        .hint("say what it may use: add `--network NETWORK`, or `--all-networks`"));
+    }
+    let mut addition = Addition { client, args, out, shell, delivery };
+    let report = if is_member { addition.update()? } else { addition.join(&target, seen_as)? };
+    if report.code != 0 {
+        return Err(failure(&addition.shell, &report));
+    }
+    addition.confirm(limit.as_ref())?;
+    report.stdout.lines().for_each(|line| out.line(line));
+    if let Some(summary) = addition.summary(is_member) {
+        if out.is_for_people() { out.line(&summary) } else { output::note(&summary) }
+    }
+    Ok(())
+}
+
+fn region_as_root(client: &Client) -> Result<RegionDetail, Error> {
+    client.get("/v1/region").inspect_err(|error| {
+        if error.kind == ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root() {
+            output::note(&format!("cannot run sudo: {}", ssh::start_over_with_sudo()));
+        }
+    })
+}
+
+impl AddArgs {
+    /// The options that `warren up` gets from the user.
+    fn up_options(&self) -> String {
+        let options = [
+            self.host.as_ref().map(|host| format!("--host={host}")),
+            self.via.as_ref().map(|via| format!("--via={via}")),
+            self.public.map(|address| format!("--public={address}")),
+            self.port.map(|port| format!("--port={port}")),
+            self.vxlan_port.map(|port| format!("--vxlan-port={port}")),
+        ];
+        Vec::from_iter(options.iter().flatten().map(|option| quote(option))).join(" ")
+    }
+}
+
+impl Addition<'_> {
+    fn update(&mut self) -> Result<ShellOutput, Error> {
+        self.delivery.install(&mut self.shell)?;
+        self.up("", "")
+    }
+
+    /// Tries the addresses in a token, then the one from which SSH has arrived there, and then calls the machine at the one that
+    /// SSH has dialled. If none works, returns the result of the last one that the machine has dialled.
+    fn join(&mut self, target: &SshTarget, seen_as: Option<IpAddr>) -> Result<ShellOutput, Error> {
+        let token = self.invite(None)?;
+        self.delivery.install(&mut self.shell)?;
+        let mut report = self.up(&token, "-")?;
+        if self.args.via.is_some() {
+            return Ok(report);
+        }
+        let is_tried = |address: &IpAddr| {
+            token.parse::<Token>().is_ok_and(|of| of.addresses().iter().any(|at| at.ip() == *address))
+        };
+        if let Some(address) =
+            seen_as.filter(|address| found_no_way(&report) && !address.is_loopback() && !is_tried(address))
+        {
+            output::note(&format!("trying {address}, at which {} sees this host", self.shell.name));
+            report = self.up(&token, &format!("- --via {address}"))?;
+        }
+        let port = self.args.port.unwrap_or(crate::config::GOSSIP_PORT);
+        let is_elsewhere = |name: &String| {
+            (&**name, port).to_socket_addrs().is_ok_and(|mut all| all.any(|at| !at.ip().is_loopback()))
+        };
+        if found_no_way(&report)
+            && let Some(name) = target.host_name().filter(is_elsewhere)
+        {
+            let to = if name.contains(':') { format!("[{name}]:{port}") } else { format!("{name}:{port}") };
+            output::note(&format!("{} does not reach this host; calling it at UDP {to}", self.shell.name));
+            let called = self.up(&self.invite(Some(to))?, "- --wait --wait-s 15")?;
+            report = if found_no_way(&called) { report } else { called };
+        }
+        Ok(report)
+    }
+
+    fn invite(&self, to: Option<String>) -> Result<String, Error> {
+        let request = InvitationRequest { ttl_s: TOKEN_TTL_S, to, ..self.args.limit.invitation() };
+        let reword = |hint: String| hint.replace("`warren invite`", "this command");
+        let invited = self.client.post::<Invitation>("/v1/invitations", &request);
+        invited
+            .map(|invitation| invitation.token)
+            .map_err(|error| Error { hint: error.hint.map(reword), ..error })
+    }
+
+    /// Runs `warren up`. `echo` is part of the shell, so the token is in no command line.
+    fn up(&mut self, token: &str, arguments: &str) -> Result<ShellOutput, Error> {
+        let (token, name) = (quote(token), self.shell.name.clone());
+        let up = format!(
+            "{} up {arguments} {} -o {}",
+            quote(&self.delivery.path),
+            self.args.up_options(),
+            self.out.format_name()
+        );
+        let command = match self.delivery.machine.has_systemd {
+            true => format!("echo {token} | {up}"),
+            // `up` becomes the agent, and has to outlive the connection.
+            false => format!(
+                "dir=$(mktemp -d {LOG}.XXXXXX) || exit; trap 'rm -r $dir' EXIT; echo {token} | setsid {up} >$dir/out 2>$dir/log & \
+                 stays() {{ grep -qs {} $dir/log; }}; while kill -0 $! 2>/dev/null && ! stays; do sleep 1; done; \
+                 cat $dir/out; cat $dir/log >&2; if stays; then mv $dir/log {LOG}; ! grep -q '^error: ' {LOG} || exit 7; else wait $!; fi",
+                quote(IN_FOREGROUND)
+            ),
+        };
+        self.shell.run_with(&command, &mut |line| match line.strip_prefix("note: ") {
+            Some(IN_FOREGROUND) => output::note(&format!(
+                "{name} has no systemd, so its agent logs to {LOG}; let its init system run `warren agent` at boot"
+            )),
+            Some(note) if !note.starts_with("waiting for a call") => output::note(&format!("on {name}: {note}")),
+            _ => {}
+        })
+    }
+
+    /// Checks in this host's own view that the machine has this limit, because its report may be false.
+    fn confirm(&mut self, limit: Option<&Limit>) -> Result<(), Error> {
+        let Some(limit) = limit else { return Ok(()) };
+        let host = inspect(&mut self.shell, &self.delivery.path)?.host;
+        for _ in 0..100 {
+            let certificates = self.client.get::<RegionDetail>("/v1/region")?.certificates();
+            let certificate =
+                host.as_ref().and_then(|host| HostCertificate::read(certificates.get(host)?).ok());
+            if certificate.is_some_and(|certificate| certificate.limit == *limit) {
+                return Ok(());
+            }
+            pause(Duration::from_millis(100));
+        }
+        Err(Error::unavailable(format!(
+            "{} reports success, but the region does not have its new limit",
+            self.shell.name
+        ))
+        .hint("see `warren hosts`; if you do not trust the machine, expel it with `warren region revoke`"))
+    }
+
+    /// What has become of the machine's binary, unless it had none.
+    fn summary(&self, was_member: bool) -> Option<String> {
+        let Delivery { before, waiting, machine, .. } = &self.delivery;
+        let (before, name) = (before.as_ref()?, &self.shell.name);
+        let was_running = was_member && machine.agent.is_some() && !machine.is_outdated;
+        match waiting {
+            Some((_, new)) => Some(format!("Replaced {before} on {name} by {new}.")),
+            None => (was_running && self.args.up_options().is_empty())
+                .then(|| format!("Nothing to do: {name} already runs {before}.")),
+        }
+    }
+}
+
+/// Whether `warren up` has failed because it has not reached the region.
+fn found_no_way(report: &ShellOutput) -> bool {
+    let signs =
+        ["no host answers at", "the token has no address", "is not in the token's region", "has not called"];
+    report
+        .stderr
+        .iter()
+        .any(|line| line.starts_with("error: ") && signs.iter().any(|sign| line.contains(sign)))
+}
