@@ -36,6 +36,7 @@ pub mod sabotage;
 pub mod servers;
 pub mod site;
 pub mod sniffer;
+pub mod ssh;
 pub mod stage;
 pub mod topology;
 pub mod traffic;

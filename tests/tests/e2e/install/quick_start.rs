@@ -8,7 +8,7 @@ use std::path::Path;
 use tests::docker::image_of;
 use tests::guide::{self, Step, steps};
 use tests::machine::{Foreground, Init, Machine};
-use tests::{Lab, eventually, process, seconds, wait, want};
+use tests::{Lab, eventually, process, seconds, ssh, wait, want};
 
 /// The README's placeholder for the randomly generated region name.
 const REGION: &str = "blue-otter";
@@ -46,7 +46,7 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     };
     let (file, path, install) = match std::env::var_os("WARREN_PACKAGE") {
         Some(package) => (package.into(), "/srv/warren.deb", "dpkg -i /srv/warren.deb"),
-        None => (process::warren(), "/usr/local/bin/warren", "true"),
+        None => (process::warren(), "/srv/warren", "cp /srv/warren /usr/local/bin"),
     };
     let machine = Machine::start(init, name, prepare, &[(&file, path)]);
     machine.run(install).ok();
@@ -55,20 +55,24 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     machine
 }
 
+/// The README's first commands. `region::add::setups` runs the others.
+fn four_commands() -> Vec<Step> {
+    steps(include_str!("../../../../README.md"))[..4].to_vec()
+}
+
 /// Runs the README's commands. Without systemd, `warren up` keeps running in the foreground.
 fn quick_start(name: &str, init: Init) {
     process::need(&["dockerd", "docker", "busybox", "iptables"]);
     let lab = Lab::new(name);
     let machines = ["host-a", "host-b"]
         .map(|host| (host, machine(&lab, init, host, if host == "host-a" { 1 } else { 2 })));
-    let steps = steps(include_str!("../../../../README.md"));
-    assert_eq!(steps.len(), 4, "{steps:?}");
-    let readme_token = steps[1].command.strip_prefix("warren up ").unwrap().to_owned();
-    let (mut region, mut token, mut foreground) = (String::new(), String::new(), Vec::new());
+    let [(_, a), (_, b)] = &machines;
+    b.run("rm -f /usr/local/bin/warren").ok();
+    ssh::admit(a, b);
+    let (mut region, mut foreground) = (String::new(), Vec::new());
     let started = wait::clock();
-    for Step { host, command, output } in steps {
+    for Step { host, command, output } in four_commands() {
         let (_, machine) = machines.iter().find(|(name, _)| *name == host).unwrap();
-        let command = command.replace(&readme_token, &token);
         let (printed, took) = wait::timed(|| match command.strip_prefix("warren up") {
             Some(arguments) if init == Init::Nothing => {
                 let up = Foreground::up(machine, "warren", arguments);
@@ -82,9 +86,8 @@ fn quick_start(name: &str, init: Init) {
         if region.is_empty() {
             let line = printed.lines().find(|line| line.starts_with("Region ")).unwrap();
             region = line.split(' ').nth(1).unwrap().to_owned();
-            token = printed.split_whitespace().find(|word| word.starts_with("wr1.")).unwrap().to_owned();
         }
-        let printed = printed.replace(&region, REGION).replace(&token, &readme_token);
+        let printed = printed.replace(&region, REGION);
         // Ignore the round-trip time, which varies.
         let mut lines = printed.lines().map(|line| line.split(" answers in ").next().unwrap());
         for expected in output {
@@ -108,7 +111,7 @@ fn four_commands_connect_containers_without_systemd() {
 #[test]
 fn the_guide_has_the_commands_of_the_readme() {
     let guide = steps(include_str!("../../../../docs/quickstart.md"));
-    for step in steps(include_str!("../../../../README.md")) {
+    for step in four_commands() {
         assert!(guide.contains(&step), "docs/quickstart.md lacks {step:?}");
     }
 }
