@@ -1,5 +1,6 @@
 //! Setting up hosts and keeping them in a region.
 
+pub(crate) mod add;
 mod anywhere;
 mod certificates;
 mod drain;

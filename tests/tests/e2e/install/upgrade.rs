@@ -18,6 +18,9 @@ use tests::pulse::Pulse;
 use tests::traffic::Echo;
 use tests::{Attached, Container, Host, Lab, eventually, lab, patience, process, seconds, want};
 
+use crate::region::add;
+use crate::region::web::goes_on;
+
 const PORT: u16 = 8080;
 const NETWORK: &str = "shop";
 /// The longest pause between two echoes while an agent is replaced. Packets do not pass through the agent.
@@ -329,4 +332,16 @@ fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
         let (hosts, status) = (a.warren("hosts -o name").stdout, c.warren("status").stdout);
         want(hosts == "new-b\nold-a\n" && status.contains("revoked this host"), (hosts, status))
     });
+}
+
+#[test]
+fn hosts_add_upgrades_a_host_of_the_last_release_under_traffic() {
+    let (lab, scratch) = (Lab::new("oldadd"), tempfile::tempdir().unwrap());
+    let [a, b] = add::in_a_lan(&lab);
+    fs::copy(previous_binary(scratch.path()), b.file("/usr/local/bin/warren")).unwrap();
+    b.warren(&format!("up {}", a.warren("invite").token())).ok();
+    let (flows, _, _echo) = add::connection(&a, &b);
+    add::adds(&a, "pi@192.0.2.2", "host-b is up in region lab");
+    assert_eq!(b.warren("hosts -o json").rows()[1]["version"], env!("CARGO_PKG_VERSION"));
+    goes_on(&flows, "the upgrade");
 }

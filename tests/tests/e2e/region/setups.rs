@@ -101,7 +101,7 @@ fn routed_networks_with_a_narrow_link() {
 }
 
 /// Two hosts with a public /32 on `eth0` and a private network on `eth1`. The second may lack the public one.
-fn public_and_private(lab: &Lab, [a, b]: [&Machine; 2], is_b_public: bool) -> [Switch; 2] {
+pub(super) fn public_and_private(lab: &Lab, [a, b]: [&Machine; 2], is_b_public: bool) -> [Switch; 2] {
     let [internet, private] =
         [("internet", 1500), ("private", 1450)].map(|(name, mtu)| Switch::new(lab, name, mtu));
     let gateway = tests::Netns::make(&lab.dir().join("gateway"));
