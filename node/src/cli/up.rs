@@ -51,6 +51,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let mut progress = Progress::new(output::note);
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     let mut config = choose(&args.choices, &mut settings)?;
+    args.choices.check_limit(token.as_ref(), &config)?;
     orchestrators::choose(&args.kubernetes, &mut settings)?;
     let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() && !systemd::is_packaged(&files) {

@@ -2,8 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use gossip::Limit;
 use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
+use gossip::invitation::Token;
 use gossip::quic::bind_tcp;
 
 use super::config_document::ConfigDocument;
@@ -168,6 +170,22 @@ fn set_relay(
     };
     settings.set("relay.addresses", addresses.iter().map(read).collect::<Result<toml_edit::Array, _>>()?)?;
     as_relay(settings.check(find_address)?)
+}
+
+impl Choices {
+    /// Refuses to make a relay of a host that is limited, or that this token limits.
+    pub fn check_limit(&self, token: Option<&Token>, config: &Config) -> Result<(), Error> {
+        let keeps = |limit: &Limit| token.is_none_or(|token| !token.changes(limit));
+        let is_limited = || {
+            !keeps(&Limit::default())
+                || certificates::load(config).is_ok_and(|own| own.limit.is_set() && keeps(&own.limit))
+        };
+        if !self.relay.is_empty() && is_limited() {
+            return Err(Error::permission_denied("a limited host cannot be a relay")
+                .hint("leave out --relay, and use it on a host without a limit"));
+        }
+        Ok(())
+    }
 }
 
 fn as_relay(config: Config) -> Result<Config, Error> {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use gossip::Limit;
 use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
+use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
 
 use super::config_document::ConfigDocument;
@@ -29,6 +30,8 @@ pub struct Inspection {
     pub cas: Vec<CertificateHash>,
     /// The limit in its certificate; `None` unless it has a valid one.
     pub limit: Option<Limit>,
+    /// The key in its certificate.
+    pub key: Option<VerifyingKey>,
     /// Whether it knows other hosts, or runs containers in a private network.
     pub is_in_use: bool,
     /// The binary of the running agent.
@@ -59,6 +62,7 @@ impl Inspection {
                 .map(CertificateHash::of)
                 .collect(),
             limit: certificates::load_valid(&config).ok().map(|identity| identity.limit),
+            key: certificates::load(&config).ok().map(|identity| identity.key().verifying_key()),
             is_in_use: running.as_ref().map_or(knows_hosts, |of| of.members + of.other_hosts > 0),
             agent: running
                 .as_ref()

@@ -135,7 +135,7 @@ impl Shell {
     pub fn become_root(&mut self) -> Result<(), Error> {
         let refused = |name: &str, why: &str| {
             Error::permission_denied(format!("cannot become root on {name}: {why}"))
-                .hint("log in as root, or as a user who may run any command with sudo")
+                .hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
         };
         if self.run("id -u")?.stdout != "0" {
             if self.run("command -v sudo")?.code != 0 {

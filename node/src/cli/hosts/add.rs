@@ -54,7 +54,7 @@ pub struct AddArgs {
     /// Address that 1:1 NAT maps to the machine, so that VXLAN can take the place of a link
     #[arg(long, value_name = "ADDRESS")]
     public: Option<IpAddr>,
-    /// UDP port of its agent [default: 7946]
+    /// UDP port of its agent, not that of SSH [default: 7946]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
     /// Its UDP port for VXLAN [default: this host's]
@@ -110,6 +110,13 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         return Err(Error::conflict(format!("{name} belongs to another region, {region}"))
             .hint("leave it with `warren down` there, and run this again"));
     }
+    // With a new limit, an interrupted run may have left the replaced key there.
+    if limit.as_ref().is_none_or(|new| Some(new) == machine.limit.as_ref())
+        && machine.key.is_some_and(|key| trust.revoked().contains_key(&key))
+    {
+        return Err(Error::conflict(format!("the region has revoked {name}"))
+            .hint("if you trust that machine again, run `warren down` there, and then this command"));
+    }
     let is_member = is_ours && machine.limit.is_some() && (limit.is_none() || limit == machine.limit);
     // A limited machine could pose as a new one during an upgrade, to get a token for all networks.
     let (dir, dialled) = (&region.state_dir, target.host_name().unwrap_or_else(|| name.clone()));
@@ -135,9 +142,15 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
 }
 
 fn region_as_root(client: &Client) -> Result<RegionDetail, Error> {
-    client.get("/v1/region").inspect_err(|error| {
+    client.get("/v1/region").map_err(|error| {
         if error.kind == ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root() {
             output::note(&format!("cannot run sudo: {}", ssh::start_over_with_sudo()));
+        }
+        match error.kind {
+            ErrorKind::NoAgent => {
+                error.hint("run this command on a host of the region, or start one here with `warren up`")
+            }
+            _ => error,
         }
     })
 }

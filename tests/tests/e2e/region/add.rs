@@ -149,6 +149,7 @@ fn a_limited_machine_gains_nothing_from_an_upgrade() {
     b.run("echo 'echo \"agent: $SSH_AUTH_SOCK\" >/home/pi/seen' >/home/pi/.bashrc").ok();
     a.run("ssh-agent warren hosts add pi@192.0.2.2 --network private").ok();
     assert_eq!(b.run("cat /home/pi/seen").stdout, "agent: \n");
+    b.warren("up --relay 192.0.2.2").refused(5, &["cannot be a relay"]);
     adds(&a, "pi@192.0.2.2", "Nothing to do");
 
     b.warren("down --yes").ok();
