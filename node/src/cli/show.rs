@@ -161,6 +161,12 @@ fn text(status: &Status) -> Vec<String> {
         format!("claims     {claims}"),
         format!("wireguard  {}", status.wireguard),
     ];
+    lines.extend(
+        status
+            .limit
+            .iter()
+            .map(|networks| format!("limit      this host may use only {}", networks.join(", "))),
+    );
     lines.extend(status.engine.as_ref().map(|engine| {
         let up = duration(engine.uptime_s);
         let process = engine.pid.map_or("not running".to_owned(), |pid| format!("process {pid}, up {up}"));

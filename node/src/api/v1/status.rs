@@ -64,6 +64,9 @@ pub struct Status {
     #[serde(default)]
     #[schemars(with = "Vec<schema::HostId>")]
     pub issuers: Vec<HostId>,
+    /// The only networks that this host may use; null if it has no limit.
+    #[serde(default)]
+    pub limit: Option<Vec<String>>,
     /// Whether the configuration file has changed since the agent started.
     #[serde(default)]
     pub restart_needed: bool,
@@ -230,6 +233,7 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         addresses: ledger.networks.iter().map(|(id, r)| NetworkClaims::of(&ledger, id, &r)).collect(),
         certificate_expires: api.metrics.certificate_expiry(),
         issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
+        limit: state.here.limit.is_set().then(|| crate::host::limit::names(&state.here.limit, &state.view)),
         restart_needed: api.config.changed_file().is_some(),
         silent_seeds: api.agent.paths.silent_seeds(&state),
         wireguard: api.wireguard.to_owned(),

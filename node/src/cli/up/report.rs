@@ -9,7 +9,7 @@ use gossip::id::HostId;
 use gossip::stand_in::is_private;
 use serde::Serialize;
 
-use crate::api::{HostRow, Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
+use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
 use crate::client::Client;
@@ -74,9 +74,8 @@ impl Report {
         let (hosts, remote) = (status.hosts.values().sum(), self.config.is_remote());
         let address = if remote { local } else { self.config.gossip.advertise };
         let invitation = if self.has_joined { None } else { invite(&client)? };
-        let rows: Vec<HostRow> = client.get("/v1/hosts")?;
         let up = HostUp {
-            limit: rows.into_iter().find(|row| row.host == status.host).and_then(|row| row.limit),
+            limit: status.limit.clone(),
             region: status.region.to_string(),
             host: status.host,
             address,
