@@ -141,14 +141,19 @@ impl Watcher {
     }
 
     /// The next change, or the next container that is due for a retry. None if the findings may have changed since the
-    /// `reported` journal: the agent can learn an interface's name after the runtime's last event.
+    /// `reported` journal: the agent can learn an interface's name after the runtime's last event, or lose a member without one.
     async fn next(&self, backlog: &watch::Sender<Backlog>, reported: &Arc<Journal>) -> Option<RuntimeEvent> {
         let due = self.failed.iter().filter_map(|(id, failed)| Some((failed.next?, id))).min();
         let (mut queued, mut event) = (backlog.subscribe(), None);
         let (mut state, is_incomplete) =
             (self.api.state.clone(), reported.live().any(Entry::is_awaiting_runtime));
+        let has_changed = |now: &Arc<Journal>| {
+            !Arc::ptr_eq(now, reported)
+                && (is_incomplete
+                    || reported.all().any(|e| e.endpoint.is_some() && now.get(&e.member).is_none()))
+        };
         tokio::select! {
-            true = async { state.wait_for(|now| !Arc::ptr_eq(&now.journal, reported)).await.is_ok() }, if is_incomplete => None,
+            true = async { state.wait_for(|now| has_changed(&now.journal)).await.is_ok() } => None,
             () = async { _ = queued.wait_for(|backlog| !backlog.is_empty()).await } => {
                 backlog.send_modify(|backlog| event = backlog.pop());
                 event

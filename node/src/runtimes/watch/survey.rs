@@ -7,7 +7,7 @@ use gossip::id::{IdOrName, NetworkId, Region};
 
 use super::member::NETWORK;
 use crate::finding::{Finding, Impact};
-use crate::host::model::{Inventory, Journal, RuntimeLabels};
+use crate::host::model::{Entry, Inventory, Journal, RuntimeLabels};
 use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
@@ -81,12 +81,13 @@ impl Survey {
                 .extend(options::of_network(network).iter().map(|text| ignored_option(&network.name, text)));
         }
         for surveyed in self.containers.values() {
-            for (network, _, settings) in self.endpoints(&surveyed.container) {
+            for (network, private, settings) in self.endpoints(&surveyed.container) {
                 if !settings.network.is_empty() && settings.network != network.id {
                     findings.push(stranded(surveyed, &network.name, settings));
                 }
                 let mut moved = journal.live().filter(|e| !e.is_awaiting_runtime());
                 let Some(entry) = moved.find(|e| e.endpoint_id() == Some(&settings.endpoint)) else {
+                    findings.extend(detached(&surveyed.container, private, settings, journal));
                     continue;
                 };
                 let of_options = options::of_endpoint(settings, &entry.ifname, |name| self.has(name));
@@ -150,6 +151,25 @@ fn invalid_aliases(container: &Container, settings: &EndpointSettings) -> Vec<St
     let invalid = chosen_aliases(container, &settings.aliases).filter(is_invalid);
     let why = "Use a name that is not a number, and that starts and ends with a letter or digit";
     invalid.map(|alias| format!("other hosts cannot resolve its alias {alias:?}. {why}")).collect()
+}
+
+/// A running container that Docker lists in a network in which it has no member. A member in cool-down still counts, because
+/// Docker's events about a stop come later.
+fn detached(
+    container: &Container,
+    network: &IdOrName<NetworkId>,
+    settings: &EndpointSettings,
+    journal: &Journal,
+) -> Option<Finding> {
+    let name = container.name();
+    let is_its = |e: &Entry| {
+        e.endpoint_id() == Some(&settings.endpoint) || (e.container == name && e.network() == *network)
+    };
+    if container.state.pid == 0 || settings.endpoint.is_empty() || journal.all().any(is_its) {
+        return None;
+    }
+    let what = format!("container {name} is running, but was detached from {network}");
+    Some(Finding::warning("container-detached", name, what, format!("run `docker restart {name}`")))
 }
 
 /// The problem of a stopped container that refers to an earlier network of the same name.

@@ -319,6 +319,7 @@ fn an_honest_limited_host_works_in_its_networks_and_explains_refusals() {
     assert!(
         a.warren(&["hosts"]).stdout.lines().any(|line| line.starts_with("pi ") && line.ends_with(" backup"))
     );
+    assert!(pi.warren(&["status"]).stdout.contains("may use only backup"));
     assert!(pi.members().iter().any(|row| row["network"] == id("prod").to_string()), "it reads all records");
     a.warren(&["allow", "copy", "store:80", "--network", "backup"]).ok();
     assert!(pi.warren(&["rules", "--network", "backup"]).stdout.contains("store"));
@@ -345,4 +346,24 @@ fn a_replaced_key_that_cannot_be_revoked_is_a_finding() {
     a.make_issuer();
     wait_for_no_finding(a, "key-unrevoked", seconds(20));
     assert_eq!(json(a, "region show")["revocations"][0]["key"], key);
+}
+
+#[test]
+fn a_running_container_that_has_lost_its_member_is_a_finding() {
+    let lab = Lab::new("detached");
+    let hosts = [lab.host("a")];
+    let (a, docker) = (&hosts[0], Docker::start(&hosts[0]));
+    lab::start(&hosts);
+    a.warren(&["network", "create", "prod"]).ok();
+    for name in ["stopped", "db"] {
+        docker
+            .run(&["run", "-d", "--network", "prod", "--name", name, IMAGE, "busybox", "sleep", "600"])
+            .ok();
+    }
+    docker.run(&["kill", "stopped"]).ok();
+    eventually(seconds(10), "db is ready", || want(a.warren(&["ps"]).stdout.contains("prod/db"), ()));
+    a.warren(&["detach", "db", "--network", "prod"]).ok();
+    wait_for_finding(a, ("container-detached", "docker restart db"), seconds(90));
+    docker.run(&["restart", "-t", "0", "db"]).ok();
+    wait_for_no_finding(a, "container-detached", seconds(10));
 }
