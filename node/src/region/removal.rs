@@ -51,7 +51,10 @@ pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &Hos
             return conflict(message, "start its agent again, or try again in two minutes");
         }
         Liveness::Alive | Liveness::Suspect => {
-            return conflict(format!("host {host} is alive"), "detach its members, or stop the host first");
+            return conflict(
+                format!("host {host} is alive"),
+                "detach its members, or stop the host first; `warren region revoke` expels a host that you do not trust",
+            );
         }
     }
     if local.journal.host.removed_hosts.len() >= REMOVED_HOSTS_MAX {

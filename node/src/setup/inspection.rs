@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config_document::ConfigDocument;
 use super::membership::{Membership, is_agent_running};
-use super::systemd;
+use super::{host_key, systemd};
 use crate::certificates;
 use crate::config::DEFAULT_PATH;
 use crate::error::Error;
@@ -30,7 +30,7 @@ pub struct Inspection {
     pub cas: Vec<CertificateHash>,
     /// The limit in its certificate; `None` unless it has a valid one.
     pub limit: Option<Limit>,
-    /// The key in its certificate.
+    /// The key in its certificate, unless an interrupted run was about to replace it.
     pub key: Option<VerifyingKey>,
     /// Whether it knows other hosts, or runs containers in a private network.
     pub is_in_use: bool,
@@ -62,7 +62,10 @@ impl Inspection {
                 .map(CertificateHash::of)
                 .collect(),
             limit: certificates::load_valid(&config).ok().map(|identity| identity.limit),
-            key: certificates::load(&config).ok().map(|identity| identity.key().verifying_key()),
+            key: certificates::load(&config)
+                .ok()
+                .filter(|_| !host_key::next_path(&config.tls).exists())
+                .map(|identity| identity.key().verifying_key()),
             is_in_use: running.as_ref().map_or(knows_hosts, |of| of.members + of.other_hosts > 0),
             agent: running
                 .as_ref()

@@ -1,15 +1,17 @@
 //! `warren hosts add`: installs warren on another machine over SSH, and runs `warren up` there.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use gossip::Limit;
-use gossip::id::HostId;
+use gossip::id::{HostId, IdOrName};
 use gossip::invitation::Token;
+use gossip::record::MemberState;
 use gossip::trust::certificate::{CertificateHash, HostCertificate};
 
-use crate::api::{Invitation, InvitationRequest, NetworkDetail, RegionDetail};
+use crate::api::{Invitation, InvitationRequest, MemberRow, NetworkDetail, RegionDetail};
 use crate::certificates::limits;
 use crate::cli::invite::LimitArgs;
 use crate::cli::output::{self, Output};
@@ -20,6 +22,7 @@ use crate::setup::delivery::{Delivery, LocalBinary, failure, inspect};
 use crate::setup::pause;
 use crate::setup::ssh::{self, Shell, ShellOutput, SshTarget, quote};
 use crate::store::remember_limit;
+use crate::text::count;
 
 /// How long a token lasts, in seconds: enough for all ways to be tried.
 const TOKEN_TTL_S: u64 = 90;
@@ -39,6 +42,9 @@ pub struct AddArgs {
     destination: String,
     #[command(flatten)]
     limit: LimitArgs,
+    /// Do not ask before a new limit cuts containers off
+    #[arg(long, short)]
+    yes: bool,
     /// The binary to install, such as one for another architecture [default: this one]
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
@@ -110,14 +116,17 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         return Err(Error::conflict(format!("{name} belongs to another region, {region}"))
             .hint("leave it with `warren down` there, and run this again"));
     }
-    // With a new limit, an interrupted run may have left the replaced key there.
-    if limit.as_ref().is_none_or(|new| Some(new) == machine.limit.as_ref())
-        && machine.key.is_some_and(|key| trust.revoked().contains_key(&key))
-    {
+    if machine.key.is_some_and(|key| trust.revoked().contains_key(&key)) {
         return Err(Error::conflict(format!("the region has revoked {name}"))
             .hint("if you trust that machine again, run `warren down` there, and then this command"));
     }
     let is_member = is_ours && machine.limit.is_some() && (limit.is_none() || limit == machine.limit);
+    if let (Some(host), Some(limit)) = (&machine.host, &limit)
+        && is_ours
+        && !args.yes
+    {
+        confirm_losses(client, host, limit)?;
+    }
     // A limited machine could pose as a new one during an upgrade, to get a token for all networks.
     let (dir, dialled) = (&region.state_dir, target.host_name().unwrap_or_else(|| name.clone()));
     let was_limited = remember_limit(dir, &dialled, limit.iter().chain(&machine.limit).any(Limit::is_set))
@@ -153,6 +162,24 @@ fn region_as_root(client: &Client) -> Result<RegionDetail, Error> {
             _ => error,
         }
     })
+}
+
+/// Asks before a new limit cuts containers off. Without a terminal, the answer is no.
+fn confirm_losses(client: &Client, host: &HostId, limit: &Limit) -> Result<(), Error> {
+    let mut lost: Vec<MemberRow> = client.get("/v1/members")?;
+    lost.retain(|of| of.host == *host && of.state != MemberState::Released && !limit.allows(of.network));
+    let networks = BTreeSet::from_iter(
+        lost.iter().map(|of| IdOrName::new(of.network, of.network_name.clone()).to_string()),
+    );
+    let what = format!(
+        "{} on {host} would be cut off from {}",
+        count(lost.len(), "container"),
+        Vec::from_iter(networks).join(", ")
+    );
+    if lost.is_empty() || output::ask(&what) {
+        return Ok(());
+    }
+    Err(Error::conflict(what).hint("add --network for each network that the host keeps, or --yes to confirm"))
 }
 
 impl AddArgs {

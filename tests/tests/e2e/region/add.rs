@@ -95,9 +95,12 @@ fn a_new_limit_revokes_the_old_key_and_keeps_the_remaining_containers() {
     let (flows, _, _echo) = connection(&a, &b);
     let attach = "warren attach --network prod --netns /run/netns/db";
     b.run(&format!("ip netns add db && {attach}")).ok();
+    prints(&a, "ps -a", "prod/");
+    a.warren("hosts add pi@192.0.2.2 --network private")
+        .refused(6, &["1 container on host-b would be cut off from prod", "--yes"]);
     for (option, words, has_prod) in [
         ("--network private --network prod", "limited to private, prod.", true),
-        ("--network private", "limited to private.", false),
+        ("--network private --yes", "limited to private.", false),
         ("--all-networks", "Joined", true),
     ] {
         let key = a.warren("region show -o json").json()["keys"]["host-b"].clone();
@@ -113,7 +116,8 @@ fn a_new_limit_revokes_the_old_key_and_keeps_the_remaining_containers() {
         [&a, &b].iter().for_each(|machine| _ = machine.warren("status --check").ok());
     }
     a.warren("region issuer add host-b").ok();
-    a.warren("hosts add pi@192.0.2.2 --network prod").refused(6, &["host-b can issue certificates"]);
+    a.warren("hosts add pi@192.0.2.2 --network private --network prod")
+        .refused(6, &["host-b can issue certificates"]);
 }
 
 #[test]

@@ -47,5 +47,7 @@ fn each_obstacle_is_named_and_leaves_the_machine_as_it_was() {
     a.warren("hosts add pi@192.0.2.2 --host host-a").refused(6, &["belongs to another machine", "--host"]);
     adds(&a, "pi@192.0.2.2", "Joined lab");
     a.warren("region revoke host-b").ok();
-    refuses("pi@192.0.2.2", 6, &["has revoked", "warren down"]);
+    for option in ["", "--network private"] {
+        refuses(&format!("pi@192.0.2.2 {option}"), 6, &["has revoked", "warren down"]);
+    }
 }

@@ -32,7 +32,7 @@ fn in_a_cloud(lab: &Lab, internet: &Switch, machine: &Machine, number: u8) {
 fn the_readme_and_the_guide_add_a_limited_host_behind_nat() {
     let lab = Lab::new("guide");
     let (internet, [a, b]) = (Switch::new(&lab, "internet", 1500), machines());
-    let pi = bare(&a, Init::Systemd, "pi");
+    let pi = bare(&a, Init::Systemd, "home");
     plug(&a, (&internet, "eth0"), &["192.0.2.1/24"], Some("192.0.2.254"));
     plug(&b, (&internet, "eth0"), &["192.0.2.2/24"], Some("192.0.2.254"));
     behind_nat(&lab, &internet, &pi, "192.0.2.9");
@@ -42,8 +42,11 @@ fn the_readme_and_the_guide_add_a_limited_host_behind_nat() {
     assert!(steps(include_str!("../../../../../README.md"))[4..].iter().all(|step| guide.contains(step)));
     for Step { command, output, .. } in guide {
         let printed = a.run(&command).ok().stdout.clone();
-        // Times and versions vary.
-        let words = |text: &str| text.replace(|c: char| c.is_ascii_digit() || c == '.', "");
+        // The nearest host and its round-trip time vary.
+        let words = |text: &str| {
+            text.replace(|c: char| c.is_ascii_digit() || c == '.', "")
+                .replace("host-b answers", "host-a answers")
+        };
         assert!(output.iter().all(|line| words(&printed).contains(&words(line))), "{command}: {printed}");
     }
     talk(&b, &pi);
