@@ -72,7 +72,9 @@ fn a_host_is_added_and_upgraded_under_traffic_but_not_downgraded() {
     let lines = b.run("touch /done; sort -u /lines").stdout;
     assert!(lines.contains("warren up -") && !format!("{lines}{added:?}").contains("wr1."), "{lines}");
     let ((flows, _, _echo), first) = (connection(&a, &b), b.main_pid("warren"));
-    assert!(!adds(&a, "root@192.0.2.2", "Nothing to do").stderr.contains("copying"));
+    // Binaries that were built without git can be compared only by their bytes.
+    let needs_copy = a.warren("version").stdout.contains("unknown commit");
+    assert_eq!(adds(&a, "root@192.0.2.2", "Nothing to do").stderr.contains("copying"), needs_copy);
     assert_eq!(a.warren("hosts add pi@192.0.2.2 -o json").json()["host"], "host-b");
     assert_eq!(b.main_pid("warren"), first);
 
