@@ -167,6 +167,11 @@ impl Container {
             }
             None => {
                 self.netns.unmount();
+                // Other mount namespaces keep their copies of the mount until its file is deleted. The new file is
+                // what an agent sees between a runtime's two steps.
+                let path = self.netns.path();
+                let replaced = std::fs::remove_file(path).and_then(|()| std::fs::write(path, ""));
+                replaced.unwrap_or_else(|e| panic!("replace {}: {e}", path.display()));
                 let mut containers = self.site.containers.lock().unwrap_or_else(PoisonError::into_inner);
                 containers.retain(|(_, netns)| netns.path() != self.netns.path());
             }

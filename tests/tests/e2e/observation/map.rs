@@ -6,6 +6,7 @@ use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 
 use rustix::process::Signal;
 use tests::map::{edge, map, requests, wait_observed};
+use tests::process::{Background, Place};
 use tests::wait::{patience, timed};
 use tests::{Attached, Container, Host, Lab, cost, eventually, process, seconds, want};
 
@@ -260,6 +261,12 @@ fn observation_survives_restarts_and_ends_with_the_container() {
     requests(host, "api", 2);
     edge(host, "shop", WEB_TO_API, |edge| edge.connections == 2);
 
+    // A program with a mount namespace of its own has copies of all mounts, also of the agent's.
+    let other = Background::start(process::command("unshare", Place::Here), "--mount sleep 9999");
+    eventually(seconds(5), "the program has copied the mounts", || {
+        let name = fs::read_to_string(format!("/proc/{}/comm", other.pid())).unwrap();
+        want(name == "sleep\n", name)
+    });
     // The host's end of the veth pair disappears only when nothing keeps the container's namespace alive.
     connection.pass(0, "GET /last HTTP/1.1\r\n\r\n");
     socket2::SockRef::from(&connection.0[1]).set_linger(Some(seconds(0))).unwrap();
