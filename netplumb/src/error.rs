@@ -30,7 +30,8 @@ pub enum Error {
     /// EEXIST for a VXLAN device: a VNI can exist only once per port in the host's namespace.
     #[error(
         "another program on this host (another agent, Docker Swarm, flannel) is using VNI {vni} on UDP port \
-         {port}: set `underlay.vxlan_port` to a free port on all hosts in the region"
+         {port}: set `underlay.vxlan_port` to a free port on all hosts in the region. If the network's \
+         namespace was unmounted, end the programs that still run in it instead (`lsns -t net`)"
     )]
     VniInUse {
         /// The network's VNI.

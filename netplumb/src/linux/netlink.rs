@@ -336,10 +336,8 @@ impl Host {
         work: impl FnOnce(&mut Rtnl) -> io::Result<T>,
     ) -> Result<T, Error> {
         let failed = |error| Error::kernel(format!("{what} in {name}"), error);
-        let current = fs::metadata(self.namespaces.directory.join(name)).map(|found| found.ino()).ok();
         // Take the socket out of the map while it is in use, so that other namespaces need not wait for the lock.
-        let kept = lock(&self.sockets).remove(name).filter(|(of, _)| Some(*of) == current);
-        let (inode, mut rtnl) = match kept {
+        let (inode, mut rtnl) = match self.take_socket(name) {
             Some(kept) => kept,
             None => {
                 let netns = self.open_namespace(name)?;
@@ -352,10 +350,27 @@ impl Host {
         Ok(done)
     }
 
+    /// Takes the cached socket of the agent's namespace `name`, unless that namespace was unmounted.
+    fn take_socket(&self, name: &str) -> Option<(u64, Rtnl)> {
+        let (inode, mut rtnl) = lock(&self.sockets).remove(name)?;
+        match fs::metadata(self.namespaces.directory.join(name)) {
+            Ok(found) if found.ino() == inode => return Some((inode, rtnl)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return None,
+            _ => {}
+        }
+        // Another program may keep the old namespace alive. This socket is the last way to free its VNI, and to make
+        // the reader of its TAP device open the new one.
+        if let Err(error) = rtnl.delete_link(TAP).and_then(|()| rtnl.delete_link(link::VXLAN)) {
+            tracing::warn!(name, %error, "failed to remove the devices of an unmounted namespace");
+        }
+        None
+    }
+
     /// Caches a socket for the agent's namespace `name`.
     fn keep_socket(&self, name: &str, netns: BorrowedFd<'_>, rtnl: Rtnl) -> Result<(), Error> {
         let failed = |error: rustix::io::Errno| Error::kernel(format!("inspect {name}"), error.into());
         let inode = rustix::fs::fstat(netns).map_err(failed)?.st_ino;
+        drop(self.take_socket(name));
         lock(&self.sockets).insert(name.to_owned(), (inode, rtnl));
         Ok(())
     }

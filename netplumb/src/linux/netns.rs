@@ -278,6 +278,8 @@ impl Namespaces {
         }
         let path = self.path(name)?;
         fs::create_dir_all(&self.directory).map_err(failed)?;
+        // Other mount namespaces keep their copies of an earlier mount until its file is deleted.
+        self.remove(name)?;
         OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
         let made = on_thread(|| {
             leave()?;

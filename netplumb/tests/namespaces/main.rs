@@ -9,4 +9,5 @@ mod lab;
 #[path = "../support/patience.rs"]
 mod patience;
 mod threads;
+mod unmounted;
 mod wireguard;

@@ -239,6 +239,7 @@ fn a_blocked_vxlan_port_only_costs_speed() {
     let network = a.inner(&format!("net-{PN}"));
     network.run("ip link del link0");
     goes_on(&flows, "the loss of the TAP device");
+    let _keeps_the_old_one_alive = std::fs::File::open(network.path()).unwrap();
     network.unmount();
     eventually(seconds(60), "the namespace is back", || want(network.exists(), "no namespace"));
     goes_on(&flows, "the loss of the namespace");
