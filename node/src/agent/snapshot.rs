@@ -15,7 +15,7 @@ use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
 use crate::host::policy::{RuleStanding, RuleSync};
 use crate::host::projection::LocalHost;
-use crate::host::{Event, HostFacts, HostState};
+use crate::host::{Event, HostFacts, HostState, Standing};
 
 /// The state of a running agent at one moment.
 #[derive(Clone)]
@@ -32,6 +32,8 @@ pub struct AgentState {
     pub generation: u64,
     /// Why this host has not joined the region; none if it has.
     pub not_joined: Option<String>,
+    /// Whether that reason is a revocation.
+    pub(crate) is_revoked: bool,
     /// The last few hundred events, oldest first.
     pub events: Arc<VecDeque<Event>>,
     /// This host's records that could not be published, with the reasons.
@@ -68,6 +70,7 @@ impl AgentState {
             zones: Arc::default(),
             generation: 0,
             not_joined: local.absence(),
+            is_revoked: matches!(local.standing, Standing::Revoked { .. }),
             events: local.events.log(),
             unpublished: BTreeMap::new(),
             rejected_claims: local.conflicts.rejected.clone(),

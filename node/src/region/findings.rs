@@ -8,6 +8,7 @@ use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use tokio::time::Instant;
 
+use super::revocation::RETURN;
 use crate::agent::AgentState;
 use crate::config::Config;
 use crate::finding::{Finding, Impact};
@@ -18,8 +19,9 @@ const MOVED: &str = "if this host has moved to another network, run `warren up -
                      another host";
 
 pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Finding> {
+    let role = if state.is_revoked { Finding::explains_silence } else { Finding::follows_from_silence };
     // A missing address comes first, because it causes the silence.
-    let silence = cut_off(state, config).map(Finding::follows_from_silence);
+    let silence = cut_off(state, config).map(role);
     let mut findings = Vec::from_iter(state.host.missing_underlay().into_iter().chain(silence));
     for host in &state.view.forgers {
         let what = format!("host {host} sent records in another host's name");
@@ -39,7 +41,8 @@ pub(crate) fn not_ready(state: &AgentState, config: &Config) -> Option<Finding> 
 fn cut_off(state: &AgentState, config: &Config) -> Option<Finding> {
     let own = &config.host;
     if let Some(why) = &state.not_joined {
-        let (what, fix) = (format!("not joined: {why}"), "if this persists, see the agent's log");
+        let what = format!("not joined: {why}");
+        let fix = if state.is_revoked { RETURN } else { "if this persists, see the agent's log" };
         return Some(
             Finding::problem("not-joined", Impact::Readiness, own, what, fix).without_fix_in_message(),
         );

@@ -11,7 +11,7 @@ use crate::agent::Handle;
 use crate::host::{EventKind, HostState, Standing, rfc3339};
 
 /// The hint that tells the operator how a revoked host can rejoin.
-const RETURN: &str = "to join again, run `warren down` here, and `warren up` with a new token";
+pub(super) const RETURN: &str = "to join again, run `warren down` here, and `warren up` with a new token";
 
 /// Reports new revocations. Returns once this host, or the issuer of its certificate, is revoked.
 pub(super) async fn wait_until_revoked(handle: &Handle, identity: &Identity) -> Option<Revocation> {

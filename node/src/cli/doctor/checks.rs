@@ -251,6 +251,9 @@ fn rendered(check: &str, found: &Finding) -> CheckResult {
 pub fn diagnosis(diagnosis: &HostDiagnosis, findings: &[Finding], vxlan_port: u16) -> Vec<CheckResult> {
     let drift = match diagnosis.drift.as_slice() {
         [] => checked("drift", Health::Ok, "the kernel state is correct"),
+        why if findings.iter().any(|finding| finding.code == "not-joined") => {
+            checked("drift", Health::Warning, list(why.iter().cloned())).hint("fix the agent's problem first")
+        }
         wrong => checked("drift", Health::Warning, list(wrong.iter().cloned())).hint(
             "the agent repairs drift within 30 s; if it recurs, another program is changing these objects",
         ),

@@ -3,7 +3,7 @@
 use tests::guide::{Step, steps};
 use tests::machine::{Init, Machine};
 use tests::topology::{Nat, Switch, block, deny_by_default, router};
-use tests::{Lab, Netns};
+use tests::{Lab, Netns, eventually, seconds, want};
 
 use super::{adds, bare, machines};
 use crate::region::remote_joins::at_home;
@@ -50,6 +50,17 @@ fn the_readme_and_the_guide_add_a_limited_host_behind_nat() {
         assert!(output.iter().all(|line| words(&printed).contains(&words(line))), "{command}: {printed}");
     }
     talk(&b, &pi);
+
+    // No other seed or relay helps a revoked host.
+    a.warren("region revoke home").ok();
+    let status = eventually(seconds(30), "the revoked host has lost its link", || {
+        let status = pi.warren("status -o json").json();
+        let is_out = status["findings"][0]["code"] == "not-joined" && status["silent_seeds"][0].is_string();
+        want(is_out, &status).map(|()| status.clone())
+    });
+    assert!(status["findings"][0]["fix"].as_str().unwrap().contains("warren down"), "{status}");
+    let doctor = pi.warren("doctor").stdout;
+    assert!(["--via", "repairs drift"].iter().all(|advice| !doctor.contains(advice)), "{doctor}");
 }
 
 #[test]
