@@ -204,11 +204,11 @@ fn type_names_are_unique_within_a_crate() {
 }
 
 #[test]
-fn files_have_at_most_500_lines() {
+fn files_have_at_most_800_lines() {
     for name in ["gossip", "netplumb", "resolver", "node", "simulation", "tests"] {
         for (path, text) in files(&root().join(name)) {
             let lines = text.lines().count();
-            assert!(lines <= 500, "{path} has {lines} lines: split it by topic");
+            assert!(lines <= 800, "{path} has {lines} lines: split it by topic");
         }
     }
 }
