@@ -9,6 +9,7 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
+use tokio::task::JoinHandle;
 
 /// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
@@ -37,20 +38,29 @@ pub async fn request(
 
 /// A connection that carries one request after another.
 #[derive(Debug)]
-pub struct HttpConnection(SendRequest<Full<Bytes>>);
+pub struct HttpConnection {
+    sender: SendRequest<Full<Bytes>>,
+    /// Reads and writes the socket, until either side closes it.
+    task: JoinHandle<hyper::Result<()>>,
+}
 
 impl HttpConnection {
     /// Connects to a socket.
     pub async fn open(socket: &Path) -> Result<HttpConnection, RequestError> {
         let stream = UnixStream::connect(socket).await.map_err(RequestError::Connect)?;
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
-        Ok(HttpConnection(sender))
+        Ok(HttpConnection { sender, task: tokio::spawn(connection) })
     }
 
     /// Whether the server has closed the connection.
     pub fn is_closed(&self) -> bool {
-        self.0.is_closed()
+        self.sender.is_closed()
+    }
+
+    /// Leaves the connection idle until the server closes it.
+    pub async fn closed(self) {
+        _ = self.task.await;
+        drop(self.sender);
     }
 
     /// Sends a request with a JSON body and returns the response without waiting for its body. There is no timeout.
@@ -66,8 +76,8 @@ impl HttpConnection {
             .header("host", "warren")
             .header("content-type", "application/json")
             .body(Full::new(body))?;
-        self.0.ready().await?;
-        Ok(self.0.send_request(request).await?)
+        self.sender.ready().await?;
+        Ok(self.sender.send_request(request).await?)
     }
 }
 

@@ -38,6 +38,7 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 /// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
 pub async fn follow(api: ApiState, socket: PathBuf) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
+    let is_docker = runtime.is_docker;
     let (findings, reported) = watch::channel(Vec::new());
     api.agent.findings.add(move |_, _| reported.borrow().clone());
     let mut watcher = Watcher {
@@ -55,6 +56,8 @@ pub async fn follow(api: ApiState, socket: PathBuf) {
         // Read events all the time: a runtime drops those that a slow reader does not take.
         let Err(error) = tokio::select! {
             ended = receive(&engine, &backlog, &subscribed) => ended,
+            // A stopping Docker waits 5 s for open requests, such as the one for its events.
+            () = engine.stopping(), if is_docker => Err(Error::unavailable("Docker is not running, or is stopping")),
             ended = watcher.work(&backlog, &subscribed) => ended,
         };
         tracing::debug!("cannot watch containers: {error}");

@@ -60,6 +60,13 @@ impl Connections {
         connection.send(Method::GET, &format!("{prefix}{path}"), Bytes::new()).await
     }
 
+    /// Waits until the runtime closes an idle connection, or refuses one.
+    pub(super) async fn closing(&self) {
+        if let Ok(idle) = self.open().await {
+            idle.connection.closed().await;
+        }
+    }
+
     pub(super) fn has_idle(&self) -> bool {
         self.idle
             .lock()

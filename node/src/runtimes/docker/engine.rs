@@ -156,6 +156,11 @@ impl Engine {
         Ok(RuntimeEvents { body: response.into_body(), read: Vec::new() })
     }
 
+    /// Waits until Docker begins to stop. Its first step is to close idle connections.
+    pub async fn stopping(&self) {
+        self.0.closing().await;
+    }
+
     fn absent(&self, error: &http::RequestError) -> Error {
         let detail = format!("no Docker at {}: {error}", self.0.socket.display());
         Error::failed(detail).hint("start it, or set `docker.socket` (DOCKER_HOST)")
