@@ -104,20 +104,17 @@ impl Drop for Api {
 }
 
 impl Api {
-    /// Serves the API on a Unix socket and on the configured TCP address. Uses `socket` if given; otherwise binds a
+    /// Serves the API on a Unix socket and on the listener `tcp`. Uses `socket` if given; otherwise binds a
     /// root-only socket at the configured path.
     ///
     /// # Errors
-    /// The socket or the address cannot be bound.
-    pub async fn serve(
+    /// The socket cannot be bound.
+    pub fn serve(
         api: ApiState,
         socket: Option<std::os::unix::net::UnixListener>,
+        tcp: std::net::TcpListener,
     ) -> anyhow::Result<Api> {
-        let address = api.config.http;
-        let tcp = TcpListener::bind(address).await.with_context(|| {
-            format!("cannot serve metrics on {address}; set http.listen to a free address")
-        })?;
-        // Bind the Unix socket last, so that a failure to bind the TCP address leaves no socket file behind.
+        let tcp = TcpListener::from_std(tcp)?;
         let socket = match socket {
             Some(socket) => adopt(socket)?,
             None => bind(&api.config.socket())?,

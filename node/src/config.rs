@@ -168,6 +168,9 @@ pub struct Underlay {
     pub vxlan_port: u16,
     /// An upper limit for the MTU, for paths that carry less than the interface.
     pub mtu: Option<u32>,
+    /// The MTU that `address` had when the agent last started with it. If there is one, the address may be missing at
+    /// this start: the network is down, and the configuration is not to blame.
+    pub last_mtu: Option<u32>,
     /// Whether links may carry what VXLAN cannot.
     pub links: bool,
 }
@@ -288,6 +291,7 @@ impl Config {
                 public: None,
                 vxlan_port: DEFAULT_VXLAN_PORT,
                 mtu: None,
+                last_mtu: None,
                 links: true,
             },
             relay: Relay::default(),

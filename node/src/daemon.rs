@@ -9,6 +9,8 @@ mod heap;
 mod host_facts;
 #[cfg(test)]
 mod joining_tests;
+pub(crate) mod last_start;
+mod listeners;
 pub(crate) mod log;
 pub(crate) mod ports;
 pub(crate) mod process;

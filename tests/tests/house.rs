@@ -75,7 +75,11 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
         (&["gossip"], &["gossip/src/transport/quic", "gossip/src/replication/replica/codec.rs"], "UdpSocket"),
         (&["gossip", "node"], &["gossip/src/replication/replica"], "chitchat::"),
-        (&["node"], &["node/src/api.rs", "node/src/cli/forward/listener.rs"], "TcpListener"),
+        (
+            &["node"],
+            &["node/src/api.rs", "node/src/cli/forward/listener.rs", "node/src/daemon/listeners.rs"],
+            "TcpListener",
+        ),
         (
             &["node"],
             &[

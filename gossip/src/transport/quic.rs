@@ -129,11 +129,15 @@ impl Quic {
         advertise: SocketAddr,
         identity: &Identity,
     ) -> Result<Self, QuicError> {
-        Self::bind_from(listen, advertise, listen.ip(), identity).await
+        let socket =
+            std::net::UdpSocket::bind(listen).map_err(|error| QuicError::Bind { address: listen, error })?;
+        Self::on_socket(socket, listen, advertise, listen.ip(), identity).await
     }
 
-    /// Like [`bind`](Self::bind). `source` is the address that this host sends from if `listen` is a wildcard.
-    pub async fn bind_from(
+    /// Like [`bind`](Self::bind), with a socket that is bound to `listen`. `source` is the address that this host sends
+    /// from if `listen` is a wildcard.
+    pub async fn on_socket(
+        socket: std::net::UdpSocket,
         listen: SocketAddr,
         advertise: SocketAddr,
         source: IpAddr,
@@ -142,7 +146,7 @@ impl Quic {
         let bind = |error| QuicError::Bind { address: listen, error };
         let (server, client) = (tls::server(identity)?, tls::client(identity)?);
 
-        let socket = Arc::new(Socket::bind(listen).map_err(bind)?);
+        let socket = Arc::new(Socket::new(socket).map_err(bind)?);
         let local = socket.local_addr().map_err(bind)?;
         let local = if local.ip().is_unspecified() { SocketAddr::new(source, local.port()) } else { local };
         let (links, inner) = LinkState::new(&identity.host, local, socket.clone(), tls::links(identity)?);

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use super::config::ConfigArgs;
 use crate::certificates;
+use crate::daemon::last_start;
 use crate::daemon::log::LogArgs;
 use crate::daemon::process::{check_underlay, start};
 use crate::error::Error;
@@ -25,13 +26,15 @@ pub struct AgentArgs {
 
 pub fn run(args: AgentArgs) -> Result<ExitCode, Error> {
     args.log.start()?;
-    let config = args.config.load()?;
     if args.check {
+        let config = args.config.load()?;
         certificates::load_valid(&config)?;
         let mtu = check_underlay(&config)?;
         let (region, host, address) = (&config.region, &config.host, config.underlay.address);
         tracing::info!(%region, %host, %address, mtu, "configuration, certificates and underlay are valid");
         return Ok(ExitCode::SUCCESS);
     }
+
+    let config = last_start::configuration(|find_address| args.config.load_with(find_address))?;
     start(config, &args.log, std::env::args_os().skip(1).collect(), || {})
 }

@@ -32,7 +32,8 @@ impl ConfigArgs {
         self.load_with(&address::unused)
     }
 
-    fn load_with(&self, find_address: FindAddress<'_>) -> Result<Config, Error> {
+    /// Like [`load`](Self::load), with another way to find the address.
+    pub fn load_with(&self, find_address: FindAddress<'_>) -> Result<Config, Error> {
         Config::load(self.config.as_deref(), crate::text::environment(), &self.overrides, find_address)
             .map_err(|e| Error { kind: ErrorKind::Invalid, ..e.context("configuration").into() })
     }

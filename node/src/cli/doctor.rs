@@ -108,10 +108,7 @@ fn on_this_host(config: &Config, agent: bool) -> Result<Vec<CheckResult>, Error>
 
 /// The underlay address and its MTU.
 fn underlay(config: &Config) -> Result<(IpAddr, u32), Error> {
-    let address = match config.underlay.address_key {
-        Some(_) => config.underlay.address,
-        None => address::find(&config.state_dir, &config.gossip.seeds)?,
-    };
+    let address = address::current(config)?;
     Ok((address, config.underlay.mtu_at(address)?))
 }
 

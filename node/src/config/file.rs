@@ -189,7 +189,7 @@ impl UnderlaySection {
         if let Some(mtu) = mtu.filter(|mtu| !UNDERLAY_MTUS.contains(mtu)) {
             bail!("underlay.mtu is {mtu}: expected {} to {}", UNDERLAY_MTUS.start(), UNDERLAY_MTUS.end());
         }
-        Ok(Underlay { address, address_key, public, vxlan_port, mtu, links })
+        Ok(Underlay { address, address_key, public, vxlan_port, mtu, last_mtu: None, links })
     }
 }
 

@@ -1,5 +1,6 @@
 //! What is wrong around the agent's process: with its engine, its configuration and its VXLAN port.
 
+use std::net::UdpSocket;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<Engin
             let (what, fix) = ("the engine is not responding", "see `journalctl -u warren -u warren-engine`");
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }
+        found.extend(missing_listen_addresses(&config));
         if let Some(file) = config.changed_file() {
             let what = format!("{} has changed since the agent started", file.display());
             let fix = "apply it with `warren up`, or restart the agent";
@@ -30,6 +32,20 @@ pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<Engin
         }
         found
     });
+}
+
+/// Addresses that the agent listens at although the host does not have them. The underlay's has a finding of its own.
+fn missing_listen_addresses(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (key, address) in [("gossip.listen", config.gossip.listen.ip()), ("http.listen", config.http.ip())] {
+        if address == config.underlay.address || UdpSocket::bind((address, 0)).is_ok() {
+            continue;
+        }
+        let what = format!("no interface has {address}, the address of `{key}`");
+        let fix = format!("bring that interface up, or correct `{key}` and restart the agent");
+        findings.push(Finding::problem("listen-address-missing", Impact::Host, address, what, fix));
+    }
+    findings
 }
 
 /// A host without members does not hold its port, so another program can take it. With members, that is a kernel error.

@@ -28,16 +28,22 @@ pub(super) async fn read_facts<K: Kernel>(
     certificates: Option<&Certificates>,
 ) -> anyhow::Result<(u32, HostFacts)> {
     let Underlay { address, address_key, .. } = config.underlay;
-    let mtu = kernel.underlay_mtu(address).await.map_err(|error| config.underlay.explain(&error))?;
     let mtu_max = config.underlay.mtu.unwrap_or(u32::MAX);
-    let (mtu, routes) = (mtu.min(mtu_max), kernel.host_routes().await?.into());
+    let read = kernel.underlay_mtu(address).await;
+    let mtu = match &read {
+        Ok(mtu) => *mtu,
+        Err(error) => config.underlay.last_mtu.ok_or_else(|| config.underlay.explain(error))?,
+    };
+    let mtu = mtu.min(mtu_max);
+
+    let routes = kernel.host_routes().await?.into();
     let (certificate, issues) = read_certificate(certificates);
     Ok((
         mtu,
         HostFacts {
             address,
             address_key,
-            mtu: Some(mtu),
+            mtu: read.is_ok().then_some(mtu),
             mtu_max,
             routes,
             certificate,

@@ -22,6 +22,8 @@ use super::Environment;
 use super::engine;
 use super::findings;
 use super::heap;
+use super::last_start::{LastStart, boot_id};
+use super::listeners;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
 use crate::agent::Handle;
@@ -35,7 +37,7 @@ use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
 use crate::runtimes::docker::Plugin;
 use crate::runtimes::{cdi, cni, kubernetes, networks, nomad, watch};
-use crate::store::DirStore;
+use crate::store::{DirStore, Store as _};
 
 /// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
 const WORKER_THREADS_MAX: usize = 4;
@@ -104,6 +106,9 @@ async fn serve(
     raise_fd_limit().context("cannot raise the open file limit")?;
     let engine = Arc::new(engine::find(&config, log)?);
     let seams = open_environment(&config, &certificates, &engine).await?;
+    // Fail before the start is counted, or the agent would wait for up to a minute after the repair.
+    let http = listeners::http(&config)?;
+    note_start(&config, &seams.store, &seams.boot_id);
     let wire = seams.transport.clone();
     let wireguard = if seams.kernel.uses_kernel_wireguard() { "kernel" } else { "userspace" };
     let mut stop = signal(SignalKind::terminate()).context("cannot handle signals")?;
@@ -129,7 +134,7 @@ async fn serve(
     joins.spawn(answer_joining_hosts(wire.clone(), agent.handle.clone(), certificates));
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
-    let api = Api::serve(api, socket).await?;
+    let api = Api::serve(api, socket, http)?;
     tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
     service::ready(&format!("serving host {} of region {}", config.host, config.region));
     let moved = tokio::select! {
@@ -188,8 +193,23 @@ async fn open_environment(
 
 async fn open_transport(config: &Config, certificates: &Certificates) -> anyhow::Result<Quic> {
     let Gossip { listen, advertise, .. } = config.gossip;
-    let wire = Quic::bind_from(listen, advertise, config.underlay.address, &certificates.identity).await;
-    wire.with_context(|| format!("cannot gossip on {listen}; set gossip.listen to a free address"))
+    let socket = listeners::gossip(config)
+        .with_context(|| format!("cannot gossip on {listen}; set gossip.listen to a free address"))?;
+    Ok(Quic::on_socket(socket, listen, advertise, config.underlay.address, &certificates.identity).await?)
+}
+
+/// Stores what the next start needs to know about this one.
+fn note_start(config: &Config, store: &DirStore, boot_id: &str) {
+    // Frequent starts delay the join. Those before a reboot do not count: a container that fails at boot stays down.
+    let is_new_boot = LastStart::read(&config.state_dir).is_some_and(|last| last.boot_id != boot_id);
+    if is_new_boot && let Err(error) = store.set_starts(&[]) {
+        tracing::warn!("cannot forget the starts of the last boot: {error}");
+    }
+
+    let address = config.underlay.address;
+    if let Some(mtu) = netplumb::netlink::underlay_mtu(address).ok().or(config.underlay.last_mtu) {
+        LastStart { boot_id: boot_id.to_owned(), address, mtu }.save(&config.state_dir);
+    }
 }
 
 /// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes
@@ -273,10 +293,4 @@ async fn preflight(kernel: &NetlinkKernel, config: &Config) -> anyhow::Result<()
         tracing::warn!("unguarded: hosts on a container's other networks can reach its private address");
     }
     Ok(())
-}
-
-/// The boot ID. Namespaces and their cookies are valid for one boot.
-fn boot_id() -> anyhow::Result<String> {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
-    Ok(id.trim().to_owned())
 }

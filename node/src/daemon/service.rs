@@ -43,6 +43,11 @@ impl Inherited {
     }
 }
 
+/// Whether a service manager has started this process.
+pub fn is_managed() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
 /// Notifies the service manager that the process is ready.
 pub fn ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
@@ -66,7 +71,7 @@ pub fn alive() {
 /// Starts the agent again in this process. It inherits the listening `sockets`, so callers wait for it instead of
 /// failing. Under a service manager, which holds the sockets, this returns an error to exit with instead.
 pub fn restart(arguments: &[OsString], sockets: &[OwnedFd]) -> Error {
-    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+    if is_managed() {
         return Error::failed("the agent has to restart").hint("the service manager starts it again");
     }
     let copies = match inheritable(sockets) {

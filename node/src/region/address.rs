@@ -55,6 +55,17 @@ pub fn find(state_dir: &Path, seeds: &[String]) -> anyhow::Result<IpAddr> {
     Ok(address.map_err(not_found)?)
 }
 
+/// The configured address, or else the one that [`find`] finds now.
+///
+/// # Errors
+/// The host has no address for the region.
+pub fn current(config: &Config) -> anyhow::Result<IpAddr> {
+    match config.underlay.address_key {
+        Some(_) => Ok(config.underlay.address),
+        None => find(&config.state_dir, &config.gossip.seeds),
+    }
+}
+
 /// The other addresses that the agent could move to. Only a host that has never had company can move.
 pub fn alternatives(config: &Config, state: &AgentState) -> Vec<SocketAddr> {
     let is_alone = config.gossip.seeds.is_empty()

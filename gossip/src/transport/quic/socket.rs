@@ -36,7 +36,10 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Self> {
-        let raw = UdpSocket::bind(address)?;
+        Self::new(UdpSocket::bind(address)?)
+    }
+
+    pub(super) fn new(raw: UdpSocket) -> io::Result<Self> {
         let (socket, address) = (TokioRuntime.wrap_udp_socket(raw.try_clone()?)?, raw.local_addr()?);
         Ok(Self { socket, address, raw, is_bulk: AtomicBool::new(false) })
     }
