@@ -34,7 +34,7 @@ pub enum ErrorKind {
     Timeout,
     /// The operation was tried and failed.
     Failed,
-    /// No agent listens on the socket.
+    /// No agent listens on the socket. Under systemd, the fallback says so in its place.
     NoAgent,
 }
 
@@ -103,7 +103,8 @@ pub struct Problem {
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Error {
-        let kind = ErrorKind::API.into_iter().find(|kind| problem.kind == kind.urn());
+        let kind =
+            ErrorKind::API.into_iter().chain([ErrorKind::NoAgent]).find(|kind| problem.kind == kind.urn());
         Error { kind: kind.unwrap_or(ErrorKind::Failed), message: problem.detail, hint: problem.hint }
     }
 }

@@ -152,13 +152,7 @@ async fn call_or_redirect(
 
 /// Handles a call from Docker. Responds with 404 to methods from later protocol versions, as the protocol allows.
 async fn call(driver: Driver, method: String, body: Bytes) -> Response {
-    let nothing = || Ok(json!({}));
     let answer = match method.as_str() {
-        "Plugin.Activate" => Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })),
-        "NetworkDriver.GetCapabilities" => {
-            Ok(json!({ "Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": true }))
-        }
-        "NetworkDriver.GwAllocCheck" => Ok(json!({ "SkipIPv4": true, "SkipIPv6": true })),
         "NetworkDriver.CreateNetwork" => with(&body, |request| driver.create_network(request)).await,
         "NetworkDriver.DeleteNetwork" => with(&body, |request| driver.delete_network(request)).await,
         "NetworkDriver.CreateEndpoint" => read(&body).and_then(|request| driver.create_endpoint(request)),
@@ -166,24 +160,41 @@ async fn call(driver: Driver, method: String, body: Bytes) -> Response {
         "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => {
             with(&body, |request| driver.leave(request)).await
         }
-        "NetworkDriver.EndpointOperInfo" => Ok(json!({ "Value": {} })),
+        "IpamDriver.RequestPool" => read(&body).and_then(|request| driver.request_pool(&request)),
+        "IpamDriver.RequestAddress" => with(&body, |request| driver.request_address(request)).await,
+        "IpamDriver.ReleaseAddress" => with(&body, |request| driver.release_address(request)).await,
+        _ => match fixed_answer(&method) {
+            Some(answer) => Ok(answer),
+            None => return (StatusCode::NOT_FOUND, Json(json!({}))).into_response(),
+        },
+    };
+    respond(&method, answer)
+}
+
+/// The answers that do not depend on the agent. `node/dist/fallback` gives the same.
+fn fixed_answer(method: &str) -> Option<Value> {
+    Some(match method {
+        "Plugin.Activate" => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
+        "NetworkDriver.GetCapabilities" => {
+            json!({ "Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": true })
+        }
+        "NetworkDriver.GwAllocCheck" => json!({ "SkipIPv4": true, "SkipIPv6": true }),
+        "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
+        "IpamDriver.GetCapabilities" => json!({ "RequiresMACAddress": false, "RequiresRequestReplay": true }),
+        "IpamDriver.GetDefaultAddressSpaces" => json!({
+            "LocalDefaultAddressSpace": ipam::ADDRESS_SPACE, "GlobalDefaultAddressSpace": ipam::ADDRESS_SPACE
+        }),
         "NetworkDriver.DiscoverNew"
         | "NetworkDriver.DiscoverDelete"
         | "NetworkDriver.ProgramExternalConnectivity"
-        | "NetworkDriver.RevokeExternalConnectivity" => nothing(),
-        "IpamDriver.GetCapabilities" => {
-            Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": true }))
-        }
-        "IpamDriver.GetDefaultAddressSpaces" => Ok(json!({
-            "LocalDefaultAddressSpace": ipam::ADDRESS_SPACE, "GlobalDefaultAddressSpace": ipam::ADDRESS_SPACE
-        })),
-        "IpamDriver.RequestPool" => read(&body).and_then(|request| driver.request_pool(&request)),
-        "IpamDriver.ReleasePool" => nothing(),
-        "IpamDriver.RequestAddress" => with(&body, |request| driver.request_address(request)).await,
-        "IpamDriver.ReleaseAddress" => with(&body, |request| driver.release_address(request)).await,
-        _ => return (StatusCode::NOT_FOUND, Json(json!({}))).into_response(),
-    };
-    let answer = answer.unwrap_or_else(|error| error_response(&method, error));
+        | "NetworkDriver.RevokeExternalConnectivity"
+        | "IpamDriver.ReleasePool" => json!({}),
+        _ => return None,
+    })
+}
+
+fn respond(method: &str, answer: Result<Value, Error>) -> Response {
+    let answer = answer.unwrap_or_else(|error| error_response(method, error));
     ([(header::CONTENT_TYPE, MEDIA_TYPE)], Json(answer)).into_response()
 }
 
@@ -217,4 +228,35 @@ async fn detached<T: Send + 'static>(
 ) -> Result<T, Error> {
     let broken = |e| Err(Error::failed(format!("the call panicked: {e}")));
     tokio::spawn(work).await.unwrap_or_else(broken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fallback_has_the_capabilities_of_the_agent() {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/fallback");
+        for method in [
+            "Plugin.Activate",
+            "NetworkDriver.GetCapabilities",
+            "NetworkDriver.GwAllocCheck",
+            "IpamDriver.GetCapabilities",
+            "IpamDriver.GetDefaultAddressSpaces",
+            "IpamDriver.ReleasePool",
+        ] {
+            let call = format!(
+                r"printf 'POST /{method} HTTP/1.1\r\nContent-Length: 2\r\n\r\n{{}}' | sh '{script}' answer"
+            );
+            let response = std::process::Command::new("sh").args(["-c", &call]).output().unwrap().stdout;
+
+            let response = String::from_utf8(response).unwrap();
+            let (_, body) = response.split_once("\r\n\r\n").unwrap();
+            assert_eq!(
+                serde_json::from_str::<Value>(body).unwrap(),
+                fixed_answer(method).unwrap(),
+                "{method}"
+            );
+        }
+    }
 }

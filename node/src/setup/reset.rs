@@ -76,7 +76,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
 
 /// Removes the agent's and the engine's files from the run directory, and then the directory itself if it is empty.
 fn clear(run_dir: &Path) -> io::Result<()> {
-    for file in ["warren.sock", "engine.sock", "engine.lock", "lock"] {
+    for file in ["warren.sock", "engine.sock", "engine.lock", "lock", "failures"] {
         gone(std::fs::remove_file(run_dir.join(file)))?;
     }
     gone(std::fs::remove_dir(run_dir.join("netns")))?;

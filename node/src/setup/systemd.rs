@@ -12,7 +12,9 @@ use crate::error::Error;
 use crate::store::sync_name;
 
 /// The unit files from `node/dist`. The packages install the same files.
-const UNITS: [(&str, &str); 4] = [
+const UNITS: [(&str, &str); 6] = [
+    ("warren-fallback.sh", include_str!("../../dist/fallback")),
+    ("warren-fallback.service", include_str!("../../dist/warren-fallback.service")),
     ("warren.service", include_str!("../../dist/warren.service")),
     ("warren.socket", include_str!("../../dist/warren.socket")),
     ("warren-engine.service", include_str!("../../dist/warren-engine.service")),
@@ -57,6 +59,7 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
     let (program, mut has_changed) = program::install(files)?;
     for (name, text) in UNITS {
         let text = text.replace("ExecStart=/usr/bin/warren", &format!("ExecStart={}", program.display()));
+        let text = text.replace("/usr/lib/warren/fallback", "/etc/systemd/system/warren-fallback.sh");
         has_changed |= write(files, &Path::new(OWN_UNITS).join(name), text.as_bytes(), 0o644)?;
     }
     runtimes::install(files, &program)?;
@@ -162,7 +165,8 @@ mod tests {
 
     #[test]
     fn units_run_the_installed_program() {
-        let services = UNITS.iter().filter(|(name, _)| name.ends_with(".service"));
+        let services =
+            UNITS.iter().filter(|(name, _)| name.ends_with(".service") && !name.contains("fallback"));
         for (name, text) in services {
             assert!(text.contains("\nExecStart=/usr/bin/warren "), "{name}");
         }
