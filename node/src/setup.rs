@@ -18,6 +18,7 @@ pub(crate) mod routes;
 pub(crate) mod runtimes;
 pub(crate) mod ssh;
 pub(crate) mod systemd;
+mod units;
 pub(crate) mod via;
 
 #[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]

@@ -27,6 +27,11 @@ impl Progress {
         }
     }
 
+    /// Prints something that the user has to know, however short the command is.
+    pub fn note(&self, text: &str) {
+        (self.print)(text);
+    }
+
     /// How long the command has been running.
     pub fn elapsed(&self) -> Duration {
         self.since.elapsed()

@@ -1,5 +1,6 @@
 //! Installs and starts the systemd units that are embedded in this binary.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -7,19 +8,11 @@ use std::time::Duration;
 use super::files::InstalledFiles;
 use super::pause;
 use super::progress::Progress;
+use super::units::{self, UNITS};
 use super::{program, runtimes};
 use crate::error::Error;
-use crate::store::sync_name;
+use crate::store::{sync_name, write_whole};
 
-/// The unit files from `node/dist`. The packages install the same files.
-const UNITS: [(&str, &str); 6] = [
-    ("warren-fallback.sh", include_str!("../../dist/fallback")),
-    ("warren-fallback.service", include_str!("../../dist/warren-fallback.service")),
-    ("warren.service", include_str!("../../dist/warren.service")),
-    ("warren.socket", include_str!("../../dist/warren.socket")),
-    ("warren-engine.service", include_str!("../../dist/warren-engine.service")),
-    ("warren-engine.socket", include_str!("../../dist/warren-engine.socket")),
-];
 /// The directory for units that an administrator installs.
 const OWN_UNITS: &str = "/etc/systemd/system";
 /// Where packages install units.
@@ -47,22 +40,57 @@ pub fn is_packaged(files: &InstalledFiles) -> bool {
     services().iter().any(|service| files.is_foreign(service))
 }
 
-/// Installs the units. Also installs a copy of this binary if systemd cannot run it from its current location. Does
-/// nothing if a package or `make install` has already installed units. Returns whether anything changed.
+/// Installs the units. Also installs a copy of this binary if systemd cannot run it from its current location. The
+/// units of `make install` are only updated, and those of a package are left alone. Returns whether anything changed.
 ///
 /// # Errors
 /// A file cannot be written, or another version of warren is already installed at the copy's destination.
 pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, Error> {
     if is_packaged(files) {
-        return Ok(false);
+        return update_foreign(progress);
     }
     let (program, mut has_changed) = program::install(files)?;
-    for (name, text) in UNITS {
-        let text = text.replace("ExecStart=/usr/bin/warren", &format!("ExecStart={}", program.display()));
-        let text = text.replace("/usr/lib/warren/fallback", "/etc/systemd/system/warren-fallback.sh");
-        has_changed |= write(files, &Path::new(OWN_UNITS).join(name), text.as_bytes(), 0o644)?;
+    for unit in UNITS {
+        let path = Path::new(OWN_UNITS).join(unit.name);
+        has_changed |= write(files, &path, unit.text(&program).as_bytes(), 0o644)?;
     }
     runtimes::install(files, &program)?;
+    if has_changed {
+        systemctl(&["daemon-reload"], progress, STARTING)?;
+    }
+    Ok(has_changed)
+}
+
+/// Updates the units of `make install` if they run this binary: `warren hosts add` replaces nothing but the binary.
+fn update_foreign(progress: &mut Progress) -> Result<bool, Error> {
+    let program = std::env::current_exe().unwrap_or_default();
+    let service = fs::read_to_string(Path::new(OWN_UNITS).join("warren.service")).unwrap_or_default();
+    if !service.contains(&units::start_line(&program))
+        || Path::new(PACKAGED_UNITS).join("warren.service").exists()
+    {
+        return Ok(false);
+    }
+
+    let mut has_changed = false;
+    for unit in UNITS {
+        let path = Path::new(OWN_UNITS).join(unit.name);
+        let text = unit.text(&program);
+        match fs::read_to_string(&path) {
+            Ok(installed) if installed == text => {}
+            Ok(installed) if !units::is_replaceable(&installed, &program) => progress.note(&format!(
+                "{} was edited, so it lacks the fixes of this version: move your changes to `systemctl edit {}`, \
+                 remove the file, and run `warren up`",
+                path.display(),
+                unit.name
+            )),
+            _ => match write_whole(&path, text.as_bytes(), 0o644, true) {
+                Ok(()) => has_changed = true,
+                // The old units still work.
+                Err(error) => progress.note(&format!("cannot update {}: {error}", path.display())),
+            },
+        }
+    }
+
     if has_changed {
         systemctl(&["daemon-reload"], progress, STARTING)?;
     }
@@ -162,15 +190,6 @@ fn parse_error(log: &str) -> Option<Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn units_run_the_installed_program() {
-        let services =
-            UNITS.iter().filter(|(name, _)| name.ends_with(".service") && !name.contains("fallback"));
-        for (name, text) in services {
-            assert!(text.contains("\nExecStart=/usr/bin/warren "), "{name}");
-        }
-    }
 
     #[test]
     fn the_last_error_of_a_log_is_found_with_its_hint() {
