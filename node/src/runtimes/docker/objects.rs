@@ -135,6 +135,11 @@ impl Container {
         found.map(|(_, settings)| settings)
     }
 
+    /// Whether the runtime is meant to start it without being asked.
+    pub fn has_restart_policy(&self) -> bool {
+        self.host_config.restart_policy["Name"].as_str().is_some_and(|name| !["", "no"].contains(&name))
+    }
+
     /// Whether its health check is failing.
     pub fn is_unhealthy(&self) -> bool {
         self.state.health.status == "unhealthy"
@@ -229,6 +234,9 @@ pub struct ContainerConfig {
 pub struct ContainerState {
     /// The ID of its first process; 0 if the container is not running.
     pub pid: u32,
+    /// Why its last start has failed; empty if it has not.
+    #[serde(default)]
+    pub error: String,
     #[serde(default, deserialize_with = "or_default")]
     health: ContainerHealth,
 }
@@ -246,6 +254,8 @@ pub struct HostConfig {
     /// Its network mode: `host`, `container:<id>` or a network's name.
     #[serde(default)]
     pub network_mode: String,
+    #[serde(default)]
+    restart_policy: Value,
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::host::model::{Entry, Inventory, Journal, RuntimeLabels};
 use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
+use crate::text::count;
 
 /// The containers of a runtime, running or not, and its networks that warren drives.
 #[derive(Default)]
@@ -73,6 +74,7 @@ impl Survey {
                 labels::unknown(name, &running.own_labels()).iter().map(|text| ignored_option(name, text)),
             );
         }
+        findings.extend(self.not_started(if is_docker { "docker" } else { "podman" }));
         if !is_docker {
             return findings;
         }
@@ -100,6 +102,29 @@ impl Survey {
             }
         }
         findings
+    }
+
+    /// Containers that should be running, but whose start has failed at warren's driver. A restart policy does not repeat
+    /// a failed start.
+    fn not_started(&self, tool: &str) -> Option<Finding> {
+        let mut names = Vec::new();
+        for Surveyed { container, .. } in self.containers.values() {
+            // Docker puts "remote:" before a driver's error, and names a driver that it cannot reach.
+            let is_drivers_error =
+                ["remote:", "warren"].iter().any(|word| container.state.error.contains(word));
+            let is_down = container.state.pid == 0 && container.has_restart_policy();
+            if is_down && is_drivers_error && self.endpoints(container).next().is_some() {
+                names.push(container.name());
+            }
+        }
+        names.sort_unstable();
+
+        let what = format!(
+            "{tool} could not start {} in a private network, and will not try again",
+            count(names.len(), "container")
+        );
+        let fix = format!("run `{tool} start {}`", names.join(" "));
+        Some(Finding::warning("containers-not-started", names.first()?, what, fix))
     }
 
     /// A container's networks that warren drives.
