@@ -14,6 +14,7 @@ mod orchestrator_api;
 mod placements;
 pub mod podman;
 pub mod processes;
+pub mod removal;
 mod spelling;
 pub mod watch;
 

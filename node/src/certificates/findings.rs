@@ -101,7 +101,7 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
     );
     let fix = format!(
         "Copy the backup of ca.key to {} on any host. Without one, start a new region: run `warren down --yes` \
-         on every host, `warren up` on one and the printed command on the next, and restart the containers",
+         on every host, `warren up` on one and the printed command on the next, and connect the containers again",
         certificates.config.state_dir.display()
     );
     Some(Finding::problem("issuer-missing", Impact::Trust, &state.here.region, what, fix))

@@ -1,18 +1,23 @@
 //! `warren down`: leaves the region and removes what `warren up` has created.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
+
+use serde::Serialize;
 
 use super::output::{self, Output};
 use super::up::require_root;
 use crate::certificates::CA_KEY;
+use crate::client::block_on;
 use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
 use crate::daemon::log::LogArgs;
 use crate::error::Error;
 use crate::region::address;
+use crate::runtimes::removal::{Disconnected, NetworkRemoval};
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
-use crate::setup::membership::Membership;
+use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, remove_state};
 use crate::setup::{orchestrators, systemd};
@@ -21,17 +26,61 @@ use crate::text::count;
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Leave the region and remove what `warren up` created: the host's certificate and its settings, the \
-                  services and plugins, and the private networks of this host's containers. The containers keep running. An \
-                  operator's own settings and certificates are kept."
+                  services and plugins, and warren's networks in Docker and Podman. Their containers are disconnected, stopped \
+                  ones too, and keep running. An operator's own settings and certificates are kept."
 )]
 pub struct DownArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    /// Only stop the agent, and take warren's networks out of Docker and Podman; also works after `warren down`
+    #[arg(long)]
+    only_networks: bool,
+}
+
+/// What `warren down` reports.
+#[derive(Default, Serialize)]
+struct HostDown {
+    /// The region that this host was in.
+    left: Option<String>,
+    region_informed: bool,
+    disconnected: BTreeSet<Disconnected>,
+    /// What could not be removed, each with its repair.
+    leftovers: Vec<String>,
+    #[serde(skip)]
+    summary: Vec<String>,
 }
 
 pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     require_root()?;
+    let log = LogArgs::warnings();
+    log.start()?;
+    let mut progress = Progress::new(output::note);
+
+    let down = if args.only_networks {
+        remove_networks(args, &mut progress)?
+    } else {
+        leave(args, &log, &mut progress)?
+    };
+
+    out.one(&down, down.left.as_deref().unwrap_or_default(), || down.summary.clone());
+    for Disconnected { runtime, network, container } in &down.disconnected {
+        output::note(&format!(
+            "disconnected {container}; if this host joins again, `{runtime} network connect {network} {container}` undoes that"
+        ));
+    }
+    for leftover in &down.leftovers {
+        output::note(leftover);
+    }
+
+    // Scripts rely on the exit code 0 of a plain `warren down`.
+    if args.only_networks && !down.leftovers.is_empty() {
+        return Err(Error::unavailable("not everything was removed").hint("follow the notes above"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<HostDown, Error> {
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     if !settings.has("region") && !Path::new(DEFAULT_STATE_DIR).exists() {
         return Err(Error::not_found("this host is not in a region").hint("`warren up` starts one"));
@@ -42,39 +91,87 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
         settings.set("region", "none")?;
     }
     let config = settings.check(&address::unused)?;
-    let log = LogArgs::warnings();
-    log.start()?;
-    let mut progress = Progress::new(output::note);
-    systemd::stop_failing(&mut progress)?;
     let membership = Membership::read(&config)?;
     if !args.yes {
         confirm(&losses(&config, &membership))?;
     }
-    membership.end(&config, &mut progress)?;
-    reset::reset_host(&config, &log)?;
-    orchestrators::uninstall(&config).iter().for_each(|text| output::note(text));
+
+    // The fallback has to go on answering Docker if the user says no, so the units stop only now.
+    systemd::stop_failing(progress)?;
+    let membership = Membership::read(&config)?;
+    let mut networks = NetworkRemoval::new(&config);
+    if membership.agent_pid().is_some() {
+        block_on(networks.disconnect(&config))?;
+    }
+    let region_informed = membership.reaches_region();
+    membership.end(&config, progress)?;
+    reset::reset_host(&config, log)?;
+    block_on(networks.finish(&config))??;
+
+    let mut leftovers = networks.leftovers;
+    leftovers.extend(orchestrators::uninstall(&config));
     let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() && systemd::is_installed() {
-        systemd::uninstall(&files, &mut progress)?;
+        systemd::uninstall(&files, progress)?;
     } else {
         files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
     }
     settings.remove_own();
     settings.save()?;
     remove_state(&config)?;
-    let region = is_member.then_some(config.region.as_str());
-    let (host, is_known) = (&config.host, membership.reaches_region());
-    out.one(&serde_json::json!({ "left": region, "region_informed": is_known }), region.unwrap_or_default(), || {
-        vec![match region {
-            Some(region) if is_known => format!("{host} has left region {region}."),
-            Some(region) => format!(
-                "Removed warren from {host}, but could not tell region {region}. If this machine is still listed there, run `warren hosts rm \
-                 {host}` on another host."
-            ),
-            None => "Removed what an unfinished `warren up` had created.".to_owned(),
-        }]
-    });
-    Ok(ExitCode::SUCCESS)
+
+    let host = &config.host;
+    let left = is_member.then(|| config.region.to_string());
+    let summary = match &left {
+        Some(region) if region_informed => format!("{host} has left region {region}."),
+        Some(region) => format!(
+            "Removed warren from {host}, but could not tell region {region}. If this machine is still listed there, run \
+             `warren hosts rm {host}` on another host."
+        ),
+        None => "Removed what an unfinished `warren up` had created.".to_owned(),
+    };
+    Ok(HostDown {
+        left,
+        region_informed,
+        disconnected: networks.disconnected,
+        leftovers,
+        summary: vec![summary],
+    })
+}
+
+/// Packages call this before their binary goes, so it also works with a broken configuration, and with none.
+fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown, Error> {
+    let path = Path::new(DEFAULT_PATH);
+    let config = match ConfigDocument::read(path).and_then(|settings| settings.check(&address::unused)) {
+        Ok(config) => config,
+        Err(_) => {
+            Config::parse(path, "region = 'none'\nhost = 'none'", std::iter::empty(), &[], &address::unused)?
+        }
+    };
+
+    let mut networks = NetworkRemoval::new(&config);
+    if is_agent_running(&config) {
+        if !args.yes
+            && !output::ask("The agent would stop, and all containers would leave their private networks")
+        {
+            return Err(Error::conflict("the agent is running")
+                .hint("add --yes to stop it and disconnect its containers"));
+        }
+        block_on(networks.disconnect(&config))?;
+        Membership::read(&config)?.stop(&config, progress)?;
+    }
+    systemd::stop_failing(progress)?;
+    block_on(networks.finish(&config))??;
+
+    let mut down = HostDown {
+        disconnected: networks.disconnected,
+        leftovers: networks.leftovers,
+        ..HostDown::default()
+    };
+    if down.leftovers.is_empty() {
+        down.summary.push("Docker and Podman have no network of warren.".to_owned());
+    }
+    Ok(down)
 }
 
 /// Describes the irreversible effects of `warren down`, for the confirmation prompt.

@@ -128,6 +128,36 @@ impl Plugin {
     }
 }
 
+/// Answers Docker at `socket` while `work` runs on a host whose agent has stopped. Docker removes no endpoint and no
+/// network without its driver.
+///
+/// # Errors
+/// The socket cannot be created, or an agent uses it.
+pub async fn with_removals_allowed<T>(socket: &Path, work: impl Future<Output = T>) -> anyhow::Result<T> {
+    let listener = Plugin::bind(socket)?;
+    let routes = Router::new().route("/{method}", post(allow_removal));
+    let result = tokio::select! {
+        never = serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)) => match never {},
+        result = work => result,
+    };
+
+    _ = std::fs::remove_file(socket);
+    Ok(result)
+}
+
+async fn allow_removal(UrlPath(method): UrlPath<String>, _body: Bytes) -> Response {
+    let answer = match method.as_str() {
+        "NetworkDriver.Leave"
+        | "NetworkDriver.DeleteEndpoint"
+        | "NetworkDriver.DeleteNetwork"
+        | "IpamDriver.ReleaseAddress" => Ok(json!({})),
+        _ => {
+            fixed_answer(&method).ok_or_else(|| Error::unavailable("warren is being removed from this host"))
+        }
+    };
+    respond(&method, answer)
+}
+
 /// Leaves the calls that a stopping agent cannot finish to the next one. Docker gives up after an error, and repeats a
 /// broken call without its body. But it follows a redirect, on a new connection that waits for the next agent.
 async fn call_or_redirect(

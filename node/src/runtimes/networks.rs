@@ -49,7 +49,7 @@ pub(super) struct WantedNetworks {
 pub(super) struct ContainerRuntime {
     pub(super) engine: Engine,
     /// The name of this agent's network driver.
-    driver: String,
+    pub(super) driver: String,
     pub(super) is_docker: bool,
 }
 
@@ -134,7 +134,7 @@ impl WantedNetworks {
 
 impl ContainerRuntime {
     /// The runtimes that can have networks of warren.
-    fn all(config: &Config) -> Vec<ContainerRuntime> {
+    pub(super) fn all(config: &Config) -> Vec<ContainerRuntime> {
         let docker = config.docker.plugin.as_ref().map(|_| &config.docker.socket);
         let others = config.watch.iter().filter(|socket| **socket != config.docker.socket);
         docker.into_iter().chain(others).map(|socket| ContainerRuntime::at(config, socket)).collect()
@@ -145,6 +145,11 @@ impl ContainerRuntime {
         let plugin = config.docker.plugin.as_ref().filter(|_| is_docker);
         let driver = plugin.and_then(|plugin| plugin.file_stem()?.to_str()).unwrap_or("warren").to_owned();
         ContainerRuntime { engine: Engine::passive(socket), driver, is_docker }
+    }
+
+    /// The runtime's command.
+    pub(super) fn tool(&self) -> &'static str {
+        if self.is_docker { "docker" } else { "podman" }
     }
 
     /// The private network that one of this runtime's networks stands for.
@@ -160,7 +165,7 @@ impl ContainerRuntime {
             return problems;
         }
         let Ok(networks) = self.engine.networks().await else { return problems };
-        let tool = if self.is_docker { "docker" } else { "podman" };
+        let tool = self.tool();
         let mut drivers = BTreeMap::new();
         for network in &networks {
             let name = network.name.as_str();
@@ -225,7 +230,7 @@ impl ContainerRuntime {
 
     /// Removes a network. If stopped containers still use it, it is removed only during `warren down` on this host.
     async fn remove(&self, name: &str, is_leaving: bool) -> Result<(), Error> {
-        if !is_leaving && self.engine.has_containers(name).await? {
+        if !is_leaving && !self.engine.containers_in(name).await?.is_empty() {
             return Err(Error::conflict("it is in use"));
         }
         self.engine.remove_network(name).await

@@ -41,8 +41,7 @@ impl Membership {
     /// # Errors
     /// The agent does not respond, or its files cannot be read.
     pub fn read(config: &Config) -> Result<Membership, Error> {
-        if is_agent_running(config) {
-            let agent: Status = Client::new(config.socket()).get("/v1/status")?;
+        if let Some(agent) = agent_status(config)? {
             let other_hosts = agent.hosts.values().sum::<usize>().saturating_sub(1);
             let other_issuers = agent.issuers.iter().filter(|host| **host != agent.host).cloned().collect();
             return Ok(Membership { members: agent.members, other_hosts, other_issuers, agent: Some(agent) });
@@ -112,6 +111,17 @@ impl Membership {
             pause(Duration::from_millis(20));
         }
         Ok(())
+    }
+}
+
+/// The status of the running agent. None if there is none, or if it was only another attempt of one that cannot start.
+fn agent_status(config: &Config) -> Result<Option<Status>, Error> {
+    if !is_agent_running(config) {
+        return Ok(None);
+    }
+    match Client::new(config.socket()).get("/v1/status") {
+        Err(_) if !is_agent_running(config) => Ok(None),
+        status => status.map(Some),
     }
 }
 

@@ -169,6 +169,11 @@ pub fn known_hosts(dir: &Path) -> io::Result<Vec<KnownHost>> {
     serde_json::from_slice(&bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.to_string()))
 }
 
+/// Whether Docker has networks that the agent with this state directory drives.
+pub fn has_docker_networks(dir: &Path) -> bool {
+    files_in(&dir.join("docker")).is_ok_and(|files| !files.is_empty())
+}
+
 /// The address that the region's first host has moved to, if it has.
 pub fn reached_address(dir: &Path) -> Option<IpAddr> {
     fs::read_to_string(dir.join(REACHED_ADDRESS)).ok()?.trim().parse().ok()

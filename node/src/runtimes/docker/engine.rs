@@ -26,22 +26,33 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A Docker engine. Clones share their connections. Every request fails if the runtime does not respond.
 #[derive(Debug, Clone)]
-pub struct Engine(Arc<Connections>);
+pub struct Engine {
+    connections: Arc<Connections>,
+    timeout: Duration,
+}
 
 impl Engine {
     /// A client for the runtime at a socket. Like the `docker` command, it starts a socket-activated Docker.
     pub fn new(socket: impl AsRef<Path>) -> Engine {
-        Engine(Arc::new(Connections::new(socket.as_ref().to_owned(), true)))
+        Engine { connections: Arc::new(Connections::new(socket.as_ref().to_owned(), true)), timeout: TIMEOUT }
     }
 
     /// A client for background tasks, which leaves a stopped Docker stopped.
     pub fn passive(socket: impl AsRef<Path>) -> Engine {
-        Engine(Arc::new(Connections::new(socket.as_ref().to_owned(), false)))
+        Engine {
+            connections: Arc::new(Connections::new(socket.as_ref().to_owned(), false)),
+            timeout: TIMEOUT,
+        }
+    }
+
+    /// Gives up on a request after this time.
+    pub fn within(self, timeout: Duration) -> Engine {
+        Engine { timeout, ..self }
     }
 
     /// Whether the runtime has responded on a connection that is still open.
     pub fn is_connected(&self) -> bool {
-        self.0.has_idle()
+        self.connections.has_idle()
     }
 
     /// A network by name or id, with its endpoints.
@@ -127,11 +138,25 @@ impl Engine {
         Ok(Some(labels))
     }
 
-    /// Whether any container, running or stopped, uses a network.
-    pub async fn has_containers(&self, network: &str) -> Result<bool, Error> {
+    /// The containers, running or stopped, that use a network.
+    pub async fn containers_in(&self, network: &str) -> Result<Vec<Listed>, Error> {
         let filters = json!({ "network": [network] }).to_string();
         let path = format!("/containers/json?all=1&filters={}", segment(&filters));
-        Ok(!self.get::<Vec<Listed>>(&path, "its containers").await?.is_empty())
+        self.get(&path, "its containers").await
+    }
+
+    /// Takes a container, running or stopped, out of a network. Also removes an endpoint that has outlived its container.
+    pub async fn disconnect(&self, network: &str, container: &str) -> Result<(), Error> {
+        let path = format!("/networks/{}/disconnect", segment(network));
+        let request = json!({ "Container": container, "Force": true });
+        self.send(Method::POST, &path, &request, &format!("container {container}")).await.map(drop)
+    }
+
+    /// Whether Docker has created a network by itself. The `docker` command always sends IPAM options, if only empty ones.
+    pub async fn is_automatic(&self, network: &str) -> Result<bool, Error> {
+        let details: serde_json::Value =
+            self.get(&format!("/networks/{}", segment(network)), network).await?;
+        Ok(details["IPAM"]["Options"].is_null())
     }
 
     /// All containers, running or not. Listing works while Docker holds a container's lock.
@@ -146,7 +171,7 @@ impl Engine {
         let events: Vec<&str> = events.split(' ').collect();
         let filters = json!({ "type": ["container", "network"], "event": events }).to_string();
         let path = format!("/events?since={since}&filters={}", segment(&filters));
-        let asked = self.0.stream(&path);
+        let asked = self.connections.stream(&path);
         // No timeout: a runtime may not send the response headers until its first event.
         let response = asked.await.map_err(|error| self.absent(&error))?;
         if !response.status().is_success() {
@@ -158,11 +183,11 @@ impl Engine {
 
     /// Waits until Docker begins to stop. Its first step is to close idle connections.
     pub async fn stopping(&self) {
-        self.0.closing().await;
+        self.connections.closing().await;
     }
 
     fn absent(&self, error: &http::RequestError) -> Error {
-        let detail = format!("no Docker at {}: {error}", self.0.socket.display());
+        let detail = format!("no Docker at {}: {error}", self.connections.socket.display());
         Error::failed(detail).hint("start it, or set `docker.socket` (DOCKER_HOST)")
     }
 
@@ -183,9 +208,9 @@ impl Engine {
     ) -> Result<Bytes, Error> {
         let body =
             if method != Method::POST { Vec::new() } else { serde_json::to_vec(body).unwrap_or_default() };
-        let asked = self.0.request(method, path, body.into());
-        let Ok(answer) = tokio::time::timeout(TIMEOUT, asked).await else {
-            let detail = format!("Docker did not respond within {} s ({what})", TIMEOUT.as_secs());
+        let asked = self.connections.request(method, path, body.into());
+        let Ok(answer) = tokio::time::timeout(self.timeout, asked).await else {
+            let detail = format!("Docker did not respond within {} s ({what})", self.timeout.as_secs());
             return Err(Error::timeout(detail));
         };
         let answer = answer.map_err(|error| self.absent(&error))?;
