@@ -103,8 +103,9 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     if membership.agent_pid().is_some() {
         block_on(networks.disconnect(&config))?;
     }
-    let region_informed = membership.reaches_region();
+    let reaches_region = membership.reaches_region(&config);
     membership.end(&config, progress)?;
+    let region_informed = reaches_region || membership.is_alone(&config);
     reset::reset_host(&config, log)?;
     block_on(networks.finish(&config))??;
 

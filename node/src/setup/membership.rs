@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use gossip::KnownHost;
 use gossip::id::HostId;
-use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::pause;
 use super::progress::Progress;
 use super::systemd;
-use crate::api::{ResetRequest, ResetResponse, Status};
+use crate::api::{HostDiagnosis, ResetRequest, ResetResponse, Status};
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::Error;
@@ -72,10 +71,28 @@ impl Membership {
         })
     }
 
-    /// Whether [`end`](Self::end) can tell the region, if there is anyone to tell.
-    pub fn reaches_region(&self) -> bool {
-        let alive = |agent: &Status| agent.hosts.get(Liveness::Alive.as_str()).copied().unwrap_or(0);
-        self.other_hosts == 0 || self.agent.as_ref().is_some_and(|agent| agent.ready && alive(agent) > 1)
+    /// Whether another host answers now, so that [`end`](Self::end) can tell the region. A host counts as alive for some
+    /// seconds after its last answer, and after this agent's start.
+    pub fn reaches_region(&self, config: &Config) -> bool {
+        if self.other_hosts == 0 || !self.agent.as_ref().is_some_and(|agent| agent.ready) {
+            return false;
+        }
+        let diagnosis = Client::new(config.socket()).get::<HostDiagnosis>("/v1/doctor");
+        diagnosis.is_ok_and(|diagnosis| diagnosis.hosts.iter().any(|host| host.response_us.is_some()))
+    }
+
+    /// Whether there is nobody to tell. The list of other hosts reaches the disk only some time after a join, but the seeds
+    /// and the issued certificates are there before it. The agent must have stopped.
+    pub fn is_alone(&self, config: &Config) -> bool {
+        let has_heard_seeds =
+            config.other_seeds().is_empty() || self.agent.as_ref().is_some_and(|agent| agent.ready);
+        let Ok(stored) = DirStore::open(&config.state_dir).and_then(|store| store.load()) else {
+            return false;
+        };
+        let invitations = stored.host.invitations;
+        let has_invited =
+            invitations.owners().keys().any(|host| *host != config.host && invitations.owner(host).is_some());
+        self.other_hosts == 0 && has_heard_seeds && !has_invited
     }
 
     /// Detaches all containers, makes the other hosts forget this one, and stops the agent.
