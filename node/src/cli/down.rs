@@ -20,7 +20,7 @@ use crate::setup::files::InstalledFiles;
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, remove_state};
-use crate::setup::{orchestrators, systemd};
+use crate::setup::{orchestrators, program, systemd};
 use crate::text::count;
 
 #[derive(Debug, clap::Args)]
@@ -36,6 +36,9 @@ pub struct DownArgs {
     /// Only stop the agent, and take warren's networks out of Docker and Podman; also works after `warren down`
     #[arg(long)]
     only_networks: bool,
+    /// Also remove the warren binary, as on a host that `warren hosts add` has set up
+    #[arg(long, conflicts_with = "only_networks")]
+    uninstall: bool,
 }
 
 /// What `warren down` reports.
@@ -57,11 +60,25 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     log.start()?;
     let mut progress = Progress::new(output::note);
 
-    let down = if args.only_networks {
+    let is_set_up = ConfigDocument::read(Path::new(DEFAULT_PATH))
+        .map_or(true, |settings| settings.has("region"))
+        || Path::new(DEFAULT_STATE_DIR).exists();
+    if args.uninstall {
+        program::check_removable()?;
+    }
+
+    let mut down = if args.only_networks || (args.uninstall && !is_set_up) {
         remove_networks(args, &mut progress)?
-    } else {
+    } else if is_set_up {
         leave(args, &log, &mut progress)?
+    } else {
+        return Err(Error::not_found("this host is not in a region").hint("`warren up` starts one"));
     };
+    // The repair of a leftover may need the binary.
+    if args.uninstall && down.leftovers.is_empty() {
+        program::remove()?;
+        down.summary.push("warren is uninstalled.".to_owned());
+    }
 
     out.one(&down, down.left.as_deref().unwrap_or_default(), || down.summary.clone());
     for Disconnected { runtime, network, container } in &down.disconnected {
@@ -74,17 +91,15 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     }
 
     // Scripts rely on the exit code 0 of a plain `warren down`.
-    if args.only_networks && !down.leftovers.is_empty() {
-        return Err(Error::unavailable("not everything was removed").hint("follow the notes above"));
+    if (args.only_networks || args.uninstall) && !down.leftovers.is_empty() {
+        return Err(Error::unavailable("not everything was removed")
+            .hint("follow the notes above, and run this again"));
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<HostDown, Error> {
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
-    if !settings.has("region") && !Path::new(DEFAULT_STATE_DIR).exists() {
-        return Err(Error::not_found("this host is not in a region").hint("`warren up` starts one"));
-    }
     let is_member = settings.has("region");
     if !is_member {
         // An earlier `warren up` or `warren down` stopped halfway. A placeholder region makes the configuration valid.

@@ -1,15 +1,18 @@
 //! Chooses the binary that systemd and container runtimes run.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::files::InstalledFiles;
 use crate::error::Error;
+use crate::store::{gone, sync_name};
 
 /// Directories from which a service may run programs. A binary in any other directory might belong to a user or
 /// disappear on reboot, or SELinux might prevent systemd from running it.
 const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
 const PROGRAM_COPY: &str = "/usr/local/bin/warren";
+/// The log of an agent that `warren hosts add` has started on a machine without systemd.
+pub const LOG: &str = "/var/log/warren.log";
 
 /// Returns the path of the binary to run, and whether this call installed or updated that binary.
 ///
@@ -28,6 +31,29 @@ pub fn install(files: &InstalledFiles) -> Result<(PathBuf, bool), Error> {
 /// Fails if another version of warren is in the way of [`install`].
 pub fn check(files: &InstalledFiles) -> Result<(), Error> {
     choose(files).map(drop)
+}
+
+/// Fails unless [`remove`] would uninstall all of warren.
+pub fn check_removable() -> Result<(), Error> {
+    let own = std::env::current_exe().unwrap_or_default();
+    if own != Path::new(PROGRAM_COPY) {
+        return Err(Error::conflict(format!("--uninstall removes only {PROGRAM_COPY}, but this is {}", own.display()))
+            .hint("run `warren down`, and then remove warren as you installed it, for example with `apt purge warren`"));
+    }
+    if Path::new("/usr/local/share/man/man1/warren.1").exists() {
+        return Err(Error::conflict("`make install` has installed warren here")
+            .hint("run `warren down`, and then `make uninstall` in warren's source"));
+    }
+    Ok(())
+}
+
+/// Removes what `warren hosts add` has brought to this machine.
+pub fn remove() -> Result<(), Error> {
+    for file in [LOG, PROGRAM_COPY] {
+        gone(fs::remove_file(file).and_then(|()| sync_name(Path::new(file))))
+            .map_err(|error| Error::failed(format!("cannot remove {file}: {error}")))?;
+    }
+    Ok(())
 }
 
 /// The path of the binary to run, with its content if it is a copy that `warren up` maintains.

@@ -20,13 +20,13 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::setup::delivery::{Delivery, LocalBinary, failure, inspect};
 use crate::setup::pause;
+use crate::setup::program::LOG;
 use crate::setup::ssh::{self, Shell, ShellOutput, SshTarget, quote};
 use crate::store::remember_limit;
 use crate::text::count;
 
 /// How long a token lasts, in seconds: enough for all ways to be tried.
 const TOKEN_TTL_S: u64 = 90;
-const LOG: &str = "/var/log/warren.log";
 
 #[derive(Debug, clap::Args)]
 #[command(
