@@ -137,5 +137,11 @@ pub fn require_root() -> Result<(), Error> {
     }
     let words: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let line = words.join(" ");
-    Err(Error::permission_denied("only root can change this host").hint(format!("run `sudo warren {line}`")))
+
+    let mut hint = format!("run `sudo warren {line}`");
+    // On RHEL, sudo's path lacks /usr/local/bin.
+    if let Some(program) = std::env::current_exe().ok().filter(|program| !program.starts_with("/usr/bin")) {
+        hint += &format!("; if sudo does not find warren, type {} in its place", program.display());
+    }
+    Err(Error::permission_denied("only root can change this host").hint(hint))
 }

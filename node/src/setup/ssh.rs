@@ -133,37 +133,56 @@ impl SshTarget {
 impl Shell {
     /// Uses `sudo` unless the user is root, and asks for its password if it wants one.
     pub fn become_root(&mut self) -> Result<(), Error> {
-        let refused = |name: &str, why: &str| {
-            Error::permission_denied(format!("cannot become root on {name}: {why}"))
-                .hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
-        };
         if self.run("id -u")?.stdout != "0" {
             if self.run("command -v sudo")?.code != 0 {
-                return Err(refused(&self.name, "it has no sudo"));
+                return Err(self.not_root("it has no sudo"));
             }
-            let (mark, mut said) = (self.mark.clone(), "sudo has ended".to_owned());
-            self.send(format!(
-                "exec sudo -S -p \"$(printf '{mark} password\\n ')\" sh -c 'echo {mark} root; {LOOP}' 2>&1\n"
-            ))?;
-            loop {
-                let line = self.read_line().map_err(|_| refused(&self.name, &said))?;
-                match line.split_once(&mark) {
-                    Some((_, " root")) => break,
-                    Some(_) => {
-                        let password =
-                            rpassword::prompt_password(format!("[sudo] password on {}: ", self.name));
-                        let why = "sudo wants a password, and there is no terminal to ask on";
-                        self.send(password.map_err(|_| refused(&self.name, why))? + "\n")?;
-                    }
-                    None if line.trim().is_empty() => {}
-                    None => line.trim().clone_into(&mut said),
-                }
-            }
+            self.start_sudo()?;
         }
+
         // A shell that dies of a signal does not clean up.
         self.send(
             "cd /; umask 022; export LC_ALL=C PATH=\"$PATH:/usr/sbin:/sbin\"; trap exit HUP PIPE TERM\n",
         )
+    }
+
+    /// Replaces the shell with one that sudo has started.
+    fn start_sudo(&mut self) -> Result<(), Error> {
+        let mark = self.mark.clone();
+        self.send(format!(
+            "exec env LC_ALL=C sudo -S -p \"$(printf '{mark} password\\n ')\" sh -c 'echo {mark} root; {LOOP}' 2>&1\n"
+        ))?;
+
+        let mut prompt = format!("[sudo] password on {}: ", self.name);
+        let mut last_message = "sudo has ended".to_owned();
+        while let Ok(line) = self.read_line() {
+            match line.split_once(&mark) {
+                Some((_, " root")) => return Ok(()),
+                Some(_) => {
+                    let password = rpassword::prompt_password(&prompt).map_err(|_| {
+                        self.not_root("sudo wants a password, and there is no terminal to ask on")
+                    })?;
+                    self.send(password + "\n")?;
+                    prompt = format!("That was wrong. [sudo] password on {}: ", self.name);
+                }
+                None if line.trim().is_empty() => {}
+                None => line.trim().clone_into(&mut last_message),
+            }
+        }
+
+        if last_message.contains("incorrect") {
+            return Err(Error::permission_denied(format!(
+                "cannot become root on {}: wrong sudo password",
+                self.name
+            ))
+            .hint("run this again, and type the password of the user that you log in as"));
+        }
+        Err(self.not_root(&last_message))
+    }
+
+    fn not_root(&self, why: &str) -> Error {
+        Error::permission_denied(format!("cannot become root on {}: {why}", self.name))
+            .hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
     }
 
     /// Runs a command.

@@ -39,6 +39,8 @@ fn passwords_jump_hosts_other_shells_and_noisy_logins() {
     b.run(&format!("echo 'pi:{secret}' | chpasswd && sed -i s/NOPASSWD:// /etc/sudoers")).ok();
     b.run(r#"echo 'umask 077; printf "hi\033[2J"; printf "\033[8m\377\n" >&2' >/home/pi/.bashrc"#).ok();
     let command = "NO_COLOR=1 warren hosts add pi@192.0.2.2 -- -o PubkeyAuthentication=no";
+    let screen = typing(&a, &format!("{command}; [ $? = 5 ]"), &[secret, "one", "two", "three"]);
+    assert!(screen.contains("That was wrong") && screen.contains("wrong sudo password"), "{screen}");
     let screen = typing(&a, command, &[secret, "wrong", secret]);
     assert!(
         screen.contains("Joined lab") && !screen.contains(secret) && !screen.contains('\x1b'),
