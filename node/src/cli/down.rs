@@ -106,14 +106,12 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
         settings.set("region", "none")?;
     }
     let config = settings.check(&address::unused)?;
+    systemd::stop_failing(progress)?;
     let membership = Membership::read(&config)?;
     if !args.yes {
         confirm(&losses(&config, &membership))?;
     }
 
-    // The fallback has to go on answering Docker if the user says no, so the units stop only now.
-    systemd::stop_failing(progress)?;
-    let membership = Membership::read(&config)?;
     let mut networks = NetworkRemoval::new(&config);
     if membership.agent_pid().is_some() {
         block_on(networks.disconnect(&config))?;
@@ -175,8 +173,9 @@ fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown,
         }
         block_on(networks.disconnect(&config))?;
         Membership::read(&config)?.stop(&config, progress)?;
+    } else if systemd::is_running() && systemd::is_installed() {
+        systemd::stop(progress)?;
     }
-    systemd::stop_failing(progress)?;
     block_on(networks.finish(&config))??;
 
     let mut down = HostDown {

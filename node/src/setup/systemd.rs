@@ -116,10 +116,17 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
 }
 
 /// Stops the agent's service unless it is active. This ends a restart loop, in which the agent cannot answer requests.
+/// The sockets stay, so that Docker still gets answers if the command fails.
 pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
-    let is_active =
-        || systemctl(&["is-active", "warren.service"], &mut Progress::new(|_| ()), STOPPING).is_ok();
-    if is_running() && is_installed() && !is_active() { stop(progress) } else { Ok(()) }
+    if !is_running() || !is_installed() || is_agent("is-active") {
+        return Ok(());
+    }
+    systemctl(&["stop", "warren.service"], progress, STOPPING)
+}
+
+/// Asks systemd a question about the agent's service, such as `is-active`.
+fn is_agent(question: &str) -> bool {
+    systemctl(&[question, "warren.service"], &mut Progress::new(|_| ()), STARTING).is_ok()
 }
 
 /// Stops the agent. The engine and its socket stay active.
