@@ -4,6 +4,7 @@ pub(crate) mod choices;
 pub(crate) mod config_document;
 pub(crate) mod delivery;
 pub(crate) mod files;
+pub(crate) mod firewall;
 pub(crate) mod host_key;
 pub(crate) mod inspection;
 pub(crate) mod join;

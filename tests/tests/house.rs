@@ -113,6 +113,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/cli/run.rs",
                 "node/src/daemon/engine.rs",
                 "node/src/daemon/service.rs",
+                "node/src/setup/firewall.rs",
                 "node/src/setup/ssh.rs",
                 "node/src/setup/systemd.rs",
                 "node/src/runtimes/docker/connections.rs",

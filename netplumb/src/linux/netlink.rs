@@ -27,7 +27,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use underlay::{
-    default_address, delivery_error, host_addresses, host_routes, is_reachable, source_address, underlay_mtu,
+    default_address, delivery_error, host_addresses, host_routes, interface_with, is_reachable,
+    source_address, underlay_mtu,
 };
 
 use self::socket::Rtnl;

@@ -55,6 +55,13 @@ pub fn host_addresses() -> io::Result<Vec<IpAddr>> {
     Ok(ipv4.iter().chain(&ipv6).map(|(_, net)| net.addr()).filter(|address| is_reachable(*address)).collect())
 }
 
+/// The name of the interface that has an address, in the calling thread's namespace.
+pub fn interface_with(address: IpAddr) -> Option<String> {
+    let mut rtnl = Rtnl::open().ok()?;
+    let (index, _) = rtnl.addresses().ok()?.into_iter().find(|(_, net)| net.addr() == address)?;
+    Some(rtnl.link_at(index).ok()??.name)
+}
+
 /// As [`crate::Kernel::host_routes`], for the calling thread's namespace. Blocks.
 ///
 /// Errors: netlink fails.
