@@ -24,6 +24,7 @@ use crate::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
 use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
 use crate::error::Error;
 use crate::region::address;
+use crate::setup::firewall;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -47,16 +48,26 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
     };
     findings.extend(checks::agent(status.as_ref().map_err(|f| (f.message.as_str(), f.hint.as_deref()))));
     let mut warnings = Vec::new();
+    let mut are_hosts_reached = false;
     if let Ok(status) = &status {
         let diagnosis: HostDiagnosis = client.get("/v1/doctor")?;
         findings.extend(checks::diagnosis(
             &diagnosis,
             &status.findings,
-            config.map_or(DEFAULT_VXLAN_PORT, |c| c.underlay.vxlan_port),
+            config.as_ref().map_or(DEFAULT_VXLAN_PORT, |c| c.underlay.vxlan_port),
         ));
         let others = status.warnings.iter().filter(|text| !diagnosis.underlay.contains(text));
         warnings.extend(others.map(|text| status.with_code(text)));
+        are_hosts_reached = !diagnosis.hosts.is_empty()
+            && diagnosis
+                .hosts
+                .iter()
+                .all(|other| other.response_us.is_some() && other.evidence().fault(&other.host).is_none());
     }
+    if let Some(blockage) = config.as_ref().ok().and_then(firewall::blockage) {
+        findings.push(checks::firewall(&blockage, are_hosts_reached));
+    }
+
     let worst = findings.iter().map(|finding| finding.state).max().unwrap_or(Health::Ok);
     out.rows(&findings, &["CHECK", "STATE", "DETAIL"], |finding| {
         vec![finding.check.clone(), finding.state.to_string(), finding.detail.clone()]

@@ -20,13 +20,13 @@ use crate::setup::files::InstalledFiles;
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, remove_state};
-use crate::setup::{orchestrators, program, systemd};
+use crate::setup::{firewall, orchestrators, program, systemd};
 use crate::text::count;
 
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Leave the region and remove what `warren up` created: the host's certificate and its settings, the \
-                  services and plugins, and warren's networks in Docker and Podman. Their containers are disconnected, stopped \
+                  services, plugins and firewall rules, and warren's networks in Docker and Podman. Their containers are disconnected, stopped \
                   ones too, and keep running. An operator's own settings and certificates are kept."
 )]
 pub struct DownArgs {
@@ -124,6 +124,7 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
 
     let mut leftovers = networks.leftovers;
     leftovers.extend(orchestrators::uninstall(&config));
+    leftovers.extend(firewall::close(&config.state_dir));
     let files = InstalledFiles::new(&config.state_dir);
     if systemd::is_running() && systemd::is_installed() {
         systemd::uninstall(&files, progress)?;

@@ -1,6 +1,7 @@
 //! `warren hosts`.
 
 mod add;
+mod firewalls;
 
 use std::process::ExitCode;
 

@@ -20,6 +20,7 @@ use crate::setup::membership::is_agent_running;
 use crate::daemon::ports::shared_vxlan_port;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
+use crate::setup::firewall::{self, Blockage, HostPort};
 use crate::setup::membership::Membership;
 use crate::setup::progress::Progress;
 
@@ -40,6 +41,9 @@ pub struct UpArgs {
     choices: Choices,
     #[command(flatten)]
     kubernetes: orchestrators::KubernetesChoices,
+    /// Open warren's ports to everybody in ufw or firewalld, until `warren down`
+    #[arg(long)]
+    open_firewall: bool,
     /// Set by `warren up` when it starts over after the host has joined
     #[arg(long, hide = true, overrides_with = "joined")]
     joined: bool,
@@ -65,6 +69,10 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     }
     let is_new_region = token.is_none() && !config.tls.ca.exists();
     let mut has_joined = host_key::complete(&config.tls)?;
+    if args.open_firewall && args.choices.wait {
+        // The inviting host's call has to get in. The region's VXLAN port is not known yet.
+        firewall::open(&config, &[HostPort::Udp(config.gossip.listen.port())], output::note)?;
+    }
     if let Some(token) = &token {
         has_joined |= join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
     }
@@ -72,6 +80,13 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     config = settings.check(&address::find)?;
     process::check_underlay(&config)?;
     check_vxlan_port(&config)?;
+    let has_opened_ports =
+        args.open_firewall && firewall::open(&config, &firewall::ports(&config), output::note)?;
+    if !args.open_firewall
+        && let Some(Blockage { what, command }) = firewall::blockage(&config)
+    {
+        output::note(&format!("{what}, which other hosts need: run `{command}`, or add --open-firewall"));
+    }
     let is_certified = has_joined || (token.is_none() && ensure_certificate(&config, &settings)?);
     let running = Membership::read(&config)?;
     if let Some(shared) = shared_vxlan_port(config.underlay.vxlan_port, running.members > 0) {

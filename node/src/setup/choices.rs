@@ -43,7 +43,7 @@ pub struct Choices {
     pub(super) remote: bool,
     /// Wait for the call of `warren invite --to`, because this host cannot dial the region
     #[arg(long, requires = "token", conflicts_with = "via")]
-    pub(super) wait: bool,
+    pub wait: bool,
     /// How long --wait waits, in seconds
     #[arg(long, hide = true, default_value_t = 600)]
     pub(super) wait_s: u64,

@@ -8,9 +8,11 @@ use gossip::Limit;
 use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
 use gossip::trust::key::VerifyingKey;
+use netplumb::netlink::default_address;
 use serde::{Deserialize, Serialize};
 
 use super::config_document::ConfigDocument;
+use super::firewall::Firewall;
 use super::membership::{Membership, is_agent_running};
 use super::{host_key, systemd};
 use crate::certificates;
@@ -38,6 +40,8 @@ pub struct Inspection {
     pub agent: Option<PathBuf>,
     /// Whether `warren up` would restart that agent.
     pub is_outdated: bool,
+    /// The active firewall of a machine that is in no region.
+    pub firewall: Option<Firewall>,
 }
 
 impl Inspection {
@@ -47,7 +51,9 @@ impl Inspection {
         let bare = Inspection { committed, has_systemd: systemd::is_running(), ..Inspection::default() };
         let settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
         if !settings.has("region") {
-            return Ok(bare);
+            // The firewall matters only for a join, and asking firewalld takes seconds.
+            let firewall = Firewall::at(default_address(false).or_else(|| default_address(true)));
+            return Ok(Inspection { firewall, ..bare });
         }
         let config = settings.check(&address::unused)?;
         if let Some(outdated) = certificates::first_release(&config.tls.ca) {

@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::finding::{Finding, Severity};
 use crate::paths::fault::PathFault;
 use crate::paths::report::PathKind;
+use crate::setup::firewall::Blockage;
 use crate::text::duration;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.
@@ -170,6 +171,16 @@ pub fn vxlan_port(
     }
     let state = if is_free { "free: this host has no members" } else { "used by the kernel for VXLAN" };
     checked("vxlan port", Health::Ok, shared.unwrap_or_else(|| format!("UDP {port} is {state}")))
+}
+
+/// Reports the ports that the host's firewall blocks. Connection tracking may let the other hosts in all the same.
+pub fn firewall(blockage: &Blockage, are_hosts_reached: bool) -> CheckResult {
+    let Blockage { what, command } = blockage;
+    if are_hosts_reached {
+        return checked("firewall", Health::Ok, format!("{what}, but the present hosts get through"));
+    }
+    checked("firewall", Health::Warning, format!("{what}, which other hosts need"))
+        .hint(format!("run `{command}`, or `warren up --open-firewall`"))
 }
 
 /// Checks the free space in the state directory.

@@ -11,6 +11,7 @@ use gossip::invitation::Token;
 use gossip::record::MemberState;
 use gossip::trust::certificate::{CertificateHash, HostCertificate};
 
+use super::firewalls::{self, FirewallSide};
 use crate::api::{Invitation, InvitationRequest, MemberRow, NetworkDetail, RegionDetail};
 use crate::certificates::limits;
 use crate::cli::invite::LimitArgs;
@@ -19,6 +20,7 @@ use crate::cli::up::IN_FOREGROUND;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::setup::delivery::{Delivery, LocalBinary, failure, inspect};
+use crate::setup::firewall::{Access, HostPort};
 use crate::setup::pause;
 use crate::setup::program::LOG;
 use crate::setup::ssh::{self, Shell, ShellOutput, SshTarget, quote};
@@ -66,6 +68,9 @@ pub struct AddArgs {
     /// Its UDP port for VXLAN [default: this host's]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     vxlan_port: Option<u16>,
+    /// Open warren's ports to everybody in ufw or firewalld, on both hosts, until `warren down`
+    #[arg(long)]
+    open_firewall: bool,
     /// Options for ssh
     #[arg(last = true)]
     ssh_options: Vec<String>,
@@ -137,10 +142,19 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         ))
         .hint("say what it may use: add `--network NETWORK`, or `--all-networks`"));
     }
+
     let mut addition = Addition { client, args, out, shell, delivery };
+    let has_opened_ports = args.open_firewall && firewalls::open_here()?;
+    let sides = if args.open_firewall { Vec::new() } else { addition.firewalls() };
+    // A join without a way takes half a minute to fail. One open side is enough for it, so it is tried anyway.
+    if !is_member && let Some(advice) = firewalls::advice(&sides, Access::Restricted) {
+        output::note(&advice);
+    }
+
     let report = if is_member { addition.update()? } else { addition.join(&target, seen_as)? };
     if report.code != 0 {
-        return Err(failure(&addition.shell, &report));
+        let error = failure(&addition.shell, &report);
+        return Err(with_firewall_advice(error, &sides));
     }
     addition.confirm(limit.as_ref())?;
     report.stdout.lines().for_each(|line| out.line(line));
@@ -148,6 +162,20 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         if out.is_for_people() { out.line(&summary) } else { output::note(&summary) }
     }
     Ok(())
+}
+
+/// A closed firewall is the likely reason why hosts do not reach each other, and a restricted one a possible reason.
+fn with_firewall_advice(error: Error, sides: &[FirewallSide]) -> Error {
+    let Some(advice) =
+        firewalls::advice(sides, Access::Open).filter(|_| error.kind == ErrorKind::Unavailable)
+    else {
+        return error;
+    };
+    if sides.iter().all(|side| firewalls::advice(std::slice::from_ref(side), Access::Restricted).is_some()) {
+        return error.hint(advice);
+    }
+    let guesses = error.hint.as_ref().map(|hint| format!(". Otherwise, {hint}")).unwrap_or_default();
+    error.hint(advice + &guesses)
 }
 
 fn region_as_root(client: &Client) -> Result<RegionDetail, Error> {
@@ -191,12 +219,26 @@ impl AddArgs {
             self.public.map(|address| format!("--public={address}")),
             self.port.map(|port| format!("--port={port}")),
             self.vxlan_port.map(|port| format!("--vxlan-port={port}")),
+            self.open_firewall.then(|| "--open-firewall".to_owned()),
         ];
         Vec::from_iter(options.iter().flatten().map(|option| quote(option))).join(" ")
     }
 }
 
 impl Addition<'_> {
+    /// The firewalls of this host and of the machine. Empty if this host's agent has another configuration file.
+    fn firewalls(&mut self) -> Vec<FirewallSide> {
+        let Ok(config) = firewalls::own_config() else { return Vec::new() };
+        let gossip_port = self.args.port.unwrap_or(crate::config::GOSSIP_PORT);
+        let vxlan_port = self.args.vxlan_port.unwrap_or(config.underlay.vxlan_port);
+        let there = FirewallSide {
+            name: self.shell.name.clone(),
+            firewall: self.delivery.machine.firewall.take(),
+            ports: vec![HostPort::Udp(gossip_port), HostPort::Udp(vxlan_port)],
+        };
+        vec![FirewallSide::here(&config), there]
+    }
+
     fn update(&mut self) -> Result<ShellOutput, Error> {
         self.delivery.install(&mut self.shell)?;
         self.up("", "")
