@@ -44,6 +44,9 @@ pub struct UpArgs {
     /// Open warren's ports to everybody in ufw or firewalld, until `warren down`
     #[arg(long)]
     open_firewall: bool,
+    /// Do not create and print a token for the next host, as when the output goes to a log
+    #[arg(long)]
+    no_token: bool,
     /// Set by `warren up` when it starts over after the host has joined
     #[arg(long, hide = true, overrides_with = "joined")]
     joined: bool,
@@ -101,23 +104,27 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         installed => installed?,
     };
     let has_changed = settings.save()? || is_replaced || is_certified || has_moved || running.is_outdated();
-    let report = Report {
+    let mut report = Report {
         config: displacement::applied(config.clone()),
         has_joined: has_joined || args.joined,
         is_new_region,
+        has_changed: has_changed || has_opened_ports,
+        invites: !args.no_token,
         has_via: args.choices.via.is_some(),
         out,
     };
     if systemd::is_running() {
         let is_installed = systemd::install(&files, &mut progress)?;
-        systemd::start(has_changed || is_installed, &mut progress)?;
+        report.has_changed |= systemd::start(has_changed || is_installed, &mut progress)?;
     } else {
         install_plugins(&files);
         if has_changed || !is_agent_running(&config) {
             running.stop(&config, &mut progress)?;
+            report.has_changed = true;
             return run_in_foreground(config, report, progress);
         }
     }
+    report.has_changed |= files.has_written();
     report.print(&mut progress)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,5 +1,6 @@
 //! The files outside of the state directory that `warren up` has created. `warren down` removes these and no others.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::symlink;
@@ -10,12 +11,18 @@ use crate::store::{create_directories, create_directory, gone, sync_name, write_
 /// A list of paths, one per line.
 pub struct InstalledFiles {
     list: PathBuf,
+    has_written: Cell<bool>,
 }
 
 impl InstalledFiles {
     /// Uses the list that is stored in `state_dir`.
     pub fn new(state_dir: &Path) -> InstalledFiles {
-        InstalledFiles { list: state_dir.join("installed") }
+        InstalledFiles { list: state_dir.join("installed"), has_written: Cell::new(false) }
+    }
+
+    /// Whether a file or a link was written through this value.
+    pub fn has_written(&self) -> bool {
+        self.has_written.get()
     }
 
     fn paths(&self) -> Vec<PathBuf> {
@@ -54,6 +61,7 @@ impl InstalledFiles {
 
     /// Adds a path to the list before the file is created, so that a crash cannot leave an unlisted file behind.
     fn claim(&self, path: &Path) -> io::Result<()> {
+        self.has_written.set(true);
         if !self.is_own(path) {
             // A host with an operator's certificates has no state directory before the agent's first start.
             self.list.parent().map_or(Ok(()), create_directory)?;

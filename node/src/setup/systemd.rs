@@ -104,15 +104,19 @@ fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result
     })
 }
 
-/// Starts the agent, now and at each boot. With `restart`, restarts a running agent.
+/// Starts the agent, now and at each boot. With `restart`, restarts a running agent. Returns whether that has
+/// changed anything.
 ///
 /// # Errors
 /// The agent fails to start. The error is the one that the agent logged.
-pub fn start(restart: bool, progress: &mut Progress) -> Result<(), Error> {
+pub fn start(restart: bool, progress: &mut Progress) -> Result<bool, Error> {
+    let was_started = is_agent("is-enabled") && is_agent("is-active");
     systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
     sync_links()?;
     let verb = if restart { "restart" } else { "start" };
-    systemctl(&[verb, "warren.service"], progress, STARTING).map_err(|error| last_error().unwrap_or(error))
+    systemctl(&[verb, "warren.service"], progress, STARTING)
+        .map_err(|error| last_error().unwrap_or(error))?;
+    Ok(restart || !was_started)
 }
 
 /// Stops the agent's service unless it is active. This ends a restart loop, in which the agent cannot answer requests.

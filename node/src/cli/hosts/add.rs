@@ -10,6 +10,7 @@ use gossip::id::{HostId, IdOrName};
 use gossip::invitation::Token;
 use gossip::record::MemberState;
 use gossip::trust::certificate::{CertificateHash, HostCertificate};
+use serde_json::Value;
 
 use super::firewalls::{self, FirewallSide};
 use crate::api::{Invitation, InvitationRequest, MemberRow, NetworkDetail, RegionDetail};
@@ -71,6 +72,9 @@ pub struct AddArgs {
     /// Open warren's ports to everybody in ufw or firewalld, on both hosts, until `warren down`
     #[arg(long)]
     open_firewall: bool,
+    /// Do not print a token for the next host, as `warren up` does on a machine that is an issuer
+    #[arg(long)]
+    no_token: bool,
     /// Options for ssh
     #[arg(last = true)]
     ssh_options: Vec<String>,
@@ -157,11 +161,27 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         return Err(with_firewall_advice(error, &sides));
     }
     addition.confirm(limit.as_ref())?;
-    report.stdout.lines().for_each(|line| out.line(line));
+
+    let has_changed = !is_member || has_opened_ports || addition.delivery.waiting.is_some();
+    print_report(&report.stdout, has_changed, out);
     if let Some(summary) = addition.summary(is_member) {
         if out.is_for_people() { out.line(&summary) } else { output::note(&summary) }
     }
     Ok(())
+}
+
+/// Prints the report of the machine's `warren up`. In JSON, `changed` also covers what this command has done itself.
+fn print_report(report: &str, has_changed: bool, out: &Output) {
+    let mut text = report.to_owned();
+    if let Ok(Value::Object(mut fields)) = serde_json::from_str(report) {
+        let has_up_changed = fields.get("changed") == Some(&Value::Bool(true));
+        fields.insert("changed".to_owned(), Value::Bool(has_changed || has_up_changed));
+        text = format!("{:#}", Value::Object(fields));
+    }
+
+    for line in text.lines() {
+        out.line(line);
+    }
 }
 
 /// A closed firewall is the likely reason why hosts do not reach each other, and a restricted one a possible reason.
@@ -220,6 +240,7 @@ impl AddArgs {
             self.port.map(|port| format!("--port={port}")),
             self.vxlan_port.map(|port| format!("--vxlan-port={port}")),
             self.open_firewall.then(|| "--open-firewall".to_owned()),
+            self.no_token.then(|| "--no-token".to_owned()),
         ];
         Vec::from_iter(options.iter().flatten().map(|option| quote(option))).join(" ")
     }

@@ -31,6 +31,10 @@ pub struct Report {
     pub config: Config,
     pub has_joined: bool,
     pub is_new_region: bool,
+    /// Whether the command has changed anything on this host.
+    pub has_changed: bool,
+    /// Whether to create a token for the next host.
+    pub invites: bool,
     /// Whether `--via` was given.
     pub has_via: bool,
     pub out: Output,
@@ -44,6 +48,8 @@ struct HostUp {
     address: SocketAddr,
     /// Whether other hosts reach this one only over links.
     remote: bool,
+    /// Whether the command has changed anything on this host. A new token does not count.
+    changed: bool,
     /// Number of hosts in the region.
     hosts: usize,
     /// The only networks that this host may use.
@@ -73,13 +79,14 @@ impl Report {
         let local = SocketAddr::new(self.config.underlay.address, self.config.gossip.listen.port());
         let (hosts, remote) = (status.hosts.values().sum(), self.config.is_remote());
         let address = if remote { local } else { self.config.gossip.advertise };
-        let invitation = if self.has_joined { None } else { invite(&client)? };
+        let invitation = if self.has_joined || !self.invites { None } else { invite(&client)? };
         let up = HostUp {
             limit: status.limit.clone(),
             region: status.region.to_string(),
             host: status.host,
             address,
             remote,
+            changed: self.has_changed,
             hosts,
             invitation,
         };
