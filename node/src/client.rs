@@ -183,7 +183,7 @@ impl Client {
         match error {
             RequestError::Connect(e) if e.kind() == io::ErrorKind::PermissionDenied => {
                 Error::permission_denied("only root can use the agent's socket")
-                    .hint("run this command as root")
+                    .hint("run this command as root, or admit one of your groups with `sudo warren up --group GROUP`")
             }
             RequestError::Invalid(e) => Error::invalid(e.to_string()),
             error => {

@@ -80,6 +80,8 @@ pub struct Config {
     pub kubernetes: Kubernetes,
     /// The address of the read-only HTTP listener: metrics, health and the status page.
     pub http: SocketAddr,
+    /// The group that may use the API socket besides root: a name or a number.
+    pub api_group: Option<String>,
     /// The WireGuard implementation.
     pub backend: netplumb::Backend,
     /// The number of engine threads that serve WireGuard interfaces.
@@ -302,6 +304,7 @@ impl Config {
             nomad: Nomad::default(),
             kubernetes: Kubernetes::default(),
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            api_group: None,
             backend: netplumb::Backend::Auto,
             threads: 1,
             rotate_keys: None,

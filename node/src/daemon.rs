@@ -5,6 +5,7 @@ pub(crate) mod engine;
 mod findings;
 #[cfg(test)]
 pub(crate) mod fixtures;
+pub(crate) mod group;
 mod heap;
 mod host_facts;
 #[cfg(test)]

@@ -69,6 +69,9 @@ pub(super) struct ConfigFile {
     /// The Kubernetes node on this host. `warren up --kubernetes` writes this section.
     #[serde(default)]
     kubernetes: Kubernetes,
+    /// The socket that the commands use.
+    #[serde(default)]
+    api: ApiSection,
     /// Metrics, health checks and the status page.
     #[serde(default)]
     http: HttpSection,
@@ -254,6 +257,14 @@ impl Default for CdiSection {
     }
 }
 
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+struct ApiSection {
+    /// Group whose users may use the commands without sudo: a name in `/etc/group`, or a number in quotes. Trust them like
+    /// root. Default: none.
+    group: Option<String>,
+}
+
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 struct HttpSection {
@@ -345,6 +356,7 @@ impl ConfigFile {
             cdi: some(self.cdi.file),
             nomad: self.nomad.check(base)?,
             kubernetes: self.kubernetes.check()?,
+            api_group: self.api.group,
             http: self.http.listen,
             backend: match self.wireguard.backend {
                 WireguardBackend::Auto => netplumb::Backend::Auto,

@@ -52,6 +52,7 @@ pub(super) const KEYS: &[&str] = &[
     "kubernetes.node",
     "kubernetes.cni_config_dir",
     "kubernetes.cni_bin_dir",
+    "api.group",
     "http.listen",
     "wireguard.backend",
     "wireguard.threads",
@@ -67,7 +68,7 @@ pub(super) fn key_of_variable(rest: &str) -> Option<&'static str> {
 pub(super) fn set(table: &mut toml::Table, key: &str, text: &str) -> anyhow::Result<()> {
     let value = match text.parse::<toml::Value>() {
         // A name may look like a number or a date.
-        Ok(value) if !value.is_str() && ["region", "host"].contains(&key) => text.into(),
+        Ok(value) if !value.is_str() && ["region", "host", "api.group"].contains(&key) => text.into(),
         Ok(value) => value,
         Err(_) if ["seeds", "upstreams", "sockets"].iter().any(|list| key.ends_with(list)) => {
             toml::Value::Array(

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use super::Environment;
 use super::engine;
 use super::findings;
+use super::group;
 use super::heap;
 use super::last_start::{LastStart, boot_id};
 use super::listeners;
@@ -135,6 +136,9 @@ async fn serve(
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
     let api = Api::serve(api, socket, http)?;
+    if let Some(finding) = group::share_socket(&config) {
+        agent.findings.add(move |_, _| vec![finding.clone()]);
+    }
     tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
     service::ready(&format!("serving host {} of region {}", config.host, config.region));
     let moved = tokio::select! {

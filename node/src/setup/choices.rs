@@ -12,6 +12,7 @@ use super::config_document::ConfigDocument;
 use super::region_name;
 use crate::certificates::{self, ca_files};
 use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls, seed};
+use crate::daemon::group::group_id;
 use crate::daemon::ports::{PortOwner, port_owners, vxlan_rival};
 use crate::error::Error;
 use crate::paths::tcp;
@@ -60,6 +61,9 @@ pub struct Choices {
     /// UDP port for VXLAN [default: the inviting host's, or 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) vxlan_port: Option<u16>,
+    /// Group whose users may use the commands without sudo, such as docker. Trust them like root [default: none]
+    #[arg(long)]
+    group: Option<String>,
 }
 
 fn host_address(text: &str) -> Result<IpAddr, &'static str> {
@@ -95,6 +99,12 @@ pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, E
     }
     if let Some(port) = args.vxlan_port {
         settings.set("underlay.vxlan_port", i64::from(port))?;
+    }
+    if let Some(group) = &args.group {
+        group_id(group).map_err(|error| {
+            Error::invalid(error.to_string()).hint("create it with `groupadd`, or give its number")
+        })?;
+        settings.set("api.group", group)?;
     }
     let is_new = !settings.has("region");
     if is_new {

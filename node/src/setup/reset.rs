@@ -12,8 +12,8 @@ use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 use crate::certificates::{CA_KEY, NEXT_CA_KEY};
 use crate::client::block_on;
 use crate::config::{Config, DEFAULT_STATE_DIR, Tls};
-use crate::daemon::engine;
 use crate::daemon::log::LogArgs;
+use crate::daemon::{engine, group};
 use crate::error::Error;
 use crate::host::projection;
 use crate::store::{self, DirStore, Store as _, gone, sync_name};
@@ -76,7 +76,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
 
 /// Removes the agent's and the engine's files from the run directory, and then the directory itself if it is empty.
 fn clear(run_dir: &Path) -> io::Result<()> {
-    for file in ["warren.sock", "engine.sock", "engine.lock", "lock", "failures"] {
+    for file in ["warren.sock", "engine.sock", "engine.lock", "lock", "failures", group::GRANTED] {
         gone(std::fs::remove_file(run_dir.join(file)))?;
     }
     gone(std::fs::remove_dir(run_dir.join("netns")))?;

@@ -199,16 +199,18 @@ fn with_firewall_advice(error: Error, sides: &[FirewallSide]) -> Error {
 }
 
 fn region_as_root(client: &Client) -> Result<RegionDetail, Error> {
-    client.get("/v1/region").map_err(|error| {
-        if error.kind == ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root() {
-            output::note(&format!("cannot run sudo: {}", ssh::start_over_with_sudo()));
+    let region = client.get("/v1/region");
+    // A user in `api.group` reaches the agent, but not the state directory.
+    let is_agent_there = region.as_ref().err().is_none_or(|error| error.kind == ErrorKind::PermissionDenied);
+    if is_agent_there && !rustix::process::geteuid().is_root() {
+        output::note(&format!("cannot run sudo: {}", ssh::start_over_with_sudo()));
+    }
+
+    region.map_err(|error| match error.kind {
+        ErrorKind::NoAgent => {
+            error.hint("run this command on a host of the region, or start one here with `warren up`")
         }
-        match error.kind {
-            ErrorKind::NoAgent => {
-                error.hint("run this command on a host of the region, or start one here with `warren up`")
-            }
-            _ => error,
-        }
+        _ => error,
     })
 }
 
