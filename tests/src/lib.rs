@@ -32,6 +32,7 @@ pub mod netns;
 pub mod podman;
 pub mod process;
 pub mod pulse;
+pub mod rack;
 pub mod sabotage;
 pub mod servers;
 pub mod site;

@@ -1,6 +1,6 @@
 //! A test machine: a systemd-nspawn container on an overlay of the local root filesystem.
 
-mod cgroup;
+pub(crate) mod cgroup;
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -309,7 +309,7 @@ impl Drop for Foreground {
     }
 }
 
-fn child_of(process: &str) -> String {
+pub(crate) fn child_of(process: &str) -> String {
     let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
     children.unwrap_or_default().trim().to_owned()
 }

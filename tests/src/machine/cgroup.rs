@@ -15,11 +15,11 @@ const HIERARCHIES: [(&str, &str); 3] = [
 
 /// A group below this process's own. Removed on drop.
 #[derive(Default)]
-pub(super) struct Cgroup(Vec<PathBuf>);
+pub(crate) struct Cgroup(Vec<PathBuf>);
 
 impl Cgroup {
     /// Nomad and containerd give their groups fixed names, so their machines need `all` hierarchies of version 1.
-    pub(super) fn create(name: &str, all: bool) -> Cgroup {
+    pub(crate) fn create(name: &str, all: bool) -> Cgroup {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let controllers =
             own.lines().filter_map(|line| line.split(':').nth(1)).filter(|of| all && !of.is_empty());
@@ -42,7 +42,7 @@ impl Cgroup {
     }
 
     /// A shell script that enters the group and runs its arguments.
-    pub(super) fn script(&self) -> String {
+    pub(crate) fn script(&self) -> String {
         let moves: String =
             self.0.iter().map(|dir| format!("echo $$ >'{}/cgroup.procs'; ", dir.display())).collect();
         moves + "exec \"$@\""

@@ -1,0 +1,340 @@
+//! Servers as people rent them: Debian 13, booted by systemd to `multi-user.target`, with sshd, sudo and Docker's own units.
+//!
+//! Each is a systemd-nspawn container on a lab's switch, and gets its address from systemd-networkd. None has warren until
+//! a test installs it. Root, `admin` (sudo without a password) and `dev` (only in the group `docker`) have a key that all
+//! servers accept. The servers share this machine's kernel, so a power cut loses no cached write.
+
+use std::ffi::CString;
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+
+use crate::cli::Outcome;
+use crate::lab::Lab;
+use crate::machine::cgroup::Cgroup;
+use crate::machine::child_of;
+use crate::netns::Netns;
+use crate::process::{self, Place};
+use crate::wait::{clock, eventually, patience, seconds, want};
+
+/// Where [`Server::install`] puts the binary.
+pub const INSTALLED: &str = "/usr/local/bin/warren";
+/// Creates the image `web`: busybox, which serves "Welcome" on port 80 and ends at SIGTERM.
+const IMPORT_IMAGE: &str =
+    r#"docker import --change 'CMD ["sh","-c","trap exit TERM; httpd -f -h /www & wait"]' /image.tar web"#;
+/// Without a cable, Docker's unit waits 120 s for the network, with or without warren.
+const SHORT_WAIT_ONLINE: &str =
+    "[Service]\nExecStart=\nExecStart=/usr/lib/systemd/systemd-networkd-wait-online --timeout=5\n";
+
+/// A host firewall with its distribution's defaults, which admit only SSH.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firewall {
+    /// As on Ubuntu.
+    Ufw,
+    /// As on Fedora and RHEL.
+    Firewalld,
+}
+
+impl Firewall {
+    /// Its systemd unit.
+    pub fn unit(self) -> &'static str {
+        match self {
+            Firewall::Ufw => "ufw",
+            Firewall::Firewalld => "firewalld",
+        }
+    }
+}
+
+/// A server. Number 1 is host-a at 192.0.2.1, and so on. Loses its power and its disk on drop.
+pub struct Server {
+    number: u8,
+    dir: PathBuf,
+    switch: Netns,
+    is_plugged: bool,
+    power: Option<Power>,
+}
+
+/// What exists only while a server runs.
+struct Power {
+    unshare: Child,
+    netns: Netns,
+    _cgroup: Cgroup,
+}
+
+impl Server {
+    /// Boots a new server, whose Docker has the image `web`.
+    #[track_caller]
+    pub fn rent(lab: &Lab, number: u8, firewall: Option<Firewall>) -> Server {
+        process::need(&["systemd-nspawn", "nsenter"]);
+        let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
+        mount_disk(&dir);
+
+        let mut server =
+            Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
+        server.configure();
+        if let Some(firewall) = firewall {
+            let mut enable = Command::new("chroot");
+            enable.arg(server.file("/")).args(["systemctl", "--root=/", "enable", firewall.unit()]);
+            Outcome::of("systemctl enable".to_owned(), &enable.output().expect("chroot runs")).ok();
+        }
+
+        server.boot();
+        if firewall == Some(Firewall::Ufw) {
+            server.run("ufw allow OpenSSH && ufw --force enable").ok();
+        }
+        server.run(IMPORT_IMAGE).ok();
+        server
+    }
+
+    fn configure(&self) {
+        let name = self.name();
+        self.write("/etc/hostname", &format!("{name}\n"));
+        self.write("/etc/hosts", &format!("127.0.0.1 localhost\n127.0.1.1 {name}\n"));
+        self.write("/etc/machine-id", &format!("{:032x}\n", self.number));
+        self.write("/etc/resolv.conf", "nameserver 192.0.2.254\n");
+        self.write("/etc/systemd/system/systemd-networkd-wait-online.service.d/lab.conf", SHORT_WAIT_ONLINE);
+        self.set_address(self.address());
+    }
+
+    /// Sets the address that the server gets from its next boot on.
+    pub fn set_address(&self, address: Ipv4Addr) {
+        let network = format!(
+            "[Match]\nName=lan0\n[Network]\nAddress={address}/24\nGateway=192.0.2.254\nLinkLocalAddressing=no\n\
+             IPv6AcceptRA=no\nKeepConfiguration=no\n"
+        );
+        self.write("/etc/systemd/network/10-lan.network", &network);
+    }
+
+    /// Its host name.
+    pub fn name(&self) -> String {
+        format!("host-{}", char::from(b'a' + self.number - 1))
+    }
+
+    /// The address that it was rented with.
+    pub fn address(&self) -> Ipv4Addr {
+        Ipv4Addr::new(192, 0, 2, self.number)
+    }
+
+    /// A path on the server's disk, as this process reaches it, also while the server is off.
+    pub fn file(&self, path: &str) -> PathBuf {
+        self.dir.join("root").join(path.trim_start_matches('/'))
+    }
+
+    /// Writes a file on the server's disk, and creates its directory.
+    #[track_caller]
+    pub fn write(&self, path: &str, text: &str) {
+        let file = self.file(path);
+        fs::create_dir_all(file.with_file_name("")).expect("the disk is writable");
+        fs::write(&file, text).unwrap_or_else(|error| panic!("{path}: {error}"));
+    }
+
+    /// Copies a binary to [`INSTALLED`], also over one that is running.
+    #[track_caller]
+    pub fn install(&self, binary: &Path) {
+        let new = self.file(&format!("{INSTALLED}.new"));
+        fs::copy(binary, &new).unwrap_or_else(|error| panic!("{}: {error}", binary.display()));
+        fs::rename(new, self.file(INSTALLED)).expect("the disk is writable");
+    }
+
+    /// Plugs the cable in or pulls it. The cable stays so across boots.
+    pub fn set_plugged(&mut self, is_plugged: bool) {
+        self.is_plugged = is_plugged;
+        if self.power.is_some() {
+            let state = if is_plugged { "up" } else { "down" };
+            self.switch.run(&format!("ip link set p{} {state}", self.number));
+        }
+    }
+
+    /// Boots the server. Returns the time until systemd has reached `multi-user.target`, which includes Docker.
+    #[track_caller]
+    pub fn boot(&mut self) -> Duration {
+        let started = clock();
+        self.power_on();
+        eventually(seconds(120), "the server has booted", || {
+            let state = self.run("systemctl is-active multi-user.target || { systemctl list-jobs; false; }");
+            want(state.code == 0, state)
+        });
+        started.elapsed()
+    }
+
+    /// Starts a boot, and returns as soon as commands can run.
+    #[track_caller]
+    pub fn power_on(&mut self) {
+        assert!(self.power.is_none(), "{} is running", self.name());
+        let number = self.number;
+        let netns = Netns::make(&self.dir.join("netns"));
+        let card = format!("lan0 address 02:00:00:00:00:{number:02x} netns {}", netns.path().display());
+        self.switch.run(&format!("ip link add p{number} master br0 type veth peer name {card}"));
+
+        let cgroup = Cgroup::create(&self.dir.file_name().unwrap_or_default().to_string_lossy(), false);
+        let unshare = process::spawn(self.nspawn(&cgroup, &netns)).expect("sh runs");
+        self.power = Some(Power { unshare, netns, _cgroup: cgroup });
+        self.set_plugged(self.is_plugged);
+
+        eventually(seconds(60), "systemd runs", || {
+            let program = fs::read_to_string(format!("/proc/{}/comm", self.init_pid())).unwrap_or_default();
+            want(program == "systemd\n", fs::read_to_string(self.dir.join("nspawn.log")))
+        });
+    }
+
+    /// The PID namespace around systemd-nspawn ends all of the server's processes when `unshare` is killed.
+    fn nspawn(&self, cgroup: &Cgroup, netns: &Netns) -> Command {
+        let mut command = process::command("sh", Place::Here);
+        command
+            .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
+            // /sys, and all of /proc/sys but the server's own net/, stay read-only.
+            .env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network")
+            .args([
+                "-c",
+                &cgroup.script(),
+                "sh",
+                "unshare",
+                "--pid",
+                "--fork",
+                "--kill-child",
+                "--mount-proc",
+            ])
+            .args(["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe", "--boot"])
+            .args(["--link-journal=no", "--resolv-conf=off", "--timezone=off", "--bind=/dev/net/tun"])
+            .args([
+                "--capability=CAP_NET_ADMIN,CAP_BPF,CAP_IPC_LOCK",
+                "--system-call-filter=add_key keyctl bpf",
+            ])
+            .arg(format!("--machine=server-{}-{}", std::process::id(), self.number))
+            .arg(format!("--network-namespace-path={}", netns.path().display()))
+            .arg(format!("--bind={}/docker:/var/lib/docker", self.dir.display()))
+            .arg(format!("--directory={}/root", self.dir.display()))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(self.dir.join("nspawn.log")).expect("a log file"));
+        command
+    }
+
+    /// Runs `systemctl poweroff`. Returns the time until the server is off.
+    #[track_caller]
+    pub fn shut_down(&mut self) -> Duration {
+        let started = clock();
+        self.run("systemctl poweroff");
+        let power = self.power.as_mut().expect("the server is running");
+        eventually(seconds(120), "the server is off", || {
+            want(matches!(power.unshare.try_wait(), Ok(Some(_))), "it is running")
+        });
+
+        let took = started.elapsed();
+        self.cut_power();
+        took
+    }
+
+    /// Ends all processes at once. The other servers hear nothing of it.
+    pub fn cut_power(&mut self) {
+        let Some(mut power) = self.power.take() else { return };
+        self.switch.try_run(&format!("ip link del p{}", self.number));
+        _ = power.unshare.kill();
+        _ = power.unshare.wait();
+        power.netns.unmount();
+        _ = fs::remove_file(power.netns.path());
+    }
+
+    /// The server's network namespace during this boot.
+    #[track_caller]
+    pub fn netns(&self) -> &Netns {
+        &self.power.as_ref().expect("the server is running").netns
+    }
+
+    #[track_caller]
+    fn init_pid(&self) -> String {
+        let power = self.power.as_ref().expect("the server is running");
+        child_of(&child_of(&power.unshare.id().to_string()))
+    }
+
+    /// Runs a shell command as root. One that hangs ends with code 124.
+    #[track_caller]
+    pub fn run(&self, line: &str) -> Outcome {
+        self.run_as("root", line)
+    }
+
+    /// Like [`Server::run`], as another user.
+    #[track_caller]
+    pub fn run_as(&self, user: &str, line: &str) -> Outcome {
+        let home = if user == "root" { "/root".to_owned() } else { format!("/home/{user}") };
+        let timeout_s = patience(seconds(120)).as_secs().to_string();
+        let mut command = process::command("nsenter", Place::Here);
+        command
+            .args([
+                "-t",
+                &self.init_pid(),
+                "-a",
+                "--",
+                "setpriv",
+                "--init-groups",
+                "--reuid",
+                user,
+                "--regid",
+                user,
+            ])
+            .args(["env", "-i", "-C", &home, &format!("HOME={home}"), "LANG=C.UTF-8"])
+            .arg("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin")
+            .args(["timeout", &timeout_s, "bash", "-c", line]);
+        Outcome::of(format!("{}: {line}", self.name()), &command.output().expect("nsenter runs"))
+    }
+
+    /// Starts a container of the image `web`, which Docker starts again at each boot.
+    #[track_caller]
+    pub fn serve(&self, container: &str, network: &str) {
+        self.run(&format!("docker run -d --restart always --network {network} --name {container} web")).ok();
+    }
+
+    /// Waits until a container here gets the page of the container with this name.
+    #[track_caller]
+    pub fn reaches(&self, container: &str, name: &str) {
+        eventually(seconds(60), &format!("{container} reaches {name}"), || {
+            let page = self.run(&format!("docker exec {container} timeout 3 wget -qO- http://{name}"));
+            want(page.stdout.contains("Welcome"), page)
+        });
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if std::thread::panicking() && self.power.is_some() {
+            eprintln!(
+                "{}",
+                self.run(
+                    "journalctl -u 'warren*' -u docker | grep -v 'level=info\\|WARNING: No' | tail -n 50"
+                )
+                .stdout
+            );
+        }
+        self.cut_power();
+        _ = unmount(self.dir.join("root"), UnmountFlags::DETACH);
+        _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+/// Mounts an overlay of the shared root at `dir`/root.
+#[track_caller]
+fn mount_disk(dir: &Path) {
+    for name in ["upper", "work", "root", "docker"] {
+        fs::create_dir_all(dir.join(name)).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    }
+
+    let options = format!("lowerdir={},upperdir={1}/upper,workdir={1}/work", shared_root(), dir.display());
+    let options = CString::new(options).expect("paths contain no NUL");
+    mount("overlay", dir.join("root"), "overlay", MountFlags::empty(), options.as_c_str())
+        .unwrap_or_else(|error| panic!("cannot mount an overlay in {}: {error}", dir.display()));
+}
+
+/// The root file system that all servers start from. Its first use builds it.
+fn shared_root() -> &'static str {
+    static ROOT: OnceLock<String> = OnceLock::new();
+    ROOT.get_or_init(|| {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/server-root");
+        let output = Command::new(script).output().expect("the script runs");
+        Outcome::of(script.to_owned(), &output).ok().stdout.trim().to_owned()
+    })
+}
