@@ -135,7 +135,12 @@ fn is_agent(question: &str) -> bool {
 
 /// Stops the agent. The engine and its socket stay active.
 pub fn stop(progress: &mut Progress) -> Result<(), Error> {
-    systemctl(&["stop", "warren.service", "warren.socket"], progress, STOPPING)
+    // An agent that fails meanwhile must not bring the socket back by starting the fallback.
+    systemctl(
+        &["stop", "--job-mode=replace-irreversibly", "warren.socket", "warren.service"],
+        progress,
+        STOPPING,
+    )
 }
 
 /// Disables the units, and removes the files that [`install`] has created.

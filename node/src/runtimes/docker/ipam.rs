@@ -32,6 +32,13 @@ impl std::fmt::Display for PoolId {
 impl FromStr for PoolId {
     type Err = Error;
     fn from_str(text: &str) -> Result<PoolId, Error> {
+        if text.is_empty() {
+            return Err(Error::unavailable(
+                "Docker has started while warren was stopped, and has lost the network's subnet",
+            )
+            .hint("run `systemctl restart docker`"));
+        }
+
         let (network, subnet) = text.split_once('/').unwrap_or((text, ""));
         let malformed = || Error::invalid(format!("{text:?} is not a pool of this driver"));
         let network = network.parse().map_err(|_| malformed())?;
