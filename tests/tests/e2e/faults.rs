@@ -1,5 +1,6 @@
 //! Crashes, restarts, interference and bad input.
 
+mod boot;
 mod chaos;
 mod drift;
 mod input;

@@ -4,14 +4,14 @@
 //! soon as it sees a live host that ranks higher. It takes over only after the previous coordinator has been down for
 //! the stabilization period: by then, everything that coordinator granted is in every view.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use gossip::Limit;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
-use gossip::view::{Host, HostChange};
+use gossip::view::{Host, RecordSource};
 use tokio::time::Instant;
 
 use super::resource::{Resource, hash, rank};
@@ -20,6 +20,9 @@ use super::view_changes::ViewChanges;
 /// This host suspends its grants when another host returns, but at most once per host in this period. Without this
 /// limit, a flapping host could keep the others from coordinating.
 const SUSPENSION_PERIOD: Duration = Duration::from_secs(60);
+/// So many stabilization periods after this host has joined, every stored host that is off has been declared dead, and
+/// its successor has taken over.
+const STARTUP_PERIODS: u32 = 4;
 
 /// The hosts that can coordinate resources.
 #[derive(Debug, Clone)]
@@ -29,6 +32,12 @@ pub struct Coordinators {
     local_limit: Limit,
     stabilization_period: Duration,
     others: BTreeMap<HostId, Candidate>,
+    /// The hosts that are known only from this host's disk.
+    unheard: BTreeSet<HostId>,
+    /// Whether the agent has started with hosts from its disk.
+    has_stored_hosts: bool,
+    /// When the agent started.
+    started: Instant,
     /// When this host published its record.
     published: Option<Instant>,
     /// Whether the view is complete, or there is no live host to supply the missing records.
@@ -76,6 +85,9 @@ impl Coordinators {
             local_limit: Limit::default(),
             stabilization_period,
             others: BTreeMap::new(),
+            unheard: BTreeSet::new(),
+            has_stored_hosts: false,
+            started: now,
             published: None,
             complete: false,
             isolated: false,
@@ -118,17 +130,20 @@ impl Coordinators {
 
     /// Applies the changes of a new view.
     pub fn apply(&mut self, changes: &ViewChanges, now: Instant) {
-        for HostChange { host, new, .. } in changes.hosts.iter().filter(|change| *change.host != self.local) {
-            match (self.others.get_mut(*host), new) {
-                (Some(candidate), Some(host)) => {
-                    if candidate.update(host, self.stabilization_period, now) {
-                        self.suspended = Some(now + self.stabilization_period);
-                    }
-                }
-                (None, Some(new)) => _ = self.others.insert((*host).clone(), Candidate::new(host, new)),
-                (_, None) => _ = self.others.remove(*host),
+        for change in &changes.hosts {
+            if *change.host != self.local {
+                self.update_host(change.host, change.new, now);
             }
         }
+
+        // A host whose stored records have merely been confirmed is not among the changes.
+        for id in self.unheard.clone() {
+            let host = changes.view.hosts.get(&id);
+            if !host.is_some_and(is_unheard) {
+                self.update_host(&id, host, now);
+            }
+        }
+
         // Treat the view as complete if no other host is alive. Otherwise attaches would keep failing until the dead
         // hosts expire.
         self.complete = changes.view.complete
@@ -136,6 +151,30 @@ impl Coordinators {
         self.alone = changes.view.complete && !changes.view.seeds_unreachable && self.others.is_empty();
         self.duplicate = changes.view.duplicate_host;
         self.isolated = changes.view.isolated;
+    }
+
+    /// Adds, updates or removes a candidate. `host` is None if the view has forgotten it.
+    fn update_host(&mut self, id: &HostId, host: Option<&Host>, now: Instant) {
+        self.unheard.remove(id);
+        let Some(host) = host else {
+            self.others.remove(id);
+            return;
+        };
+
+        if is_unheard(host) {
+            self.unheard.insert(id.clone());
+            self.has_stored_hosts = true;
+        }
+
+        match self.others.get_mut(id) {
+            // Before the join there are no grants to suspend.
+            Some(candidate) if self.published.is_some() || !is_eligible(host) => {
+                if candidate.update(host, self.stabilization_period, now) {
+                    self.suspended = Some(now + self.stabilization_period);
+                }
+            }
+            _ => _ = self.others.insert(id.clone(), Candidate::new(id, host, self.started)),
+        }
     }
 
     /// Whether this host cannot reach any other host, in a region of three or more hosts.
@@ -155,13 +194,36 @@ impl Coordinators {
         if !self.complete {
             return not_ready(None, "this host does not have all records of the region; check its seeds");
         }
-        // The only host of a region cannot have missed any grants, so it does not need to wait.
-        let stable = if self.alone { published } else { published + self.stabilization_period };
+        let stable = self.stable_at(published);
         match self.suspended.filter(|until| *until > stable).unwrap_or(stable) {
             until if until <= now => Ok(()),
             until if until == stable => not_ready(Some(until), "this host has just joined the region"),
             until => not_ready(Some(until), "a partition has just healed, or this host stalled"),
         }
+    }
+
+    /// When the grants that other hosts made before this one joined have arrived, if they can arrive at all.
+    fn stable_at(&self, published: Instant) -> Instant {
+        // The only host of a region cannot have missed any grants, so it does not need to wait.
+        if self.alone {
+            return published;
+        }
+
+        if self.has_stored_hosts && self.unheard.len() == self.others.len() {
+            // The unanswered probes before the join count as waiting. Hosts that start at the same time still get one
+            // round of gossip to find each other.
+            let gossip_interval = self.stabilization_period / 5;
+            return (self.started + self.stabilization_period).max(published + gossip_interval);
+        }
+
+        published + self.stabilization_period
+    }
+
+    /// Whether a coordinator may have been off since before this agent started. Agents that start together confirm each
+    /// other's stored hosts, so only the failure detector can tell.
+    pub fn is_starting_up(&self, now: Instant) -> bool {
+        let startup = STARTUP_PERIODS * self.stabilization_period;
+        self.has_stored_hosts && self.published.is_some_and(|published| now < published + startup)
     }
 
     /// The coordinator of a resource: the live host with the highest rank.
@@ -212,15 +274,15 @@ impl Coordinators {
 }
 
 impl Candidate {
-    fn new(id: &HostId, host: &Host) -> Candidate {
+    fn new(id: &HostId, host: &Host, agent_started: Instant) -> Candidate {
         Candidate {
             hash: hash(id.as_str().as_bytes()),
             limit: host.records.limit.clone(),
             generation: host.generation,
-            eligible: is_eligible(host.liveness),
+            eligible: is_eligible(host),
             // A host that was dead before this agent started may still be acting as a coordinator on the other side of
             // a partition.
-            down_since: host.down_since,
+            down_since: host.down_since.or(is_unheard(host).then_some(agent_started)),
             suspended: None,
         }
     }
@@ -229,7 +291,7 @@ impl Candidate {
     /// a partition, during which it may have granted resources. A partition is assumed if the candidate was down for
     /// the stabilization period and did not restart.
     fn update(&mut self, host: &Host, stabilization_period: Duration, now: Instant) -> bool {
-        let eligible = is_eligible(host.liveness);
+        let eligible = is_eligible(host);
         let was_down_long = self.down_since.is_some_and(|since| now >= since + stabilization_period);
         let returns = eligible && !self.eligible && host.generation == self.generation && was_down_long;
         self.limit = host.records.limit.clone();
@@ -251,6 +313,11 @@ impl Candidate {
 }
 
 /// Whether a host can be a coordinator. A restarting host cannot: its agent has stopped.
-fn is_eligible(liveness: Liveness) -> bool {
-    matches!(liveness, Liveness::Alive | Liveness::Suspect)
+fn is_eligible(host: &Host) -> bool {
+    matches!(host.liveness, Liveness::Alive | Liveness::Suspect) && !is_unheard(host)
+}
+
+/// Whether no news about a host has arrived since this agent started. The host may be off, whatever its liveness says.
+fn is_unheard(host: &Host) -> bool {
+    host.source == RecordSource::Disk
 }

@@ -1,5 +1,6 @@
 //! Tests of complete allocations that involve several hosts.
 
+mod boot;
 mod former;
 mod replaced;
 mod takeover;

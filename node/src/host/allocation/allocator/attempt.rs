@@ -85,6 +85,16 @@ impl Attempt {
         *self.began.get_or_insert(now)
     }
 
+    /// Gives the attempt new rounds and a new deadline. It goes on avoiding the silent coordinators of VNIs.
+    pub(super) fn restart(&mut self) {
+        *self = Attempt {
+            began: self.began,
+            is_former_address_lost: self.is_former_address_lost,
+            vni_timed_out: std::mem::take(&mut self.vni_timed_out),
+            ..Attempt::default()
+        };
+    }
+
     /// Begins a round and returns the attempt's deadline. The deadline allows for `ROUNDS_MAX` timeouts, plus one
     /// stabilization period for a coordinator to become ready.
     pub(super) fn begin_round(&mut self, stabilization_period: Duration, now: Instant) -> Instant {

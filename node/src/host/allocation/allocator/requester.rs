@@ -26,6 +26,24 @@ type Addressed = (HostId, AllocationRequest);
 impl Allocator<'_> {
     /// Runs one round of an attempt. Immediately decides the requests that this host coordinates itself.
     pub fn allocate(&mut self, needed: &Requirements, attempt: &mut Attempt, rng: &mut impl Rng) -> Next {
+        match self.round_preferring_former(needed, attempt, rng) {
+            // A runtime starts its containers once at boot, and does not try again.
+            Next::Refused(
+                error @ (AllocationError::Unreachable { .. } | AllocationError::NotReady { .. }),
+            ) if self.coordinators.is_starting_up(self.now) => {
+                attempt.restart();
+                Next::Wait(self.now + Attempt::RESPONSE_TIMEOUT, error.to_string())
+            }
+            next => next,
+        }
+    }
+
+    fn round_preferring_former(
+        &mut self,
+        needed: &Requirements,
+        attempt: &mut Attempt,
+        rng: &mut impl Rng,
+    ) -> Next {
         let AddressRequirement::Former(address, released) = &needed.address else {
             return self.round(needed, attempt, rng);
         };
