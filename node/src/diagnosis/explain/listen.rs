@@ -27,7 +27,16 @@ pub fn listen_step(to: &PathEnd, listeners: Option<&BTreeSet<Listener>>, ports: 
         meant.partition(|of| of.has(to.address) || of.has(address6(to.network, to.address)));
     let all = if listeners.is_empty() { "no port".to_owned() } else { written(listeners).join(", ") };
     match (open.is_empty(), closed.first(), ports) {
-        (true, Some(Listener { address, port, .. }), _) => failed(
+        // A worker may have no server at all, and only a local port for debugging.
+        (true, Some(_), None) => ok(
+            kind,
+            host,
+            format!(
+                "the container listens only on {all}, which other containers cannot reach; a server has to listen on \
+                 0.0.0.0"
+            ),
+        ),
+        (true, Some(Listener { address, port, .. }), Some(_)) => failed(
             kind,
             host,
             format!(

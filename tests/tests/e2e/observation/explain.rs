@@ -197,3 +197,19 @@ fn explain_names_a_failed_handshake() {
     binding.run("nft delete table inet wall");
     fixture.wait_until_healthy();
 }
+
+#[test]
+fn a_socket_on_loopback_fails_only_if_its_port_is_asked_for() {
+    let lab = Lab::new("explain-loopback");
+    let hosts = lab.region(&["a"]);
+    let web = hosts[0].container("web");
+    let worker = hosts[0].container("worker");
+    web.join("shop", "web", "web");
+    worker.join("shop", "worker", "web");
+    let _debugger = worker.netns().enter(|| std::net::TcpListener::bind("127.0.0.1:6060")).unwrap();
+
+    let explained = hosts[0].warren(&["explain", "web", "worker"]);
+
+    assert!(explained.ok().stdout.contains("listens only on tcp/127.0.0.1:6060"), "{explained:?}");
+    assert_eq!(hosts[0].warren(&["explain", "web", "worker:6060"]).code, 7);
+}
