@@ -77,7 +77,7 @@ pub fn suggest(
             packets: count.packets,
             last_ms: (count.packets > 0).then_some(count.last_ms),
         });
-    let mut ranges = range_offers::offers(policy, &seen);
+    let mut ranges = range_offers::offers(policy, &seen, &accepted_connections(edges));
     for RangeOffer { rule, .. } in &mut ranges {
         (rule.from, rule.to) = (short(&rule.from), short(&rule.to));
     }
@@ -129,6 +129,20 @@ pub fn cut(map: &TrafficMap, [before, after]: [&BTreeSet<AllowRule>; 2]) -> BTre
 fn traffic_of(edge: &Edge) -> impl Iterator<Item = AllowRule> {
     let [from, to] = [&edge.from, &edge.to].map(|end| format!("{}.{}", end.process, end.app));
     edge.ports.iter().filter_map(move |port| format!("{from} {to}:{port}").try_into().ok())
+}
+
+/// How many connections the map has counted for each client, server and TCP port.
+fn accepted_connections(edges: &[Edge]) -> BTreeMap<AllowRule, u64> {
+    let mut accepted = BTreeMap::new();
+    for edge in edges {
+        for traffic in traffic_of(edge) {
+            let ports = traffic.ports.ranges().find(|ports| ports.protocol == IpProtocol::Tcp);
+            if let Some(connections) = ports.and_then(|ports| edge.connections_by_port.get(&ports.first)) {
+                accepted.insert(traffic, *connections);
+            }
+        }
+    }
+    accepted
 }
 
 /// Warnings about apps in these rules that have no containers.

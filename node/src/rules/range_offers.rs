@@ -30,10 +30,21 @@ pub struct RangeOffer {
     pub likely: bool,
 }
 
-/// The offers for this traffic. Rules for the single ports do not end an offer: they would not allow the next port.
-pub(super) fn offers(policy: &Policy, seen: &BTreeMap<AllowRule, DenialCount>) -> Vec<RangeOffer> {
+/// The offers for this traffic. A rule for a port that was used once does not end an offer: it would not allow the next
+/// port. Any other port with a rule of its own is a fixed one.
+pub(super) fn offers(
+    policy: &Policy,
+    seen: &BTreeMap<AllowRule, DenialCount>,
+    accepted: &BTreeMap<AllowRule, u64>,
+) -> Vec<RangeOffer> {
     let mut pairs: BTreeMap<_, BTreeMap<u16, u64>> = BTreeMap::new();
+    let mut fixed = BTreeSet::new();
     for (traffic, count) in seen {
+        let uses = count.packets.max(accepted.get(traffic).copied().unwrap_or(0));
+        if uses != 1 && policy.allows(traffic) {
+            fixed.insert(traffic);
+        }
+
         let ports = traffic.ports.ranges().filter(|ports| ports.protocol == IpProtocol::Tcp);
         pairs
             .entry((&traffic.from, &traffic.to))
@@ -58,6 +69,10 @@ pub(super) fn offers(policy: &Policy, seen: &BTreeMap<AllowRule, DenialCount>) -
         };
         let mut ports = Vec::from_iter(attempts.into_keys().filter(looks_random));
         ports.retain(|port| !ranges.iter().any(|range| range.contains(IpProtocol::Tcp, *port)));
+        ports.retain(|port| {
+            let ports = RulePorts::one(IpProtocol::Tcp, *port);
+            !fixed.contains(&AllowRule { from: from.clone(), to: to.clone(), ports })
+        });
         let range = if ports.iter().all(|port| EPHEMERAL.contains(port)) { EPHEMERAL } else { UNPRIVILEGED };
         let rule = AllowRule { from: from.clone(), to: to.clone(), ports: RulePorts::tcp(range) };
         (all.len() > 1 && !ports.is_empty()).then_some(RangeOffer {
@@ -93,7 +108,9 @@ mod tests {
                 Policy::new(&"lab".parse().unwrap(), &"shop".parse().unwrap()).edited(&edit, 1, 1);
             let traffic = parse_rules(&format!("a b:{seen}")).unwrap().into_iter();
             let counts = traffic.map(|traffic| (traffic, DenialCount { packets: 1, last_ms: 1 })).collect();
-            let offer = offers(&policy, &counts).pop().map(|offer| (offer.rule.to_string(), offer.likely));
+            let offer = offers(&policy, &counts, &BTreeMap::new())
+                .pop()
+                .map(|offer| (offer.rule.to_string(), offer.likely));
             assert_eq!(offer, expected.map(|(rule, likely)| (rule.to_owned(), likely)), "{seen}");
         }
     }

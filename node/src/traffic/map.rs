@@ -1,5 +1,6 @@
 //! The traffic map of a network: which app talks to which. It contains no request paths. Pure.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use gossip::id::{HostId, MemberId, Name, NetworkId};
@@ -62,6 +63,9 @@ pub struct Edge {
     pub denied_ports: Vec<String>,
     /// TCP connections that were accepted, in total.
     pub connections: u64,
+    /// Accepted connections to the TCP ports that were used in the last hour. Hosts before 0.6.0 report none.
+    #[serde(skip)]
+    pub connections_by_port: BTreeMap<u16, u64>,
     /// TCP connections that were refused because nothing was listening, in total.
     pub refused: u64,
     /// Accepted connections per second.

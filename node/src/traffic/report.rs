@@ -46,6 +46,8 @@ pub(super) struct EdgeState {
     /// An example client and server of this edge. A pair with failing connections is preferred.
     pub example: Option<(MemberId, MemberId)>,
     pub tcp_ports: PortSet,
+    /// Accepted connections to the lowest `PORTS_MAX` TCP ports.
+    pub connections_by_port: BTreeMap<u16, u64>,
     pub udp_ports: PortSet,
     pub refused_ports: PortSet,
     pub active: Count,
@@ -72,6 +74,14 @@ impl EdgeState {
         self.unanswered.0 > 0 || !self.refused_ports.0.is_empty()
     }
 
+    pub fn add_connections(&mut self, port: u16, connections: u64) {
+        let total = self.connections_by_port.entry(port).or_default();
+        *total = total.saturating_add(connections);
+        if self.connections_by_port.len() > PORTS_MAX {
+            self.connections_by_port.pop_last();
+        }
+    }
+
     pub fn add(&mut self, other: EdgeState) {
         if self.example.is_none() || (other.is_failing() && other.example.is_some()) {
             self.example = other.example;
@@ -79,6 +89,9 @@ impl EdgeState {
         other.tcp_ports.0.into_iter().for_each(|port| self.tcp_ports.add(port));
         other.udp_ports.0.into_iter().for_each(|port| self.udp_ports.add(port));
         other.refused_ports.0.into_iter().for_each(|port| self.refused_ports.add(port));
+        for (port, connections) in other.connections_by_port {
+            self.add_connections(port, connections);
+        }
         self.active += other.active;
         self.rtt_sum_us += other.rtt_sum_us;
         self.retransmits += other.retransmits;
@@ -156,6 +169,7 @@ fn edge(from: Workload, to: Workload, parts: Vec<(EdgeReport, f64)>) -> Edge {
         refused_ports: state.refused_ports.0.iter().copied().collect(),
         denied_ports: Vec::new(),
         connections: totals.connections.0,
+        connections_by_port: state.connections_by_port.clone(),
         refused: totals.refused.0,
         connections_per_s: rate(|totals| totals.connections),
         refused_per_s,

@@ -18,6 +18,7 @@ fn edge(from: &str, to: &str) -> Edge {
         ports: Vec::new(),
         refused_ports: Vec::new(),
         connections: 1,
+        connections_by_port: Default::default(),
         refused: 0,
         connections_per_s: 0.0,
         refused_per_s: 0.0,

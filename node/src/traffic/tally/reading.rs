@@ -159,6 +159,11 @@ impl Tally {
         for (client, port, connections) in changes(&before.accepted, &flows.accepted) {
             self.count(client, own, &Totals { connections, ..none }, now).state.tcp_ports.add(port);
         }
+        for (flow, connections) in &flows.accepted {
+            if let Some(client) = client(flow) {
+                self.edge(Some(client), own, now).state.add_connections(flow.port(), *connections);
+            }
+        }
         for (client, port, _) in changes(&before.datagrams, &flows.datagrams) {
             self.count(client, own, &none, now).state.udp_ports.add(port);
         }

@@ -65,3 +65,25 @@ fn random_ports_get_a_range_and_a_renamed_app_gets_a_finding() {
         |()| _ = warren(a, "allow web-v2 ftp:3000").ok(),
     );
 }
+
+#[test]
+fn high_ports_that_are_allowed_and_reused_are_fixed_ports() {
+    let lab = Lab::new("slips-fixed");
+    let [a] = &region(&lab, ["a"], "");
+    let [peer, node] = ["peer", "node"].map(|app| App::start(a, app, app, ""));
+    let ports = [47_100, 47_500];
+    let _servers = ports.map(|port| node.container.echo(port));
+    warren(a, "allow peer node:47100,47500").ok();
+
+    for port in ports {
+        peer.container.ask_tcp(node.attached.address, port).unwrap();
+    }
+    prints(a, "rules suggest", "node seems to choose random ports (47100, 47500)");
+
+    for port in ports.repeat(19) {
+        peer.container.ask_tcp(node.attached.address, port).unwrap();
+    }
+    tests::map::edge(a, "shop", ["peer", "node"], |edge| edge.connections == 40);
+
+    warren(a, "network update shop --rules enforce").ok();
+}
