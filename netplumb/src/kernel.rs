@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use crate::error::Error;
 use crate::model::observed::{Observed, ObservedMember};
 use crate::model::op::Op;
-use crate::model::sockets::{Listener, ServedConnection};
+use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 use crate::model::tables::DeniedPackets;
 
@@ -128,6 +128,11 @@ pub trait Kernel: Send + Sync + 'static {
         netns: &NetnsRef,
     ) -> impl Future<Output = Result<Vec<ServedConnection>, Error>> + Send;
 
+    /// The ports of a member that clients use. None if that is not known.
+    fn used_ports(&self, _member: &str, _netns: &NetnsRef) -> impl Future<Output = Option<UsedPorts>> + Send {
+        std::future::ready(None)
+    }
+
     /// The other ends of a container's TCP connections. A stable address counts as the member behind it.
     fn connected_peers(
         &self,
@@ -167,6 +172,10 @@ impl<K: Kernel> Kernel for Arc<K> {
         netns: &NetnsRef,
     ) -> impl Future<Output = Result<Vec<ServedConnection>, Error>> + Send {
         (**self).served_connections(netns)
+    }
+
+    fn used_ports(&self, member: &str, netns: &NetnsRef) -> impl Future<Output = Option<UsedPorts>> + Send {
+        (**self).used_ports(member, netns)
     }
 
     fn connected_peers(

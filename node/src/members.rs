@@ -34,10 +34,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::kernel::Kernel;
+use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 pub use confirm::Propagation;
-pub use drain::DrainOutcome;
+pub use drain::{DRAIN_TIMEOUT, DrainOutcome};
 pub(crate) use findings::ignored_option;
 pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
@@ -55,6 +56,8 @@ use crate::networks::allocate::RETRY;
 const DETACH_ALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a detach waits for the recovery of a lost journal.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many undone drains a waiting drain may have yet to look at.
+const UNDONE_DRAINS_MAX: usize = 256;
 
 /// Attaches and detaches the containers of this host.
 pub struct Members<K> {
@@ -65,6 +68,8 @@ pub struct Members<K> {
     pending: PendingAttaches,
     builds: BuildQueue,
     starts: Starts,
+    /// Tells waiting drains which members are to stay.
+    undone_drains: broadcast::Sender<Vec<MemberId>>,
     pub(crate) recovery: Arc<Recovery<K>>,
 }
 
@@ -89,6 +94,7 @@ impl<K: Kernel> Members<K> {
             pending,
             builds,
             starts,
+            undone_drains: broadcast::Sender::new(UNDONE_DRAINS_MAX),
             recovery,
         });
         let confirming = handle.clone();
@@ -108,13 +114,21 @@ impl<K: Kernel> Members<K> {
     }
 
     /// Stops new connections to containers, each given by its members. Returns when they can stop unnoticed, or after
-    /// half a minute. `ttl_s` is that of DNS answers.
-    pub async fn drain(&self, containers: &[Vec<Entry>], ttl_s: u32) -> Result<Vec<DrainOutcome>, Error> {
-        drain::drain((&self.handle, &*self.kernel), containers, ttl_s).await
+    /// `timeout`. `ttl_s` is that of DNS answers.
+    pub async fn drain(
+        &self,
+        containers: &[Vec<Entry>],
+        ttl_s: u32,
+        timeout: Duration,
+    ) -> Result<Vec<DrainOutcome>, Error> {
+        drain::drain(&self.handle, &*self.kernel, containers, ttl_s, timeout, self.undone_drains.subscribe())
+            .await
     }
 
-    /// Undoes [`drain`](Self::drain).
+    /// Undoes [`drain`](Self::drain), also one that still waits for a successor.
     pub async fn undrain(&self, containers: &[Vec<Entry>]) -> Result<Vec<DrainOutcome>, Error> {
+        // An error only means that no drain is waiting.
+        _ = self.undone_drains.send(containers.iter().flatten().map(|entry| entry.member.clone()).collect());
         drain::undo(&self.handle, containers).await
     }
 

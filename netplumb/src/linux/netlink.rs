@@ -20,7 +20,7 @@ mod wireguard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ use crate::kernel::{
 };
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
-use crate::model::sockets::{Listener, ServedConnection};
+use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PublicKey};
 use crate::model::tables::DeniedPackets;
 
@@ -285,6 +285,22 @@ impl Kernel for NetlinkKernel {
 
     async fn served_connections(&self, netns: &NetnsRef) -> Result<Vec<ServedConnection>, Error> {
         self.in_container(netns, "list a container's sockets", traffic::served_connections).await
+    }
+
+    async fn used_ports(&self, member: &str, netns: &NetnsRef) -> Option<UsedPorts> {
+        let member = member.to_owned();
+        let flows = self.in_container(netns, "read flow counters", move || nft::flows::read(&member)).await;
+        let flows =
+            flows.inspect_err(|error| tracing::debug!(%error, "the used ports are not known")).ok()??;
+        if flows.is_full {
+            return None;
+        }
+
+        let connections = self.served_connections(netns).await.ok()?;
+        let mut tcp = BTreeSet::from_iter(flows.accepted.keys().map(SocketAddr::port));
+        tcp.extend(connections.iter().map(|connection| connection.port));
+        let udp = flows.datagrams.keys().map(SocketAddr::port).collect();
+        Some(UsedPorts { tcp, udp })
     }
 
     async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {

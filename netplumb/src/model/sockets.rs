@@ -1,5 +1,6 @@
 //! What a container's sockets say about its server. Pure.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -38,6 +39,23 @@ impl fmt::Display for Listener {
             true => write!(f, "{protocol}/{}", self.port),
             false => write!(f, "{protocol}/{}", SocketAddr::new(self.address, self.port)),
         }
+    }
+}
+
+/// The ports of a member that clients use.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UsedPorts {
+    /// The ports that have a connection, or have accepted one from the member's network in the last hour.
+    pub tcp: BTreeSet<u16>,
+    /// The ports that have received a datagram from that network in the last ten minutes.
+    pub udp: BTreeSet<u16>,
+}
+
+impl UsedPorts {
+    /// Whether the listener's port is used.
+    pub fn contains(&self, listener: &Listener) -> bool {
+        let ports = if listener.protocol == IpProtocol::Tcp { &self.tcp } else { &self.udp };
+        ports.contains(&listener.port)
     }
 }
 

@@ -46,14 +46,17 @@ pub(super) fn private() -> ApiRouter<ApiState> {
 
 fn member_routes() -> ApiRouter<ApiState> {
     let drain = post_with(drain::drain_container, |documented| {
-        let about = "Stops new connections to a container, or undoes that. Waits up to 30 s for a successor that is \
-                     starting and for the container's last answers, and up to 5 s for the hosts of its networks.";
-        optional_body(operation("drainContainer", about, &[NotFound, Unavailable, Failed])(documented))
+        let about = "Stops new connections to a container, or undoes that. Waits up to `timeout_s` for a successor that is \
+                     starting and for the container's last answers, and up to 5 s for the hosts of its networks. The \
+                     drain goes on if the caller leaves.";
+        optional_body(operation("drainContainer", about, &[NotFound, Conflict, Unavailable, Failed])(
+            documented,
+        ))
     });
     let about = "Drains several containers together, or undoes that.";
     let drains = post_with(
         drain::drain_containers,
-        operation("drainContainers", about, &[NotFound, Unavailable, Failed]),
+        operation("drainContainers", about, &[NotFound, Conflict, Unavailable, Failed]),
     );
     ApiRouter::new().api_route("/v1/drain/{id}", drain).api_route("/v1/drains", drains).api_route(
         "/v1/networks/{network}/members/{id}",

@@ -18,7 +18,7 @@ use crate::text::count as count_of;
     long_about = "Stop new connections to containers before you stop them, or to this whole host before maintenance.\n\n\
                   With CONTAINER: waits until a successor that is starting can serve. Then stops connections through \
                   stable addresses on every host, removes the container from names that have others, and waits until it \
-                  has begun to answer its requests. After 30 s, it drains anyway and warns. Exits with 7 if a live host has not \
+                  has begun to answer its requests. After --timeout, it drains anyway and warns. Exits with 7 if a live host has not \
                   confirmed. With several containers, the JSON is a list.\n\nWith --host, or without a container: this \
                   host accepts no containers, and its members leave DNS. It stays drained until \
                   `warren drain --host --off`, even after a restart.\n\nContainers keep their addresses and connections \
@@ -34,6 +34,9 @@ pub struct DrainArgs {
     /// Undo the drain
     #[arg(long)]
     off: bool,
+    /// How long to wait before the containers are drained anyway, from 0 to 45 [default: 30]
+    #[arg(long, value_name = "SECONDS", requires = "containers", conflicts_with_all = ["off", "host"])]
+    timeout: Option<u64>,
     #[command(flatten)]
     docker_host: DockerHost,
 }
@@ -51,9 +54,9 @@ fn drain_containers(client: &Client, args: &DrainArgs, out: &Output) -> Result<E
     let draining = !args.off;
     let drain = |containers: Vec<String>| match &containers[..] {
         [one] => client
-            .post(&format!("/v1/drain/{}", segment(one)), &DrainRequest { draining })
+            .post(&format!("/v1/drain/{}", segment(one)), &DrainRequest { draining, timeout_s: args.timeout })
             .map(|one| vec![one]),
-        _ => client.post("/v1/drains", &DrainsRequest { containers, draining }),
+        _ => client.post("/v1/drains", &DrainsRequest { containers, draining, timeout_s: args.timeout }),
     };
     // The agent knows Docker's containers only by name.
     let by_name = |text: &String| {
@@ -85,7 +88,8 @@ pub fn run(client: &Client, args: &DrainArgs, out: &Output) -> Result<ExitCode, 
     if !args.containers.is_empty() {
         return drain_containers(client, args, out);
     }
-    let drained: DrainResponse = client.post("/v1/drain", &DrainRequest { draining: !args.off })?;
+    let drained: DrainResponse =
+        client.post("/v1/drain", &DrainRequest { draining: !args.off, timeout_s: None })?;
     out.one(&drained, if drained.draining { "draining" } else { "not draining" }, || vec![text(&drained)]);
     Ok(ExitCode::SUCCESS)
 }

@@ -8,8 +8,9 @@ use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
-use netplumb::sockets::ServedConnection;
+use netplumb::sockets::{Listener, ServedConnection};
 use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep};
 
 use super::listeners;
@@ -22,8 +23,8 @@ use crate::host::model::{Entry, ItemId};
 use crate::host::projection::PATIENCE;
 use crate::text::count;
 
-/// The limit for all waits of a drain together.
-const LIMIT: Duration = Duration::from_secs(30);
+/// The default limit for all waits of a drain together.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the last container waits for a successor to appear. A runtime's command can return before the attach.
 const APPEARANCE: Duration = Duration::from_secs(1);
 /// The pause between two checks. It also lets connections arrive that were on their way when their host confirmed.
@@ -54,34 +55,71 @@ impl HostRequest for ConfirmDrain {
     }
 }
 
-/// Drains containers, each given by its members.
+/// The limit for all waits of one drain.
+#[derive(Clone, Copy)]
+struct TimeLimit {
+    started: Instant,
+    timeout: Duration,
+}
+
+impl TimeLimit {
+    fn has_passed(self) -> bool {
+        self.started.elapsed() >= self.timeout
+    }
+}
+
+/// Drains containers, each given by its members. `undone` reports the members whose drains are undone meanwhile.
 pub(super) async fn drain<K: Kernel>(
-    (handle, kernel): (&Handle, &K),
+    handle: &Handle,
+    kernel: &K,
     containers: &[Vec<Entry>],
     ttl_s: u32,
+    timeout: Duration,
+    undone: broadcast::Receiver<Vec<MemberId>>,
 ) -> Result<Vec<DrainOutcome>, Error> {
-    let (deadline, leaving) = (Instant::now() + LIMIT, &containers.concat());
-    let wait = |entries: &Vec<Entry>| {
-        join_all(
-            entries
-                .clone()
-                .into_iter()
-                .map(|entry| wait_for_successor((handle, kernel), entry, leaving, deadline)),
-        )
+    let limit = TimeLimit { started: Instant::now(), timeout };
+    let leaving = &containers.concat();
+
+    let mut waits = Vec::new();
+    for entries in containers {
+        waits.push(join_all(
+            entries.iter().map(|entry| wait_for_successor(handle, kernel, entry, leaving, limit)),
+        ));
+    }
+    let obstacles = tokio::select! {
+        biased;
+        Some(error) = cancellation(undone, leaving) => return Err(error),
+        obstacles = join_all(waits) => obstacles,
     };
-    let obstacles = join_all(containers.iter().map(wait)).await;
-    let finish = async |entries: &Vec<Entry>, obstacles: Vec<Option<String>>| {
-        let confirmations = publish(handle, entries, true).await?;
-        let state = handle.snapshot();
-        let mut notes = Vec::from_iter(obstacles.into_iter().flatten());
-        notes.extend(entries.iter().filter_map(|entry| note(&state, entry, leaving, ttl_s)));
-        if let Some(entry) = entries.first() {
-            notes.extend(wait_for_answers(kernel, entry, deadline).await);
+
+    let mut drains = Vec::new();
+    for (entries, obstacles) in containers.iter().zip(obstacles) {
+        drains.push(async move {
+            let confirmations = publish(handle, entries, true).await?;
+            let state = handle.snapshot();
+            let mut notes = Vec::from_iter(obstacles.into_iter().flatten());
+            notes.extend(entries.iter().filter_map(|entry| note(&state, entry, leaving, ttl_s)));
+            if let Some(entry) = entries.first() {
+                notes.extend(wait_for_answers(kernel, entry, limit).await);
+            }
+            tracing::debug!(container = entries.first().map(|entry| &entry.container), ?notes, "drained");
+            Ok(DrainOutcome { confirmations, notes })
+        });
+    }
+    try_join_all(drains).await
+}
+
+/// Returns an error once the drain of a leaving member is undone. A drain outlives its caller, so it would otherwise
+/// take effect after that.
+async fn cancellation(mut undone: broadcast::Receiver<Vec<MemberId>>, leaving: &[Entry]) -> Option<Error> {
+    loop {
+        let members = undone.recv().await.ok()?;
+        if let Some(entry) = leaving.iter().find(|entry| members.contains(&entry.member)) {
+            let message =
+                format!("nothing was drained: `warren drain --off {}` ran during the wait", entry.container);
+            return Some(Error::conflict(message).hint("drain again if the container has to stop"));
         }
-        Ok(DrainOutcome { confirmations, notes })
-    };
-    try_join_all(Vec::from_iter(containers.iter().zip(obstacles).map(|(entries, of)| finish(entries, of))))
-        .await
+    }
 }
 
 /// Undoes the drain of containers, and the effect of a stop signal that they have survived.
@@ -95,12 +133,13 @@ pub(super) async fn undo(handle: &Handle, containers: &[Vec<Entry>]) -> Result<V
 
 /// Returns a warning if it has waited in vain.
 async fn wait_for_successor<K: Kernel>(
-    (handle, kernel): (&Handle, &K),
-    entry: Entry,
+    handle: &Handle,
+    kernel: &K,
+    entry: &Entry,
     leaving: &[Entry],
-    deadline: Instant,
+    limit: TimeLimit,
 ) -> Option<String> {
-    let mut served = listeners::of_member(kernel, &entry).await.ok()?;
+    let mut served = listeners::of_member(kernel, entry).await.ok()?;
     served.retain(|listener| listener.has(entry.address));
     if served.is_empty() || entry.discovery.drained {
         return None;
@@ -114,7 +153,7 @@ async fn wait_for_successor<K: Kernel>(
     let (earlier, appeared) = (unidentified(&handle.snapshot()), Instant::now() + APPEARANCE);
     loop {
         let state = handle.snapshot();
-        let others = successors(&state.view, &entry, leaving);
+        let others = successors(&state.view, entry, leaving);
         let ready = others.iter().filter(|of| of.record.state == MemberState::Ready);
         let known = match others.iter().any(|of| of.is_starting()) {
             true => BTreeMap::new(),
@@ -124,13 +163,16 @@ async fn wait_for_successor<K: Kernel>(
         };
         let may_appear =
             others.is_empty() && (Instant::now() < appeared || !unidentified(&state).is_disjoint(&earlier));
-        let why = obstacle(&others, &served, &known);
-        if (why.is_none() && !may_appear) || Instant::now() >= deadline {
+        let mut why = obstacle(&others, &served, &known);
+        if why.is_some() && !known.is_empty() {
+            why = obstacle(&others, &used_listeners(kernel, entry, &served).await, &known);
+        }
+        if (why.is_none() && !may_appear) || limit.has_passed() {
             return why.map(|why| {
                 format!(
                     "{0} was drained after {1} s, although {why}; `warren drain --off {0}` undoes that",
                     entry.container,
-                    LIMIT.as_secs()
+                    limit.timeout.as_secs()
                 )
             });
         }
@@ -138,9 +180,22 @@ async fn wait_for_successor<K: Kernel>(
     }
 }
 
+/// The listeners that clients would miss. If their use is not known, those are all.
+async fn used_listeners<K: Kernel>(
+    kernel: &K,
+    entry: &Entry,
+    served: &BTreeSet<Listener>,
+) -> BTreeSet<Listener> {
+    let mut listeners = served.clone();
+    if let Some(used) = kernel.used_ports(entry.member.as_str(), &entry.netns).await {
+        listeners.retain(|listener| used.contains(listener));
+    }
+    listeners
+}
+
 /// Waits for the connections that a drained container has not answered. Later ones do not count: they come from clients
 /// that have its own address. Returns a note about the connections that are left.
-async fn wait_for_answers<K: Kernel>(kernel: &K, entry: &Entry, deadline: Instant) -> Option<String> {
+async fn wait_for_answers<K: Kernel>(kernel: &K, entry: &Entry, limit: TimeLimit) -> Option<String> {
     // Whether each connection has been unanswered at every check.
     let (container, mut open) = (&entry.container, None::<BTreeMap<_, bool>>);
     while !entry.is_awaiting_runtime() {
@@ -165,9 +220,10 @@ async fn wait_for_answers<K: Kernel>(kernel: &K, entry: &Entry, deadline: Instan
                     "{container} still has {connections}; a stop cuts what its server does not finish"
                 ));
             }
-            ref all @ [(client, port), ..] if Instant::now() >= deadline => {
-                let (limit, connections, client) =
-                    (LIMIT.as_secs(), count(all.len(), "connection"), client.ip());
+            ref all @ [(client, port), ..] if limit.has_passed() => {
+                let limit = limit.timeout.as_secs();
+                let connections = count(all.len(), "connection");
+                let client = client.ip();
                 return Some(format!(
                     "after {limit} s, {container} has not answered {connections}, such as that from {client} to port {port}"
                 ));

@@ -62,7 +62,11 @@ pub fn toggle_drain(cluster: &mut Cluster, host: usize, member: &MemberId) -> an
         let members = &features.members;
         drop((
             pending,
-            if is_drained { members.undrain(&containers).await } else { members.drain(&containers, 1).await },
+            if is_drained {
+                members.undrain(&containers).await
+            } else {
+                members.drain(&containers, 1, node::members::DRAIN_TIMEOUT).await
+            },
         ));
     };
     running_agent(&mut cluster.hosts, host)?.calls.spawn_on(draining, &cluster.shards.of(host).runtime);

@@ -1,5 +1,7 @@
 //! `POST /v1/drain`, `/v1/drain/{id}` and `/v1/drains`.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::State;
 use schemars::JsonSchema;
@@ -11,7 +13,10 @@ use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::model::Entry;
-use crate::members::DrainOutcome;
+use crate::members::{DRAIN_TIMEOUT, DrainOutcome};
+
+/// With the time for confirmations, a drain stays within the minute for which the `warren` command waits.
+const TIMEOUT_MAX: Duration = Duration::from_secs(45);
 
 /// Whether to drain. Without a body, the answer is yes.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -19,6 +24,10 @@ use crate::members::DrainOutcome;
 pub struct DrainRequest {
     /// True to drain; false to undo that.
     pub draining: bool,
+    /// How long to wait for successors and last answers before a container is drained anyway, in seconds: 0 to 45.
+    /// Default: 30. The drain of a host never waits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_s: Option<u64>,
 }
 
 /// The state of a host after a drain request.
@@ -70,6 +79,10 @@ pub struct DrainsRequest {
     pub containers: Vec<String>,
     /// True to drain; false to undo that.
     pub draining: bool,
+    /// How long to wait for successors and last answers before a container is drained anyway, in seconds: 0 to 45.
+    /// Default: 30.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_s: Option<u64>,
 }
 
 pub(crate) async fn drain_container(
@@ -77,23 +90,47 @@ pub(crate) async fn drain_container(
     Path(ContainerPath { id }): Path<ContainerPath>,
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainedContainer>, Error> {
-    let request =
-        DrainsRequest { containers: vec![id], draining: body.is_none_or(|Body(request)| request.draining) };
+    let DrainRequest { draining, timeout_s } =
+        body.map_or(DrainRequest { draining: true, timeout_s: None }, |Body(request)| request);
+    let request = DrainsRequest { containers: vec![id], draining, timeout_s };
     let Json(mut drained) = drain_containers(State(api), Body(request)).await?;
     drained.pop().map(Json).ok_or_else(|| Error::failed("the drain has no result"))
 }
 
 pub(crate) async fn drain_containers(
     State(api): State<ApiState>,
-    Body(DrainsRequest { containers: ids, draining }): Body<DrainsRequest>,
+    Body(DrainsRequest { containers: ids, draining, timeout_s }): Body<DrainsRequest>,
 ) -> Result<Json<Vec<DrainedContainer>>, Error> {
+    let timeout = timeout_s.map_or(DRAIN_TIMEOUT, Duration::from_secs);
+    if timeout > TIMEOUT_MAX {
+        let message =
+            format!("a drain cannot wait {} s: the limit is {} s", timeout.as_secs(), TIMEOUT_MAX.as_secs());
+        return Err(Error::invalid(message)
+            .hint("give a slow successor a health check, and drain once it is healthy"));
+    }
+
     let mut containers: Vec<Vec<Entry>> = Vec::new();
     for id in &ids {
         let entries = members_of(&api, id)?;
         containers.extend((!containers.contains(&entries)).then_some(entries));
     }
+
+    // The server drops this future if the caller leaves, but not the task.
+    match tokio::spawn(set_draining(api, containers, draining, timeout)).await {
+        Ok(drained) => drained.map(Json),
+        Err(error) if error.is_cancelled() => Err(Error::stopping()),
+        Err(error) => Err(Error::failed(format!("the drain task failed: {error}"))),
+    }
+}
+
+async fn set_draining(
+    api: ApiState,
+    containers: Vec<Vec<Entry>>,
+    draining: bool,
+    timeout: Duration,
+) -> Result<Vec<DrainedContainer>, Error> {
     let outcomes = match draining {
-        true => api.agent.members.drain(&containers, api.config.dns.ttl_s).await?,
+        true => api.agent.members.drain(&containers, api.config.dns.ttl_s, timeout).await?,
         false => api.agent.members.undrain(&containers).await?,
     };
     let drained = containers.iter().zip(outcomes).map(|(entries, DrainOutcome { confirmations, notes })| {
@@ -104,7 +141,7 @@ pub(crate) async fn drain_containers(
             notes,
         }
     });
-    Ok(Json(drained.collect()))
+    Ok(drained.collect())
 }
 
 /// The members that `id` names: at least one.

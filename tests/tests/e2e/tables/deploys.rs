@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::unix::net::UnixStream;
 
 use socket2::{Domain, Socket, Type};
 use tests::findings::break_and_repair;
@@ -190,6 +191,48 @@ fn undoing_a_drain_says_if_the_host_is_drained() {
     assert!(warren(a, "drain --off one").ok().stderr.contains("warren drain --host --off"));
     warren(a, "drain --host --off").ok();
     assert_eq!(warren(a, "drain --off one").ok().stderr, "");
+}
+
+#[test]
+fn drain_waits_only_for_used_ports_and_only_as_long_as_asked() {
+    let lab = Lab::new("deploys-unused");
+    let [a] = &region(&lab, ["a"], "");
+    let client = App::start(a, "client", "client", "");
+    let [old, _new] = ["old", "new"].map(|name| App::start(a, name, "api", "--balance always"));
+    let _metrics = old.container.echo(9100);
+    client.ask(&old).unwrap();
+
+    assert_eq!(warren(a, "drain old").ok().stderr, "");
+    warren(a, "drain --off old").ok();
+
+    client.container.ask_udp(old.attached.address, 9100, 16).unwrap();
+    let drained = warren(a, "drain --timeout 0 old");
+    assert!(drained.ok().stderr.contains("after 0 s") && drained.stderr.contains("port 9100"), "{drained:?}");
+    warren(a, "drain --timeout 46 old").refused(2, &["the limit is 45 s"]);
+    warren(a, "drain --timeout 0").refused(2, &["CONTAINER"]);
+}
+
+#[test]
+fn a_drain_outlives_its_caller_until_it_is_undone() {
+    let lab = Lab::new("deploys-caller");
+    let [a] = &region(&lab, ["a"], "");
+    let client = App::start(a, "client", "client", "");
+    let [old, new] = ["old", "new"].map(|name| App::start(a, name, "api", "--balance always"));
+    let _metrics = old.container.echo(9100);
+    client.container.ask_tcp(old.attached.address, 9100).unwrap();
+
+    let caller = UnixStream::connect(a.socket()).unwrap();
+    caller.set_read_timeout(Some(patience(seconds(1)))).unwrap();
+    tests::http::ask(caller, "POST", "/v1/drain/old", "application/json", br#"{"draining":true}"#)
+        .unwrap_err();
+    assert!(a.members().iter().all(|member| member["leaving"] == false));
+    let new_metrics = new.container.netns().enter(|| TcpListener::bind("0.0.0.0:9100")).unwrap();
+    prints(a, "ps", "draining");
+
+    drop(new_metrics);
+    warren(a, "drain --off old").ok();
+    let undone = drain_waits(a, "drain old", || _ = warren(a, "drain --off old").ok());
+    undone.refused(6, &["nothing was drained"]);
 }
 
 #[test]
