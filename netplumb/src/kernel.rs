@@ -309,6 +309,9 @@ pub struct EchoRequest {
 pub enum EchoSource {
     /// A member's binding namespace: tests bridge and VXLAN. The remote binding namespace replies.
     Binding(String),
+    /// The same with UDP, which WireGuard sends and which a network card may treat differently. The request is a
+    /// datagram to a closed port, and the reply is the ICMP error. The kernel sends a peer about one per second.
+    BindingUdp(String),
     /// A container: tests WireGuard too. The remote container replies.
     Container(NetnsRef),
 }

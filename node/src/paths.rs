@@ -7,6 +7,7 @@ pub(crate) mod echoes;
 pub(crate) mod fault;
 mod findings;
 mod narrow;
+mod offload;
 mod packets;
 pub mod plan;
 pub(crate) mod port_probe;

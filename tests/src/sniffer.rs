@@ -15,6 +15,8 @@ use crate::netns::Netns;
 const VXLAN_PORT: u16 = 4789;
 /// WireGuard's port in the binding namespaces.
 const WIREGUARD_PORT: u16 = 51820;
+/// The port of the UDP probes inside VXLAN.
+const DISCARD_PORT: u16 = 9;
 /// Lengths of the headers before the VXLAN payload.
 const ETHERNET: usize = 14;
 const UDP: usize = 8;
@@ -188,7 +190,7 @@ fn kind(frame: &[u8]) -> Option<Kind> {
         return padding.iter().all(|byte| *byte == 0).then_some(Kind::Probe);
     }
     let inner = payload.get(VXLAN..)?;
-    if matches!(unreachable(inner), Some((_, WIREGUARD_PORT))) {
+    if matches!(unreachable(inner), Some((_, WIREGUARD_PORT | DISCARD_PORT))) {
         return Some(Kind::Unreachable);
     }
     if is_probe(inner) {
@@ -199,6 +201,7 @@ fn kind(frame: &[u8]) -> Option<Kind> {
         [kind @ 1..=4, 0, 0, 0, ..] if [source, destination] == [WIREGUARD_PORT; 2] => {
             Some(Kind::Wireguard(*kind))
         }
+        _ if destination == DISCARD_PORT && message.iter().all(|byte| *byte == 0) => Some(Kind::Probe),
         _ => None,
     }
 }

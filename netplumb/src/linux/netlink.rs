@@ -8,6 +8,7 @@ mod container;
 mod echo;
 mod link;
 mod observe;
+pub mod offload_probe;
 pub mod port_probe;
 pub(crate) mod probe;
 mod route;
@@ -340,9 +341,16 @@ impl Host {
                 let binding = self.open_namespace(&binding_name(member))?;
                 netns::enter(binding.as_fd(), ping).and_then(|answered| answered)
             }
+            EchoSource::BindingUdp(member) => {
+                let binding = self.open_namespace(&binding_name(member))?;
+                netns::enter(binding.as_fd(), || {
+                    echo::udp_echo(request.destination, request.packet_bytes, request.timeout)
+                })
+                .and_then(|answered| answered)
+            }
             EchoSource::Container(netns) => netns.enter(ping)?,
         };
-        answered.map_err(|error| Error::kernel("send an ICMP echo request", error))
+        answered.map_err(|error| Error::kernel("send an echo request", error))
     }
 
     /// Runs `work` with the socket of the agent's namespace `name`.

@@ -43,6 +43,9 @@ impl PathEvidence<'_> {
                 self.expects_vxlan.then_some(PathFault::Bypassed { what, fix })
             }
             (PathKind::None, _) if !self.expects_vxlan => Some(PathFault::Missing { what, fix }),
+            (_, Some((what, fix))) if self.port_probe.is_some_and(|probe| probe.loses_udp()) => {
+                Some(PathFault::Blocked { what, fix })
+            }
             _ if self.is_silent => Some(PathFault::SilentTunnel),
             (_, Some((what, fix))) => Some(PathFault::Blocked { what, fix }),
             (PathKind::None, None) => Some(PathFault::Missing { what, fix }),
@@ -58,8 +61,14 @@ mod tests {
 
     #[test]
     fn a_blocked_port_is_judged_by_what_carries_the_packets() {
-        let passage =
-            Passage { to: "192.0.2.2:4789".parse().unwrap(), mtu: 1500, largest: 0, fragments: false };
+        let passage = Passage {
+            to: "192.0.2.2:4789".parse().unwrap(),
+            mtu: 1500,
+            largest: 0,
+            fragments: false,
+            loses_udp: false,
+            interface: None,
+        };
         let blocked = Some(PortProbe { outbound: passage, inbound: passage });
         for (kind, expects_vxlan, port_probe, is_silent, expected) in [
             (PathKind::Vxlan, true, None, false, "None"),

@@ -75,7 +75,8 @@ fn of_path(
                 outage(silent_since?.elapsed())
             );
             let fix = format!(
-                "allow UDP {} in both directions; for details, run `warren doctor` or `warren explain`",
+                "allow UDP {} in both directions, or try `ethtool -K INTERFACE tx off` if it is allowed; for details, \
+                 run `warren doctor` or `warren explain`",
                 here.vtep.port
             );
             Some(Finding::problem("tunnel-silent", Impact::Datapath, id, what, fix).follows_from_silence())

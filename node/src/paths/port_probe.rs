@@ -32,6 +32,40 @@ pub struct Passage {
     pub largest: u16,
     /// Whether larger packets arrive as fragments.
     pub fragments: bool,
+    /// Whether UDP inside VXLAN is lost although the port is open, as with a network card whose offload is broken.
+    /// False if either host runs a version before 0.6.0.
+    #[serde(default)]
+    pub loses_udp: bool,
+    /// The receiving host's interface on the underlay; null if it is not known.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub interface: Option<InterfaceName>,
+}
+
+/// The name of an interface, padded with zeros. It is safe in a command for the user, even if another host has sent it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct InterfaceName([u8; 15]);
+
+impl TryFrom<String> for InterfaceName {
+    type Error = &'static str;
+
+    fn try_from(name: String) -> Result<InterfaceName, Self::Error> {
+        let mut bytes = [0; 15];
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        if !is_plain || !(1..=bytes.len()).contains(&name.len()) {
+            return Err("an interface's name has 1 to 15 letters, digits, dots, hyphens or underscores");
+        }
+
+        bytes[..name.len()].copy_from_slice(name.as_bytes());
+        Ok(InterfaceName(bytes))
+    }
+}
+
+impl From<InterfaceName> for String {
+    fn from(name: InterfaceName) -> String {
+        name.0.into_iter().take_while(|byte| *byte != 0).map(char::from).collect()
+    }
 }
 
 /// A request for one round of probes.
@@ -56,6 +90,12 @@ impl Passage {
     fn works(&self) -> bool {
         self.largest == self.mtu || self.fragments
     }
+
+    /// The command that makes the receiving host's kernel compute the checksums of what that host sends.
+    fn ethtool_command(&self) -> String {
+        let interface = self.interface.map_or_else(|| "INTERFACE".to_owned(), String::from);
+        format!("`ethtool -K {interface} tx off`")
+    }
 }
 
 impl PortProbe {
@@ -66,11 +106,37 @@ impl PortProbe {
         narrow.map(|passage| passage.largest).min().filter(|largest| *largest > 0)
     }
 
+    /// Whether UDP inside VXLAN is lost in either direction.
+    pub fn loses_udp(&self) -> bool {
+        self.outbound.loses_udp || self.inbound.loses_udp
+    }
+
+    /// Like [`fault`](Self::fault), for an open port. The sender's card computes the checksums, so it gets the blame.
+    fn offload_fault(&self, other: &HostId) -> Option<(String, String)> {
+        let mut ways = Vec::new();
+        let mut commands = Vec::new();
+        if self.outbound.loses_udp {
+            ways.push(format!("from this host to {other}"));
+            commands.push(format!("{} on this host", self.inbound.ethtool_command()));
+        }
+        if self.inbound.loses_udp {
+            ways.push(format!("from {other} to this host"));
+            commands.push(format!("{} on {other}", self.outbound.ethtool_command()));
+        }
+
+        let what = format!(
+            "UDP inside VXLAN is lost {}, as with a network card whose offload is broken",
+            ways.join(" and ")
+        );
+        let fix = format!("run {}, now and at every boot", commands.join(" and "));
+        self.loses_udp().then_some((what, fix))
+    }
+
     /// Why containers on this host and on `other` cannot talk, and what to do.
     pub fn fault(&self, other: &HostId) -> Option<(String, String)> {
         let PortProbe { outbound, inbound } = self;
         if outbound.works() && inbound.works() {
-            return None;
+            return self.offload_fault(other);
         }
         if let Some(mtu) = self.narrowed_to() {
             let what = format!(
@@ -116,12 +182,31 @@ mod tests {
     }
 
     #[test]
+    fn the_passage_of_an_earlier_release_is_no_fault() {
+        let json = r#"{"to":"192.0.2.2:4789","mtu":1500,"largest":1500,"fragments":false}"#;
+        let passage: Passage = serde_json::from_str(json).unwrap();
+        assert_eq!(PortProbe { outbound: passage, inbound: passage }.fault(&"b".parse().unwrap()), None);
+    }
+
+    #[test]
+    fn only_plain_interface_names_get_into_a_command() {
+        for name in ["bond0.12", "enx00e04c680001"] {
+            assert_eq!(String::from(InterfaceName::try_from(name.to_owned()).unwrap()), name);
+        }
+        for name in ["", "eth0;id", "enx00e04c6800012"] {
+            assert!(InterfaceName::try_from(name.to_owned()).is_err(), "{name}");
+        }
+    }
+
+    #[test]
     fn a_fault_names_its_direction_and_its_fix() {
         let passage = |largest, fragments| Passage {
             to: "192.0.2.2:4789".parse().unwrap(),
             mtu: 1500,
             largest,
             fragments,
+            loses_udp: false,
+            interface: None,
         };
         let fault = |outbound, inbound| {
             PortProbe { outbound, inbound }

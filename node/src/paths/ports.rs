@@ -13,6 +13,7 @@ use netplumb::netlink::port_probe::{ProbeListener, send};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::offload;
 use super::port_probe::{Passage, PortProbe, ProbeOrder, SIZES_MAX, SMALL, sizes_between};
 use crate::agent::{AgentState, Handle, HostRequest, Registry};
 use crate::host::{EventKind, HostState};
@@ -60,6 +61,7 @@ impl PortProbes {
         let probes = PortProbes { handle: handle.clone(), faults: watch::Sender::default() };
         registry.answer(&probes, PortProbes::send_probes);
         registry.answer(&probes, PortProbes::measure_for);
+        registry.answer(handle, offload::answer);
         probes
     }
 
@@ -84,10 +86,10 @@ impl PortProbes {
     /// Finds out what arrives here from another host.
     async fn measure(&self, host: &HostId, mtu: u16, state: &AgentState) -> Option<Passage> {
         let to = vtep(&state.view, &self.handle.host)?;
+        let local = SocketAddr::new(state.host.address, to.port());
         let round = async |sizes: Vec<u16>, may_fragment| {
             let (nonce, wanted) = (rand::random(), sizes.last().copied()?);
-            let mut listener =
-                ProbeListener::open(SocketAddr::new(state.host.address, to.port()), nonce).ok()?;
+            let mut listener = ProbeListener::open(local, nonce).ok()?;
             let order = ProbeOrder { to, nonce, sizes, may_fragment };
             self.handle.ask(host, &order, ROUND_TIMEOUT).await.ok()?;
             if listener.largest() < wanted {
@@ -107,7 +109,13 @@ impl PortProbes {
             fails = sizes.into_iter().find(|size| *size > largest).unwrap_or(fails);
         }
         let fragments = (1..mtu).contains(&largest) && round(vec![mtu], true).await? == mtu;
-        Some(Passage { to, mtu, largest, fragments })
+
+        // A firewall that has closed since the first round is no broken card, so plain probes must still arrive.
+        let loses_udp = largest > 0
+            && offload::is_udp_lost(&self.handle, host, local).await == Some(true)
+            && round(vec![SMALL], false).await? > 0;
+        let interface = offload::interface(local.ip()).await;
+        Some(Passage { to, mtu, largest, fragments, loses_udp, interface })
     }
 
     /// Sends the probes that `host` has asked for, but only to the tunnel endpoint that it publishes.

@@ -99,7 +99,7 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         let probes: Vec<(HostId, ProbeRequest)> =
             probed.into_iter().filter_map(|host| Some((host.clone(), shared.get(host)?.clone()))).collect();
         let probe = async |(host, probe): (HostId, ProbeRequest)| {
-            let from = EchoSource::Binding(probe.member.to_string());
+            let from = EchoSource::BindingUdp(probe.member.to_string());
             let echoes = Echoes { kernel: &kernel, from, to: probe.to };
             let timeout = FIRST_TIMEOUT + handle.allowance(&host);
             (host, echoes.send(SMALL, timeout).await.arrived())

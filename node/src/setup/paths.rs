@@ -57,7 +57,12 @@ pub fn check(
         };
         match (probe.narrowed_to().filter(lower), fault) {
             // Fragments work, but slowly. Only a join changes the MTU of a working region.
-            (Some(mtu), fault) if has_joined || fault.is_some() => narrow.push((mtu, host.clone())),
+            (Some(mtu), fault) if has_joined || (fault.is_some() && !probe.loses_udp()) => {
+                narrow.push((mtu, host.clone()))
+            }
+            (_, Some(PathFault::Blocked { what, fix })) if probe.loses_udp() => {
+                return Err(cut_off(config, &what, &fix));
+            }
             (_, Some(PathFault::Blocked { what, fix })) => {
                 return Err(cut_off(config, &what, &(fix + &nat_advice(config))));
             }

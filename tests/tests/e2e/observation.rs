@@ -8,5 +8,6 @@ mod explain;
 mod findings;
 mod map;
 mod map_nginx;
+mod offload;
 mod page;
 mod top;

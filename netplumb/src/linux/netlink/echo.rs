@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read as _};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
@@ -15,6 +15,9 @@ use crate::kernel::EchoResult;
 const IP_HEADER: usize = 20;
 /// ICMP echo header, in bytes.
 const ICMP_HEADER: usize = 8;
+const UDP_HEADER: usize = 8;
+/// The port of all UDP probes inside VXLAN (RFC 863). It is closed in binding namespaces.
+pub(super) const DISCARD_PORT: u16 = 9;
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
 
@@ -51,6 +54,25 @@ pub(crate) fn echo(to: Ipv4Addr, packet_bytes: u32, bound: Duration) -> io::Resu
             Err(error) => return Ok(EchoResult::Failed(error.to_string())),
         }
     }
+}
+
+/// Sends a datagram of `packet_bytes`, including the IP header, to a closed port, and waits for "port unreachable".
+///
+/// Errors: the socket cannot be opened.
+pub(crate) fn udp_echo(to: Ipv4Addr, packet_bytes: u32, bound: Duration) -> io::Result<EchoResult> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.set_read_timeout(Some(bound))?;
+    let payload = vec![0; (packet_bytes as usize).saturating_sub(IP_HEADER + UDP_HEADER)];
+
+    let started = Instant::now();
+    let sent = socket.connect((to, DISCARD_PORT)).and_then(|()| socket.send(&payload));
+    Ok(match sent.and_then(|_| socket.recv(&mut [0])) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => EchoResult::Timeout,
+        Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
+            EchoResult::Failed(error.to_string())
+        }
+        _ => EchoResult::Reply(started.elapsed()),
+    })
 }
 
 /// Number of echo requests that the namespace has received.
