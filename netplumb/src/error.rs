@@ -46,7 +46,10 @@ pub enum Error {
         port: u16,
     },
     /// The kernel does not support VXLAN.
-    #[error("the kernel does not support VXLAN: load the module `vxlan`")]
+    #[error(
+        "the kernel does not support VXLAN: load the module `vxlan`; Ubuntu 22.04 on a Raspberry Pi has it in the \
+         package `linux-modules-extra-raspi`"
+    )]
     NoVxlan,
     /// The kernel does not support WireGuard, and the backend is `kernel`.
     #[error(

@@ -126,6 +126,7 @@ fn finding(entry: &Entry, error: &netplumb::Error) -> Finding {
         "connections of container {} may hang, because their other end is gone: {error}",
         entry.container
     );
-    let fix = "restart the container, and use a kernel with CONFIG_INET_DIAG_DESTROY";
+    let fix = "restart the container, and give its connections TCP keepalives or a timeout; aborting them needs a kernel \
+               with CONFIG_INET_DIAG_DESTROY, which Raspberry Pi OS and early releases of RHEL 9 lack";
     Finding::warning("connections-hang", &entry.container, what, fix)
 }
