@@ -7,6 +7,7 @@
 //! Needs root, or `unshare -Urnmpf --mount-proc` with a private tmpfs on `/run`; and `ip`, `bridge` (Debian:
 //! iproute2), `nft` (nftables), `dig` (bind9-dnsutils), `ping` (iputils-ping).
 
+pub mod breakage;
 pub mod bulk;
 pub mod chaos;
 pub mod cli;
@@ -34,6 +35,7 @@ pub mod process;
 pub mod pulse;
 pub mod rack;
 pub mod sabotage;
+pub mod seeds;
 pub mod servers;
 pub mod site;
 pub mod sniffer;

@@ -13,10 +13,10 @@ mod steps;
 mod survey;
 mod world;
 
-use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use tests::docker::major_version;
+use tests::seeds::seeds;
 use tests::wait::timed;
 use tests::{eventually, seconds};
 
@@ -29,17 +29,6 @@ use world::World;
 const SEEDS: &str = "1..4";
 /// Steps per seed.
 const STEPS: usize = 16;
-
-/// `WARREN_SEEDS`: one seed, or the first and the last, as in `1..200`.
-fn seeds() -> RangeInclusive<u64> {
-    let text = std::env::var("WARREN_SEEDS").ok().filter(|text| !text.is_empty());
-    let text = text.as_deref().unwrap_or(SEEDS);
-    let (first, last) = text.split_once("..").unwrap_or((text, text));
-    let seeds = first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| first <= last);
-    let (first, last) =
-        seeds.unwrap_or_else(|| panic!("the seeds {text:?} are neither like 7 nor like 1..200"));
-    first..=last
-}
 
 /// Runs a seed and panics at the first difference. Appends each step to `done` before it runs.
 fn play(world: &World, seed: u64, done: &mut Vec<Step>) {
@@ -68,7 +57,7 @@ fn play(world: &World, seed: u64, done: &mut Vec<Step>) {
 #[test]
 fn random_commands_have_the_same_effect_on_a_bridge_and_on_warren() {
     let (mut reusable, mut failed) = (None, Vec::new());
-    for seed in seeds() {
+    for seed in seeds(SEEDS) {
         let world = reusable.take().unwrap_or_else(World::start);
         let mut done = Vec::new();
         let (result, took) = timed(|| catch_unwind(AssertUnwindSafe(|| play(&world, seed, &mut done))));
