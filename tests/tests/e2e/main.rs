@@ -11,4 +11,5 @@ mod orchestrators;
 mod region;
 mod runtimes;
 mod security;
+mod server;
 mod tables;

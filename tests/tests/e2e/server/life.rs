@@ -1,0 +1,261 @@
+//! A server's life, beside the same server without warren.
+//!
+//! A seed gives a firewall, Docker's settings, and a sequence of boots, faults and repairs. After each step, the containers
+//! outside of warren behave as on the control. Whenever warren should work, its containers reach another host. After the
+//! uninstall, both servers are alike.
+//!
+//! `make server-life SEEDS=1..30` runs more seeds than CI.
+
+use std::panic::catch_unwind;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use tests::breakage::Breakage;
+use tests::rack::{Firewall, Server};
+use tests::seeds::seeds;
+use tests::wait::timed;
+use tests::{Lab, eventually, process, seconds, want};
+
+use super::{
+    assert_cause_is_shown, follow, footprint, join, previous_release, promptly, running, status_with,
+    wait_until_healthy, with_binary,
+};
+
+/// Random steps per seed.
+const STEPS: usize = 7;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Step {
+    Reboot,
+    /// libnetwork-plugin 49, moby 30274: endpoints outlive the power.
+    PowerCut,
+    /// The cable returns after the checks.
+    BootWithoutNetwork,
+    RestartDocker,
+    RestartFirewall,
+    /// The running agent is restarted.
+    Break(Breakage),
+    BreakAndReboot(Breakage),
+    Repair,
+    Upgrade,
+    Down,
+    Up,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Condition {
+    Working,
+    Broken(Breakage),
+    Down,
+}
+
+struct Life {
+    /// The region's first host, to which nothing happens. It runs `far` in `private`.
+    peer: Server,
+    /// Runs `plain` on the bridge, `web` in `private`, and `both` in both.
+    server: Server,
+    /// Runs `plain`.
+    control: Server,
+    firewall: Option<Firewall>,
+    condition: Condition,
+    /// What the last `warren down` has printed.
+    down_notes: String,
+}
+
+impl Life {
+    /// Sets the servers up. Some start with the last release, which is upgraded before any fault.
+    fn begin(lab: &Lab, random: &mut StdRng) -> Life {
+        let firewall = *[None, Some(Firewall::Ufw), Some(Firewall::Firewalld)].choose(random).unwrap();
+        let has_live_restore = random.random_bool(0.3);
+        let starts_old = random.random_bool(0.4);
+        eprintln!(
+            "  firewall: {firewall:?}, live restore: {has_live_restore}, starts with the last release: {starts_old}"
+        );
+
+        let mut life = Life {
+            peer: with_binary(lab, 1, None),
+            server: Server::rent(lab, 2, firewall),
+            control: Server::rent(lab, 3, firewall),
+            firewall,
+            condition: Condition::Working,
+            down_notes: String::new(),
+        };
+        life.on_both(|server| {
+            server.write("/etc/docker/daemon.json", &format!(r#"{{"live-restore": {has_live_restore}}}"#));
+            server
+                .run("systemctl reload docker && docker run -d --restart always -p 8080:80 --name plain web")
+                .ok();
+        });
+        life.peer.run("warren up --region lab").ok();
+        life.peer.serve("far", "private");
+
+        life.server.install(&if starts_old { previous_release() } else { process::warren() });
+        join(&life.peer, &life.server, if starts_old { "" } else { "--open-firewall" });
+        life.server.serve("web", "private");
+        life.server.serve("both", "bridge");
+        life.server.run("docker network connect private both").ok();
+        if starts_old {
+            life.take(Step::Upgrade);
+        }
+        life
+    }
+
+    /// Does the same to the server and to its control, at the same time.
+    fn on_both(&mut self, action: impl Fn(&mut Server) + Sync) {
+        std::thread::scope(|scope| {
+            scope.spawn(|| action(&mut self.control));
+            action(&mut self.server);
+        });
+    }
+
+    fn choose(&self, random: &mut StdRng) -> Step {
+        let breakage = *Breakage::ALL.choose(random).unwrap();
+        let mut steps = vec![Step::Reboot, Step::PowerCut, Step::BootWithoutNetwork, Step::RestartDocker];
+        if self.firewall.is_some() {
+            steps.push(Step::RestartFirewall);
+        }
+        match self.condition {
+            Condition::Working => {
+                steps.extend([Step::Break(breakage), Step::BreakAndReboot(breakage), Step::Down])
+            }
+            Condition::Broken(_) => steps.extend([Step::Repair; 4]),
+            Condition::Down => steps.extend([Step::Up; 4]),
+        }
+        *steps.choose(random).unwrap()
+    }
+
+    fn take(&mut self, step: Step) {
+        eprintln!("  {step:?}");
+        self.apply(step);
+        self.check_bystanders();
+
+        if step == Step::BootWithoutNetwork {
+            if self.condition == Condition::Working {
+                self.server.reaches("both", "web");
+            }
+            self.on_both(|server| server.set_plugged(true));
+        }
+
+        match self.condition {
+            Condition::Working => {
+                assert_eq!(running(&self.server), ["both", "plain", "web"]);
+                self.server.reaches("web", "far");
+                self.peer.reaches("far", "web");
+                wait_until_healthy(&self.server);
+            }
+            Condition::Broken(breakage) => assert_cause_is_shown(&self.server, breakage),
+            Condition::Down => assert!(running(&self.server).contains(&"both".to_owned())),
+        }
+    }
+
+    fn apply(&mut self, step: Step) {
+        match step {
+            Step::Reboot | Step::BootWithoutNetwork => self.on_both(|server| {
+                server.shut_down();
+                server.set_plugged(step == Step::Reboot);
+                server.boot();
+            }),
+            Step::PowerCut => self.on_both(|server| {
+                server.cut_power();
+                server.boot();
+            }),
+            // Docker's unit allows only three starts a minute.
+            Step::RestartDocker => self.on_both(|server| {
+                _ = server.run("systemctl reset-failed docker; systemctl restart docker").ok()
+            }),
+            Step::RestartFirewall => {
+                let restart = format!("systemctl restart {}", self.firewall.unwrap().unit());
+                self.on_both(|server| _ = server.run(&restart).ok());
+            }
+            Step::Break(breakage) => {
+                breakage.cause(&self.server);
+                self.server.run("systemctl restart warren").refused(1, &[]);
+                self.condition = Condition::Broken(breakage);
+            }
+            Step::BreakAndReboot(breakage) => {
+                breakage.cause(&self.server);
+                self.apply(Step::Reboot);
+                self.condition = Condition::Broken(breakage);
+            }
+            Step::Repair => self.repair(),
+            Step::Upgrade => _ = self.peer.run("warren hosts add admin@192.0.2.2 --open-firewall").ok(),
+            Step::Down => {
+                let down = self.server.run("warren down --yes");
+                assert_eq!(down.ok().stdout, "host-b has left region lab.\n");
+                self.down_notes = down.stderr;
+                self.condition = Condition::Down;
+            }
+            Step::Up => {
+                join(&self.peer, &self.server, "--open-firewall");
+                follow(&self.server, &self.down_notes, "disconnected web");
+                follow(&self.server, &self.down_notes, "disconnected both");
+                self.server.run("docker start web").ok();
+                self.condition = Condition::Working;
+            }
+        }
+    }
+
+    /// Repairs the files, and does what warren says.
+    fn repair(&mut self) {
+        let Condition::Broken(breakage) = self.condition else { panic!("nothing is broken") };
+        breakage.repair(&self.server);
+        self.server.run("systemctl restart warren").ok();
+        if running(&self.server).len() < 3 {
+            follow(
+                &self.server,
+                &status_with(&self.server, "[containers-not-started]"),
+                "will not try again",
+            );
+        }
+        self.condition = Condition::Working;
+    }
+
+    /// Docker answers, its bridge's container runs and serves, and a new one starts.
+    fn check_bystanders(&mut self) {
+        self.on_both(|server| {
+            assert!(running(server).contains(&"plain".to_owned()), "on {}", server.name());
+            promptly(server, "docker run --rm web true").ok();
+            eventually(seconds(10), "the published port answers", || {
+                let page = server.run("timeout 3 busybox wget -qO- http://127.0.0.1:8080");
+                want(page.stdout == "Welcome\n", page)
+            });
+        });
+    }
+
+    fn end(&mut self) {
+        if let Condition::Broken(_) = self.condition {
+            self.take(Step::Repair);
+        }
+        self.server.run("warren down --yes --uninstall").ok();
+        self.check_bystanders();
+        assert_eq!(footprint(&self.server), footprint(&self.control));
+        promptly(&self.server, "docker rm -f web both").ok();
+    }
+}
+
+fn live(seed: u64) {
+    let lab = Lab::new("life");
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut life = Life::begin(&lab, &mut random);
+    for _ in 0..STEPS {
+        life.take(life.choose(&mut random));
+    }
+    life.end();
+}
+
+#[test]
+fn a_server_with_warren_lives_like_one_without() {
+    let mut failed = Vec::new();
+    for seed in seeds("1") {
+        eprintln!("seed {seed}");
+        let (result, took) = timed(|| catch_unwind(|| live(seed)));
+        if result.is_ok() {
+            eprintln!("seed {seed} holds ({took:.0?})");
+        } else {
+            eprintln!("seed {seed} FAILED. To repeat it: make server-life SEEDS={seed}");
+            failed.push(seed);
+        }
+    }
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+}
