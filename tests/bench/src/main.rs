@@ -11,6 +11,7 @@ mod agent;
 mod allocation;
 mod attach;
 mod baseline;
+mod boot;
 mod convergence;
 mod datapath;
 mod deploy;
@@ -37,11 +38,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 13] = [
+const BENCHES: [&str; 14] = [
     "agent",
     "allocation",
     "attach",
     "audit",
+    "boot",
     "convergence",
     "datapath",
     "deploy",
@@ -87,6 +89,14 @@ fn main() -> ExitCode {
     for (name, measure) in PLAIN.into_iter().filter(|(name, _)| wanted(name)) {
         if let Err(error) = measure().and_then(|rows| report_rows(&target, name, &rows)) {
             eprintln!("{name}: not measured: {error}");
+            return ExitCode::FAILURE;
+        }
+    }
+    if wanted("boot") {
+        // The servers need the machine's cgroups and a real disk.
+        report::machine(&target);
+        if let Err(error) = report_rows(&target, "boot", &boot::measure()) {
+            eprintln!("boot: not measured: {error}");
             return ExitCode::FAILURE;
         }
     }
