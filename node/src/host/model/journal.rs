@@ -1,5 +1,5 @@
 //! This host's own members, and the networks that were created on it. Everything else that the agent does follows from
-//! the journal and the view. This module is pure; the store writes the journal to disk.
+//! the journal and the view. Pure: the store writes the journal to disk.
 
 mod rules;
 
