@@ -2,6 +2,7 @@
 
 mod demo;
 mod package;
+mod programs;
 mod quick_start;
 mod releases;
 mod units;
