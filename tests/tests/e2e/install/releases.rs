@@ -8,14 +8,15 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use gossip::Identity;
 use gossip::record::Record;
+use gossip::{Identity, Limit};
+use node::host::model::PlacementId;
 use node::host::policy::{RuleMode, Rulebook};
 use node::store::{DirStore, Store as _, StoredState};
 use scene::Scene;
 use serde_json::Value;
 use tests::lab::warren;
-use tests::{eventually, process, seconds, want};
+use tests::{Host, eventually, process, seconds, want};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
@@ -26,11 +27,32 @@ fn lines(path: &Path) -> Vec<String> {
     text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
 }
 
-/// The directory of each release.
-fn releases() -> Vec<PathBuf> {
-    let releases: Vec<_> =
-        lines(&root().join("list")).iter().map(|line| root().join(line.split(' ').next().unwrap())).collect();
-    assert!(releases.len() >= 2, "{releases:?}");
+/// The three numbers of a version, which compare in the order of releases.
+type Version = [u32; 3];
+
+const FIRST: Version = [0, 1, 0];
+const FIRST_WITH_RULES: Version = [0, 3, 0];
+const FIRST_WITH_PLACEMENTS: Version = [0, 4, 0];
+const FIRST_WITH_LIMITS: Version = [0, 5, 0];
+
+fn parse_version(text: &str) -> Version {
+    let numbers: Vec<u32> = text.split('.').map(|number| number.parse().unwrap()).collect();
+    numbers.try_into().unwrap()
+}
+
+/// What `make release` has recorded.
+struct Recording {
+    dir: PathBuf,
+    version: Version,
+}
+
+fn releases() -> Vec<Recording> {
+    let mut releases = Vec::new();
+    for line in lines(&root().join("list")) {
+        let (commit, version) = line.split_once(' ').unwrap();
+        releases.push(Recording { dir: root().join(commit), version: parse_version(version) });
+    }
+    assert!(releases.len() >= 2);
     releases
 }
 
@@ -91,21 +113,71 @@ fn assert_rules_and_history(state: &Path, stored: &StoredState, region: &Path) {
     assert_eq!(policy.mode(), RuleMode::Enforce);
     assert!(policy.allows(&to_port(80)) && !policy.allows(&to_port(81)), "{policy:?}");
     assert!(host.denials.of(network).0[&to_port(81)].packets > 0);
-    assert_eq!(host.paths.vxlan, [("b".parse().unwrap(), false)].into());
+    let paths: Value = serde_json::from_slice(&fs::read(state.join("paths.json")).unwrap()).unwrap();
+    assert_eq!(serde_json::json!(host.paths.vxlan), paths["vxlan"]);
+    assert_eq!(paths["vxlan"]["b"], false);
     assert!(stored.networks[&network].balances());
     let mut published = stored.published.as_ref().unwrap().records();
     assert!(published.any(|record| matches!(record, Record::Network(_, record) if record.balances())));
+}
+
+/// Checks what [`Scene::add_placements`] has left in a state directory.
+fn assert_placements(stored: &StoredState) {
+    let placements: BTreeSet<_> = stored.entries.iter().filter_map(|entry| entry.placement.clone()).collect();
+    let allocation = PlacementId::Allocation(scene::ALLOCATION.into());
+    let pod = PlacementId::Pod(scene::POD.into());
+    assert_eq!(placements, [allocation, pod].into());
+
+    let entry = stored.entries.iter().find(|entry| entry.container == "pod").unwrap();
+    assert!(entry.discovery.unhealthy, "no orchestrator has reported the pod as ready");
+
+    let published = stored.published.as_ref().unwrap().records();
+    assert_eq!(published.filter(|record| matches!(record, Record::Member(..))).count(), 5);
+}
+
+/// Checks what [`Scene::add_limited_host`] has left in a state directory.
+fn assert_limits(stored: &StoredState, region: &Path) {
+    let limit = Limit::try_from(vec![tests::ids::PN3.parse().unwrap()]).unwrap();
+    let identity =
+        Identity::load(&region.join("ca.pem"), &region.join("pi.pem"), &region.join("pi.key")).unwrap();
+    assert_eq!(identity.limit, limit);
+
+    // The host, its network and its member.
+    let pi = stored.known.iter().find(|known| known.host == identity.host).unwrap();
+    assert_eq!(pi.records().filter_map(|record| record.within(&limit)).count(), 3, "{pi:?}");
+
+    let invitations = serde_json::to_string(&stored.host.invitations).unwrap();
+    assert!(invitations.contains(tests::ids::PN3), "{invitations}");
+}
+
+#[test]
+fn every_release_in_the_changelog_is_recorded() {
+    let recorded: Vec<Version> = releases().iter().map(|release| release.version).collect();
+    assert!(recorded.is_sorted(), "{recorded:?}");
+
+    let changelog = fs::read_to_string(root().join("../../CHANGELOG.md")).unwrap();
+    for heading in changelog.lines().filter_map(|line| line.strip_prefix("## ")) {
+        let version = heading.split(' ').next().unwrap();
+        if version != env!("CARGO_PKG_VERSION") {
+            assert!(recorded.contains(&parse_version(version)), "record {version} with `make release`");
+        }
+    }
 }
 
 #[test]
 fn the_state_of_every_release_opens_whole() {
     for release in releases() {
         let dir = tempfile::tempdir().unwrap();
-        copy(&release, dir.path());
+        copy(&release.dir, dir.path());
         let state = dir.path().join("state");
         let stored = DirStore::open(&state).unwrap().load().unwrap();
         assert_eq!(node::store::damaged_files(&state), [""; 0].map(PathBuf::from));
-        assert_eq!((stored.entries.len(), stored.networks.len(), stored.known.len()), (3, 2, 1));
+
+        let has_placements = release.version >= FIRST_WITH_PLACEMENTS;
+        let has_limits = release.version >= FIRST_WITH_LIMITS;
+        assert_eq!(stored.entries.len(), if has_placements { 5 } else { 3 });
+        assert_eq!(stored.networks.len(), 2);
+        assert_eq!(stored.known.len(), if has_limits { 2 } else { 1 });
         for entry in &stored.entries {
             assert_whole(&state.join(format!("members/{}.json", entry.member)), serde_json::json!(entry));
         }
@@ -114,7 +186,8 @@ fn the_state_of_every_release_opens_whole() {
             assert_eq!(network.forwards(), id.to_string() != tests::ids::PN2);
         }
         // The host, its two networks and its two members.
-        assert_eq!(stored.known[0].records().count(), 5, "{:?}", stored.known);
+        let b = stored.known.iter().find(|known| known.host.as_str() == "b").unwrap();
+        assert_eq!(b.records().count(), 5, "{b:?}");
         assert!(stored.generation > 0);
 
         let region = dir.path().join("region");
@@ -134,7 +207,7 @@ fn the_state_of_every_release_opens_whole() {
                 "192.0.2.3",
             ])
         };
-        if release.ends_with("1085ec1") {
+        if release.version == FIRST {
             issue().refused(1, &["from warren 0.1.0", "warren region upgrade"]);
             let upgrade = |dir: &Path| warren(&["region", "upgrade", "--dir", dir.to_str().unwrap()]);
             let of_host = dir.path().join("etc");
@@ -148,11 +221,20 @@ fn the_state_of_every_release_opens_whole() {
             upgrade(&region).refused(6, &["upgraded already"]);
             assert_eq!(
                 fs::read(region.join("0.1.0/ca.key")).unwrap(),
-                fs::read(release.join("region/ca.key")).unwrap()
+                fs::read(release.dir.join("region/ca.key")).unwrap()
             );
         }
-        if !release.ends_with("1085ec1") && !release.ends_with("3d01b4c") {
+        if release.version >= FIRST_WITH_RULES {
             assert_rules_and_history(&state, &stored, &region);
+        }
+        if has_placements {
+            assert_placements(&stored);
+            // These two files came with the same release.
+            assert_whole(&state.join("rules-copy.json"), serde_json::json!(stored.host.rules_copy));
+            assert_whole(&state.join("enforced.json"), serde_json::json!(*stored.host.enforced));
+        }
+        if has_limits {
+            assert_limits(&stored, &region);
         }
         issue().ok();
         assert_eq!(["a", "b", "c"].map(|host| load(host).unwrap()), ["a", "b", "c"]);
@@ -161,12 +243,13 @@ fn the_state_of_every_release_opens_whole() {
 
 #[test]
 fn nothing_is_missing_from_the_surface_of_any_release() {
-    let scene = Scene::start("surface", &process::warren());
+    let mut scene = Scene::start("surface", &process::warren());
     scene.add_rules();
+    scene.add_finding();
     let today = surface::describe(&scene, include_str!("../../../../docs/reference/metrics.md"));
     let changed = lines(&root().join("changed"));
     let items: BTreeSet<String> =
-        releases().iter().flat_map(|release| lines(&release.join("surface"))).collect();
+        releases().iter().flat_map(|release| lines(&release.dir.join("surface"))).collect();
     let missing =
         items.iter().filter(|item| !today.contains(*item) && !surface::accepts(&scene.hosts[0], item));
     let (known, missing): (Vec<&String>, Vec<&String>) = missing.partition(|item| changed.contains(item));
@@ -203,12 +286,16 @@ fn previous_binary() -> PathBuf {
 
 /// Waits until both hosts have saved all members of the other one.
 fn wait_saved(scene: &Scene) {
-    for (host, members) in scene.hosts.iter().zip([2, 3]) {
-        eventually(seconds(20), "the view is saved", || {
-            let view = fs::read_to_string(host.dir().join("state/view.json")).unwrap_or_default();
-            want(view.matches(r#"\"ready\""#).count() == members, view)
-        });
-    }
+    wait_for_saved_members(&scene.hosts[0], 2);
+    wait_for_saved_members(&scene.hosts[1], 3);
+}
+
+/// Waits until the host has saved this many members of other hosts.
+fn wait_for_saved_members(host: &Host, members: usize) {
+    eventually(seconds(20), "the view is saved", || {
+        let view = fs::read_to_string(host.dir().join("state/view.json")).unwrap_or_default();
+        want(view.matches(r#"\"ready\""#).count() == members, view)
+    });
 }
 
 #[test]
@@ -257,8 +344,11 @@ fn hosts_of_the_first_release_are_upgraded_in_place() {
 #[ignore = "writes tests/releases: make release"]
 fn record() {
     let commit = std::env::var("WARREN_RELEASE").expect("the Makefile sets WARREN_RELEASE");
-    let (scene, dir) = (Scene::start("record", &previous_binary()), root().join(&commit));
-    let has_rules = surface::accepts(&scene.hosts[0], "command allow");
+    let version = parse_version(&std::env::var("WARREN_VERSION").expect("the Makefile sets WARREN_VERSION"));
+    let dir = root().join(&commit);
+
+    let mut scene = Scene::start("record", &previous_binary());
+    let has_rules = version >= FIRST_WITH_RULES;
     if has_rules {
         scene.add_rules();
     }
@@ -272,6 +362,13 @@ fn record() {
         scene.add_history();
     }
     wait_saved(&scene);
+    if version >= FIRST_WITH_PLACEMENTS {
+        scene.add_placements();
+        wait_for_saved_members(&scene.hosts[1], 5);
+    }
+    let _limited =
+        if version >= FIRST_WITH_LIMITS { Some(scene.add_limited_host(&previous_binary())) } else { None };
+
     scene.hosts[0].stop_agent();
     let _ = fs::remove_dir_all(&dir);
     copy(&scene.hosts[0].dir().join("state"), &dir.join("state"));

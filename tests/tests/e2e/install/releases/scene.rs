@@ -11,11 +11,27 @@ use tests::internet::wait_for_path;
 use tests::topology::deny_by_default;
 use tests::{Container, Host, Lab, Outcome, eventually, process, seconds, want};
 
+pub const ALLOCATION: &str = "7cd08c6c-86c8-0bfa-f7ca-338466447711";
+pub const POD: &str = "0f6b1c5e-3a52-4d7b-9c1e-8a2f4e6d9b30";
+
+/// A host that may use only `PN3`, and its member. Both stop on drop.
+pub struct LimitedHost {
+    _container: Container,
+    _host: Host,
+}
+
 pub struct Scene {
     pub hosts: [Host; 2],
     /// Two in `PN`, two in `PN2`, and one that CNI has attached to `PN`.
     pub containers: Vec<Container>,
     pub lab: Lab,
+}
+
+#[track_caller]
+fn attach_by_api(host: &Host, container: &Container, request: &Value) {
+    let path = format!("/v1/networks/{PN}/members/{}", container.name());
+    let answer = host.api("PUT", &path, "application/json", request.to_string().as_bytes()).unwrap();
+    assert_eq!(answer.status, 200, "{}", answer.body);
 }
 
 impl Scene {
@@ -83,9 +99,68 @@ impl Scene {
         gone.detach(PN).ok();
         deny_by_default(b.netns(), &[tests::host::GOSSIP_PORT]);
         wait_for_path(a, b, "direct", seconds(60));
+        // An address becomes a former one after a cool-down of 35 s.
         for file in ["former-addresses.json", "paths.json"] {
-            eventually(seconds(30), "the file is saved", || self.has_saved(file));
+            eventually(seconds(60), "the file is saved", || self.has_saved(file));
         }
+    }
+
+    /// Attaches an allocation and a pod to `PN` on host a, by the route that the CNI plugin uses. Needs 0.4.0 or later.
+    pub fn add_placements(&mut self) {
+        let a = &self.hosts[0];
+        for (kind, id) in [("allocation", ALLOCATION), ("pod", POD)] {
+            let container = a.container(kind);
+            let request = json!({
+                "app": "api",
+                "aliases": [format!("{kind}-0")],
+                "balance": "always",
+                "container_id": id,
+                "netns": { "path": container.netns().path() },
+                "placement": { kind: id },
+            });
+
+            attach_by_api(a, &container, &request);
+            self.containers.push(container);
+        }
+    }
+
+    /// Gives host a a lasting warning. The surface has the fields of a finding only if the status has one.
+    pub fn add_finding(&mut self) {
+        let a = &self.hosts[0];
+        let container = a.container("warned");
+        let request =
+            json!({ "netns": { "path": container.netns().path() }, "warnings": ["an option is ignored"] });
+        attach_by_api(a, &container, &request);
+
+        eventually(seconds(10), "the status has the warning", || {
+            let status = a.warren(&["status"]).stdout;
+            want(status.contains("an option is ignored"), status)
+        });
+        self.containers.push(container);
+    }
+
+    /// Adds the host pi, and an invitation with the same limit. Needs 0.5.0 or later.
+    pub fn add_limited_host(&self, binary: &Path) -> LimitedHost {
+        let a = &self.hosts[0];
+        a.warren(&["invite", "--network", PN3]).ok();
+
+        // The lab issues a certificate without a limit, and with today's binary.
+        let pi = self.lab.host("pi");
+        let region = self.lab.dir().join("region");
+        for file in ["pi.pem", "pi.key"] {
+            fs::remove_file(region.join(file)).unwrap();
+        }
+        pi.install(binary);
+        pi.issue(&region, &["--days", "3650", "--network", PN3]).ok();
+        pi.set("gossip.remote", "true").set("gossip.seeds", &a.address().to_string());
+        pi.restart_agent();
+        wait_for_path(a, &pi, "vxlan", seconds(30));
+        eventually(seconds(60), "pi has the rules", || want(pi.dir().join("state/rules.json").exists(), ()));
+
+        let container = pi.container("copy");
+        container.join(PN3, "copy", "web");
+        super::wait_for_saved_members(a, 3);
+        LimitedHost { _container: container, _host: pi }
     }
 
     fn has_saved(&self, file: &str) -> Result<(), String> {
