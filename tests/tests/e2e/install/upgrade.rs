@@ -1,13 +1,13 @@
-//! A rolling upgrade under traffic, from the binary in `WARREN_PREVIOUS_BIN` to this commit's. `make upgrade-check`
-//! builds the last release. If the variable is not set, the test uses a copy of this commit's binary.
+//! Rolling upgrades under traffic, from a release's binary to this commit's. [`from`] has the tests of each release.
 
 mod deploys;
+mod from;
 mod limits;
 mod links;
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use tests::dns::Poll;
@@ -18,6 +18,7 @@ use tests::pulse::Pulse;
 use tests::traffic::Echo;
 use tests::{Attached, Container, Host, Lab, eventually, lab, patience, process, seconds, want};
 
+use self::from::Release;
 use crate::region::add;
 use crate::region::web::goes_on;
 
@@ -61,17 +62,6 @@ impl Member {
             want(answer == other.container.name(), answer)
         });
     }
-}
-
-fn previous_binary(scratch: &Path) -> PathBuf {
-    std::env::var_os("WARREN_PREVIOUS_BIN").map(PathBuf::from).unwrap_or_else(|| {
-        let why =
-            "the test upgraded from a copy of this commit's binary; `make upgrade-check` builds the release";
-        process::left_out("the upgrade from the last release", why);
-        let copy = scratch.join("warren");
-        fs::copy(process::warren(), &copy).unwrap();
-        copy
-    })
 }
 
 /// Waits until the host's agent and engine run from these binaries, and are connected.
@@ -142,9 +132,8 @@ fn prefixed_names_reach_old_hosts(new: &Host, old: &Host, web: &Member) {
 
 /// The upgraded first host has stable addresses and rules. So have the old hosts, unless they run 0.2.0.
 #[track_caller]
-fn tables_work_beside_old_hosts(hosts: &[Host]) {
+fn tables_work_beside_old_hosts(hosts: &[Host], release: Release) {
     let new = &hosts[0];
-    let predates_rules = hosts[1].warren(&["allow", "--help"]).code != 0;
     let run = |line: &str| new.warren(&line.split(' ').collect::<Vec<_>>());
     new.make_issuer();
     run("network create mixed --balance on --rules enforce").ok();
@@ -158,7 +147,7 @@ fn tables_work_beside_old_hosts(hosts: &[Host]) {
     eventually(seconds(10), "the rule allows web", || web.ask_tcp(to, PORT).map_err(|e| e.to_string()));
     assert!(job.ask_tcp(to, PORT).is_err());
     assert!(matches!(db.addresses("web")[..], [address] if address != from));
-    if predates_rules {
+    if release == Release::V0_2_0 {
         assert_eq!(web.addresses("db"), [to]);
         run("network update mixed --rules enforce").refused(6, &["members on b, c", "upgrade"]);
         let status = run("status").stdout;
@@ -229,10 +218,9 @@ fn all_answered(polls: Vec<Poll>, webs: &[Member]) -> usize {
     answers.len()
 }
 
-#[test]
-fn hosts_are_upgraded_one_by_one_under_traffic() {
-    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (previous, current) = (previous_binary(scratch.path()), process::warren());
+fn one_by_one(release: Release) {
+    let previous = release.binary();
+    let current = process::warren();
     let lab = Lab::new("upgrade");
     let hosts = ["a", "b", "c"].map(|name| lab.host(name));
     for host in &hosts {
@@ -257,7 +245,7 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
             host.warren(&["network", "update", NETWORK, "--domain", "shop.lan", "--ifname-prefix", "wgnet"])
                 .ok();
             prefixed_names_reach_old_hosts(host, &hosts[2], &webs[2]);
-            tables_work_beside_old_hosts(&hosts);
+            tables_work_beside_old_hosts(&hosts, release);
         }
         region_works(&hosts, &webs, &format!("agent{upgraded}"));
         host.kill_engine();
@@ -288,10 +276,9 @@ fn hosts_are_upgraded_one_by_one_under_traffic() {
     lab.assert_clean();
 }
 
-#[test]
-fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
-    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (previous, lab) = (previous_binary(scratch.path()), Lab::new("mixed"));
+fn invite_renew_and_revoke(release: Release) {
+    let previous = release.binary();
+    let lab = Lab::new("mixed");
     let binaries = [("old-a", &previous, 1), ("new-b", &process::warren(), 2), ("old-c", &previous, 3)];
     let [a, b, c] = binaries.map(|(name, binary, number)| {
         let machine = Machine::start(Init::Systemd, name, |_| (), &[(binary, WARREN)]);
@@ -317,7 +304,7 @@ fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
     let (one, other) = (b.attach("one"), c.attach("other"));
     b.reaches("one", &other);
     c.reaches("other", &one);
-    if !a.warren("up --help").stdout.contains("--remote") {
+    if release == Release::V0_2_0 {
         let d = Machine::with_binary(Init::Systemd, "new-d");
         d.connect(&lab, 4);
         let join = format!("up {} --remote --via 192.0.2.2", b.warren("invite").token());
@@ -334,11 +321,10 @@ fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
     });
 }
 
-#[test]
-fn hosts_add_upgrades_a_host_of_the_last_release_under_traffic() {
-    let (lab, scratch) = (Lab::new("oldadd"), tempfile::tempdir().unwrap());
+fn by_hosts_add(release: Release) {
+    let lab = Lab::new("oldadd");
     let [a, b] = add::in_a_lan(&lab);
-    fs::copy(previous_binary(scratch.path()), b.file("/usr/local/bin/warren")).unwrap();
+    fs::copy(release.binary(), b.file("/usr/local/bin/warren")).unwrap();
     b.warren(&format!("up {}", a.warren("invite").token())).ok();
     let (flows, _, _echo) = add::connection(&a, &b);
     add::adds(&a, "pi@192.0.2.2", "host-b is up in region lab");

@@ -1,32 +1,35 @@
-//! Deploys in a region that has hosts of the last release.
+//! Deploys in a region that has hosts of an earlier release.
 
 use tests::findings::wait_for_finding;
 use tests::servers::{ServerFiles, ServerKind};
 use tests::{Lab, eventually, lab, seconds, want};
 
-use super::previous_binary;
+use super::Release;
 use crate::tables::deploys::{ALWAYS, Replica, load_through_nginx};
 use crate::tables::shop::{prints, stable, warren};
 
-#[test]
-fn no_request_fails_in_a_region_with_hosts_of_the_last_release() {
+pub fn deploy_beside(release: Release) {
     let lab = Lab::new("upgrade-deploys");
     let (hosts, files) = (["new", "old", "other"].map(|name| lab.host(name)), ServerFiles::build(lab.dir()));
     let [new, old, other] = &hosts;
-    old.install(&previous_binary(lab.dir()));
+    old.install(&release.binary());
     lab::start(&hosts);
     warren(new, "network create shop").ok();
     let [proxy, old_proxy] = [new, old].map(|host| host.container(&format!("proxy-{}", host.name())));
     [&proxy, &old_proxy].iter().for_each(|container| _ = container.join("shop", "proxy", "web"));
     let start = |kind, host, name, options| Replica::start(&files, kind, host, name, options);
     let mut running = start(ServerKind::Nginx, other, "first", ALWAYS);
-    if warren(old, "--version").stdout.contains("0.3.0") {
+    if release == Release::V0_3_0 {
+        // This release does not know `warren.balance=always`.
         stable(&proxy, "api");
         let plain = proxy.addresses("web.api.shop.internal");
         eventually(seconds(10), "the old host answers with the plain address", || {
             want(old_proxy.addresses("api") == plain, ())
         });
         wait_for_finding(new, ("stable-addresses-missing", "containers on old"), seconds(10));
+    } else {
+        stable(&proxy, "api");
+        stable(&old_proxy, "api");
     }
 
     warren(new, "network update shop --balance on").ok();

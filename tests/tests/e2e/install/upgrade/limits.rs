@@ -3,17 +3,12 @@
 use tests::findings::{wait_for_finding, wait_for_no_finding};
 use tests::{Lab, lab, process, seconds};
 
-use super::{Member, previous_binary};
+use super::{Member, Release};
 use crate::security::limited::limit;
 
-#[test]
-fn an_older_agent_refuses_a_limited_host_and_blames_no_other() {
-    let (lab, scratch) = (Lab::new("oldlimit"), tempfile::tempdir().unwrap());
-    let previous = previous_binary(scratch.path());
-    if std::env::var_os("WARREN_PREVIOUS_BIN").is_none() {
-        // `previous_binary` has reported that.
-        return;
-    }
+pub fn meet_a_limited_host(release: Release) {
+    let previous = release.binary();
+    let lab = Lab::new("oldlimit");
     let hosts = ["a", "pi"].map(|name| lab.host(name));
     let [a, pi] = &hosts;
     a.set("relay.addresses", "192.0.2.1").make_issuer();

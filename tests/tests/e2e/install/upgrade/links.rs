@@ -5,13 +5,13 @@ use tests::machine::{Init, Machine, WARREN};
 use tests::topology::Nat;
 use tests::{Lab, bulk, lab, process, seconds};
 
-use super::previous_binary;
+use super::Release;
 use crate::region::web::Web;
 
-#[test]
-fn links_carry_uploads_at_each_step_of_an_upgrade() {
-    let (lab, scratch) = (Lab::new("oldlink"), tempfile::tempdir().unwrap());
-    let (internet, old) = (Internet::new(&lab), previous_binary(scratch.path()));
+pub fn upload_at_each_step(release: Release) {
+    let old = release.binary();
+    let lab = Lab::new("oldlink");
+    let internet = Internet::new(&lab);
     let remote = |name| internet.remote(name, &internet.site(Nat::Random, false));
     let hosts = [internet.public("a"), remote("x"), remote("y")];
     let [a, x, y] = &hosts;

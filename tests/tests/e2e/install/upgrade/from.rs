@@ -1,0 +1,118 @@
+//! The tests of each release. `make upgrade-check RELEASE=0.3.0` builds that release, and runs the module `v0_3_0`.
+
+use std::path::PathBuf;
+
+/// A release that can share a region with this commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Release {
+    V0_2_0,
+    V0_3_0,
+    V0_4_0,
+    V0_5_0,
+}
+
+impl Release {
+    /// The path in the release's own variable, such as `WARREN_BIN_V0_3_0`.
+    pub fn binary(self) -> PathBuf {
+        let variable = format!("WARREN_BIN_{self:?}");
+        let Some(path) = std::env::var_os(&variable) else {
+            panic!("{variable} is not set: run this test with `make upgrade-check RELEASE=…`");
+        };
+        path.into()
+    }
+}
+
+mod v0_5_0 {
+    use super::Release;
+    use crate::install::upgrade;
+
+    #[test]
+    fn hosts_are_upgraded_one_by_one_under_traffic() {
+        upgrade::one_by_one(Release::V0_5_0);
+    }
+
+    #[test]
+    fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
+        upgrade::invite_renew_and_revoke(Release::V0_5_0);
+    }
+
+    #[test]
+    fn hosts_add_upgrades_a_host_under_traffic() {
+        upgrade::by_hosts_add(Release::V0_5_0);
+    }
+
+    #[test]
+    fn no_request_fails_in_a_deploy_beside_an_old_host() {
+        upgrade::deploys::deploy_beside(Release::V0_5_0);
+    }
+
+    #[test]
+    fn links_carry_uploads_at_each_step_of_an_upgrade() {
+        upgrade::links::upload_at_each_step(Release::V0_5_0);
+    }
+}
+
+mod v0_4_0 {
+    use super::Release;
+    use crate::install::upgrade;
+
+    #[test]
+    fn hosts_are_upgraded_one_by_one_under_traffic() {
+        upgrade::one_by_one(Release::V0_4_0);
+    }
+
+    #[test]
+    fn an_older_agent_refuses_a_limited_host_and_blames_no_other() {
+        upgrade::limits::meet_a_limited_host(Release::V0_4_0);
+    }
+}
+
+mod v0_3_0 {
+    use super::Release;
+    use crate::install::upgrade;
+
+    #[test]
+    fn hosts_are_upgraded_one_by_one_under_traffic() {
+        upgrade::one_by_one(Release::V0_3_0);
+    }
+
+    #[test]
+    fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
+        upgrade::invite_renew_and_revoke(Release::V0_3_0);
+    }
+
+    #[test]
+    fn hosts_add_upgrades_a_host_under_traffic() {
+        upgrade::by_hosts_add(Release::V0_3_0);
+    }
+
+    #[test]
+    fn no_request_fails_in_a_deploy_beside_an_old_host() {
+        upgrade::deploys::deploy_beside(Release::V0_3_0);
+    }
+
+    #[test]
+    fn links_carry_uploads_at_each_step_of_an_upgrade() {
+        upgrade::links::upload_at_each_step(Release::V0_3_0);
+    }
+
+    #[test]
+    fn an_older_agent_refuses_a_limited_host_and_blames_no_other() {
+        upgrade::limits::meet_a_limited_host(Release::V0_3_0);
+    }
+}
+
+mod v0_2_0 {
+    use super::Release;
+    use crate::install::upgrade;
+
+    #[test]
+    fn hosts_are_upgraded_one_by_one_under_traffic() {
+        upgrade::one_by_one(Release::V0_2_0);
+    }
+
+    #[test]
+    fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
+        upgrade::invite_renew_and_revoke(Release::V0_2_0);
+    }
+}
