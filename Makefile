@@ -7,10 +7,13 @@ ONLY  ?= attach
 BUILD := $(CARGO) build --workspace
 TESTS := CARGO="$(CARGO)" .ci/tests
 LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; sort -u target/left-out | sed 's/^/  /'; fi
+RELEASE ?= $(lastword $(file <tests/releases/list))
+RELEASE_ID = $(subst .,_,$(RELEASE))
+COMMIT_SEED = $(shell echo $$((0x$$(git rev-parse HEAD | cut -c1-7))))
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-server server-life e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -30,22 +33,29 @@ test-all: ## every test, including those that CI leaves out; needs root
 	@.ci/deps test
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
-	  'make e2e-'{podman-network,newest-docker,orchestrators} 'make e2e-kernel SUITES='{suites,links,tables} \
+	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0} \
+	  'make e2e-'{podman-network,newest-docker,orchestrators,server} 'make e2e-kernel SUITES='{suites,links,tables} \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; $(LIST_SKIPS); exit $$code
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,static}
+	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,static} tests/tests/e2e/install/programs/package
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \
-	 else echo "cargo-deny is not installed (cargo install cargo-deny): licences were not checked"; fi
+	CARGO="$(CARGO)" .ci/deny check --hide-inclusion-graph --allow duplicate licenses bans sources
 
 unit: ## unit tests of every crate
 	@$(TESTS) unit
 
 e2e: ## hosts and containers as network namespaces, with real agents and packets: make e2e [MATCH=::docker::]
 	@$(TESTS) e2e
+
+e2e-slow: ## the tests in tests/lists/slow [PART=1/4]
+	@.ci/deps test
+	@$(TESTS) slow
+
+share: ## the tests that CI runs in turns, as a commit chooses them: make share [COMMIT=7405e6e0]
+	@.ci/share $(COMMIT)
 
 differential: ## random Docker commands on a bridge and on warren: make differential SEEDS=1..200 [DOCKER=newest]
 	@.ci/deps test
@@ -64,15 +74,29 @@ e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs microma
 	@.ci/deps test
 	@THREADS=1 VERBOSE=1 CARGO="$(CARGO)" .ci/orchestrators .ci/tests orchestrators
 
+e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; needs root [MATCH=::life::]
+	@.ci/deps test
+	@.ci/server-root >/dev/null
+	@echo "To repeat the server's life of this commit: make server-life SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED)"
+	previous=$$(.ci/release) && WARREN_PREVIOUS_BIN=$$previous WARREN_SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED) THREADS=$(or $(THREADS),2) $(TESTS) server
+
+# Many seeds take longer than .ci/schedule allows one test.
+server-life: ## random reboots, faults and repairs, beside a server without warren; needs root: make server-life SEEDS=1..30
+	@.ci/deps test
+	@.ci/server-root >/dev/null
+	previous=$$(.ci/release) && $(BUILD) --bin warren \
+	 && WARREN_PREVIOUS_BIN=$$previous WARREN_SEEDS=$(or $(SEEDS),$(COMMIT_SEED)..$(COMMIT_SEED)) $(CARGO) test --workspace --test e2e -- server::life:: --nocapture
+
 e2e-kernel: ## e2e on kernel WireGuard, native or in QEMU [KERNEL=linux-image-6.12-cloud-amd64 ONLY=namespaces]
 	@tests/kernel/run
 
 e2e-arm64: ## an emulated arm64 host: kernel WireGuard, the engine, and a region with an x86-64 host; needs root
 	@GUEST=aarch64 tests/kernel/run
 
-upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [FROM=revision]
+upgrade-check: ## a rolling upgrade under traffic, from the last release: make upgrade-check [RELEASE=0.3.0] [FROM=revision]
 	@.ci/deps test
-	previous=$$(.ci/release $(FROM)) && WARREN_PREVIOUS_BIN=$$previous VERBOSE=1 $(TESTS) upgrade
+	previous=$$(.ci/release $(or $(FROM),$(RELEASE))) \
+	 && WARREN_BIN_V$(RELEASE_ID)=$$previous MATCH='::v$(RELEASE_ID)::.*($(or $(MATCH),.))' VERBOSE=1 $(TESTS) upgrade
 
 upgrade-check-first: ## upgrade hosts with running containers from release 0.1.0
 	@.ci/deps demo
@@ -83,7 +107,7 @@ release: ## record the files and the surface of a release: make release COMMIT=3
 	@[ -n "$(COMMIT)" ] && [ -n "$(VERSION)" ] || { echo "usage: make release COMMIT=3d01b4c VERSION=0.2.0" >&2; exit 2; }
 	@.ci/deps demo
 	previous=$$(.ci/release $(COMMIT)) && $(BUILD) --bin warren \
-	 && WARREN_PREVIOUS_BIN=$$previous WARREN_RELEASE=$(COMMIT) $(CARGO) test --workspace --test e2e -- --ignored ::releases::record
+	 && WARREN_PREVIOUS_BIN=$$previous WARREN_RELEASE=$(COMMIT) WARREN_VERSION=$(VERSION) $(CARGO) test --workspace --test e2e -- --ignored ::releases::record
 	@grep -q '^$(COMMIT) ' tests/releases/list || echo '$(COMMIT) $(VERSION)' >>tests/releases/list
 
 chaos: ## break agents, engines and paths while 20 connections are open: make chaos MINUTES=10 [SEED=7]
@@ -118,7 +142,7 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,convergence,datapath,deploy,dns,growth,paths,runtimes,simulation,tables (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,convergence,datapath,deploy,dns,growth,paths,runtimes,simulation,tables (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
 	@$(if $(findstring paths,$(ONLY)),[ -x target/nebula/root/usr/bin/nebula ] || .ci/unpack-unstable target/nebula nebula)
