@@ -120,7 +120,7 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     membership.end(&config, progress)?;
     let region_informed = reaches_region || membership.is_alone(&config);
     reset::reset_host(&config, log)?;
-    block_on(networks.finish(&config))??;
+    block_on(networks.finish(&config))?;
 
     let mut leftovers = networks.leftovers;
     leftovers.extend(orchestrators::uninstall(&config));
@@ -177,7 +177,7 @@ fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown,
     } else if systemd::is_running() && systemd::is_installed() {
         systemd::stop(progress)?;
     }
-    block_on(networks.finish(&config))??;
+    block_on(networks.finish(&config))?;
 
     let mut down = HostDown {
         disconnected: networks.disconnected,

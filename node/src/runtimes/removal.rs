@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -47,7 +48,8 @@ pub struct Disconnected {
 impl NetworkRemoval {
     /// Without its state directory, a host cannot rule out that Docker has such networks.
     pub fn new(config: &Config) -> NetworkRemoval {
-        let is_forgotten = !config.state_dir.exists() && config.docker.socket.exists();
+        let has_docker = config.docker.socket.exists() || Path::new("/usr/bin/dockerd").exists();
+        let is_forgotten = has_docker && !config.state_dir.exists();
         let is_docker_used = is_forgotten || has_docker_networks(&config.state_dir);
         NetworkRemoval { is_docker_used, ..NetworkRemoval::default() }
     }
@@ -65,14 +67,15 @@ impl NetworkRemoval {
     }
 
     /// Disconnects all containers and removes the networks, after the agent has stopped.
-    ///
-    /// # Errors
-    /// The driver's socket is in use, or cannot be created.
-    pub async fn finish(&mut self, config: &Config) -> Result<(), Error> {
+    pub async fn finish(&mut self, config: &Config) {
         for runtime in self.runtimes(config) {
-            match config.docker.plugin.as_ref().filter(|_| runtime.is_docker) {
-                Some(socket) => with_removals_allowed(socket, self.remove_networks(&runtime)).await?,
-                None => self.remove_networks(&runtime).await,
+            let Some(socket) = config.docker.plugin.as_ref().filter(|_| runtime.is_docker) else {
+                self.remove_networks(&runtime).await;
+                continue;
+            };
+            if let Err(error) = with_removals_allowed(socket, self.remove_networks(&runtime)).await {
+                self.leftovers
+                    .push(format!("cannot remove warren's networks from Docker ({error:#}): run `{RETRY}`"));
             }
         }
 
@@ -82,7 +85,6 @@ impl NetworkRemoval {
                  its containers, and `podman network rm {network}`"
             ));
         }
-        Ok(())
     }
 
     /// A socket-activated Docker is started only if it has something to remove.
@@ -102,7 +104,7 @@ impl NetworkRemoval {
             Ok(networks) => networks,
             Err(error) if is_used_docker => {
                 self.leftovers.push(format!(
-                    "Docker still has warren's networks, which slow its start down ({error}): run \
+                    "Docker may still have warren's networks, which slow its start down ({error}): run \
                      `systemctl start docker.socket && {RETRY}`"
                 ));
                 return;

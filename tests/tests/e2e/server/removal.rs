@@ -35,7 +35,7 @@ fn down_leaves_docker_as_it_was_with_and_without_an_agent() {
 
         let down = server.run("warren down --yes");
         if stop.contains("docker.socket") {
-            follow(&server, &down.ok().stderr, "Docker still has");
+            follow(&server, &down.ok().stderr, "Docker may still have");
         } else {
             for container in ["both", "stopped", "web"] {
                 assert!(down.ok().stderr.contains(&format!("disconnected {container}")), "{stop}: {down:?}");
