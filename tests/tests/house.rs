@@ -164,7 +164,7 @@ fn uses(files: &[(String, String)], words: &[&str]) -> Vec<String> {
 #[test]
 fn pure_files_do_no_io() {
     let io = ["async fn", ".await;", ".await?", "std::fs", "TcpStream", "UdpSocket", "tokio::spawn", "::now"];
-    let found = uses(&marked(&["Pure.", "Pure:", "No I/O."]), &io);
+    let found = uses(&marked(&["Pure.", "Pure:", "Pure, except", "No I/O.", "Does no I/O."]), &io);
     assert!(found.is_empty(), "these files are marked as doing no I/O: {found:#?}");
 }
 
