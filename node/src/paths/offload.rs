@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use gossip::Limit;
 use gossip::id::HostId;
-use netplumb::netlink::offload_probe::{ProbeTunnel, interface_with};
+use netplumb::netlink::interface_with;
+use netplumb::netlink::offload_probe::ProbeTunnel;
 use netplumb::state::Vtep;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsFd as _;
 
 use ipnet::Ipv4Net;
@@ -90,11 +90,4 @@ impl Drop for ProbeTunnel {
             tracing::debug!(%error, "cannot remove the device of an offload probe");
         }
     }
-}
-
-/// The name of the interface that has this address.
-pub fn interface_with(address: IpAddr) -> Option<String> {
-    let mut rtnl = Rtnl::open().ok()?;
-    let (index, _) = rtnl.addresses().ok()?.into_iter().find(|(_, net)| net.addr() == address)?;
-    Some(rtnl.link_at(index).ok()??.name)
 }
