@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use gossip::identity::Identity;
 use resolver::{Forwarder, system_upstreams};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use self::checks::{CheckResult, Health};
 use super::config::ConfigArgs;
@@ -25,6 +26,9 @@ use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
 use crate::error::Error;
 use crate::region::address;
 use crate::setup::firewall;
+
+/// Without an agent, the user is waiting for the reason, and a silent name server must not hold that back.
+const HURRIED_RESOLVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -113,7 +117,7 @@ fn on_this_host(config: &Config, agent: bool) -> Result<Vec<CheckResult>, Error>
         &config.state_dir.display().to_string(),
         free.as_ref().copied().map_err(String::as_str),
     ));
-    findings.push(resolver(config)?);
+    findings.push(resolver(config, if agent { Duration::MAX } else { HURRIED_RESOLVER_TIMEOUT })?);
     Ok(findings)
 }
 
@@ -159,7 +163,7 @@ fn free_bytes(config: &Config) -> std::io::Result<u64> {
     Ok(found.f_bavail * found.f_frsize)
 }
 
-fn resolver(config: &Config) -> Result<CheckResult, Error> {
+fn resolver(config: &Config, patience: Duration) -> Result<CheckResult, Error> {
     if !config.dns.forward {
         return Ok(checks::no_forwarding());
     }
@@ -171,7 +175,8 @@ fn resolver(config: &Config) -> Result<CheckResult, Error> {
     let forwarder = Forwarder::new(watch::channel(upstreams).1);
     let answers = block_on(async {
         let started = Instant::now();
-        forwarder.probe().await.then(|| started.elapsed())
+        let has_answered = timeout(patience, forwarder.probe()).await.unwrap_or(false);
+        has_answered.then(|| started.elapsed())
     })?;
     Ok(checks::resolver(count, answers))
 }
