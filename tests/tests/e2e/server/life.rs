@@ -201,6 +201,8 @@ impl Life {
         let Condition::Broken(breakage) = self.condition else { panic!("nothing is broken") };
         breakage.repair(&self.server);
         self.server.run("systemctl restart warren").ok();
+        // After several restarts in a minute, the status first says that the agent waits with its join.
+        status_with(&self.server, "state      ready");
         if running(&self.server).len() < 3 {
             follow(
                 &self.server,
