@@ -86,6 +86,11 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
             "disconnected {container}; if this host joins again, `{runtime} network connect {network} {container}` undoes that"
         ));
     }
+    if !down.disconnected.is_empty() {
+        output::note(
+            "a container that had no other network has lost its published ports too: create it again to use it without warren",
+        );
+    }
     for leftover in &down.leftovers {
         output::note(leftover);
     }
@@ -109,7 +114,7 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     systemd::stop_failing(progress)?;
     let membership = Membership::read(&config)?;
     if !args.yes {
-        confirm(&losses(&config, &membership))?;
+        confirm(&losses(&config, &membership), args)?;
     }
 
     let mut networks = NetworkRemoval::new(&config);
@@ -211,9 +216,10 @@ fn losses(
 }
 
 /// Asks whether to go on. Without a terminal, the answer is no.
-fn confirm(losses: &[String]) -> Result<(), Error> {
+fn confirm(losses: &[String], args: &DownArgs) -> Result<(), Error> {
     if losses.is_empty() || super::output::ask(&losses.join(", and ")) {
         return Ok(());
     }
-    Err(Error::conflict(losses.join(", and ")).hint("run `warren down --yes` to confirm"))
+    let uninstall = if args.uninstall { " --uninstall" } else { "" };
+    Err(Error::conflict(losses.join(", and ")).hint(format!("run `warren down --yes{uninstall}` to confirm")))
 }

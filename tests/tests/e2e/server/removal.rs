@@ -4,7 +4,7 @@ use std::process::Command;
 
 use tests::breakage::Breakage;
 use tests::rack::Server;
-use tests::{Lab, Outcome};
+use tests::{Lab, Outcome, eventually, seconds, want};
 
 use super::{
     assert_cause_is_shown, follow, footprint, join, lone_host, previous_release, promptly, running,
@@ -53,7 +53,12 @@ fn down_leaves_docker_as_it_was_with_and_without_an_agent() {
     // The operator's own gateway bridge stays.
     server.run("docker network create --subnet 172.30.0.0/24 docker_gwbridge && warren up && systemctl restart docker").ok();
     server.run("warren down --only-networks").refused(6, &["--yes"]);
-    server.run("warren down --uninstall && [ ! -e /usr/local/bin/warren ]").ok();
+    eventually(seconds(30), "a container joins", || {
+        let connect = server.run("docker network connect private both");
+        want(connect.code == 0, connect)
+    });
+    follow(&server, &server.run("warren down --uninstall").refused(6, &[]).stderr, "hint:");
+    assert!(!server.file("/usr/local/bin/warren").exists());
     assert_eq!(server.run(NETWORKS).stdout, "bridge docker_gwbridge host none\n");
 }
 
