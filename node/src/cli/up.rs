@@ -88,7 +88,9 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     if !args.open_firewall
         && let Some(Blockage { what, command }) = firewall::blockage(&config)
     {
-        output::note(&format!("{what}, which other hosts need: run `{command}`, or add --open-firewall"));
+        output::note(&format!(
+            "{what}, which other hosts need: run `{command}` in a root shell, or add --open-firewall"
+        ));
     }
     let is_certified = has_joined || (token.is_none() && ensure_certificate(&config, &settings)?);
     let running = Membership::read(&config)?;

@@ -180,7 +180,7 @@ pub fn firewall(blockage: &Blockage, are_hosts_reached: bool) -> CheckResult {
         return checked("firewall", Health::Ok, format!("{what}, but the present hosts get through"));
     }
     checked("firewall", Health::Warning, format!("{what}, which other hosts need"))
-        .hint(format!("run `{command}`, or `warren up --open-firewall`"))
+        .hint(format!("run `{command}` in a root shell, or `warren up --open-firewall`"))
 }
 
 /// Checks the free space in the state directory.
@@ -222,6 +222,9 @@ pub fn resolver(upstreams: usize, answers: Option<Duration>) -> CheckResult {
 /// must be using a different configuration.
 pub fn configuration(why: &str, agent: bool) -> CheckResult {
     let state = if agent { Health::Warning } else { Health::Failed };
+    if why.contains("Permission denied") {
+        return checked("configuration", state, why).hint("run `warren doctor` as root");
+    }
     checked("configuration", state, why).hint(
         "correct the configuration, or pass the agent's with --config: kernel, ports and disk are not checked without it",
     )

@@ -42,7 +42,10 @@ pub(super) fn advice(sides: &[FirewallSide], wanted: Access) -> Option<String> {
     let mut repairs = Vec::new();
     for FirewallSide { name, firewall, ports } in sides {
         if let Some(blockage) = firewall.as_ref().and_then(|firewall| firewall.blockage(ports, wanted)) {
-            repairs.push(format!("on {name}, {}: run `{}` there", blockage.what, blockage.command));
+            repairs.push(format!(
+                "on {name}, {}: run `{}` in a root shell there",
+                blockage.what, blockage.command
+            ));
         }
     }
     (!repairs.is_empty()).then(|| format!("{}; or add --open-firewall", repairs.join("; ")))

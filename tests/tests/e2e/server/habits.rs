@@ -101,6 +101,7 @@ fn one_group_uses_the_commands_without_sudo() {
     server.shut_down();
     server.boot();
     server.run_as("dev", "warren network create shop && warren status && warren ps | grep web").ok();
+    assert!(server.run_as("dev", "warren doctor").stdout.contains("run `warren doctor` as root"));
     server.run_as("dev", "warren down").refused(5, &["only root"]);
     server.run_as("admin", "warren ps").refused(5, &[]);
 
