@@ -158,7 +158,8 @@ fn a_second_host_with_only_a_private_network() {
     assert!(first.stdout.starts_with("Region lab is up on host-a (192.0.2.2)."), "{first:?}");
     let other = joins(&a, &b, &first.token());
     a.run("systemctl restart warren").ok();
-    a.warren("up").ok();
+    // A host with an open invitation listens at all of its addresses.
+    a.warren("up --no-token").ok();
     assert_eq!(addresses(&a), ["10.0.0.2:7946 10.0.0.2:4789", "10.0.0.3:7946 10.0.0.3:4789"]);
     a.reaches("one", &other);
     assert!(!a.run("ss -Hlun").ok().stdout.contains("192.0.2.2"), "the public address is closed");
