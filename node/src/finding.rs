@@ -21,10 +21,24 @@ pub struct Finding {
     pub fix: String,
     /// The finding as one text, as it appears in `problems` or `warnings`.
     pub message: String,
+    /// The command in `fix`, if that command is the whole repair.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repair: Option<RepairCommand>,
     #[serde(skip)]
     impact: Impact,
     #[serde(skip)]
     silence: Option<SilenceRole>,
+}
+
+/// A command that ends a finding.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RepairCommand {
+    /// The host to run it on, as root.
+    pub host: String,
+    /// The command, for a POSIX shell.
+    pub command: String,
+    /// What a person has to confirm first, such as "host-b is gone for good". Null if the command is always right.
+    pub only_if: Option<String>,
 }
 
 /// How serious a finding is.
@@ -90,6 +104,7 @@ impl Finding {
             message: format!("{what}{separator}{fix}"),
             what,
             fix,
+            repair: None,
             impact: Impact::default(),
             silence: None,
         }
@@ -104,6 +119,23 @@ impl Finding {
         fix: impl Display,
     ) -> Finding {
         Finding { severity: Severity::Problem, impact, ..Finding::warning(code, subject, what, fix) }
+    }
+
+    /// Adds the command that the fix quotes. It must have no placeholder.
+    pub(crate) fn repaired_by(self, host: impl Display, command: impl Display) -> Finding {
+        let command = command.to_string();
+        debug_assert!(self.fix.contains(&format!("`{command}`")), "{} does not print `{command}`", self.code);
+
+        let repair = RepairCommand { host: host.to_string(), command, only_if: None };
+        Finding { repair: Some(repair), ..self }
+    }
+
+    /// Says what a person has to confirm before running that command.
+    pub(crate) fn only_if(mut self, condition: impl Display) -> Finding {
+        if let Some(repair) = &mut self.repair {
+            repair.only_if = Some(condition.to_string());
+        }
+        self
     }
 
     /// Puts a semicolon before the fix in the message.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use node::finding::{Finding, Severity};
 
+use crate::cli::Outcome;
 use crate::host::Host;
 use crate::wait::{eventually, want};
 
@@ -37,22 +38,54 @@ pub fn wait_for_no_finding(host: &Host, code: &str, timeout: Duration) {
     });
 }
 
-/// Causes a fault, waits for its finding, repairs the fault, and waits until the finding has gone. `expected` is the
-/// finding's code and some words of its message. `timeout` applies to each wait.
+/// Runs a finding's command on the host that it names, which must be one of `hosts`.
 #[track_caller]
-pub fn break_and_repair<B, R>(
+pub fn run_repair(finding: &Finding, hosts: &[&Host]) -> Outcome {
+    let Some(repair) = &finding.repair else { panic!("the finding has no command: {finding:?}") };
+    assert!(finding.message.contains(&repair.command), "users are not shown the command: {finding:?}");
+
+    let Some(host) = hosts.iter().find(|host| host.name() == repair.host) else {
+        panic!("the command is for an unexpected host: {finding:?}")
+    };
+    host.shell(&repair.command)
+}
+
+/// Causes a fault, waits until the first of `hosts` reports it, runs the finding's command, and waits until the finding
+/// has gone. `expected` is the finding's code and some words of its message. `timeout` applies to each wait.
+#[track_caller]
+pub fn break_and_repair<B>(
+    hosts: &[&Host],
+    expected: (&str, &str),
+    timeout: Duration,
+    cause: impl FnOnce() -> B,
+) -> B {
+    wait_for_no_finding(hosts[0], expected.0, timeout);
+    let fault = cause();
+    let finding = wait_for_finding(hosts[0], expected, timeout);
+
+    run_repair(&finding, hosts).ok();
+    wait_for_no_finding(hosts[0], expected.0, timeout);
+    fault
+}
+
+/// Like [`break_and_repair`], for a fault that no command of the finding repairs, such as a closed port.
+#[track_caller]
+pub fn break_and_undo<B, R>(
     host: &Host,
     expected: (&str, &str),
     timeout: Duration,
     cause: impl FnOnce() -> B,
-    repair: impl FnOnce(B) -> R,
+    undo: impl FnOnce(B) -> R,
 ) -> R {
     wait_for_no_finding(host, expected.0, timeout);
     let fault = cause();
-    wait_for_finding(host, expected, timeout);
-    let repaired = repair(fault);
+    let finding = wait_for_finding(host, expected, timeout);
+    let has_command = finding.repair.as_ref().is_some_and(|repair| repair.only_if.is_none());
+    assert!(!has_command, "the test must run the finding's command: {finding:?}");
+
+    let undone = undo(fault);
     wait_for_no_finding(host, expected.0, timeout);
-    repaired
+    undone
 }
 
 fn counted(host: &Host, code: &str) -> f64 {

@@ -309,6 +309,16 @@ impl Host {
         run_binary(&self.binary(), &[&["--socket", &socket], args].concat())
     }
 
+    /// Runs a line as if it was typed on this host: `warren` and `docker` reach this host's agent and its Docker.
+    pub fn shell(&self, line: &str) -> Outcome {
+        let mut command = self.netns.command("sh");
+        command.arg("-c").arg(format!("warren() {{ '{}' \"$@\"; }}; {line}", self.binary().display()));
+        command.env("WARREN_SOCKET", self.socket());
+        command.env("DOCKER_HOST", format!("unix://{}/docker/docker.sock", self.dir.display()));
+
+        Outcome::of(line.to_owned(), &command.stdin(Stdio::null()).output().expect("sh runs"))
+    }
+
     /// Sends a GET request to the agent's TCP listener.
     pub fn get(&self, path: &str) -> io::Result<Response> {
         let address: SocketAddr = HTTP.parse().expect("an address");

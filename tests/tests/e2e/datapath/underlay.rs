@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use hickory_proto::rr::RecordType;
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::flow::Flow;
 use tests::ids::{AP, PN};
 use tests::sniffer::Sniffer;
@@ -186,7 +186,7 @@ fn a_running_agent_follows_changes_of_its_host() {
     });
     status(&hosts[0]).ok();
 
-    break_and_repair(
+    break_and_undo(
         &hosts[1],
         ("address-missing", "no interface has the underlay address 192.0.2.2"),
         seconds(10),

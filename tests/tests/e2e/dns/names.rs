@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::{Attached, Container, Host, Lab, eventually, lab, patience, seconds, want};
 
@@ -139,7 +139,7 @@ fn flushed_firewall_rules_are_restored_and_reported() {
     };
     // The next audit restores the rules. The finding stays, because the program may run again.
     let restored = ("nftables-flushed", "removed warren's nftables rules in container c1");
-    break_and_repair(&hosts[0], restored, seconds(45), flush, |()| {
+    break_and_undo(&hosts[0], restored, seconds(45), flush, |()| {
         assert!(!c1.addresses(&member.names[0]).is_empty());
         hosts[0].warren(&["status", "--check"]).refused(7, &[]);
         c1.detach(PN).ok();

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::ids::{AP, AP2, PN, name};
 use tests::{Host, Lab, eventually, process, seconds, want};
 
@@ -239,7 +239,7 @@ fn an_agent_whose_first_start_is_on_a_full_disk_joins() {
     hosts[0].warren(&["status", "--check"]).ok();
     let fill = || fs::write(state.join("ballast"), vec![0; 256 << 10]).unwrap_err();
     let free = |_| fs::remove_file(state.join("ballast")).unwrap();
-    break_and_repair(&hosts[0], ("disk-full", "no space left"), seconds(5), fill, free);
+    break_and_undo(&hosts[0], ("disk-full", "no space left"), seconds(5), fill, free);
     container.detach(PN).ok();
     lab.assert_clean();
 }

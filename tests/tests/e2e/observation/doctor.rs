@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use serde_json::Value;
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::ids::{AP, PN};
 use tests::process;
 use tests::{Host, Lab, Outcome, eventually, seconds, want};
@@ -61,7 +61,7 @@ fn doctor_reports_what_is_wrong_with_a_host() {
     };
     // Gossip does not use the VXLAN port: the agents still reach each other, but their containers do not.
     let silent = ("tunnel-silent", "no packets have passed");
-    break_and_repair(&hosts[0], silent, seconds(60), block, |()| netns.run("nft delete table inet wall"));
+    break_and_undo(&hosts[0], silent, seconds(60), block, |()| netns.run("nft delete table inet wall"));
     eventually(seconds(30), "the tunnel recovers", || {
         let status = hosts[0].warren(&["status", "--check"]);
         want(status.code == 0, &status)

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use tests::findings::{break_and_repair, findings, wait_for_finding};
+use tests::findings::{break_and_undo, findings, wait_for_finding};
 use tests::internet::{Internet, wait_for_path};
 use tests::topology::Nat;
 use tests::{Host, Lab, eventually, lab, seconds, want};
@@ -14,7 +14,7 @@ fn findings_end_with_their_causes() {
     let [a, b] = &hosts[..] else { unreachable!() };
     let _members = [a.web(), b.web()];
     let ip = |line: &str| a.netns().run(&format!("ip {line}"));
-    break_and_repair(
+    break_and_undo(
         a,
         ("subnet-hides-route", "10.240.1.0/24"),
         seconds(20),
@@ -24,7 +24,7 @@ fn findings_end_with_their_causes() {
 
     let file = a.dir().join("agent.toml");
     let settings = fs::read_to_string(&file).unwrap();
-    break_and_repair(
+    break_and_undo(
         a,
         ("configuration-changed", "agent.toml"),
         seconds(5),
@@ -42,7 +42,7 @@ fn findings_end_with_their_causes() {
         assert!(doctor.code == 7 && doctor.stdout.contains("\"host-dead\""), "{doctor:?}");
         b.restart_agent();
     };
-    break_and_repair(a, ("host-dead", "host b"), seconds(30), || b.kill_agent(), shown_everywhere);
+    break_and_undo(a, ("host-dead", "host b"), seconds(30), || b.kill_agent(), shown_everywhere);
     assert_eq!(findings(a), []);
 }
 
@@ -59,11 +59,11 @@ fn another_vxlan_device_is_reported_if_it_keeps_containers_from_joining() {
         a.netns().run("ip link del other")
     };
     // As Cilium and Open vSwitch create it.
-    break_and_repair(a, ("vxlan-port-taken", "VXLAN device other"), seconds(15), || add("external"), remove);
+    break_and_undo(a, ("vxlan-port-taken", "VXLAN device other"), seconds(15), || add("external"), remove);
 
     let (_server, member) = b.web();
     let same_vni = || add(&format!("id {}", tests::forge::vni(b, tests::ids::PN)));
-    break_and_repair(a, ("vni-taken", "VXLAN device other"), seconds(15), same_vni, |_| {
+    break_and_undo(a, ("vni-taken", "VXLAN device other"), seconds(15), same_vni, |_| {
         a.netns().run("ip link del other")
     });
 
@@ -86,7 +86,7 @@ fn a_replaced_relay_leaves_no_finding() {
     lab::start(&hosts);
     wait_for_path(home, new, "direct", seconds(20));
     let lose_both = || [old, new].map(Host::kill_agent);
-    break_and_repair(home, ("seeds-silent", "192.0.2.1"), seconds(40), lose_both, |_| new.start_agent());
+    break_and_undo(home, ("seeds-silent", "192.0.2.1"), seconds(40), lose_both, |_| new.start_agent());
     eventually(seconds(30), "the old relay can be removed", || {
         let removed = new.warren(&["hosts", "rm", "old"]);
         want(removed.code == 0, removed)

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::flow::{Flow, MARK};
 use tests::ids::PN;
 use tests::internet::{HomeSite, Internet, paths, wait_for_path};
@@ -129,7 +129,7 @@ fn a_second_relay_takes_over() {
     assert!(other.get("/").unwrap().body.contains("This host has relayed"));
 
     let no_relay = ("relays-unreachable", "no relay answers");
-    break_and_repair(x, no_relay, seconds(30), || other.kill_agent(), |()| other.restart_agent());
+    break_and_undo(x, no_relay, seconds(30), || other.kill_agent(), |()| other.restart_agent());
     goes_on(&flows, "the return of a relay");
     flows.into_iter().for_each(|flow| _ = flow.stop().unwrap());
 }

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
-use tests::findings::{break_and_repair, findings, wait_for_finding};
+use tests::findings::{break_and_undo, findings, wait_for_finding};
 use tests::internet::{HomeSite, Internet, wait_for_path};
 use tests::line::{Line, LineShape};
 use tests::topology::{Nat, Switch};
@@ -116,7 +116,7 @@ fn the_status_names_a_line_that_has_become_narrow() {
         b.start_agent();
         b.wait_serving();
     };
-    break_and_repair(b, expected, seconds(30), narrow, |()| {
+    break_and_undo(b, expected, seconds(30), narrow, |()| {
         assert!(
             findings(b).iter().all(|finding| !finding.message.contains("tart its agent")),
             "{:?}",
@@ -145,6 +145,6 @@ fn a_host_avoids_a_flow_that_the_provider_drops() {
         "relays-unreachable",
         "in this host's network; if this network blocks UDP, run `warren up --tcp-port",
     );
-    break_and_repair(b, expected, seconds(30), || site.block(Some("ip protocol udp")), |()| site.block(None));
+    break_and_undo(b, expected, seconds(30), || site.block(Some("ip protocol udp")), |()| site.block(None));
     wait_for_path(b, a, "direct", seconds(10));
 }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 
 use socket2::{Domain, Socket, Type};
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::load::Load;
 use tests::process::Background;
 use tests::servers::{RunningServer, ServerFiles, ServerKind, wait_until_listening};
@@ -177,7 +177,7 @@ fn drain_takes_several_containers_and_names_an_app_that_has_none_left() {
             "{drained:?}"
         );
     };
-    break_and_repair(a, ("app-drained", "api in shop"), seconds(10), drain, |()| {
+    break_and_undo(a, ("app-drained", "api in shop"), seconds(10), drain, |()| {
         warren(a, "drain --off two").ok().code
     });
 }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::ops::RangeInclusive;
 use std::sync::mpsc::{Sender, TryRecvError, channel};
 
-use tests::findings::{break_and_repair, findings, wait_for_finding, wait_for_no_finding};
+use tests::findings::{break_and_undo, findings, wait_for_finding, wait_for_no_finding};
 use tests::wait::{paced, pause};
 use tests::{Host, Lab, eventually, seconds, want};
 
@@ -94,7 +94,7 @@ fn connections_that_keep_failing_are_reported_on_both_hosts() {
         cache.container.netns().run("nft delete table inet wall");
         (clients, db.container.echo(5432))
     };
-    let _clients = break_and_repair(a, ("connections-refused", "web to db:5432"), seconds(60), cause, repair);
+    let _clients = break_and_undo(a, ("connections-refused", "web to db:5432"), seconds(60), cause, repair);
     for host in [a, b] {
         eventually(seconds(60), "nothing fails", || want(failing(host).is_empty(), failing(host)));
     }

@@ -1,6 +1,6 @@
 //! Rules that are valid, but probably not what their author meant.
 
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::{Lab, seconds};
 
 use super::shop::{App, apply, assert_refused, prints, region, warren};
@@ -57,7 +57,7 @@ fn random_ports_get_a_range_and_a_renamed_app_gets_a_finding() {
     let [job, successor] = ["job", "web-v2"].map(|app| App::start(a, app, app, ""));
     [&job, &successor].into_iter().for_each(|client| assert_refused(client.ask(&ftp)));
     prints(a, "rules suggest", "web-v2 ftp:3000");
-    break_and_repair(
+    break_and_undo(
         a,
         ("rules-app-gone", "the closest name is web-v2"),
         seconds(10),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 
-use tests::findings::break_and_repair;
+use tests::findings::break_and_undo;
 use tests::sniffer::Sniffer;
 use tests::wait::timed;
 use tests::{Lab, eventually, patience, seconds, want};
@@ -142,7 +142,7 @@ fn a_container_that_routes_the_range_itself_gets_plain_addresses() {
         }
         assert_eq!(client.ask_tcp(api.attached.address, PORT).unwrap(), "one");
     };
-    break_and_repair(
+    break_and_undo(
         a,
         ("kernel-error", "route to 245.0.0.0/8 overlaps"),
         seconds(40),
