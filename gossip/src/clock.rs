@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How far another host's clock may be ahead of this host's. The limit is a full year, because a host whose clock was
-/// once wrong keeps its high generation.
+/// How far another host's clock may be ahead of this host's. A host whose clock was wrong by less keeps its high
+/// generation, which does no harm.
 const CLOCK_SKEW: Duration = Duration::from_secs(365 * 86_400);
 
 /// The highest valid generation. Generations are times in nanoseconds. Without this limit, a forged record could use

@@ -25,7 +25,7 @@ pub struct Config {
     pub interval: Duration,
     /// The other hosts, as last saved to disk.
     pub known_hosts: Vec<KnownHost>,
-    /// Lowest generation to use: one above the last stored one.
+    /// Lowest generation to use: one above the last stored one. It is ignored if other hosts would refuse it.
     pub generation_floor: u64,
     /// Time limits of failure detection.
     pub timings: Timings,
@@ -39,6 +39,13 @@ impl Config {
     /// The highest generation that another host may currently have.
     pub(crate) fn generation_max(&self) -> u64 {
         generation_max((self.now_ns)())
+    }
+
+    /// A generation above these earlier ones. Those that other hosts would refuse come from a wrong clock, and do not count.
+    pub(crate) fn generation_after(&self, earlier: impl IntoIterator<Item = Option<u64>>) -> u64 {
+        let now = (self.now_ns)();
+        let valid = earlier.into_iter().flatten().filter(|generation| *generation <= generation_max(now));
+        valid.map(|generation| generation.saturating_add(1)).fold(now, u64::max)
     }
 }
 impl fmt::Debug for Config {

@@ -47,7 +47,8 @@ impl JoinAttempt {
     pub async fn probe(config: Config, wire: impl Wire) -> Result<Self, JoinError> {
         let wire: Arc<dyn Wire> = Arc::new(wire);
         let (mut tasks, mut responder) = (JoinSet::new(), JoinSet::new());
-        let known = config.known_hosts.iter().map(|known| (known.host.clone(), known.generation)).collect();
+        let known = config.known_hosts.iter().filter(|known| known.generation <= config.generation_max());
+        let known = known.map(|known| (known.host.clone(), known.generation)).collect();
         let trust = config.identity.trust.clone();
         responder.spawn(probe::answer_probes(known, trust.clone(), wire.clone()));
         let seeds = seeds::follow(&config.seeds, config.advertise, &mut tasks);

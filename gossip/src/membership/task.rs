@@ -131,8 +131,7 @@ impl GossipTask {
         let config = &context.config;
         // Subscribe before building the first records, so that no renewal is missed.
         let certificate = config.identity.subscribe();
-        let generation =
-            (config.now_ns)().max(config.generation_floor).max(seen.map_or(0, |seen| seen.saturating_add(1)));
+        let generation = config.generation_after([config.generation_floor.checked_sub(1), seen]);
         (context.persist)(generation).map_err(JoinError::Persist)?;
         let (rounds, repairs) = Rounds::new();
         let replica = context.start_replica(&rounds, generation, &own).await.map_err(JoinError::Start)?;
@@ -311,7 +310,7 @@ impl GossipTask {
         };
         self.publish_view();
         let settled = self.superseded.is_none_or(|since| now < since + self.context.config.timings.detection);
-        !is_outrun && !self.is_outdated() && settled && !self.ended
+        !is_outrun && !self.is_outdated() && settled && !self.ended && !self.has_future_generations()
     }
 
     fn read_states(&mut self, states: &States) {

@@ -128,6 +128,10 @@ impl TrackedHost {
         self.accepted.as_ref()
     }
 
+    fn newest_generation(&self) -> u64 {
+        self.tracker.generation().max(self.accepted().map_or(0, |accepted| accepted.generation))
+    }
+
     pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.tracker.silent_since()
     }
@@ -189,7 +193,37 @@ impl ViewBuilder {
             };
             builder.restore(&known, host.key_values.iter().map(|(k, v)| (k.as_str(), v.as_str())), now);
         }
+        builder.void_generations_above(config.generation_max(), now);
         builder
+    }
+
+    /// The highest generation of any host.
+    pub(crate) fn newest_generation(&self) -> u64 {
+        self.hosts.values().map(TrackedHost::newest_generation).max().unwrap_or(0)
+    }
+
+    /// Lets any generation replace those that were accepted under a wrong clock. Until then, their records stay in use.
+    pub(crate) fn void_generations_above(&mut self, generation_max: u64, now: Instant) {
+        for (node_id, track) in &mut self.hosts {
+            if track.newest_generation() <= generation_max {
+                continue;
+            }
+
+            track.pending.clear();
+            track.tracker = match track.tracker.down_since() {
+                Some(since) => LivenessTracker::down(0, since, now, &self.timings),
+                None => LivenessTracker::new(0, now),
+            };
+            if let Some(accepted) = &mut track.accepted {
+                accepted.generation = 0;
+                accepted.source = RecordSource::Disk;
+                // The signature covers the generation.
+                if let Some(seal) = &mut Arc::make_mut(&mut accepted.records).seal {
+                    seal.signature = None;
+                }
+            }
+            self.changed.insert(node_id.clone());
+        }
     }
 
     /// The last view built.

@@ -254,9 +254,18 @@ fn gossip_config(
         seeds: config.gossip.seeds.clone(),
         interval,
         known_hosts,
-        generation_floor: stored.generation + 1,
+        generation_floor: stored.generation.saturating_add(1),
         timings: config.thresholds.timings.unwrap_or_else(|| gossip::Timings::of(interval)),
         eager_push: config.thresholds.eager,
-        now_ns,
+        now_ns: not_before_certificate(now_ns, identity.clone()),
     }
+}
+
+/// A clock that shows at least the start of this host's certificate. A machine that boots in 1970 would otherwise take all
+/// generations for invalid.
+fn not_before_certificate(clock: WallClock, identity: Arc<Identity>) -> WallClock {
+    Arc::new(move || {
+        let start_s = u64::try_from(identity.certificate().validity.from).unwrap_or(0);
+        clock().max(start_s.saturating_mul(1_000_000_000))
+    })
 }

@@ -184,6 +184,12 @@ impl GossipTask {
         self.higher_generations.len() >= REPORTS_MIN
     }
 
+    /// Whether this host uses or has accepted a generation that is invalid now, because its clock was set back.
+    pub(super) fn has_future_generations(&self) -> bool {
+        let newest = self.builder.newest_generation().max(self.generation.load(Ordering::Relaxed));
+        newest > self.context.config.generation_max()
+    }
+
     /// Adds a new generation to the view and pushes it to other hosts. Call after chitchat has started with that
     /// generation.
     pub(super) async fn begin_generation(&mut self, generation: u64) {
@@ -204,7 +210,7 @@ impl GossipTask {
         let (now, detection) = (Instant::now(), self.context.config.timings.detection);
         // Other hosts keep each generation for a few minutes. Rate-limit restarts, so that an attacker who keeps
         // forging heartbeats cannot bloat the region's digests.
-        let is_outrun = !self.ended && self.superseded.is_none();
+        let is_outrun = !self.ended && self.superseded.is_none() && !self.has_future_generations();
         let pause = if is_outrun { OUTRUN_PERIODS * detection } else { detection };
         if self.last_restart.is_some_and(|last| now < last + pause) {
             return false;
@@ -212,18 +218,14 @@ impl GossipTask {
         self.last_restart = Some(now);
         let previous = self.generation.load(Ordering::Relaxed);
         let own = self.context.config.identity.host.clone();
-        let seen = self
-            .highest_seen(&own)
-            .await
-            .max(self.higher_generations.drain(..).min())
-            .unwrap_or(0)
-            .max(previous);
-        let generation = (self.context.config.now_ns)().max(seen.saturating_add(1));
+        let seen = self.highest_seen(&own).await;
+        let reported = self.higher_generations.drain(..).min();
+        let generation = self.context.config.generation_after([seen, reported, Some(previous)]);
         tracing::warn!(
             previous,
             generation,
             ended = self.ended,
-            "restarting gossip with a new generation: other hosts are ignoring the current one, or chitchat has stopped"
+            "restarting gossip with a new generation: other hosts are ignoring the current one, the clock was set back, or chitchat has stopped"
         );
         if let Err(error) = (self.context.persist)(generation) {
             tracing::error!(%error, "cannot store the new generation; retrying");
@@ -239,6 +241,7 @@ impl GossipTask {
             }
         }
         (self.ended, self.superseded) = (false, None);
+        self.builder.void_generations_above(self.context.config.generation_max(), now);
         self.begin_generation(generation).await;
         true
     }
