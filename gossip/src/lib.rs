@@ -34,7 +34,7 @@ pub use replication::own::Change;
 pub use replication::replica::is_panic_contained;
 pub use transport::counters::Counters;
 pub use transport::wire::{Rejection, RequestError, Wire};
-pub use transport::{counters, datagram, quic, wire};
+pub use transport::{counters, datagram, quic, sightings, wire};
 pub use trust::identity::{Identity, IdentityError};
 pub use trust::limit::Limit;
 pub use trust::{identity, text_file};

@@ -8,5 +8,6 @@ mod prefixes;
 pub(crate) mod queue;
 pub mod quic;
 pub(crate) mod request;
+pub mod sightings;
 pub(crate) mod spread;
 pub mod wire;

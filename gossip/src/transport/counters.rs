@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::datagram::Dropped;
+use super::sightings::HostSightings;
 use crate::records::record::MalformedRecord;
 
 /// Minimum time between log lines about the same fault of the same host.
@@ -35,6 +36,8 @@ pub struct Counters {
     logged: Mutex<BTreeMap<(String, &'static str), Instant>>,
     /// When and why another host last refused this host's name.
     name_refused: Mutex<Option<(Instant, String)>>,
+    /// What handshakes have shown about other hosts.
+    pub sightings: HostSightings,
     /// Containers' packets on links.
     pub link_bytes: LinkBytes,
 }

@@ -162,6 +162,7 @@ impl Quic {
             advertise,
             incarnation: rand::random(),
             trust: identity.trust.current().fingerprint(),
+            now_s: None,
             link: None,
             limit: identity.limit.clone(),
         };

@@ -6,9 +6,13 @@ use std::{fmt, io};
 
 use tokio::sync::watch;
 
+use super::certificate::{CertificateDer, HostCertificate};
 use super::key::VerifyingKey;
 use super::statement::InvalidStatement;
-use super::{AuthoritiesVersion, Statements, Trust};
+use super::{AuthoritiesVersion, Statements, Trust, Untrusted};
+
+/// How long a readmitted host may connect with its expired certificate to fetch a new one, in seconds.
+const READMISSION_S: i64 = 600;
 
 /// Writes the statements to disk.
 type Save = Box<dyn Fn(&Statements) -> io::Result<()> + Send + Sync>;
@@ -22,6 +26,8 @@ pub struct TrustStore {
     holders: Arc<Mutex<BTreeMap<String, NameHolder>>>,
     /// Notifies when a name gets its first key, or another one.
     new_holders: watch::Sender<()>,
+    /// Keys whose expired certificates are accepted, each with the time at which an issuer confirmed that.
+    readmitted: Arc<Mutex<BTreeMap<VerifyingKey, i64>>>,
 }
 
 /// The key that has a host's name. When a name gets a certificate for a new key, older keys lose it. That needs no
@@ -49,6 +55,7 @@ impl TrustStore {
             save: Arc::default(),
             holders: Arc::default(),
             new_holders: watch::Sender::default(),
+            readmitted: Arc::default(),
         }
     }
 
@@ -73,6 +80,45 @@ impl TrustStore {
     /// Returns a receiver that is notified of each change.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
         self.trust.subscribe()
+    }
+
+    /// Verifies the certificate of a connection. One that is not valid yet is accepted: either this host's clock is
+    /// behind, or the issuer's was ahead, and the other host needs a connection to replace it.
+    pub(crate) fn admit(
+        &self,
+        certificate: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        now: i64,
+    ) -> Result<HostCertificate, Untrusted> {
+        let trust = self.current();
+        let error = match trust.verify(certificate, issuers, now) {
+            Err(error @ Untrusted::Time { .. }) => error,
+            verified => return verified,
+        };
+
+        let host = trust.verify_when_issued(certificate, issuers)?;
+        if now < host.validity.from || self.readmitted(now).contains_key(&host.key) {
+            Ok(host)
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Accepts the expired certificates of a key for some minutes, because that key has this valid one too.
+    ///
+    /// # Errors
+    /// The chain is not valid now.
+    pub fn readmit(&self, chain: &[CertificateDer<'_>], now: i64) -> Result<(), Untrusted> {
+        let (certificate, issuers) = chain.split_first().ok_or(Untrusted::Authority)?;
+        let key = self.current().verify(certificate, issuers, now)?.key;
+        self.readmitted(now).insert(key, now);
+        Ok(())
+    }
+
+    fn readmitted(&self, now: i64) -> MutexGuard<'_, BTreeMap<VerifyingKey, i64>> {
+        let mut readmitted = self.readmitted.lock().unwrap_or_else(PoisonError::into_inner);
+        readmitted.retain(|_, since| (*since..*since + READMISSION_S).contains(&now));
+        readmitted
     }
 
     /// Whether a host's name has passed to another key after `since`.

@@ -8,8 +8,10 @@ use tokio::time;
 
 use super::hello::{self, DONE, Ended, Hello, LinkHello, REFUSED};
 use super::peer::{ConnectionState, Established, HostConnection};
-use super::{HANDSHAKE_BOUND, Shared, distrust, lock, serve};
+use super::{FLUSH_PAUSE, HANDSHAKE_BOUND, Shared, distrust, lock, serve};
+use crate::clock::unix_s;
 use crate::records::stand_in::{LinkId, is_stand_in};
+use crate::transport::sightings::ClockReading;
 use crate::transport::spread;
 use crate::transport::wire::{FRAME_BYTES_MAX, Rejection};
 use crate::trust::certificate::SERVER_NAME;
@@ -96,9 +98,22 @@ impl Shared {
         connection: &quinn::Connection,
         link: Option<LinkHello>,
     ) -> Result<Hello, Ended> {
-        let own = Hello { trust: self.trust.current().fingerprint(), link, ..self.own.clone() };
+        let trust = self.trust.current().fingerprint();
+        let own = Hello { trust, now_s: Some(unix_s()), link, ..self.own.clone() };
         let hello = hello::exchange(connection, &own).await?;
-        let certificate = distrust::verify(connection, &self.trust).map_err(Ended::ByUs)?;
+
+        let certificate = match distrust::verify(connection, &self.trust) {
+            Ok(certificate) => certificate,
+            Err(rejection) => {
+                self.note_expired(connection, &hello).await;
+                return Err(Ended::ByUs(rejection));
+            }
+        };
+        if let Some(now_s) = hello.now_s {
+            let reading = ClockReading::new(now_s, certificate.limit.is_set());
+            self.counters.sightings.note_clock(certificate.host.clone(), reading);
+        }
+
         let hello = Hello { limit: certificate.limit, ..hello };
         hello::check(&self.own, &hello, (certificate.region, certificate.host)).map_err(Ended::ByUs)?;
         if LinkId::in_address(connection.remote_address()).is_some_and(|id| id != LinkId::of(&hello.host)) {
@@ -108,6 +123,24 @@ impl Shared {
             ))));
         }
         Ok(hello)
+    }
+
+    /// Notes a host whose certificate is genuine, but has expired by this host's clock.
+    async fn note_expired(&self, connection: &quinn::Connection, hello: &Hello) {
+        let chain = hello::presented(connection).unwrap_or_default();
+        let Some((leaf, issuers)) = chain.split_first() else { return };
+        let Ok(certificate) = self.trust.current().verify_when_issued(leaf, issuers) else { return };
+        if unix_s() <= certificate.validity.to {
+            return;
+        }
+
+        if let Some(now_s) = hello.now_s.filter(|now_s| certificate.validity.contains(*now_s)) {
+            let reading = ClockReading::new(now_s, certificate.limit.is_set());
+            self.counters.sightings.note_clock(certificate.host.clone(), reading);
+            // Closing discards unsent data, and the other host has to learn this host's time too.
+            time::sleep(FLUSH_PAUSE).await;
+        }
+        self.counters.sightings.note_expired(certificate.host, chain);
     }
 
     /// Closes a connection and sends the reason.

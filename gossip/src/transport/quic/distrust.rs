@@ -18,13 +18,14 @@ use crate::trust::{Statements, TrustStore, Untrusted};
 /// Timeout for delivering the proof of revocation to a revoked host.
 const PROOF_BOUND: Duration = Duration::from_secs(1);
 
-/// Verifies the certificate of an open connection again, because the TLS handshake accepts revoked hosts.
+/// Verifies the certificate of an open connection again, because the TLS handshake accepts revoked and expired ones.
 pub(super) fn verify(connection: &Connection, trust: &TrustStore) -> Result<HostCertificate, Rejection> {
     let chain = presented(connection).unwrap_or_default();
     let (certificate, issuers) =
         chain.split_first().ok_or_else(|| Rejection::Tls("no certificate was presented".to_owned()))?;
-    let verified = trust.current().verify(certificate, issuers, unix_s()).map_err(|error| match error {
+    let verified = trust.admit(certificate, issuers, unix_s()).map_err(|error| match error {
         Untrusted::Revoked(revocation) => Rejection::Revoked(revocation),
+        error @ Untrusted::Time { .. } => Rejection::Tls(format!("certificate expired: {error}")),
         error => Rejection::Tls(error.to_string()),
     })?;
     if trust.is_replaced(&verified.host.node_id(), &verified.key, verified.validity.from) {

@@ -32,6 +32,9 @@ pub(super) struct Hello {
     pub(super) incarnation: u64,
     /// Fingerprint of the sender's statements, used to detect whether the two sides need to exchange them.
     pub(super) trust: TrustFingerprint,
+    /// The sender's time, in seconds since 1970. Missing before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) now_s: Option<i64>,
     /// Set on a link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<LinkHello>,
@@ -190,6 +193,7 @@ mod tests {
             advertise: "192.0.2.1:7946".parse().unwrap(),
             incarnation: 1,
             trust: [0; 16],
+            now_s: None,
             link: None,
             limit: Limit::default(),
         };

@@ -56,7 +56,14 @@ impl RegionVerifier {
     ) -> Result<(), Error> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let verified = match &self.trusted {
-            Trusted::Region(trust) => trust.current().verify(certificate, issuers, now),
+            Trusted::Region(trust) => {
+                // Expiry is checked after the hellos, which tell both sides whether a clock is wrong.
+                let trust = trust.current();
+                match trust.verify(certificate, issuers, now) {
+                    Err(Untrusted::Time { .. }) => trust.verify_when_issued(certificate, issuers),
+                    verified => verified,
+                }
+            }
             Trusted::Ca(ca) => Trust::in_presented(issuers, *ca)
                 .ok_or(Untrusted::Authority)
                 .and_then(|trust| trust.verify_when_issued(certificate, issuers)),
@@ -70,9 +77,7 @@ impl RegionVerifier {
         // Each of these has a TLS alert of its own, which tells the other side why it was rejected.
         Err(Error::InvalidCertificate(match error {
             Untrusted::Authority | Untrusted::Region(_) => CertificateError::UnknownIssuer,
-            Untrusted::Time { validity, now } if now > validity.to => CertificateError::Expired,
-            Untrusted::Time { .. } => CertificateError::NotValidYet,
-            Untrusted::Revoked(_) | Untrusted::Malformed(_) => {
+            Untrusted::Time { .. } | Untrusted::Revoked(_) | Untrusted::Malformed(_) => {
                 CertificateError::Other(OtherError(Arc::new(error)))
             }
         }))
