@@ -81,9 +81,11 @@ pub(crate) enum Impact {
 }
 
 /// How a finding relates to other hosts that do not respond.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum SilenceRole {
     Cause,
+    /// The cause for these hosts only.
+    CauseFor(Vec<String>),
     Symptom,
 }
 
@@ -153,6 +155,12 @@ impl Finding {
         Finding { silence: Some(SilenceRole::Cause), ..self }
     }
 
+    /// Marks the reason why these hosts do not respond.
+    pub(crate) fn explains_silence_of(self, hosts: impl IntoIterator<Item: Display>) -> Finding {
+        let hosts = hosts.into_iter().map(|host| host.to_string()).collect();
+        Finding { silence: Some(SilenceRole::CauseFor(hosts)), ..self }
+    }
+
     /// Marks a finding that only guesses why other hosts do not respond. It is left out if another one knows.
     pub(crate) fn follows_from_silence(self) -> Finding {
         Finding { silence: Some(SilenceRole::Symptom), ..self }
@@ -164,6 +172,17 @@ pub(crate) fn ranked(mut findings: Vec<Finding>) -> Vec<Finding> {
     if findings.iter().any(|finding| finding.silence == Some(SilenceRole::Cause)) {
         findings.retain(|finding| finding.silence != Some(SilenceRole::Symptom));
     }
+
+    let mut explained = Vec::new();
+    for finding in &findings {
+        if let Some(SilenceRole::CauseFor(hosts)) = &finding.silence {
+            explained.extend_from_slice(hosts);
+        }
+    }
+    findings.retain(|finding| {
+        finding.silence != Some(SilenceRole::Symptom) || !explained.contains(&finding.subject)
+    });
+
     findings.sort_by_key(|finding| (finding.severity, finding.impact));
     findings
 }

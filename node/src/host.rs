@@ -52,6 +52,7 @@ pub(crate) struct HostState {
     /// The latest reading of this host's underlay, clock and certificate.
     pub(crate) facts: HostFacts,
     pub(crate) standing: Standing,
+    pub(crate) clock: ClockStanding,
     /// This host's members and networks. All other state about them is derived from the journal.
     pub(crate) journal: Arc<Journal>,
     /// The region's records as gossip has merged them.
@@ -98,6 +99,17 @@ pub(crate) enum Standing {
     },
 }
 
+/// What other hosts say about this host's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClockStanding {
+    /// None has answered lately.
+    Unknown,
+    /// Most agree with it, or the region has none to ask. Only then is anything dropped for its age.
+    Accepted,
+    /// Most contradict it.
+    Doubted,
+}
+
 impl HostState {
     pub(crate) fn new(
         (here, settings, facts): (LocalHost, Settings, HostFacts),
@@ -112,6 +124,7 @@ impl HostState {
             settings,
             facts,
             standing: Standing::Joining("the agent has just started".to_owned()),
+            clock: ClockStanding::Unknown,
             journal: Arc::new(journal),
             gossiped: Arc::new(saved_view),
             view: Arc::default(),
@@ -154,6 +167,11 @@ impl HostState {
         /// Long enough for the reconciler to repeat a removal that has failed.
         const DISTRUST: Duration = Duration::from_secs(60);
         (self.distrust_until, self.is_outdated) = (Some(self.now + DISTRUST), true);
+    }
+
+    pub(crate) fn set_clock(&mut self, clock: ClockStanding) {
+        self.clock = clock;
+        self.is_outdated = true;
     }
 
     pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {

@@ -9,6 +9,7 @@ mod api;
 pub mod certificates;
 pub mod cli;
 mod client;
+mod clocks;
 pub mod config;
 pub mod daemon;
 mod diagnosis;

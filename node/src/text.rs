@@ -103,6 +103,16 @@ pub fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
+/// Lists the first few names, and counts the rest.
+pub fn some_names(names: impl IntoIterator<Item: Display>) -> String {
+    let mut names = names.into_iter();
+    let first = Vec::from_iter(names.by_ref().take(8).map(|name| name.to_string())).join(", ");
+    match names.count() {
+        0 => first,
+        rest => format!("{first} and {rest} more"),
+    }
+}
+
 /// Formats a duration in the largest unit that gives a value of at least 2.
 pub fn duration(seconds: u64) -> String {
     let units = [(86_400, "days"), (3_600, "h"), (60, "min")];

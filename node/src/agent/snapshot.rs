@@ -15,7 +15,7 @@ use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
 use crate::host::policy::{RuleStanding, RuleSync};
 use crate::host::projection::LocalHost;
-use crate::host::{Event, HostFacts, HostState, Standing};
+use crate::host::{ClockStanding, Event, HostFacts, HostState, Standing};
 
 /// The state of a running agent at one moment.
 #[derive(Clone)]
@@ -48,6 +48,8 @@ pub struct AgentState {
     pub mtu: u32,
     /// Underlay, clock and certificate of this host.
     pub host: HostFacts,
+    /// What other hosts say about this host's clock.
+    pub(crate) clock: ClockStanding,
     /// This host as the projection sees it.
     pub here: LocalHost,
     /// The desired state of the kernel.
@@ -78,6 +80,7 @@ impl AgentState {
             kernel_revision: local.desired.target.revision,
             mtu: netplumb::state::wg_mtu(local.desired.mtu),
             host: local.facts.clone(),
+            clock: local.clock,
             here: local.here.clone(),
             desired: local.desired.target.desired.clone(),
             stable: ReachableNames::of(local),

@@ -18,6 +18,7 @@ use super::host_facts::{read_facts, watch_host};
 use crate::agent::{Registry, RunningLoop, core_findings};
 use crate::api::Features;
 use crate::certificates::{Certificates, Issuer};
+use crate::clocks;
 use crate::config::Config;
 use crate::diagnosis;
 use crate::dns::{DnsService, DnsSockets};
@@ -133,6 +134,7 @@ where
     // Warnings are listed in the order of their sources, and these are the ones that users feel.
     let failures = traffic::FailureWatch::start(&handle, &mut registry);
     if let Some(certificates) = &certificates {
+        clocks::start(&handle, &mut registry, transport.counters());
         certificates.report(&registry, transport.counters());
     }
     registry.spawn(watch_host(kernel.clone(), clock, certificates.clone(), handle.clone()));

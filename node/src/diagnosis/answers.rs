@@ -23,10 +23,6 @@ use crate::paths::echoes::{Echoes, ProbeRequest};
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ListDrift;
 
-/// Report your current time in milliseconds since 1970.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ReadClock;
-
 impl HostRequest for PathQuery {
     const NAME: &'static [&'static str] = &["diagnose", "path"];
     type Response = PathState;
@@ -50,23 +46,11 @@ impl HostRequest for ListDrift {
     type Response = Vec<String>;
 }
 
-impl HostRequest for ReadClock {
-    const NAME: &'static [&'static str] = &["diagnose", "clock"];
-    type Response = i64;
-
-    fn is_within(&self, _: &Limit) -> bool {
-        true
-    }
-}
-
 pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
     let context = (handle.clone(), kernel.clone());
     registry.answer(&context, inspect);
     registry.answer(&context, probe);
     registry.answer(&context, drift);
-    registry.answer(handle, async |handle: Handle, _, ReadClock| {
-        handle.change(|local| local.events.now_ms().cast_signed()).await.ok()
-    });
 }
 
 /// The state of the path from a local member to another member, as seen by this host.

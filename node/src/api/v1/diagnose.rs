@@ -20,11 +20,12 @@ use super::find;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
+use crate::clocks::ReadClock;
+use crate::diagnosis::ListDrift;
 use crate::diagnosis::explain::{
     Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, balance_step, check_path,
     listen_step, outdated_host, rules_step,
 };
-use crate::diagnosis::{ListDrift, ReadClock};
 use crate::error::Error;
 use crate::host::policy::{AppSelector, RulePorts};
 use crate::members::listeners;
