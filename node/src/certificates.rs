@@ -7,6 +7,7 @@ pub(crate) mod holders;
 mod issuer;
 pub(crate) mod limits;
 mod names;
+mod renewal;
 pub mod statements;
 
 use std::fmt::Display;
@@ -22,9 +23,9 @@ use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
 
-pub(crate) use self::issuer::{CertificateRequest, ISSUE_TIMEOUT};
 pub use self::issuer::{Issuer, NewInvitation};
 pub(crate) use self::names::HostNames;
+pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};
 use crate::agent::Registry;
 use crate::config::Config;
 use crate::error::Error;
@@ -186,7 +187,10 @@ impl Certificates {
     /// Whether this host's certificate is from an authority that the region is retiring.
     pub fn is_retiring(&self) -> bool {
         let trust = self.identity.trust.current();
-        self.identity.verify(&trust).is_ok() && self.identity.verify(&trust.without_retiring()).is_err()
+        let has_retiring = trust.authorities().is_rotating() || !trust.authorities().retiring.is_empty();
+        has_retiring
+            && self.identity.verify(&trust).is_ok()
+            && self.identity.verify(&trust.without_retiring()).is_err()
     }
 
     /// Whether this host is an issuer whose own certificate came from another issuer. Revoking that other issuer would
@@ -239,7 +243,7 @@ impl Certificates {
         let trust = self.identity.trust.current().without_retiring();
         let new = trust.verify(&chain[0], &chain[1..], unix_s()).map_err(|error| unusable(&error))?.validity;
         let old = self.identity.certificate();
-        if chain == old.chain || (new.from, new.to) < (old.validity.from, old.validity.to) {
+        if chain == old.chain || !new.replaces(&old.validity, unix_s()) {
             return Err(unusable(&"it is not newer than the current one"));
         }
         // `warren up` may have stored a new key with its certificate, and is about to restart this agent.
@@ -256,9 +260,10 @@ impl Certificates {
         saved
     }
 
-    /// Remembers why the last renewal failed, for [`check`](Self::check).
-    pub fn set_renewal_error(&self, error: Option<String>) {
-        *self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    /// Remembers why the last renewal failed, for [`check`](Self::check). Returns whether the one before had succeeded.
+    pub fn set_renewal_error(&self, error: Option<String>) -> bool {
+        let mut last = self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *last, error).is_none()
     }
 
     /// Reads the files again, and switches to the new certificate if there is one. Returns what is wrong with them.

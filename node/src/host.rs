@@ -240,6 +240,12 @@ impl HostState {
         self.gossiped.hosts.iter().filter(|(host, h)| **host != self.here.host && h.liveness.is_up())
     }
 
+    /// Those of them that can issue certificates.
+    pub(crate) fn live_issuers(&self) -> Vec<HostId> {
+        let issuers = self.live_hosts().filter(|(_, host)| host.records.host.issues);
+        issuers.map(|(host, _)| host.clone()).collect()
+    }
+
     /// Hosts that have removed themselves.
     pub(crate) fn hosts_that_left(&self) -> impl Iterator<Item = &HostId> {
         let removed = self.gossiped.removed_hosts.iter();

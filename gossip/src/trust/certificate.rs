@@ -26,6 +26,8 @@ pub(super) const LIMIT_SCHEME: &str = "warren-networks:";
 
 /// Tolerated clock skew in seconds. Certificates are backdated by this much.
 pub const CLOCK_SLACK_S: i64 = 3600;
+/// How much of its certificate's lifetime a host tries to have left at all times, in seconds.
+const RESERVE_S: i64 = 85 * 86_400;
 
 /// A certificate's validity period, in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,9 +54,17 @@ impl Validity {
         (self.from + CLOCK_SLACK_S).min(self.to)
     }
 
-    /// When the host should renew the certificate: after two thirds of its lifetime.
+    /// When the host should renew the certificate. That is early, so that the host or its issuer can be off for long: a
+    /// certificate of 90 days is renewed after 5.
     pub fn renewal(&self) -> i64 {
-        self.to - (self.to - self.issued()) / 3
+        let lifetime = self.to - self.issued();
+        self.to - RESERVE_S.clamp(lifetime / 3, lifetime * 17 / 18)
+    }
+
+    /// Whether a certificate with this validity should take the place of another. The newer one wins, unless it is not
+    /// valid yet: then a wrong clock has made it.
+    pub fn replaces(&self, other: &Validity, now: i64) -> bool {
+        (self.from <= now, self.from, self.to) >= (other.from <= now, other.from, other.to)
     }
 
     /// Whether renewal is overdue: only a sixth of the lifetime is left.
@@ -238,9 +248,9 @@ mod tests {
     fn a_certificate_is_renewed_after_two_thirds_of_its_lifetime() {
         let (now, day) = (1_800_000_000, 86_400);
         let validity = Validity::after(now, 90 * day);
-        assert_eq!((validity.issued(), validity.renewal()), (now, now + 60 * day));
+        assert_eq!((validity.issued(), validity.renewal()), (now, now + 5 * day));
         assert!(!validity.is_overdue(now + 75 * day) && validity.is_overdue(now + 75 * day + 1));
         let short = Validity::after(now, 60);
-        assert_eq!(short.renewal(), now + 40, "backdating does not affect the renewal time");
+        assert_eq!(short.renewal(), now + 4, "backdating does not affect the renewal time");
     }
 }

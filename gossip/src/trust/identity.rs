@@ -8,6 +8,7 @@ use rustls::pki_types::CertificateDer;
 
 use tokio::sync::watch;
 
+use crate::clock::unix_s;
 use crate::id::{HostId, Region};
 use crate::trust::certificate::{
     HostCertificate, MalformedCertificate, SERVER_NAME, Validity, all_from_pem_file,
@@ -180,8 +181,7 @@ impl Identity {
         }
         let new = new.certificate();
         Ok(self.certificate.send_if_modified(|certificate| {
-            let validity = |of: &OwnCertificate| (of.validity.from, of.validity.to);
-            let is_new = *certificate != new && validity(certificate) <= validity(&new);
+            let is_new = *certificate != new && new.validity.replaces(&certificate.validity, unix_s());
             if is_new {
                 *certificate = new;
             }

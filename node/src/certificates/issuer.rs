@@ -10,53 +10,21 @@ use gossip::record::CERTIFICATE_BYTES_MAX;
 use gossip::stand_in::is_stand_in;
 use gossip::trust::Untrusted;
 use gossip::trust::certificate::{CertificateDer, HostCertificate};
-use gossip::trust::statement::{self, Signed};
 use gossip::{Identity, unix_s};
-use rand::seq::SliceRandom as _;
-use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use super::Certificates;
 use super::names::HostNames;
-use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
+use super::renewal::{CertificateRequest, renew_certificate};
+use crate::agent::{Handle, Registry, TICK, interval};
 use crate::error::Error;
 use crate::host::model::{ItemFile, ItemId, OpenInvitation};
 use crate::host::{EventKind, HostState};
 use crate::paths::plan::{from_outside, relays, tcp_port};
 
-/// How long another host may take to issue a certificate.
-pub(crate) const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of seed addresses sent to a new host.
 const SEEDS_MAX: usize = 5;
 /// Maximum number of hosts in a token.
 const TOKEN_HOSTS_MAX: usize = 3;
-/// Longest time between two expiry checks, in seconds. Kept short because the wall clock may jump.
-const PAUSE_S: i64 = 60;
-/// A failed renewal is retried within `1 / RETRY_PART` of the certificate's remaining lifetime.
-const RETRY_PART: i64 = 20;
-
-/// A request to an issuer.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum CertificateRequest {
-    /// A signed [`JoinRequest`] from a host without a certificate. Any host may relay it to the issuer.
-    Join(Signed),
-    /// The chain of a certificate to renew. Any host may request this, because a certificate is useless without its
-    /// key.
-    Renew(
-        #[serde(serialize_with = "statement::encode", deserialize_with = "statement::decode")]
-        Vec<CertificateDer<'static>>,
-    ),
-}
-
-impl HostRequest for CertificateRequest {
-    const NAME: &'static [&'static str] = &["certificate"];
-    type Response = Result<IssuedCertificate, JoinRefused>;
-
-    fn is_within(&self, _: &Limit) -> bool {
-        matches!(self, CertificateRequest::Renew(_))
-    }
-}
 
 /// A new invitation.
 #[derive(Debug, Clone)]
@@ -106,7 +74,7 @@ impl Issuer {
             _ => None,
         };
         let Some(ca) = ca else {
-            let issuers = self.handle.change(|local| issuers(local)).await?;
+            let issuers = self.handle.change(|local| local.live_issuers()).await?;
             let names: Vec<&str> = issuers.iter().map(HostId::as_str).collect();
             let hint = match names.is_empty() {
                 true => {
@@ -132,7 +100,7 @@ impl Issuer {
         let certificates = self.certificates.as_ref();
         let authority = certificates.map(|of| of.authority()).transpose().map_err(failed)?.flatten();
         let (Some(certificates), Some(authority)) = (certificates, authority) else {
-            let others = self.handle.change(|local| issuers(local)).await.map_err(failed)?;
+            let others = self.handle.change(|local| local.live_issuers()).await.map_err(failed)?;
             return Err(JoinRefused::NoIssuer { issuer: here, others });
         };
         let (identity, trust) = (certificates.identity.clone(), certificates.identity.trust.current());
@@ -149,10 +117,14 @@ impl Issuer {
             }
             CertificateRequest::Renew(chain) => {
                 let (certificate, issuers) = chain.split_first().ok_or(JoinRefused::Altered)?;
-                let host = trust.verify(certificate, issuers, unix_s()).map_err(|error| match error {
-                    Untrusted::Revoked(revocation) => JoinRefused::Revoked { host: revocation.host },
-                    _ => JoinRefused::Altered,
-                })?;
+                // A certificate that is not valid yet has to be replaced.
+                let start =
+                    HostCertificate::read(certificate).map_err(|_| JoinRefused::Altered)?.validity.from;
+                let host =
+                    trust.verify(certificate, issuers, unix_s().max(start)).map_err(|error| match error {
+                        Untrusted::Revoked(revocation) => JoinRefused::Revoked { host: revocation.host },
+                        _ => JoinRefused::Altered,
+                    })?;
                 let (name, key, limit) = (host.host.clone(), host.key, host.limit.clone());
                 self.handle
                     .change(move |local| {
@@ -167,6 +139,7 @@ impl Issuer {
         // crash.
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(failed)?;
         let chain = certificates.issue(&authority, &host, (&key, &limit));
+        tracing::debug!(%host, "issued a certificate");
         if chain[0].len() > CERTIFICATE_BYTES_MAX {
             return Err(JoinRefused::TooLong);
         }
@@ -177,59 +150,6 @@ impl Issuer {
         let vxlan_port = Some(certificates.config.underlay.vxlan_port);
         Ok(IssuedCertificate { chain, statements: trust.statements(), seeds, vxlan_port, is_remote: false })
     }
-}
-
-/// Renews the certificate after two thirds of its lifetime, or when the region retires its authority. Never returns.
-async fn renew_certificate(certificates: Certificates, handle: Handle) {
-    let mut trust = certificates.identity.trust.subscribe();
-    let mut attempts = 0;
-    loop {
-        let (validity, now) = (certificates.identity.certificate().validity, unix_s());
-        let mut pause = validity.renewal() - now;
-        if pause <= 0 || certificates.is_retiring() || certificates.depends_on_other_issuer() {
-            let renewed = renew(&certificates, &handle).await;
-            match &renewed {
-                Ok(()) => tracing::info!("renewed the certificate"),
-                Err(error) => tracing::warn!("cannot renew the certificate, will retry: {error}"),
-            }
-            certificates.set_renewal_error(renewed.err());
-            attempts += 1;
-            pause = ((validity.to - now) / RETRY_PART).min(attempts);
-        } else {
-            attempts = 0;
-        }
-        _ = timeout(Duration::from_secs(pause.clamp(1, PAUSE_S).cast_unsigned()), trust.changed()).await;
-    }
-}
-
-/// Issues a new certificate locally if this host is an issuer. Otherwise requests one from each issuer in turn.
-async fn renew(certificates: &Certificates, handle: &Handle) -> Result<(), String> {
-    let identity = &certificates.identity;
-    if let Some(authority) = certificates.authority().map_err(|error| error.message)? {
-        let chain = certificates.issue(
-            &authority,
-            &identity.host,
-            (&identity.key().verifying_key(), &identity.limit),
-        );
-        return certificates.replace(chain).map_err(|error| error.message);
-    }
-    let mut issuers = handle.change(|local| issuers(local)).await.map_err(|error| error.message)?;
-    issuers.shuffle(&mut rand::rng());
-    let mut why = "no host that can issue certificates is responding".to_owned();
-    for issuer in issuers {
-        let request = CertificateRequest::Renew(identity.certificate().chain.clone());
-        let issued = handle.ask(&issuer, &request, ISSUE_TIMEOUT).await;
-        let replaced = issued.and_then(|issued| {
-            let issued = issued.map_err(|refusal| refusal.to_string())?;
-            identity.trust.merge(&issued.statements).map_err(|error| error.to_string())?;
-            certificates.replace(issued.chain).map_err(|error| error.message)
-        });
-        match replaced {
-            Ok(()) => return Ok(()),
-            Err(error) => why = format!("{issuer}: {error}"),
-        }
-    }
-    Err(why)
 }
 
 /// Stores what the view will forget: which names are free, and that an issuer would renew this host's certificate.
@@ -315,12 +235,6 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
 
 fn now_s(local: &HostState) -> i64 {
     (local.events.now_ms() / 1000).cast_signed()
-}
-
-/// The live hosts that can issue certificates.
-fn issuers(local: &HostState) -> Vec<HostId> {
-    let issuers = local.live_hosts().filter(|(_, host)| host.records.host.issues);
-    issuers.map(|(host, _)| host.clone()).collect()
 }
 
 /// The seeds for a new host that is not remote: this host and some others.
