@@ -80,11 +80,12 @@ async fn keep_comparing(handle: Handle, counters: Arc<Counters>) -> Result<(), E
             }
         }
 
+        let compared_s = gossip::unix_s();
         let standing = standing(&counters.sightings.clocks(), &view);
         if standing != handle.state.borrow().clock {
             tracing::debug!(?standing, "compared this host's clock with the others");
-            handle.change(move |local| local.set_clock(standing)).await?;
         }
+        handle.change(move |local| local.set_clock(standing, compared_s)).await?;
     }
 }
 

@@ -53,6 +53,8 @@ pub(crate) struct HostState {
     pub(crate) facts: HostFacts,
     pub(crate) standing: Standing,
     pub(crate) clock: ClockStanding,
+    /// What the wall clock showed at the last comparison, in seconds since 1970.
+    clock_compared_s: i64,
     /// This host's members and networks. All other state about them is derived from the journal.
     pub(crate) journal: Arc<Journal>,
     /// The region's records as gossip has merged them.
@@ -125,6 +127,7 @@ impl HostState {
             facts,
             standing: Standing::Joining("the agent has just started".to_owned()),
             clock: ClockStanding::Unknown,
+            clock_compared_s: 0,
             journal: Arc::new(journal),
             gossiped: Arc::new(saved_view),
             view: Arc::default(),
@@ -169,9 +172,17 @@ impl HostState {
         (self.distrust_until, self.is_outdated) = (Some(self.now + DISTRUST), true);
     }
 
-    pub(crate) fn set_clock(&mut self, clock: ClockStanding) {
+    pub(crate) fn set_clock(&mut self, clock: ClockStanding, compared_s: i64) {
+        self.is_outdated |= self.clock != clock;
         self.clock = clock;
-        self.is_outdated = true;
+        self.clock_compared_s = compared_s;
+    }
+
+    /// A time of the last seconds that other hosts have accepted, in seconds since 1970. The clock may have jumped since.
+    pub(crate) fn accepted_time_s(&self) -> Option<i64> {
+        let now_s = (self.events.now_ms() / 1000).cast_signed();
+        let is_recent = now_s.abs_diff(self.clock_compared_s) < 60;
+        (self.clock == ClockStanding::Accepted && is_recent).then_some(self.clock_compared_s)
     }
 
     pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {

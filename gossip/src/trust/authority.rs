@@ -90,6 +90,8 @@ impl Authority {
 
     /// Issues the intermediate certificate that makes a host an issuer.
     pub fn delegate(&self, host: &HostId, key: &VerifyingKey, validity: Validity) -> CertificateDer<'static> {
+        // Nothing renews this certificate, so its start must not depend on the signer's clock.
+        let validity = Validity { from: 0, ..validity };
         let mut params = authority_params(&self.region, &format!("{host} of {}", self.region), 0, validity);
         // The issuer has a different name under each CA. Otherwise, the certificates that it issued before a rotation
         // would stay valid after it, including revoked ones.

@@ -86,7 +86,8 @@ impl Issuer {
             return Err(Error::conflict("this host cannot issue certificates").hint(hint));
         };
         let expires = unix_s() + lifetime.as_secs().cast_signed();
-        let invitation = OpenInvitation { expires, uses, used_by: Vec::new(), limit };
+        let invitation =
+            OpenInvitation { expires, created: Some(unix_s()), uses, used_by: Vec::new(), limit };
         let token = self.handle.change(move |local| invite(local, &ca, invitation, alternatives)).await?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await?;
         Ok(NewInvitation { token, expires })
@@ -160,6 +161,12 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
         let identity = certificates.identity.clone();
         let store = move |local: &mut HostState| {
             HostNames { local, identity: &identity }.release_names();
+            if let Some(now) = local.accepted_time_s()
+                && local.journal.host.invitations.has_obsolete(now)
+            {
+                local.journal_mut().host.invitations.forget_obsolete(now);
+            }
+
             let expiry = Some(identity.certificate().validity.to);
             if local.journal.host.invitations.renewable_until != expiry
                 && local.gossiped.issuers().next().is_some()
@@ -194,8 +201,7 @@ fn invite(
         .with_limit(invitation.limit.as_ref())
         .with_relay(hints);
     let key = token.key().verifying_key();
-    let now = now_s(local);
-    local.journal_mut().host.invitations.add(key, invitation, now);
+    local.journal_mut().host.invitations.add(key, invitation);
     token
 }
 

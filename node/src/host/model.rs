@@ -11,7 +11,7 @@ mod paths;
 pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
 pub use inventory::{Inventories, Inventory, RuntimeLabels};
-pub use invitations::{Invitations, OpenInvitation};
+pub use invitations::{INVITATION_LIFETIME_MAX, Invitations, OpenInvitation};
 pub use item::{HostItem, HostItems, Item, ItemFile, ItemId};
 pub use journal::Journal;
 pub(crate) use journal::{overlap, shadowed};

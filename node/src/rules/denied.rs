@@ -14,12 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
 use crate::error::Error;
+use crate::host::HostState;
 use crate::host::model::Entry;
 use crate::host::policy::{AllowRule, AppSelector, DenialCount, RuleMode, RulePorts};
 use crate::metrics::Samples;
 
 /// Shorter than the cool-down of an address, so that the client of a packet is still known.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// How often old entries are dropped.
+const AGING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Report what your members in this network have denied, and whether you have left out any of it.
 #[derive(Serialize, Deserialize)]
@@ -66,6 +69,7 @@ impl DenialCollector {
                 tick.tick().await;
             }
         });
+        registry.spawn(age_denials(context.1));
         context.0
     }
 
@@ -134,6 +138,25 @@ impl DenialCollector {
                 *packets as f64,
             );
         }
+    }
+}
+
+async fn age_denials(handle: Handle) -> Result<(), Error> {
+    let mut tick = interval(AGING_INTERVAL);
+    loop {
+        tick.tick().await;
+        handle.change(age).await?;
+    }
+}
+
+fn age(local: &mut HostState) {
+    if local.accepted_time_s().is_none() {
+        return;
+    }
+
+    let aged = local.journal.host.denials.aged(local.events.now_ms());
+    if aged != local.journal.host.denials {
+        local.journal_mut().host.denials = aged;
     }
 }
 

@@ -16,12 +16,11 @@ use crate::certificates::limits;
 use crate::config::{GOSSIP_PORT, seed};
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
+use crate::host::model::INVITATION_LIFETIME_MAX;
 use crate::networks::NetworkChange;
 use crate::region::address;
 use crate::text::schema;
 
-/// Longest lifetime of an invitation: 30 days.
-pub const LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// How long a new host is called at most.
 const CALL_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of hosts per invitation.
@@ -75,7 +74,7 @@ pub(crate) async fn invite(
     let InvitationRequest { ttl_s, uses, to, networks, all_networks } =
         body.map(|Body(request)| request).unwrap_or_default();
     let lifetime = Duration::from_secs(ttl_s);
-    if lifetime.is_zero() || lifetime > LIFETIME_MAX {
+    if lifetime.is_zero() || lifetime > INVITATION_LIFETIME_MAX {
         let message = format!("an invitation cannot last for {ttl_s} s");
         return Err(Error::invalid(message).hint("choose 1 s to 30 days"));
     }

@@ -16,9 +16,9 @@ use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::error::Error;
 use crate::finding::{Finding, Severity};
-use crate::host::Event;
 use crate::host::allocation::Ledger;
 use crate::host::allocation::ledger::AddressCounts;
+use crate::host::{ClockStanding, Event};
 use crate::region::not_ready;
 use crate::text::schema;
 
@@ -60,6 +60,9 @@ pub struct Status {
     pub addresses: Vec<NetworkClaims>,
     /// When the host's certificate expires, in seconds since 1970.
     pub certificate_expires: i64,
+    /// Whether most other hosts contradict this host's clock.
+    #[serde(default)]
+    pub clock_doubted: bool,
     /// The hosts that can issue certificates.
     #[serde(default)]
     #[schemars(with = "Vec<schema::HostId>")]
@@ -232,6 +235,7 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         claims,
         addresses: ledger.networks.iter().map(|(id, r)| NetworkClaims::of(&ledger, id, &r)).collect(),
         certificate_expires: api.metrics.certificate_expiry(),
+        clock_doubted: state.clock == ClockStanding::Doubted,
         issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
         limit: state.here.limit.is_set().then(|| crate::host::limit::names(&state.here.limit, &state.view)),
         restart_needed: api.config.changed_file().is_some(),

@@ -129,7 +129,13 @@ pub fn rotate(
 
 /// Reads the region's details. Fails if the agent's view may be outdated.
 fn current_region(client: &Client) -> Result<RegionDetail, Error> {
-    if !client.get::<Status>("/v1/status")?.ready {
+    let status: Status = client.get("/v1/status")?;
+    // The certificate of an authority lasts for years, and has this clock's dates.
+    let clock = status.findings.iter().find(|finding| finding.code == "clock-wrong");
+    if let Some(clock) = clock.filter(|_| status.clock_doubted) {
+        return Err(Error::unavailable(&clock.what).hint(&clock.fix));
+    }
+    if !status.ready {
         return Err(Error::unavailable("the agent is not ready, so it may not know all hosts")
             .hint("`warren status` shows why"));
     }

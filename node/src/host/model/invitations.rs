@@ -1,6 +1,7 @@
 //! The invitations of this host, and the names that it has issued certificates for. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use gossip::Limit;
 use gossip::id::HostId;
@@ -10,6 +11,8 @@ use gossip::trust::certificate::CLOCK_SLACK_S;
 use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
 
+/// Longest lifetime of an invitation: 30 days.
+pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// How long an invitation is remembered after it expires, so that the refusal can say that the token has expired.
 const KEPT_S: i64 = 7 * 86_400;
 
@@ -39,6 +42,9 @@ pub struct Invitations {
 pub struct OpenInvitation {
     /// When the invitation expires, in seconds since 1970.
     pub expires: i64,
+    /// When it was created. Missing before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<i64>,
     /// How many hosts may join with it.
     pub uses: usize,
     /// The hosts that have joined with it.
@@ -48,16 +54,41 @@ pub struct OpenInvitation {
     pub limit: Option<Limit>,
 }
 
+impl OpenInvitation {
+    /// Whether it was created under a clock that was ahead. It would then last much longer than it was meant to.
+    fn is_premature(&self, now: i64) -> bool {
+        now + CLOCK_SLACK_S
+            < self.created.unwrap_or(self.expires - INVITATION_LIFETIME_MAX.as_secs().cast_signed())
+    }
+
+    fn is_open(&self, now: i64) -> bool {
+        now <= self.expires && !self.is_premature(now)
+    }
+
+    fn is_obsolete(&self, now: i64) -> bool {
+        now >= self.expires + KEPT_S || self.is_premature(now)
+    }
+}
+
 impl Invitations {
-    /// Adds an invitation, and forgets old ones.
-    pub fn add(&mut self, key: VerifyingKey, invitation: OpenInvitation, now: i64) {
-        self.open.retain(|_, invitation| now < invitation.expires + KEPT_S);
+    /// Adds an invitation.
+    pub fn add(&mut self, key: VerifyingKey, invitation: OpenInvitation) {
         self.open.insert(key, invitation);
+    }
+
+    /// Whether [`forget_obsolete`](Self::forget_obsolete) would change anything.
+    pub fn has_obsolete(&self, now: i64) -> bool {
+        self.open.values().any(|invitation| invitation.is_obsolete(now))
+    }
+
+    /// Forgets old invitations, and those of a wrong clock.
+    pub fn forget_obsolete(&mut self, now: i64) {
+        self.open.retain(|_, invitation| !invitation.is_obsolete(now));
     }
 
     /// Whether a host could join now.
     pub fn is_inviting(&self, now: i64) -> bool {
-        self.open.values().any(|open| now <= open.expires && open.used_by.len() < open.uses)
+        self.open.values().any(|open| open.is_open(now) && open.used_by.len() < open.uses)
     }
 
     /// Records that a name belongs to a key, which has this limit.
@@ -115,7 +146,7 @@ impl Invitations {
         if ahead_s.abs() > CLOCK_SLACK_S {
             return Err(JoinRefused::Clock { issuer, ahead_s });
         }
-        if now > invitation.expires {
+        if !invitation.is_open(now) {
             return Err(JoinRefused::Expired { issuer });
         }
         let former = request.wanted.former.as_ref();
@@ -175,7 +206,7 @@ mod tests {
     }
 
     fn open(expires: i64, uses: usize, limit: Option<Limit>) -> OpenInvitation {
-        OpenInvitation { expires, uses, used_by: Vec::new(), limit }
+        OpenInvitation { expires, created: None, uses, used_by: Vec::new(), limit }
     }
 
     /// A single invitation, with key 1, that admits `uses` hosts.

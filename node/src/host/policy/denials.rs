@@ -44,14 +44,35 @@ impl DenialCount {
     }
 }
 
+/// The time to store for an entry; None if it is too old.
+fn kept(at_ms: u64, now_ms: u64) -> Option<u64> {
+    (at_ms.saturating_add(KEPT_MS) > now_ms).then_some(at_ms.min(now_ms))
+}
+
 impl Denials {
-    /// Adds traffic, and forgets what is too old.
+    /// What remains at this time. Traffic that a wrong clock has dated in the future counts as today's.
+    #[must_use]
+    pub fn aged(&self, now_ms: u64) -> Denials {
+        let mut aged = Denials::default();
+        for (network, denials) in &self.0 {
+            let mut counts = BTreeMap::new();
+            for (traffic, count) in &denials.counts {
+                if let Some(last_ms) = kept(count.last_ms, now_ms) {
+                    counts.insert(traffic.clone(), DenialCount { last_ms, ..*count });
+                }
+            }
+
+            let overflow_ms = denials.overflow_ms.and_then(|at_ms| kept(at_ms, now_ms));
+            if !counts.is_empty() || overflow_ms.is_some() {
+                aged.0.insert(*network, Arc::new(NetworkDenials { counts, overflow_ms }));
+            }
+        }
+        aged
+    }
+
+    /// Adds traffic.
     pub fn add(&mut self, network: NetworkId, denied: Vec<(AllowRule, u64)>, now_ms: u64) {
-        let is_kept = |last_ms: u64| last_ms.saturating_add(KEPT_MS) > now_ms;
-        self.0.retain(|_, of| of.counts.values().any(|count| is_kept(count.last_ms)));
         let NetworkDenials { counts, overflow_ms } = Arc::make_mut(self.0.entry(network).or_default());
-        counts.retain(|_, count| is_kept(count.last_ms));
-        overflow_ms.take_if(|at| !is_kept(*at));
         for (traffic, packets) in denied {
             let is_pair = |known: &&AllowRule| (&known.from, &known.to) == (&traffic.from, &traffic.to);
             let ports = || {
