@@ -13,7 +13,7 @@ use super::task::{Command, GossipTask};
 use crate::error::{PublishError, PublishErrors};
 use crate::id::HostId;
 use crate::records::record::Key;
-use crate::records::view::View;
+use crate::records::view::{RegionMemory, View};
 use crate::replication::own::Change;
 use crate::transport::counters::Counters;
 use crate::transport::request::RequestKind;
@@ -126,6 +126,11 @@ impl Gossip {
             // If the queue is full, the records arrive by gossip.
             _ = self.membership.commands.try_send(Command::Pull { node_id: host.node_id(), address });
         }
+    }
+
+    /// Replaces what gossip knows beyond the records.
+    pub async fn remember(&self, memory: RegionMemory) {
+        self.send(Command::Remember(memory)).await;
     }
 
     /// Leaves the region, within 1 s. This host's members stay in DNS for `restart_window_s` seconds; with `None` they

@@ -94,13 +94,11 @@ pub(crate) async fn probe(
     let mut deadline = Instant::now() + TIMEOUT;
     let mut asked = BTreeSet::from([wire.advertise()]);
     let mut responses = FuturesUnordered::new();
-    let mut others: Vec<SocketAddr> = config
-        .known_hosts
-        .iter()
-        .filter(|known| known.host != config.identity.host && !known.is_limited())
-        .map(|known| known.address)
-        .take(KNOWN_HOSTS_MAX)
-        .collect();
+    let mut known = Vec::from_iter(&config.known_hosts);
+    known.retain(|known| known.host != config.identity.host && !known.is_removed());
+    known.sort_by_key(|known| known.down_ms);
+    let unlimited = known.iter().filter(|known| !known.is_limited());
+    let mut others: Vec<SocketAddr> = unlimited.map(|known| known.address).take(KNOWN_HOSTS_MAX).collect();
     loop {
         let now = seeds.borrow_and_update().clone();
         others.extend(now.addresses);

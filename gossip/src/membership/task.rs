@@ -23,7 +23,7 @@ use crate::id::HostId;
 use crate::records::owner::{Owner, shared_node_id};
 use crate::records::record::{HostRecord, Record};
 use crate::records::seal::SealVerifier;
-use crate::records::view::{RecordSource, View};
+use crate::records::view::{RecordSource, RegionMemory, View};
 use crate::replication::eager::{EagerPush, Pull};
 use crate::replication::merge::{GenerationHeartbeat, ViewBuilder};
 use crate::replication::own::{Change, OwnRecords};
@@ -53,6 +53,7 @@ pub(crate) enum Command {
     AnswerPull { body: Vec<u8>, reply: oneshot::Sender<Vec<u8>> },
     AnswerProbe { from: HostId, address: SocketAddr, reply: oneshot::Sender<Vec<u8>> },
     ServeSnapshot { to: SocketAddr, body: Vec<u8>, reply: oneshot::Sender<Vec<u8>> },
+    Remember(RegionMemory),
     Leave { restart_window_s: Option<u32>, done: oneshot::Sender<()> },
 }
 
@@ -252,6 +253,10 @@ impl GossipTask {
             Command::ServeSnapshot { to, body, reply } => {
                 let answer = self.serve_snapshot(to, &body).await;
                 _ = reply.send(answer);
+            }
+            Command::Remember(memory) => {
+                self.builder.remember(memory);
+                self.publish_view();
             }
             Command::Leave { restart_window_s, done } => {
                 self.leave(restart_window_s).await;

@@ -227,6 +227,17 @@ pub struct View {
     pub duplicate_host: Option<SocketAddr>,
 }
 
+/// What the agent remembers of its region for longer than records last.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RegionMemory {
+    /// Removed hosts by node id, each with the newest generation to remove.
+    pub removed_hosts: BTreeMap<String, u64>,
+    /// Removed networks. A removed host's record no longer keeps them in the view.
+    pub removed_networks: BTreeSet<NetworkId>,
+    /// Gossip addresses of hosts that the view has forgotten, but that may return.
+    pub absent_hosts: Vec<SocketAddr>,
+}
+
 /// How one host changed between two views.
 #[derive(Debug, Clone, Copy)]
 pub struct HostChange<'v> {
@@ -357,6 +368,11 @@ impl KnownHost {
     /// Whether it may use only some networks.
     pub(crate) fn is_limited(&self) -> bool {
         self.key_values.get(CERTIFICATE_KEY).is_some_and(|certificate| Seal::limit_in(certificate).is_set())
+    }
+
+    /// Whether it was stored as removed.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.version == 0 && self.down_ms.is_some()
     }
 
     /// Its readable records.

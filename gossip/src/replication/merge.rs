@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::id::{HostId, MemberId, NetworkId, Region};
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::owner::Owner;
-use crate::records::view::{Host, HostRecords, RecordSource, View, ago};
+use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, View, ago};
 use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
 
@@ -74,6 +74,7 @@ pub(crate) struct ViewBuilder {
     /// The hosts that operators have removed, by node id, with the newest generation to remove. Merged from all host
     /// records.
     removed: BTreeMap<String, u64>,
+    memory: RegionMemory,
     /// Hosts that have sent forged records, and when they last did.
     forgers: BTreeMap<HostId, Instant>,
     view: Arc<View>,
@@ -148,6 +149,10 @@ impl TrackedHost {
         written && self.tracker.liveness() != Liveness::Expired
     }
 
+    fn is_removed(&self, view: &View) -> bool {
+        self.accepted().is_some_and(|accepted| view.removed_hosts.contains_key(&accepted.host))
+    }
+
     /// Whether this version of a generation still needs to be read. Always false for a superseded generation.
     fn misses(&self, generation: u64, version: u64) -> bool {
         match &self.accepted {
@@ -178,6 +183,7 @@ impl ViewBuilder {
             dropped: BTreeSet::new(),
             vanished_changed: false,
             removed: BTreeMap::new(),
+            memory: RegionMemory::default(),
             forgers: BTreeMap::new(),
             view: Arc::default(),
             reachable: Vec::new(),
@@ -388,7 +394,7 @@ impl ViewBuilder {
     /// Builds a view if anything has changed.
     pub(crate) fn build(&mut self) -> Option<Arc<View>> {
         let whole = self.synced || self.is_alone();
-        let unreached = self.has_seeds && !self.synced;
+        let unreached = self.has_seeds && !self.synced && !self.is_last_host();
         let same = self.changed.is_empty()
             && self.dropped.is_empty()
             && !self.vanished_changed
@@ -408,7 +414,9 @@ impl ViewBuilder {
         self.update_removed();
         for node_id in std::mem::take(&mut self.changed) {
             if let Some((name, host)) = self.host(&node_id) {
+                let removed_before = view.removed_hosts.len();
                 let host = self.without_members_if_removed(&node_id, &name, host, &mut view.removed_hosts);
+                region_changed |= view.removed_hosts.len() != removed_before;
                 let now = region_state(&host);
                 region_changed |=
                     view.hosts.insert(name, host).is_none_or(|before| region_state(&before) != now);
@@ -421,7 +429,7 @@ impl ViewBuilder {
         view.forgers = self.forgers.keys().cloned().collect();
         if region_changed {
             view.isolated = is_isolated(&self.own, &view);
-            view.stale = self.others().any(TrackedHost::is_stale);
+            view.stale = self.others().any(|track| track.is_stale() && !track.is_removed(&view));
             self.reachable = reachable_hosts(&self.own, &view.hosts);
         }
         (view.complete, view.seeds_unreachable, view.duplicate_host) = (whole, unreached, self.duplicate);
@@ -452,6 +460,9 @@ impl ViewBuilder {
     }
 
     fn age(&mut self, now: Instant) {
+        // A host that hears nobody may be the one that is cut off. The other hosts' records are its way back.
+        let hears_others = self.others().any(|track| track.tracker.is_live(now, &self.timings));
+
         // Collect first and remove later, because `retain` visits the map much more slowly.
         let mut forgotten = Vec::new();
         for (node_id, track) in self.hosts.iter_mut().filter(|(node_id, _)| ***node_id != *self.own_node_id) {
@@ -460,13 +471,15 @@ impl ViewBuilder {
                 track.accepted.as_ref().and_then(|accepted| accepted.records.host.restart_window_s);
             let liveness = track.tracker.update(&track.sample, now, &self.timings);
             if liveness != before {
+                tracing::debug!(host = %node_id, from = before.as_str(), to = liveness.as_str(), "liveness changed");
                 self.changed.insert(node_id.clone());
             }
-            if track.tracker.is_forgotten(now, &self.timings) {
+            if hears_others && track.tracker.is_forgotten(now, &self.timings) {
                 forgotten.push(node_id.clone());
             }
         }
         for node_id in forgotten {
+            tracing::debug!(host = %node_id, "forgetting a host that has been silent for long");
             let track = self.hosts.remove(&node_id);
             self.dropped.extend(track.and_then(|track| track.accepted).map(|accepted| accepted.host));
         }
@@ -489,10 +502,13 @@ impl ViewBuilder {
     }
 
     fn is_alone(&self) -> bool {
-        let is_removed = |track: &TrackedHost| {
-            track.accepted().is_some_and(|of| self.view.removed_hosts.contains_key(&of.host))
-        };
-        self.others().all(|track| track.tracker.liveness() == Liveness::Expired || is_removed(track))
+        self.others()
+            .all(|track| track.tracker.liveness() == Liveness::Expired || track.is_removed(&self.view))
+    }
+
+    /// Whether all other hosts have left or were removed, so that no seed is expected to answer.
+    fn is_last_host(&self) -> bool {
+        self.others().next().is_some() && self.others().all(|track| track.is_removed(&self.view))
     }
 }
 

@@ -114,7 +114,8 @@ pub fn relays(view: &View) -> Vec<(&HostId, &Host)> {
 }
 
 fn choose_relays(view: &View, tries_more: bool) -> Vec<(&HostId, &Host)> {
-    let mut all: Vec<_> = view.hosts.iter().filter(|(_, host)| !host.relay_addresses().is_empty()).collect();
+    let mut all: Vec<_> =
+        view.remaining_hosts().filter(|(_, host)| !host.relay_addresses().is_empty()).collect();
     all.sort_by_key(|(_, host)| !host.liveness.is_up());
     let is_unsure =
         view.isolated || !view.complete || all.first().is_some_and(|(_, host)| !host.liveness.is_up());

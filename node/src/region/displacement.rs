@@ -111,7 +111,7 @@ pub async fn changed(config: &Config, identity: &Identity, wire: &Quic, handle: 
 
 /// The seeds, and all addresses and names of some hosts, relays first.
 fn whom_to_ask(config: &Config, view: &View) -> BTreeMap<String, Option<u16>> {
-    let others = view.hosts.iter().filter(|(id, host)| **id != config.host && !host.is_remote());
+    let others = view.remaining_hosts().filter(|(id, host)| **id != config.host && !host.is_remote());
     let mut others = Vec::from_iter(others.map(|(_, host)| host));
     // A remote host needs links on all hosts, and a relay takes only so many.
     if !(1..=LINKS_MAX).contains(&others.len()) || others.iter().any(|host| host.records.host.links.is_none())

@@ -90,14 +90,25 @@ impl GossipTask {
         }
         let alone = self.builder.reachable().is_empty();
         if alone || !view.complete || self.intervals.is_multiple_of(SEED_PERIOD) {
-            let seeds = self.context.seeds.borrow().addresses.clone();
-            let known = view.hosts.values().map(|host| host.address).filter(|_| !view.complete);
+            let mut seeds = self.context.seeds.borrow().addresses.clone();
+            // A host that is cut off tries all seeds, because another machine may have a removed host's address by now.
+            if !alone || (view.remaining_hosts().count() == 1 && !view.seeds_unreachable) {
+                for removed in view.removed_hosts.keys().filter_map(|host| view.hosts.get(host)) {
+                    seeds.remove(&removed.address);
+                }
+            }
+            let known = view.remaining_hosts().map(|(_, host)| host.address).filter(|_| !view.complete);
             // Skip a seed that is known to be alive. Otherwise all hosts of the region would keep contacting it.
             let is_needed =
                 |address: &SocketAddr| !view.complete || !self.builder.reachable().contains(address);
             if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()).filter(is_needed) {
                 self.rounds.start(address);
             }
+        }
+        if self.intervals.is_multiple_of(SEED_PERIOD)
+            && let Some(address) = self.builder.memory().absent_hosts.choose(&mut rand::rng())
+        {
+            self.rounds.start(*address);
         }
         // Ask another host for this host's highest generation. chitchat stops spreading a dead generation long before
         // views drop it. A machine that took over a dead host's name during a partition, with a lower generation, would
@@ -139,8 +150,11 @@ impl GossipTask {
 fn silent_hosts(view: &View) -> impl Iterator<Item = SocketAddr> {
     let groups: [&[Liveness]; 2] = [&[Liveness::Dead, Liveness::Restarting], &[Liveness::Expired]];
     groups.into_iter().filter_map(|group| {
-        let hosts = view.hosts.values().filter(|host| group.contains(&host.liveness));
-        hosts.map(|host| host.address).choose(&mut rand::rng())
+        let hosts = view.hosts.iter().filter(|(_, host)| group.contains(&host.liveness));
+        hosts
+            .filter(|(id, _)| !view.removed_hosts.contains_key(id))
+            .map(|(_, host)| host.address)
+            .choose(&mut rand::rng())
     })
 }
 

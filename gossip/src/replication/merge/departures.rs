@@ -17,7 +17,7 @@ use super::{Accepted, KnownRecords, ViewBuilder};
 use crate::id::HostId;
 use crate::records::liveness::Liveness;
 use crate::records::record::{Key, MemberState};
-use crate::records::view::{Host, HostRecords, VanishedMember};
+use crate::records::view::{Host, HostRecords, RegionMemory, VanishedMember};
 
 impl ViewBuilder {
     /// Recomputes `removed` from all `host` records if any host's list of removed hosts may have changed.
@@ -28,10 +28,25 @@ impl ViewBuilder {
             self.changed.iter().filter_map(|node_id| self.hosts.get(node_id)?.accepted()).any(|now| {
                 !now.records.host.removed_hosts.is_empty() || removes(self.view.hosts.get(&now.host))
             });
-        if !changed {
-            return;
+        if changed {
+            self.merge_removed();
         }
-        let mut removed = BTreeMap::<String, u64>::new();
+    }
+
+    pub(crate) fn memory(&self) -> &RegionMemory {
+        &self.memory
+    }
+
+    pub(crate) fn remember(&mut self, memory: RegionMemory) {
+        if memory.removed_networks != self.memory.removed_networks {
+            self.changed.extend(self.view.removed_hosts.keys().map(|host| host.node_id().into()));
+        }
+        self.memory = memory;
+        self.merge_removed();
+    }
+
+    fn merge_removed(&mut self) {
+        let mut removed = self.memory.removed_hosts.clone();
         for accepted in self.hosts.values().filter_map(|track| track.accepted()) {
             for (node_id, generation) in &accepted.records.host.removed_hosts {
                 let newest = removed.entry(node_id.clone()).or_default();
@@ -59,9 +74,11 @@ impl ViewBuilder {
             removed.remove(name);
             return host;
         }
-        let (own, networks) = (host.records.host.clone(), host.records.networks.clone());
+
+        let mut networks = host.records.networks.clone();
+        networks.retain(|network, _| !self.memory.removed_networks.contains(network));
         let records = Arc::new(HostRecords {
-            host: own,
+            host: host.records.host.clone(),
             networks,
             members: BTreeMap::new(),
             seal: None,
