@@ -7,7 +7,9 @@ mod door;
 mod findings;
 mod join;
 mod joining_hosts;
+mod memory;
 mod removal;
+mod removal_sync;
 mod revocation;
 mod saved_hosts;
 
@@ -80,6 +82,8 @@ impl Presence {
             Some(confirm_revocation::confirm(&own.handle, &own.identity, &request).await)
         });
         registry.spawn(presence.clone().expire_removals());
+        registry.spawn(memory::keep(handle.clone()));
+        removal_sync::start(handle, registry);
         if !joiner.seeds.is_empty() {
             registry.spawn(warn_if_isolated(handle.clone(), joiner.seeds.join(", "), timings.stabilization));
         }
@@ -118,6 +122,7 @@ impl Presence {
         let identity = self.identity.clone();
         self.handle.change(move |local| removal::remove_host(local, &identity, &host)).await??;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(lost_at_restart)?;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::REMOVALS)).await.map_err(lost_at_restart)?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::REMOVED_HOSTS)).await.map_err(lost_at_restart)
     }
 

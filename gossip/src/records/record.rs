@@ -38,9 +38,9 @@ pub const VALUE_BYTES_MAX: usize = 1024;
 /// Longest certificate that fits into a value as base64, in bytes.
 pub const CERTIFICATE_BYTES_MAX: usize = VALUE_BYTES_MAX / 4 * 3;
 /// Maximum number of removed hosts in one host's record: no more would fit.
-pub const REMOVED_HOSTS_MAX: usize = 16;
+pub const REMOVED_HOSTS_MAX: usize = 15;
 /// Maximum number of removed networks in one host's record. Each removed host lowers this limit by one.
-pub const REMOVED_NETWORKS_MAX: usize = 14;
+pub const REMOVED_NETWORKS_MAX: usize = 13;
 /// Maximum number of addresses that a relay publishes.
 pub const RELAY_ADDRESSES_MAX: usize = 2;
 /// Maximum number of members that one host may publish.
@@ -139,6 +139,10 @@ pub struct HostRecord {
     /// The networks most recently removed through this host. Agents remove them from Docker and Podman.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed_networks: Vec<NetworkId>,
+    /// How often this run of the agent has changed the region's list of removals. Other hosts then fetch that list.
+    /// Missing if the agent keeps none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removals: Option<u16>,
     /// A 48-bit hash of the rules that the host has; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<u64>,
@@ -222,6 +226,7 @@ impl HostRecord {
             tcp_port: None,
             removed_hosts: BTreeMap::new(),
             removed_networks: Vec::new(),
+            removals: None,
             rules: None,
             stopped_services: Services::default(),
             unknown: BTreeMap::new(),

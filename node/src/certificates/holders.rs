@@ -46,7 +46,11 @@ pub(crate) fn awaiting_renewal(
     let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
     // During a CA rotation, also include known hosts that are not in the view. A host leaves the view after a day
     // offline, long before its certificate expires.
-    let known = keys(state, trust, certificates).into_keys();
+    let mut known = keys(state, trust, certificates);
+    known.retain(|host, _| !state.journal.host.invitations.is_gone(host));
+    // The name of a removed issuer is not free.
+    known.retain(|host, _| state.journal.host.removals.hosts.get(host).is_none());
+    let known = known.into_keys();
     hosts.extend(
         known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),
     );

@@ -7,6 +7,7 @@ mod invitations;
 mod item;
 mod journal;
 mod paths;
+mod removals;
 
 pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
@@ -16,3 +17,4 @@ pub use item::{HostItem, HostItems, Item, ItemFile, ItemId};
 pub use journal::Journal;
 pub(crate) use journal::{overlap, shadowed};
 pub use paths::LearnedPaths;
+pub use removals::{RemovalList, Removals};

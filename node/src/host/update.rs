@@ -275,6 +275,7 @@ impl HostState {
             links: self.here.links.is_on.then(|| relay.with_learned(&journal.host.paths.reached_at)),
             removed_networks: journal.removed_networks().collect(),
             removed_hosts: journal.host.removed_hosts.clone(),
+            removals: Some(journal.removal_changes()),
             rules: journal.host.rules.digest(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }

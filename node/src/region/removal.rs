@@ -11,8 +11,7 @@ use crate::certificates::HostNames;
 use crate::error::Error;
 use crate::host::{EventKind, HostState};
 
-/// Removes a dead host from the region. This host keeps publishing the removal, so that hosts that are currently
-/// unreachable receive it later.
+/// Removes a dead host from the region. Hosts that are unreachable now fetch the removal later.
 ///
 /// # Errors
 /// The host is unknown, or may be alive.
@@ -57,13 +56,18 @@ pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &Hos
             );
         }
     }
-    if local.journal.host.removed_hosts.len() >= REMOVED_HOSTS_MAX {
-        let message = format!("this host has reached the limit of {REMOVED_HOSTS_MAX} host removals");
-        return conflict(message, "run the command on another host");
-    }
-    let (generation, members) = (known.generation, known.records.members.len());
+
+    let members = known.records.members.len();
     tracing::warn!(%host, members, "removing a dead host");
-    local.journal_mut().host.removed_hosts.insert(host.node_id(), generation);
+    local.journal_mut().announce_removals().hosts.add(host.clone(), known.generation);
+
+    // The record is faster than the list of removals, and older agents know only the record. One place stays free for
+    // this host's own departure.
+    let published = &mut local.journal_mut().host.removed_hosts;
+    while published.len() + 1 >= REMOVED_HOSTS_MAX {
+        published.pop_first();
+    }
+    published.insert(host.node_id(), known.generation);
     local.events.add(EventKind::HostRemoved, format!("host {host} removed; members released: {members}"));
     Ok(())
 }

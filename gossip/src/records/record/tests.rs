@@ -77,6 +77,7 @@ fn the_maximum_number_of_removed_hosts_fits_into_a_record() {
         rules: Some(u64::MAX >> 16),
         links: Some(vec![vtep; RELAY_ADDRESSES_MAX]),
         removed_hosts: forgotten,
+        removals: Some(u16::MAX),
         ..HostRecord::new(name, vtep, mtu)
     };
     let removed_networks = vec![NetworkId::random(); REMOVED_NETWORKS_MAX];

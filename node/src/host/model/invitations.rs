@@ -11,6 +11,8 @@ use gossip::trust::certificate::CLOCK_SLACK_S;
 use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
 
+use super::removals::REMOVALS_MAX;
+
 /// Longest lifetime of an invitation: 30 days.
 pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// How long an invitation is remembered after it expires, so that the refusal can say that the token has expired.
@@ -122,7 +124,17 @@ impl Invitations {
 
     /// Lets a new key take the name of a removed host.
     pub fn free_name(&mut self, host: HostId) {
+        if self.free_names.len() >= REMOVALS_MAX
+            && let Some(other) = self.free_names.first().cloned()
+        {
+            self.remove_owner(&other);
+        }
         self.free_names.insert(host);
+    }
+
+    /// Whether a host's key is kept only so that it can be revoked.
+    pub fn is_gone(&self, host: &HostId) -> bool {
+        self.free_names.contains(host)
     }
 
     /// Accepts or refuses a join request. An accepted request counts as one use of its invitation, unless it repeats an

@@ -10,7 +10,7 @@ use gossip::record::NetworkRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths};
+use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths, Removals};
 use crate::host::policy::{Denials, Enforcement, Rulebook};
 
 /// A part of the journal.
@@ -32,6 +32,8 @@ pub struct HostItems {
     /// The hosts that were removed from the region through this host: the newest removed generation by node id. A
     /// removal applies to all earlier generations too.
     pub removed_hosts: BTreeMap<String, u64>,
+    /// The whole region's latest removals.
+    pub removals: Removals,
     /// Whether this host is draining.
     pub draining: bool,
     /// The invitations of this host.
@@ -57,6 +59,7 @@ impl HostItems {
     pub fn fields(&mut self) -> Vec<(ItemFile, &mut dyn HostItem)> {
         vec![
             (ItemFile::REMOVED_HOSTS, &mut self.removed_hosts),
+            (ItemFile::REMOVALS, &mut self.removals),
             (ItemFile::INVITATIONS, &mut self.invitations),
             (ItemFile::FORMER_ADDRESSES, &mut self.former_addresses),
             (ItemFile::INVENTORIES, &mut self.inventories),
@@ -95,6 +98,8 @@ pub struct ItemFile {
 impl ItemFile {
     /// For [`HostItems::removed_hosts`].
     pub const REMOVED_HOSTS: Self = Self { name: "removed-hosts.json", is_essential: true };
+    /// For [`HostItems::removals`].
+    pub const REMOVALS: Self = Self { name: "removals.json", is_essential: false };
     /// For [`HostItems::invitations`].
     pub const INVITATIONS: Self = Self { name: "invitations.json", is_essential: true };
     /// For [`HostItems::rules`].

@@ -14,7 +14,7 @@ use gossip::record::{
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
-use super::{Entry, HostItems, Item, ItemId, RuntimeEndpoint};
+use super::{Entry, HostItems, Item, ItemId, Removals, RuntimeEndpoint};
 
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
@@ -32,6 +32,8 @@ pub struct Journal {
     created: BTreeMap<NetworkId, NetworkRecord>,
     /// Networks that were removed through this host, the latest first. This list is not saved to disk.
     removed_networks: Vec<NetworkId>,
+    /// How often this run of the agent has changed the region's removals.
+    removal_changes: u16,
     /// What the journal holds besides members and networks.
     pub host: HostItems,
     /// Networks that changed as a whole since [`take_changed`](Self::take_changed).
@@ -290,6 +292,17 @@ impl Journal {
             .iter()
             .copied()
             .take(REMOVED_NETWORKS_MAX.saturating_sub(self.host.removed_hosts.len()))
+    }
+
+    /// The region's removals, for a change that other hosts have to fetch.
+    pub fn announce_removals(&mut self) -> &mut Removals {
+        self.removal_changes = self.removal_changes.checked_add(1).unwrap_or(1);
+        &mut self.host.removals
+    }
+
+    /// A number that changes with each call of [`announce_removals`](Self::announce_removals); 0 before the first.
+    pub fn removal_changes(&self) -> u16 {
+        self.removal_changes
     }
 
     /// Stops publishing that a network was removed.
