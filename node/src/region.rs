@@ -117,10 +117,11 @@ impl Presence {
         confirm_revocation::ask(&self.handle, &self.identity, key).await
     }
 
-    /// Removes a dead host from the region. The removal is on disk when this returns.
-    pub async fn remove_host(&self, host: HostId) -> Result<(), Error> {
+    /// Removes a dead host from the region. The removal is on disk when this returns. With `force`, a host counts as
+    /// dead even if this one may be cut off.
+    pub async fn remove_host(&self, host: HostId, force: bool) -> Result<(), Error> {
         let identity = self.identity.clone();
-        self.handle.change(move |local| removal::remove_host(local, &identity, &host)).await??;
+        self.handle.change(move |local| removal::remove_host(local, &identity, &host, force)).await??;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(lost_at_restart)?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::REMOVALS)).await.map_err(lost_at_restart)?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::REMOVED_HOSTS)).await.map_err(lost_at_restart)

@@ -329,7 +329,7 @@ impl Cluster {
     /// Asks a host to remove a dead one from the region.
     pub async fn remove_host(&mut self, host: usize, dead: usize) -> anyhow::Result<()> {
         let dead = self.hosts[dead].id.clone();
-        running_agent(&mut self.hosts, host)?.agent.region.remove_host(dead).await?;
+        running_agent(&mut self.hosts, host)?.agent.region.remove_host(dead, false).await?;
         Ok(())
     }
 

@@ -94,6 +94,12 @@ impl AgentState {
         self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, now)
     }
 
+    /// The best host for a command that needs an issuer: this one, a live one, or the last one known.
+    pub(crate) fn issuer(&self) -> Option<&HostId> {
+        let issuers = self.view.remaining_hosts().filter(|(_, host)| host.records.host.issues);
+        issuers.min_by_key(|(id, host)| (**id != self.here.host, host.liveness)).map(|(id, _)| id)
+    }
+
     /// Who holds which resources in the view.
     pub fn ledger(&self) -> Ledger {
         Ledger::from_view(&self.view)

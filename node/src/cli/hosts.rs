@@ -44,8 +44,12 @@ enum HostsCommand {
     )]
     #[command(alias = "remove")]
     Rm {
-        /// The host, as `warren hosts` lists it
-        host: HostId,
+        /// The hosts, as `warren hosts` lists them
+        #[arg(value_name = "HOST", required = true)]
+        hosts: Vec<HostId>,
+        /// Remove them although no other host responds, because this is the last one
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -54,10 +58,13 @@ pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, 
         None | Some(HostsCommand::Ls) => table(&client.get::<Vec<HostRow>>("/v1/hosts")?, out),
         Some(HostsCommand::Add(args)) => add::run(client, args, out)?,
         Some(HostsCommand::InspectMachine) => out.line(&serde_json::json!(Inspection::here()?).to_string()),
-        Some(HostsCommand::Rm { host }) => {
-            client.delete(&format!("/v1/hosts/{}", segment(host.as_str())))?;
-            let removed = serde_json::json!({ "removed": host });
-            out.one(&removed, host.as_str(), || vec![format!("removed {host}")]);
+        Some(HostsCommand::Rm { hosts, force }) => {
+            let query = if *force { "?force=true" } else { "" };
+            for host in hosts {
+                client.delete(&format!("/v1/hosts/{}{query}", segment(host.as_str())))?;
+                let removed = serde_json::json!({ "removed": host });
+                out.one(&removed, host.as_str(), || vec![format!("removed {host}")]);
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -12,9 +12,12 @@ use super::revocation::RETURN;
 use crate::agent::AgentState;
 use crate::config::Config;
 use crate::finding::{Finding, Impact};
+use crate::host::projection::LocalHost;
 use crate::paths::plan::tcp_port;
 use crate::text::{allow_udp, count, outage};
 
+/// If more hosts are silent, the fault is almost certainly here.
+const LOST_HOSTS_MAX: usize = 8;
 const MOVED: &str = "if this host has moved to another network, run `warren up --via ADDRESS`, with the public address of \
                      another host";
 
@@ -23,12 +26,18 @@ pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Find
     // A missing address comes first, because it causes the silence.
     let silence = cut_off(state, config).map(role);
     let mut findings = Vec::from_iter(state.host.missing_underlay().into_iter().chain(silence));
-    for host in &state.view.forgers {
+    for host in state.view.forgers.iter().filter(|host| state.view.hosts.contains_key(*host)) {
         let what = format!("host {host} sent records in another host's name");
-        let fix = format!("expel it with `warren region revoke {host}`");
-        findings.push(Finding::problem("records-forged", Impact::Security, host, what, fix).with_semicolon());
+        let command = format!("warren region revoke {host}");
+        let fix = format!("expel it with `{command}`");
+        let mut finding =
+            Finding::problem("records-forged", Impact::Security, host, what, fix).with_semicolon();
+        if let Some(issuer) = state.issuer().filter(|issuer| *issuer != host) {
+            finding = finding.repaired_by(issuer, command).only_if(format!("you no longer trust {host}"));
+        }
+        findings.push(finding);
     }
-    findings.extend(dead_hosts(&state.view, &state.journal.networks(), now));
+    findings.extend(dead_hosts(&state.here, &state.view, &state.journal.networks(), now));
     findings
 }
 
@@ -53,18 +62,35 @@ fn cut_off(state: &AgentState, config: &Config) -> Option<Finding> {
         return Some(Finding::problem("host-duplicate", Impact::Readiness, own, what, fix).with_semicolon());
     }
     if let Some(finding) = seeds_unreachable(state, config) {
-        return Some(finding);
+        return Some(with_last_host_advice(finding, state));
     }
     if !state.view.complete {
         let what = "the region's records are incomplete: no known host is responding";
         let fix = format!("check their agents; {MOVED}");
-        return Some(
-            Finding::problem("records-incomplete", Impact::Readiness, own, what, fix).with_semicolon(),
-        );
+        let finding = Finding::problem("records-incomplete", Impact::Readiness, own, what, fix);
+        return Some(with_last_host_advice(finding.with_semicolon(), state));
     }
     let what = "no other host is responding, so DNS keeps the last known members";
     let fix = format!("check this host's network and firewall; {MOVED}");
-    state.view.isolated.then(|| Finding::problem("host-isolated", Impact::Readiness, own, what, fix))
+    let finding = Finding::problem("host-isolated", Impact::Readiness, own, what, fix);
+    state.view.isolated.then(|| with_last_host_advice(finding, state))
+}
+
+/// Adds the command with which the last host of a small region goes on alone.
+fn with_last_host_advice(mut finding: Finding, state: &AgentState) -> Finding {
+    let others = Vec::from_iter(state.view.remaining_hosts().filter(|(id, _)| **id != state.here.host));
+    let are_dead = others.iter().all(|(_, host)| !host.liveness.is_up());
+    if state.here.limit.is_set() || !are_dead || !(1..=LOST_HOSTS_MAX).contains(&others.len()) {
+        return finding;
+    }
+
+    let names = Vec::from_iter(others.iter().map(|(id, _)| id.as_str()));
+    let command = format!("warren hosts rm --force {}", names.join(" "));
+    let condition = "all other hosts are gone for good";
+    let advice = format!(". Only if {condition}, run `{command}`");
+    finding.fix += &advice;
+    finding.message += &advice;
+    finding.repaired_by(&state.here.host, command).only_if(condition)
 }
 
 /// Reports a problem if the agent has seeds but no other host has responded since the agent started. Such an agent has
@@ -97,7 +123,7 @@ pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<F
 }
 
 /// Dead hosts with members of `networks`.
-fn dead_hosts(view: &View, networks: &BTreeSet<NetworkId>, now: Instant) -> Vec<Finding> {
+fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now: Instant) -> Vec<Finding> {
     // If no other host is reachable, the fault is probably local, and `cut_off` reports it.
     if view.isolated || view.seeds_unreachable {
         return Vec::new();
@@ -119,8 +145,14 @@ fn dead_hosts(view: &View, networks: &BTreeSet<NetworkId>, now: Instant) -> Vec<
             ),
             None => format!("start its agent, or {remove}"),
         };
-        findings
-            .push(Finding::problem("host-dead", Impact::Containers, id, what, fix).follows_from_silence());
+        let mut finding =
+            Finding::problem("host-dead", Impact::Containers, id, what, fix).follows_from_silence();
+        if !here.limit.is_set() {
+            finding = finding
+                .repaired_by(&here.host, format!("warren hosts rm {id}"))
+                .only_if(format!("{id} is gone for good"));
+        }
+        findings.push(finding);
     }
     findings
 }
@@ -130,7 +162,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::host::projection::fixtures::{entry, view};
+    use crate::host::projection::fixtures::{self, entry, view};
 
     #[tokio::test(start_paused = true)]
     async fn problems_list_only_hosts_that_share_a_network() {
@@ -140,7 +172,7 @@ mod tests {
             let hosts =
                 view(&[("a", Liveness::Alive, &members[..own]), ("b", standing, &members[1..][..theirs])]);
             let here = members[..own].iter().map(|member| member.network).collect();
-            dead_hosts(&View { isolated, ..hosts }, &here, later)
+            dead_hosts(&fixtures::here(), &View { isolated, ..hosts }, &here, later)
         };
         let dead = problems(1, Liveness::Dead, 2, false);
         assert!(

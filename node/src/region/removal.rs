@@ -15,7 +15,12 @@ use crate::host::{EventKind, HostState};
 ///
 /// # Errors
 /// The host is unknown, or may be alive.
-pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &HostId) -> Result<(), Error> {
+pub(super) fn remove_host(
+    local: &mut HostState,
+    identity: &Identity,
+    host: &HostId,
+    force: bool,
+) -> Result<(), Error> {
     if local.here.limit.is_set() {
         return Err(Error::permission_denied("a limited host cannot remove hosts")
             .hint("run the command on a host without a limit"));
@@ -38,9 +43,12 @@ pub(super) fn remove_host(local: &mut HostState, identity: &Identity, host: &Hos
             .hint("`warren hosts` lists the region's hosts"));
     };
     let conflict = |message: String, hint: &str| Err(Error::conflict(message).hint(hint));
-    if view.isolated {
+    if view.isolated && !force {
         let message = format!("no other host is responding, so it is unknown whether {host} is dead");
-        return conflict(message, "run the command on a host that can reach the others");
+        return conflict(
+            message,
+            "run the command on a host that can reach the others; if this is the last host, add --force",
+        );
     }
     match known.liveness {
         Liveness::Dead | Liveness::Expired => {}

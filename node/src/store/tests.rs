@@ -234,12 +234,12 @@ async fn a_removed_host_stays_removed_when_the_agent_that_removed_it_restarts() 
     drop(second);
     shows(&first, &|view| liveness(view) == Some(Liveness::Dead)).await;
     store.set_full(true);
-    let unsaved = first.region.remove_host(dead.clone()).await.unwrap_err();
+    let unsaved = first.region.remove_host(dead.clone(), false).await.unwrap_err();
     assert!(unsaved.message.contains("a restart of the agent undoes it"), "{unsaved}");
     store.set_full(false);
     let mut disk = first.handle.journal_status.clone();
     disk.wait_for(|status| status.failed.is_empty()).await.unwrap();
-    first.region.remove_host(dead.clone()).await.unwrap();
+    first.region.remove_host(dead.clone(), false).await.unwrap();
     drop(first);
 
     let restarted = start().await;

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
-use crate::api::input::Path;
+use crate::api::input::{Path, Query};
 use crate::error::Error;
 use crate::host::limit;
 use crate::paths::plan::from_outside;
@@ -86,11 +86,19 @@ pub(crate) struct HostPath {
     host: HostId,
 }
 
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(crate) struct RemoveHostQuery {
+    /// Remove the host although no other host responds, because the responding host is the last one.
+    #[serde(default)]
+    force: bool,
+}
+
 pub(crate) async fn remove(
     State(api): State<ApiState>,
     Path(HostPath { host }): Path<HostPath>,
+    Query(query): Query<RemoveHostQuery>,
 ) -> Result<NoContent, Error> {
-    api.agent.region.remove_host(host.clone()).await?;
+    api.agent.region.remove_host(host.clone(), query.force).await?;
     api.agent.region.save_removal(&host, &api.agent.store).await?;
     Ok(NoContent)
 }
